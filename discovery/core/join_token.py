@@ -1,4 +1,4 @@
-"""The join token: one string with everything that a new host needs to join a cluster. No I/O.
+"""The join token: one string with everything that a host needs to join a cluster, or a client to log in. No I/O.
 
 The form is ``discovery-ROLE-PAYLOAD``. The payload is URL-safe Base64 of a JSON array followed by a checksum, which
 tells a token that was damaged in copying from one that the cluster refuses. The role and the expiry time in it serve
@@ -20,11 +20,18 @@ from discovery.core.trust import certificates as certificates
 from discovery.errors import InvalidInput
 
 Role = Literal["node", "edge"]
+LOGIN: Final = "login"
+"""In place of a role: the token is for ``discovery login``, and holds an ordinary cluster token with any rules."""
 
 RULES: Final[dict[Role, str]] = {"node": "register:system/join-node", "edge": "register:system/join-edge"}
 """The only rule of the cluster token inside a join token."""
+SOURCES: Final = {
+    "node": "discovery tokens join",
+    "edge": "discovery tokens join --edge",
+    LOGIN: "discovery tokens create NAME --allow RULE --login",
+}
 CHARS_MAX: Final = 8192
-_FORM: Final = re.compile(r"discovery-(node|edge)-([A-Za-z0-9_-]*)")
+_FORM: Final = re.compile(r"discovery-(node|edge|login)-([A-Za-z0-9_-]*)")
 _CHECKSUM_BYTES: Final = 4
 _CREATE: Final = "`discovery tokens join` on a node prints one"
 
@@ -39,7 +46,7 @@ class JoinToken(msgspec.Struct, frozen=True, array_like=True):
         expires: Unix time; 0 means never.
     """
 
-    role: Role
+    role: Literal["node", "edge", "login"]
     servers: tuple[str, ...]
     fingerprint: str
     secret: str
@@ -49,9 +56,19 @@ class JoinToken(msgspec.Struct, frozen=True, array_like=True):
         return f"JoinToken({self.role}, {self.name})"
 
     @property
+    def noun(self) -> str:
+        """What messages call this token."""
+        return "login token" if self.role == LOGIN else "join token"
+
+    @property
+    def source(self) -> str:
+        """The command that prints a new token of this kind."""
+        return SOURCES[self.role]
+
+    @property
     def name(self) -> str:
         """The name of the cluster token, for ``discovery tokens revoke``."""
-        return self.secret.partition(".")[0]
+        return re.split(r"[~.]", self.secret)[0]
 
 
 def encode(token: JoinToken) -> str:
@@ -67,9 +84,10 @@ def decode(text: str) -> JoinToken:
         InvalidInput: the text is not a join token, or is incomplete or altered.
     """
     compact = "".join(text.removeprefix("\ufeff").split())
-    if not compact.startswith(tuple(f"discovery-{role}-" for role in RULES)):
+    if not compact.startswith(tuple(f"discovery-{role}-" for role in (*RULES, LOGIN))):
         raise InvalidInput(f"this is not a join token, which starts with discovery-node- or discovery-edge-; {_CREATE}")
-    damaged = InvalidInput("the join token is incomplete or was altered; copy all of it again")
+    noun = LOGIN if compact.startswith(f"discovery-{LOGIN}-") else "join"
+    damaged = InvalidInput(f"the {noun} token is incomplete or was altered; copy all of it again")
     match = _FORM.fullmatch(compact)
     if match is None or len(compact) > CHARS_MAX:
         raise damaged
@@ -82,7 +100,7 @@ def decode(text: str) -> JoinToken:
     if checksum != _checksum(payload) or token.role != match[1]:
         raise damaged
     if not token.servers or not all(server.startswith("https://") for server in token.servers):
-        raise InvalidInput(f"the join token must name servers with https:// URLs; {_CREATE}")
+        raise InvalidInput(f"the {noun} token must name servers with https:// URLs; {_CREATE}")
     return token
 
 
@@ -104,7 +122,7 @@ def fingerprint(pem: str) -> str:
         raise InvalidInput("contains no PEM certificate") from None
 
 
-def pinned_authority(pem: str, expected: str) -> str:
+def pinned_authority(pem: str, expected: str, noun: str = "join token") -> str:
     """Return the one certificate in a server's response that has the expected fingerprint. Trust nothing else in it.
 
     Raises:
@@ -114,6 +132,6 @@ def pinned_authority(pem: str, expected: str) -> str:
         if fingerprint(certificate) == expected:
             return certificate
     raise InvalidInput(
-        "the server's CA is not the one in the join token: it belongs to another cluster, or the connection is "
-        "intercepted. The token was not sent"
+        f"the server's CA is not the one in the {noun}: the CA was rotated after the token was made, the server "
+        "belongs to another cluster, or the connection is intercepted. The token was not sent"
     )

@@ -23,8 +23,7 @@ from discovery.client import profile
 from discovery.client.http import Unreachable
 from discovery.core import inputs
 from discovery.core.agents import LOCALITY_RULE, is_locality
-from discovery.core.join_token import JoinToken
-from discovery.errors import InvalidInput, RegistryError
+from discovery.errors import RegistryError
 from discovery.system import user_files
 
 if TYPE_CHECKING:
@@ -157,7 +156,9 @@ def init(**flags: Any) -> None:
             node = join_tokens.create(client, "node", join_tokens.DEFAULT_TTL_S)
             edge = join_tokens.create(client, "edge", join_tokens.DEFAULT_TTL_S)
     click.echo(
-        f"{summary}\n\nTo add a node (use three or five in all), run this on its host:\n"
+        f"{summary}\n\nThe web UI is at {daemon.config.http.advertise}/ui\n"
+        f"Let the browser trust {daemon.layout.client_ca}, and sign in with the token in {daemon.token_file}.\n\n"
+        "To add a node (use three or five in all), run this on its host:\n"
         f"  {join_tokens.command(node, settings.systemd)}\n\nTo add a worker host as an edge, run this on it:\n"
         f"  {join_tokens.command(edge, settings.systemd)}\n\n"
         "Keep both secret. They expire in 24 hours; `discovery tokens join` prints new ones."
@@ -177,7 +178,7 @@ def join(token: str | None, edge: bool, token_file: str | None, **flags: Any) ->
     """
     from discovery.cli.setup import steps  # imported late to keep --help and completion quick
 
-    parsed = _read_token(token, token_file)
+    parsed = join_tokens.read(token, token_file, TOKEN_VARIABLE)
     if parsed.role == "edge" and not edge:
         hint = "add --edge, or run `discovery tokens join` on a node for a node's token"
         output.fail("this join token is for an edge and cannot add a node", code=2, hint=hint)
@@ -191,21 +192,6 @@ def join(token: str | None, edge: bool, token_file: str | None, **flags: Any) ->
         daemon = steps.join(settings, parsed, progress)
         summary = _summary(daemon, daemon.write_profile())
     click.echo(summary)
-
-
-def _read_token(argument: str | None, file: str | None) -> JoinToken:
-    if argument is not None and file is not None:
-        raise click.UsageError("pass either TOKEN or --token-file, not both")
-    file = "-" if argument == "-" else file
-    try:
-        text = user_files.read_text(file, stdin=True) if file else argument or os.environ.get(TOKEN_VARIABLE, "")
-        if not text.strip():
-            raise click.UsageError("a join token is required; `discovery tokens join` on a node prints one")
-        return join_tokens.parse(text)
-    except user_files.InvalidFile as error:
-        output.fail(str(error), code=2)
-    except InvalidInput as error:
-        output.fail(error.detail, code=2)
 
 
 def _settings(config_dir: Path | None, **flags: Any) -> Options:

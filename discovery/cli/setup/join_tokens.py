@@ -1,35 +1,59 @@
-"""Create join tokens, and find one in the text that a user pasted."""
+"""Create join tokens and login tokens, and find one in the text that a user pasted."""
 
 from __future__ import annotations
 
 import json
+import os
 import re
 import secrets
 import time
+from datetime import datetime
 from http import HTTPStatus
 from typing import Final
+
+import click
+import msgspec
 
 from discovery.cli.common import output
 from discovery.client.http import API, Client
 from discovery.core import join_token
 from discovery.core.join_token import JoinToken, Role
+from discovery.errors import InvalidInput
+from discovery.system import user_files
 
 DEFAULT_TTL_S: Final = 24 * 3600.0
-_COMMAND_WORDS: Final = re.compile(r"^\W*(?:sudo\s+)?discovery\s+join\s|(?<!\S)--(?:edge|systemd)(?!\S)")
+_COMMAND_WORDS: Final = re.compile(r"^\W*(?:sudo\s+)?discovery\s+(?:join|login)\s|(?<!\S)--(?:edge|systemd)(?!\S)")
 
 
-def create(node: Client, role: Role, ttl_s: float) -> JoinToken:
-    """Create a join token that names the current voters, live ones first. Raises Unreachable; exits if refused."""
+def invitation(node: Client) -> JoinToken:
+    """Return a login token without a secret. It names the voters, live ones first. Raises Unreachable, or exits."""
     members = output.require_success(node.get(f"{API}cluster")).json()["members"]
     ca = output.require_success(node.get(f"{API}join/ca")).json()["ca"]
     voters = [member for member in members if member["role"] != "learner" and member["http"]]
     servers = tuple(member["http"] for member in sorted(voters, key=lambda member: not member["alive"]))
+    return JoinToken(join_token.LOGIN, servers, join_token.fingerprint(ca), "")
+
+
+def login_command(cluster: JoinToken, secret: str, expires: str | None) -> str:
+    """Return the command that logs in with a cluster token.
+
+    Args:
+        cluster: an :func:`invitation`. Get it before the token is created, so that a failure does not lose the secret.
+        expires: the token's expiry in RFC 3339 form, or ``None``.
+    """
+    expires_s = int(datetime.fromisoformat(expires).timestamp()) if expires else 0
+    return f"discovery login {join_token.encode(msgspec.structs.replace(cluster, secret=secret, expires=expires_s))}"
+
+
+def create(node: Client, role: Role, ttl_s: float) -> JoinToken:
+    """Create a join token. Raises Unreachable; exits if refused."""
+    cluster = invitation(node)
     body = {"name": f"join-{role}-{secrets.token_hex(4)}", "allow": [join_token.RULES[role]], "ttl": ttl_s}
     expires = int(time.time() + ttl_s)
     not_applied = frozenset({HTTPStatus.SERVICE_UNAVAILABLE})
     response = node.send("POST", f"{API}tokens", json.dumps(body).encode(), failover_on=not_applied)
     secret = output.require_success(response).json()["token"]
-    return JoinToken(role, servers, join_token.fingerprint(ca), secret, expires)
+    return JoinToken(role, cluster.servers, cluster.fingerprint, secret, expires)
 
 
 def command(token: JoinToken, systemd: bool = False) -> str:
@@ -41,3 +65,27 @@ def command(token: JoinToken, systemd: bool = False) -> str:
 def parse(text: str) -> JoinToken:
     """Decode a join token, or the whole :func:`command` around one. Raises InvalidInput."""
     return join_token.decode(_COMMAND_WORDS.sub("", text))
+
+
+def read(argument: str | None, file: str | None, variable: str, *, is_login: bool = False) -> JoinToken:
+    """Return the token in a command's argument, in a file, on stdin or in a variable. Exits with 2 if it is invalid."""
+    if argument is not None and file is not None:
+        raise click.UsageError("pass either TOKEN or --token-file, not both")
+    file = "-" if argument == "-" else file
+    kind = join_token.LOGIN if is_login else "node"
+    noun, source = "login token" if is_login else "join token", f"`{join_token.SOURCES[kind]}` on a node prints one"
+    try:
+        text = user_files.read_text(file, stdin=True) if file else argument or os.environ.get(variable, "")
+        if not text.strip():
+            raise click.UsageError(f"a {noun} is required; {source}")
+        if is_login and "discovery-login-" not in "".join(text.split()):
+            output.fail(f"this is not a login token, which starts with discovery-login-; {source}", code=2)
+        token = parse(text)
+    except user_files.InvalidFile as error:
+        output.fail(str(error), code=2)
+    except InvalidInput as error:
+        output.fail(error.detail, code=2)
+    if token.noun != noun:
+        command = "login" if token.role == join_token.LOGIN else "join"
+        output.fail(f"this is not a {noun}; {source}", code=2, hint=f"use this one with `discovery {command}`")
+    return token

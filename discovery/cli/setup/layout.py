@@ -5,17 +5,17 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
-import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from discovery.client import profile
+from discovery.system import user_files
 
 SYSTEM_DATA_DIR: Final = Path("/var/lib/discovery")
-PUBLIC: Final = 0o644
-PRIVATE: Final = 0o600
+PUBLIC: Final = user_files.PUBLIC
+PRIVATE: Final = user_files.PRIVATE
 
 
 @dataclass(frozen=True)
@@ -77,22 +77,7 @@ def default_layout(is_root: bool, environ: Mapping[str, str]) -> Layout:
 
 def write(path: Path, text: str, mode: int) -> None:
     """Replace a file atomically and durably. No other user can read it before it has its mode."""
-    descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
-    try:
-        with open(descriptor, "w", encoding="utf-8") as file:
-            file.write(text)
-            file.flush()
-            os.fchmod(descriptor, mode)
-            os.fsync(descriptor)
-        os.replace(temporary, path)
-    except BaseException:
-        Path(temporary).unlink(missing_ok=True)
-        raise
-    directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
+    user_files.replace(path, text.encode(), mode)
 
 
 class NewFiles:

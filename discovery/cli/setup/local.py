@@ -10,14 +10,18 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
+
 from discovery.cli.setup import remote
-from discovery.cli.setup.errors import SetupError
+from discovery.cli.setup.errors import Refused, SetupError
 from discovery.cli.setup.layout import PRIVATE, Layout, set_aside, write
 from discovery.cli.setup.runners import Runner
-from discovery.client import profile
+from discovery.client import known_cluster, profile
 from discovery.client.http import API, Client, Unreachable, path
 from discovery.client.problem import format_problem
+from discovery.client.servers import server_url
 from discovery.config.schema import Config
+from discovery.core.join_token import JoinToken
 from discovery.security import client_tls
 from discovery.supervisor.sockets import dialable
 from discovery.system import user_files
@@ -105,16 +109,40 @@ class LocalDaemon:
         set_aside(self.token_file)
         write(self.token_file, token, PRIVATE)
 
+    def trust_again(self, token: JoinToken) -> str | None:
+        """Give an edge the CA that a join token pins, if that cluster accepts the edge's own token. Return the CA.
+
+        This repairs an edge whose CA file no longer verifies the nodes, as after a restore with another CA.
+        """
+        if not self.is_edge:
+            return None
+        own = msgspec.structs.replace(token, secret=client_tls.read_token(self.token_file, ""))
+        pinned, server = remote.fetch_pinned_ca(token)
+        try:
+            bundle, members = remote.Remote(own, pinned, server).describe()
+        except Refused:
+            return None
+        known_cluster.update(self.layout.client_ca, members, bundle)
+        self._context = remote.trusting(user_files.read_pem(self.layout.client_ca))
+        return pinned
+
     def write_profile(self) -> Path:
-        """Write the client profile and return its path. A profile for another cluster is kept under another name."""
+        """Write the client profile and return its path.
+
+        This host's existing profile keeps what an operator has added. Any other is kept under another name.
+        """
         chosen = os.environ.get(profile.VARIABLE, "").strip()
         file = user_files.expand(chosen) if chosen else self.layout.config_dir / profile.SYSTEM_PATH.name
-        servers = dict.fromkeys([self.url, *(member["http"] for member in self.members() if member["http"])])
         try:
-            is_ours = profile.read(file).ca_file == self.layout.client_ca
+            previous: profile.Profile | None = profile.read_as_written(file)
         except profile.InvalidProfile:
-            is_ours = False
-        if not is_ours:
+            previous = None
+        if previous is None or previous.ca_file != self.layout.client_ca:
             set_aside(file)
-        profile.write(file, profile.Profile(tuple(servers), self.layout.client_ca, self.token_file))
+            servers = [self.url, *(member["http"] for member in self.members() if member["http"])]
+        elif server_url(self.url) in previous.servers and previous.token_file and previous.token_file.exists():
+            return file
+        else:
+            servers = [server_url(self.url), *previous.servers]
+        profile.write(file, profile.Profile(tuple(dict.fromkeys(servers)), self.layout.client_ca, self.token_file))
         return file

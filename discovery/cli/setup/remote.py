@@ -1,4 +1,4 @@
-"""The requests of a joining host. The secret is sent only to a server that the pinned CA vouches for."""
+"""The requests of a host that joins or logs in. The secret is sent only to a server that the pinned CA vouches for."""
 
 from __future__ import annotations
 
@@ -19,12 +19,11 @@ from discovery.cli.setup.configuration import Cluster, Host
 from discovery.cli.setup.errors import Refused, SetupError
 from discovery.client.http import API, Client, Response, Unreachable
 from discovery.client.problem import format_problem, printable
-from discovery.core import join_token
+from discovery.core import join_token, trust
 from discovery.core.join_token import JoinToken
 from discovery.errors import InvalidInput
 from discovery.security import client_tls
 
-CA_PATH: Final = f"{API}join/ca"
 CA_TIMEOUT_S: Final = 5.0
 CA_BYTES_MAX: Final = 262_144
 
@@ -41,22 +40,23 @@ def fetch_pinned_ca(token: JoinToken) -> tuple[str, str]:
     reasons = []
     for server in token.servers:
         try:
-            ca = join_token.pinned_authority(_download_ca(server, client_tls.unverified_context()), token.fingerprint)
+            offered = _download_ca(server, client_tls.unverified_context())
+            ca = join_token.pinned_authority(offered, token.fingerprint, token.noun)
             _download_ca(server, trusting(ca))  # anyone can send the CA certificate, because it is public
             return ca, server
         except InvalidInput as error:
             reason = error.detail
         except ssl.SSLCertVerificationError as error:
-            reason = f"its certificate is invalid or not signed by the CA in the join token ({error.verify_message})"
+            reason = f"its certificate is invalid or not signed by the CA in the {token.noun} ({error.verify_message})"
         except (OSError, http.client.HTTPException) as error:
             reason = client_tls.describe_error(error)
         except (ValueError, KeyError, TypeError, RecursionError):
             reason = "the response is not from a node that accepts join tokens"
         reasons.append(f"  {printable(server)}: {printable(reason)}")
     raise SetupError(
-        "\n".join(["cannot verify any server in the join token", *reasons]),
+        "\n".join([f"cannot verify any server in the {token.noun}", *reasons]),
         "check that the nodes run and that this host reaches their HTTP port; "
-        "`discovery tokens join` on a node prints a token with the current addresses and CA",
+        f"`{token.source}` on a node prints a token with the current addresses and CA",
     )
 
 
@@ -65,12 +65,12 @@ def _download_ca(server: str, context: ssl.SSLContext) -> str:
     url = urlsplit(server)
     connection = http.client.HTTPSConnection(url.hostname or "", url.port, timeout=CA_TIMEOUT_S, context=context)
     with contextlib.closing(connection):
-        connection.request("GET", CA_PATH)
+        connection.request("GET", trust.PATH)
         with connection.getresponse() as response:
             body = json.loads(response.read(CA_BYTES_MAX))
     if response.status == HTTPStatus.CONFLICT:
         raise InvalidInput(str(body["detail"]))
-    return str(body["ca"])
+    return str(body["ca"]) + str(body.get("trusted", ""))
 
 
 class Remote:
@@ -83,6 +83,7 @@ class Remote:
 
     def __init__(self, token: JoinToken, ca: str, first: str = "") -> None:
         self._token = token
+        self._ca = ca
         self._context = trusting(ca)
         self._servers = sorted(token.servers, key=lambda server: server != first)
 
@@ -103,10 +104,22 @@ class Remote:
         except (ValueError, KeyError, TypeError) as error:
             raise SetupError(f"cannot decode the response of {response.server}") from error
 
+    def describe(self) -> tuple[trust.Bundle, list[str]]:
+        """Return the cluster's CAs and the URLs of its members. This needs a valid token, but no particular rule."""
+        cluster, published = self._send("GET", f"{API}cluster"), self._send("GET", trust.PATH)
+        try:
+            members = [str(member["http"] or "") for member in cluster.json()["members"]]
+            return trust.read_bundle({"trusted": self._ca, **published.json()}), members  # 0.7.0 lacks the field
+        except (ValueError, KeyError, TypeError) as error:
+            raise SetupError(f"cannot decode the response of {cluster.server}") from error
+
     def _post(self, route: str, body: Mapping[str, str]) -> Response:
+        return self._send("POST", f"{API}join/{route}", json.dumps(body).encode())
+
+    def _send(self, method: str, path: str, body: bytes | None = None) -> Response:
         with Client(self._servers, self._token.secret, tls_context=lambda: self._context) as client:
             try:
-                response = client.send("POST", f"{API}join/{route}", json.dumps(body).encode())
+                response = client.send(method, path, body)
             except Unreachable as error:
                 raise SetupError(str(error), "check the nodes, then run this command again") from error
         if response.ok:
@@ -124,9 +137,8 @@ class Remote:
             reason = f"expired at {output.timestamp(token.expires)}"
         else:
             reason = "was revoked, or its secret is wrong"
-        flag = " --edge" if token.role == "edge" else ""
-        hint = f"run `discovery tokens join{flag}` on a node for a new one"
-        return Refused(f"the join token {printable(token.name)} {reason}", hint)
+        hint = f"run `{token.source}` on a node for a new one"
+        return Refused(f"the {token.noun} {printable(token.name)} {reason}", hint)
 
 
 def _member(id: str, raft: str, url: str) -> dict[str, str]:

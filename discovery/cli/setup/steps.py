@@ -114,7 +114,7 @@ def _resume_join(options: Options, token: JoinToken, progress: Progress) -> Loca
     daemon = _resume(options, is_edge=token.role == "edge")
     trusted = join_token.certificates(user_files.read_pem(daemon.layout.client_ca))
     pinned = next((pem for pem in trusted if join_token.fingerprint(pem) == token.fingerprint), None)
-    if pinned is None:
+    if (pinned := pinned or daemon.trust_again(token)) is None:
         raise SetupError("this host belongs to another cluster than the join token", _start_over(daemon.layout))
     _start(daemon, progress)
     if not daemon.is_edge and not daemon.votes():
