@@ -33,6 +33,7 @@ class AgentView(msgspec.Struct):
         locality: ``REGION/ZONE``, ``REGION`` or empty.
         lag_revisions: how many revisions it was behind at its last contact; null if unknown.
         last_contact_ms: the time since that contact; null if unknown.
+        ca: a digest of the CAs in its host's CA file, ``unwritable``, or empty if it does not update that file.
     """
 
     name: str
@@ -46,6 +47,7 @@ class AgentView(msgspec.Struct):
     status: Literal["alive", "failed"]
     lag_revisions: int | None
     last_contact_ms: int | None
+    ca: str
 
 
 class Agents(msgspec.Struct):
@@ -89,6 +91,7 @@ def _view(call: Call, agent: NodeRecord, lag: Lag) -> AgentView:
         status="alive" if agent_membership.is_alive(call.store, agent.name) else "failed",
         lag_revisions=lag.revisions,
         last_contact_ms=lag.contact_ms,
+        ca=agent.ca,
     )
 
 
@@ -168,6 +171,7 @@ AGENT: Final = Body(
         "locality": Field(Kind(_locality, TEXT.schema), "REGION/ZONE, REGION or empty"),
         "record": Field(_LINE, "The ID of the record of its host's services"),
         "boot": Field(_LINE, "The ID of its host's current boot"),
+        "ca": Field(_LINE, "The digest of the CAs in its host's CA file, or unwritable"),
         "datacenter": Field(_LINE, "Must be the cluster's datacenter"),
     }
 )

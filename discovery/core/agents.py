@@ -53,6 +53,8 @@ class AgentInfo(msgspec.Struct, frozen=True):
         locality: ``REGION/ZONE``, ``REGION`` or empty.
         record, boot: the IDs of its host record and of the host's current boot. If both differ from the registered
             ones, the host was replaced. Empty for an agent that keeps no record.
+        ca: the :func:`discovery.core.trust.digest` of the CAs in its host's CA file, or ``unwritable``. Empty for an
+            agent that does not update that file.
     """
 
     name: str
@@ -66,6 +68,7 @@ class AgentInfo(msgspec.Struct, frozen=True):
     locality: str = ""
     record: str = ""
     boot: str = ""
+    ca: str = ""
 
     @property
     def position(self) -> Position:

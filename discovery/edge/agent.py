@@ -6,6 +6,7 @@ These use connections of their own, so that a slow feed or a busy forwarder cann
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import math
 import random
@@ -20,11 +21,11 @@ import msgspec
 from aiohttp import hdrs
 
 from discovery.api.consul.protocol import names, records
-from discovery.api.edge.upstream import Request, Upstream
-from discovery.core import feature_levels
+from discovery.api.edge.upstream import Reply, Request, Upstream
+from discovery.core import feature_levels, trust
 from discovery.core.agents import AgentInfo, Registration
 from discovery.edge.replica import Replica
-from discovery.errors import NotApplied
+from discovery.errors import NotApplied, RegistryError
 from discovery.model import is_host_name
 from discovery.security import client_tls
 from discovery.system import host
@@ -100,6 +101,8 @@ class ClusterClient:
         self._upstream = Upstream(lambda: list(filter(usable, shuffled)), avoid_s=math.inf)
         self._token = token
         self._revision = revision
+        self._announced_ca = ""
+        self._bundle: trust.Bundle | None = None
 
     async def close(self) -> None:
         """Close the connections."""
@@ -108,31 +111,49 @@ class ClusterClient:
     async def register(self, agent: AgentInfo) -> str:
         """Register the agent and return its registration. Raises RegistryError."""
         fields = msgspec.structs.asdict(agent)
+        if not agent.ca:
+            del fields["ca"]
         if not agent.record:
             del fields["record"], fields["boot"]  # nodes of release 0.7.0 reject the fields
-        body = await self._send("PUT", f"/api/v1/agents/{agent.name}", msgspec.json.encode(fields))
+        reply = await self._send("PUT", f"/api/v1/agents/{agent.name}", msgspec.json.encode(fields))
         try:
-            return msgspec.json.decode(body, type=Registration).registration
+            return msgspec.json.decode(reply.body, type=Registration).registration
         except msgspec.MsgspecError as error:
             raise NotApplied(f"cannot decode the node's response: {error}") from None
 
     async def renew(self, name: str, registration: str) -> None:
         """Renew the agent's lease. Raises RegistryError."""
         body = msgspec.json.encode({"registration": registration, "revision": self._revision()})
-        await self._send("PUT", f"/api/v1/agents/{name}/heartbeat", body)
+        try:
+            reply = await self._send("PUT", f"/api/v1/agents/{name}/heartbeat", body)
+        except RegistryError:
+            self._announced_ca = ""
+            raise
+        self._announced_ca = reply.headers.get(trust.HEADER, "")
+
+    async def bundle(self) -> trust.Bundle | None:
+        """Return the CAs that the last heartbeat announced, fetching them if they are new; ``None`` if unknown."""
+        if self._announced_ca and (self._bundle is None or self._announced_ca != trust.digest(self._bundle.trusted)):
+            try:
+                self._bundle = trust.read_bundle(json.loads((await self._send("GET", trust.PATH, b"")).body))
+                self._announced_ca = trust.digest(self._bundle.trusted)
+            except (RegistryError, ValueError) as error:
+                logger.debug("cannot fetch the cluster's CAs, will retry after the next heartbeat: %s", error)
+                self._announced_ca = ""
+        return self._bundle if self._announced_ca else None
 
     async def post(self, path: str, body: bytes) -> bytes:
         """Post a report that is safe to repeat. Raises RegistryError."""
-        return await self._send("POST", path, body)
+        return (await self._send("POST", path, body)).body
 
-    async def _send(self, method: str, path: str, body: bytes) -> bytes:
+    async def _send(self, method: str, path: str, body: bytes) -> Reply:
         headers: dict[str, str] = {hdrs.CONTENT_TYPE: "application/json"}
         if token := self._token():
             headers[hdrs.AUTHORIZATION] = f"Bearer {token}"
         reply = await self._upstream.send(Request(method, path, headers, body, repeatable=True, attempt_s=ATTEMPT_S))
         if reply.status >= 300:
             raise reply.error()
-        return reply.body
+        return reply
 
 
 async def track_address(urls: Sequence[str], fallback: str, on_change: Callable[[str], None], replica: Replica) -> None:

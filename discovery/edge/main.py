@@ -46,6 +46,7 @@ from discovery.feed.frames import Sample
 from discovery.feed.server import FeedHub
 from discovery.lease.leadership import BackgroundTasks
 from discovery.node.agent_loop import AgentLoop
+from discovery.node.client_files import ClientFiles, find_ca_file
 from discovery.node.control import Control
 from discovery.node.frontend import Frontend, report_liveness
 from discovery.raft.driver import abort_process
@@ -236,6 +237,7 @@ class Edge:
         description = msgspec.structs.replace(self._frontend.agent, id=agent.load_id(Path(config.data_dir)))
         self._frontend.set_agent(self._host.identify(description))
         self._has_address = bool(config.agent.address)
+        self._client_files = ClientFiles(find_ca_file(config, settings.config_file))
         self._agent_loop = AgentLoop(self._describe, self._cluster)
         self._checks = checks.create(self._replica, config, self._address, self._post_results, self._on_fatal)
         self._replica.samples += [self._samples, self._checks.samples]
@@ -255,7 +257,7 @@ class Edge:
         return xds.create(self._replica, self._settings.config, self._frontend)
 
     def _describe(self) -> AgentInfo | None:
-        return self._frontend.agent if self._has_address else None
+        return self._client_files.describe(self._frontend.agent) if self._has_address else None
 
     def _address(self) -> str:
         return self._frontend.agent.address if self._has_address else ""
@@ -298,6 +300,8 @@ class Edge:
         self._tasks.spawn("cluster changes", self._register_on_change_loop())
         self._tasks.spawn("api", self._start_api())
         self._services.start(self._tasks)
+        following = self._client_files.run(self._replica.status, self._cluster.bundle, self._agent_loop.wake)
+        self._tasks.spawn("client files", following)
         self._tasks.spawn("saving", self._save_loop())
         gc.collect()
         gc.freeze()

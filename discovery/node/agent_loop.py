@@ -151,7 +151,7 @@ class AgentLoop:
         except InvalidInput:
             if not agent.record:
                 raise
-        registration = await self._transport.register(msgspec.structs.replace(agent, record="", boot=""))
+        registration = await self._transport.register(msgspec.structs.replace(agent, record="", boot="", ca=""))
         self._record_retry_in = RECORD_RETRY_RENEWALS
         return registration
 

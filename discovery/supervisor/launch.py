@@ -59,6 +59,7 @@ class NodeSettings(msgspec.Struct, frozen=True):
         dns: the workers' settings; see :mod:`discovery.dns.zone.settings`.
         liveness_slot: ``FD:SLOT``; see :mod:`discovery.system.liveness`.
         xds_fds: the listening sockets for xDS; empty if it is disabled.
+        config_file: the path of the configuration file, if there is one.
     """
 
     config: Config
@@ -72,6 +73,7 @@ class NodeSettings(msgspec.Struct, frozen=True):
     dns: dict[str, Any]
     liveness_slot: str = msgspec.field(default="", name="pulse")
     xds_fds: tuple[int, ...] = ()
+    config_file: bytes | None = None
 
 
 def _encode(settings: NodeSettings) -> str:
@@ -172,8 +174,9 @@ def load_static_records(config: Config) -> bytes:
 class Launcher:
     """Builds the command lines of one supervisor's children."""
 
-    def __init__(self, config: Config, sockets: Sockets, directory: Path) -> None:
+    def __init__(self, config: Config, sockets: Sockets, directory: Path, config_file: bytes | None = None) -> None:
         self.config = config
+        self._config_file = config_file
         self.sockets = sockets
         self.directory = directory
         self._feed = str(directory / FEED_SOCKET)
@@ -218,6 +221,7 @@ class Launcher:
             dns=self.settings(),
             liveness_slot=self._liveness_argument(NODE_SLOT),
             xds_fds=tuple(sock.fileno() for sock in self.sockets.xds),
+            config_file=self._config_file,
         )
         module = "discovery.edge" if self.config.edge.follow else "discovery.node"
         raft = [sock.fileno() for sock in self.sockets.raft]

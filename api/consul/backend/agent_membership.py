@@ -136,7 +136,7 @@ async def register(registry: Registry, agent: AgentInfo, actor: str) -> str:
     id = agent.id or names.node_id(agent.name)
     node = NodeRecord(
         agent.name, address, id, meta=agent.meta, role=agent.role, url=agent.url, version=agent.version,
-        locality=placement.to_consul(agent.locality), record=agent.record, boot=agent.boot,
+        locality=placement.to_consul(agent.locality), record=agent.record, boot=agent.boot, ca=agent.ca,
     )  # fmt: skip
     await registry.barrier()
     status = registry.status()

@@ -41,7 +41,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         left: the agent was removed. Its node lasts as long as it has services of remote clients.
         external: ``catalog/register`` created it at feature level 8. Older nodes show a passing ``serfHealth``.
         locality: in Consul's JSON form.
-        record, boot: as in :class:`discovery.core.agents.AgentInfo`.
+        record, boot, ca: as in :class:`discovery.core.agents.AgentInfo`.
         create, modify: the revisions of the key, filled in by :func:`read`.
     """
 
@@ -58,6 +58,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     locality: dict[str, str] = {}
     record: str = ""
     boot: str = ""
+    ca: str = ""
     create: int = 1
     modify: int = 1
 

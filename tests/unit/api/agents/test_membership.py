@@ -126,6 +126,7 @@ async def test_repeated_registration_and_heartbeats_write_nothing(client: Any, r
             "status": "alive",
             "lag_revisions": 7,
             "last_contact_ms": 5,
+            "ca": "",
         }
     ]
 
