@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Final
+import functools
+from typing import Final, Protocol
 
 import msgspec
 
+from discovery.core import trust
 from discovery.errors import Conflict, Unavailable
 from discovery.security.renewer import Renewer
 from discovery.system import user_files
@@ -14,21 +16,62 @@ OWN_CERTIFICATES: Final = (
     "Issue the host's certificate with your own CA, then add a node with `discovery members add`, or give an edge the "
     "CA certificate and a token (docs/security.md)"
 )
+_digest: Final = functools.lru_cache(1)(trust.digest)
 
 
 class Certificates(msgspec.Struct):
-    """The cluster's CA certificate and this node's HTTPS certificate chain, both PEM."""
+    """Public certificates, as PEM.
+
+    Args:
+        ca: the CA that signs certificates, which join tokens pin.
+        chain: this node's HTTPS certificate, followed by the links from earlier CAs.
+        trusted: the CAs that clients must trust.
+        former: the CAs that were dropped last.
+    """
 
     ca: str
     chain: str
+    trusted: str = ""
+    former: str = ""
+
+
+class Rotations(Protocol):
+    """What rotations have made of a node's credentials; see :class:`discovery.node.certificates.Certificates`."""
+
+    def former_authorities(self) -> str:
+        """Return the certificates of the CAs that were dropped last."""
+
+    def unfinished_command(self) -> str:
+        """Return the command that finishes a rotation in progress, or an empty string."""
+
+    def secret(self) -> bytes | None:
+        """Return the cluster secret in use."""
 
 
 class Authority:
     """The CA of a node that has its key. ``https_cert`` is the path of the node's HTTPS certificate."""
 
-    def __init__(self, renewer: Renewer, https_cert: str) -> None:
-        self._renewer, self._https_cert = renewer, https_cert
+    def __init__(self, renewer: Renewer, https_cert: str, rotations: Rotations) -> None:
+        self._renewer, self._https_cert, self._rotations = renewer, https_cert, rotations
         self.lifetime_s: Final = renewer.request.lifetime_s
+
+    @property
+    def digest(self) -> str:
+        """The digest of the CAs that clients must trust; empty if another CA issued the HTTPS certificate."""
+        report = self._renewer.report
+        return _digest(report.trusted) if self._https_cert in report.managed else ""
+
+    def refuse_during_rotation(self) -> None:
+        """Raise Conflict while a rotation is in progress, because a new node would get half of the credentials."""
+        if command := self._rotations.unfinished_command():
+            raise Conflict(f"nodes cannot join during a rotation: finish it with `{command}`, then join again")
+
+    def secret(self) -> str:
+        """Return the cluster secret, or an empty string. Raises Conflict if it is not text."""
+        secret = self._rotations.secret() or b""
+        if not secret.isascii() or b"\r" in secret:
+            raise Conflict("the cluster secret is not plain text: run `discovery secret rotate`, then join again")
+        return secret.decode()
 
     def certificates(self) -> Certificates:
         """Return the public certificates.
@@ -39,7 +82,8 @@ class Authority:
         """
         report = self._renewer.report
         if self._https_cert in report.managed:
-            return Certificates(report.ca, report.managed[self._https_cert].chain)
+            chain = report.managed[self._https_cert].chain
+            return Certificates(report.ca, chain, report.trusted, self._rotations.former_authorities())
         if report.error:
             raise Unavailable("this node cannot use its CA key or renew its certificate; see its log, or try another")
         raise Conflict(f"hosts cannot join: the cluster's CA did not issue the HTTPS certificate. {OWN_CERTIFICATES}")

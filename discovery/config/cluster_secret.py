@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import codecs
+import os
+from pathlib import Path
 from typing import Final
 
 from discovery.core import inputs
+from discovery.security.rotation import identify
 from discovery.system import user_files
 
 BYTES_MIN: Final = 16  # a shorter secret could be brute-forced from one recorded handshake
@@ -25,6 +28,25 @@ def read(path: str) -> bytes:
     if len(secret) < BYTES_MIN:
         raise user_files.InvalidFile(path, f"must contain at least {BYTES_MIN} bytes")
     return secret
+
+
+def stored_paths(data_dir: str) -> tuple[Path, Path]:
+    """Return the file of a secret that the node generated or received, and that of the ID of the one it replaces."""
+    return Path(data_dir, "tls", "cluster-secret"), Path(data_dir, "tls", "cluster-secret.replaces")
+
+
+def in_use(configured_file: str, data_dir: str) -> bytes | None:
+    """Return a node's secret, or ``None`` if it has none. Raises InvalidFile.
+
+    A rotation stores the secret in the data directory, because the configured file may be read-only. That secret counts
+    until the configured file changes.
+    """
+    configured = read(configured_file) if configured_file else None
+    stored, marker = stored_paths(data_dir)
+    is_replaced = configured is None or (
+        os.path.exists(marker) and user_files.read_text(marker).strip() == identify(configured)
+    )
+    return read(str(stored)) if is_replaced and os.path.exists(stored) else configured
 
 
 def differs_in_older_versions(path: str) -> bool:

@@ -319,8 +319,8 @@ def _check_secret(config: Config, raw: RawConfig) -> None:
 
 
 def read_secret(config: Config) -> bytes | None:
-    """Return the cluster secret, or ``None`` if no file is configured. Raises InvalidFile, which is a ValueError."""
-    return cluster_secret.read(config.raft.secret_file) if config.raft.secret_file else None
+    """Return the cluster secret, or ``None`` if the node has none. Raises InvalidFile, which is a ValueError."""
+    return cluster_secret.in_use(config.raft.secret_file, config.data_dir)
 
 
 def _check_peer_certificate(config: Config, raw: RawConfig) -> None:

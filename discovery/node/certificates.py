@@ -1,21 +1,25 @@
-"""A node's certificates: their renewal, and the pause of lease expiry while clients reject the HTTPS certificate."""
+"""A node's certificates: their renewal and rotation, and the pause of lease expiry while clients reject them."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from discovery.api.join.authority import Authority
 from discovery.config.schema import Config
+from discovery.errors import ConfigError, Unavailable
 from discovery.feed.frames import Sample
 from discovery.lease.leadership import Leadership
 from discovery.lease.pause import PAUSE_S_MAX, CertificatePause
+from discovery.node.keyrings import CaKeyring, Keyring, SecretKeyring
+from discovery.raft.transport.pool import Transport
 from discovery.security.cert_reloader import CertReloader
 from discovery.security.renewal import Request
 from discovery.security.renewer import Renewer
+from discovery.security.rotation import COMMANDS, Credential
 from discovery.security.server_tls import TlsFiles
 
 logger: Final = logging.getLogger(__name__)
@@ -24,25 +28,67 @@ PAUSE_POLL_S: Final = 0.2
 
 
 class Certificates:
-    """The peer certificate and the renewal of a node. The constructor renews expired certificates, and blocks.
+    """The credentials of a node. The constructor renews expired certificates, and blocks.
 
-    Invalid files do not prevent the start: the node can still serve DNS.
+    Invalid certificates do not prevent the start: the node can still serve DNS.
 
     Attributes:
         renewer: ``None`` without ``tls.ca_key``.
         peer: holds the peer certificate; ``None`` without mutual TLS.
         authority: what hosts need to join; ``None`` without ``tls.ca_key``.
+
+    Raises:
+        ConfigError: the cluster secret or the state of a rotation is unreadable.
     """
 
     def __init__(self, config: Config, leadership: Leadership) -> None:
         tls = config.tls
         paths = tuple(dict.fromkeys(filter(None, (tls.cert, config.http.cert))))
+        self._ca, self._secret = CaKeyring(config), SecretKeyring(config)
+        self.keyrings: Mapping[Credential, Keyring] = {"ca": self._ca, "secret": self._secret}
+        try:
+            self.secrets = self._secret.secrets()
+        except Unavailable as error:
+            raise ConfigError(f"cannot use the cluster secret: {error.detail}") from error
         self.renewer = Renewer(Request(tls.ca, tls.ca_key, paths, tls.cert_lifetime)) if tls.ca_key else None
+        self._ca.renewer = self.renewer
         files = TlsFiles(tls.cert, tls.key, tls.ca)
         self.peer = CertReloader(files, config.id, renewer=self.renewer) if tls.cert else None
-        self.authority = None if self.renewer is None else Authority(self.renewer, config.http.cert)
+        self.authority = None if self.renewer is None else Authority(self.renewer, config.http.cert, self)
         self._leadership = leadership
         self._is_pausing = False  # whether this node leads and its lease clock is stopped
+
+    def former_authorities(self) -> str:
+        """Return the certificates of the CAs that were dropped last."""
+        return self._ca.former
+
+    def unfinished_command(self) -> str:
+        """Return the command that finishes a rotation in progress, or an empty string."""
+        return next((COMMANDS[name] for name, keyring in self.keyrings.items() if keyring.journal is not None), "")
+
+    def secret(self) -> bytes | None:
+        """Return the cluster secret in use."""
+        return self.secrets[0]
+
+    def bundle_digest(self) -> str:
+        """Return the digest of the CAs that this node tells clients to trust, or an empty string."""
+        return "" if self.authority is None else self.authority.digest
+
+    async def activate(self, credential: Credential, transport: Transport, reloaders: Iterable[CertReloader]) -> None:
+        """Make new connections use the files of a credential. Raises Unavailable."""
+        if credential == "secret":
+            secrets = await asyncio.to_thread(self._secret.secrets)
+            if secrets[0] is None and self.secrets[0] is not None:
+                raise Unavailable("its file is missing")
+            self.secrets = secrets
+            transport.set_secrets(*secrets)
+            return
+        assert self.renewer is not None
+        await asyncio.to_thread(self.renewer.check)
+        for reloader in reloaders:
+            await asyncio.to_thread(reloader.reload)
+            if reloader.load_error:
+                raise Unavailable(reloader.load_error)
 
     async def pause_expiry(self, https: CertReloader) -> None:
         """Keep the lease clock stopped whenever clients reject the HTTPS certificate. Runs forever."""

@@ -27,7 +27,6 @@ import discovery
 from discovery.api import auth
 from discovery.api.consul.backend.check_reaper import CheckReaper
 from discovery.config.schema import Config
-from discovery.config.validation import read_secret
 from discovery.core.feature_levels import UnsupportedFeatureLevel, supported
 from discovery.definitions import record_file
 from discovery.definitions.host import Host
@@ -47,6 +46,7 @@ from discovery.node.dns_updates import UpdateHandler
 from discovery.node.frontend import Frontend, report_liveness
 from discovery.node.local_services import NodeTransport
 from discovery.node.relocation import Relocator
+from discovery.node.rotation import Rotator
 from discovery.node.sync_reaper import SyncReaper
 from discovery.raft.core.syncobj_patch import verify_source
 from discovery.raft.driver import abort_process
@@ -88,11 +88,12 @@ class Node:
         )
         self._certificates = Certificates(settings.config, self._registry.lead)
         self._registry.samples.append(self._certificates.samples)
-        self._raft = self._open_raft(_raft_config(settings, self._certificates.peer))
+        self._raft = self._open_raft(_raft_config(settings, self._certificates))
         self._registry.attach(self._raft)
         self._bootstrap = Bootstrap(self._registry, self._raft, Path(settings.config.data_dir), settings.config.restore)
         self._self_registration = _create_self_registration(settings, self._registry)
         self._frontend = Frontend(settings, self._registry, self._certificates.renewer)
+        self._rotator = Rotator(self._raft, self._registry, self._certificates, self._cert_reloaders())
         file = record_file.RecordFile(Path(settings.config.data_dir), settings.config.id, record_file.boot_id())
         self._host = Host(file, self._registry, self._hub.override)
         self._frontend.set_agent(self._host.identify(self._frontend.agent))
@@ -205,10 +206,11 @@ class Node:
         self._hub.set_workers(workers)
 
     def _reload(self, settings: dict[str, Any]) -> None:
-        """Reload the certificates and service files, and apply new DNS and log settings, after SIGHUP."""
+        """Reload the credentials and service files, and apply new DNS and log settings, after SIGHUP."""
         if self._certificates.renewer is not None:
             self._certificates.renewer.request_check()
         self._reload_certificates()
+        self._spawn("cluster secret", self._rotator.reload_secret())
         self._frontend.reload(settings, "node")
         self._services.reconciler.reload()
 
@@ -264,7 +266,7 @@ def check_compatibility(config: Config) -> None:
     data_dir.check_directory(Path(config.data_dir), config.id, config.zone, supported())
 
 
-def _raft_config(settings: NodeSettings, reloader: CertReloader | None) -> RaftConfig:
+def _raft_config(settings: NodeSettings, certificates: Certificates) -> RaftConfig:
     config = settings.config
     return RaftConfig(
         node=config.id,
@@ -273,8 +275,8 @@ def _raft_config(settings: NodeSettings, reloader: CertReloader | None) -> RaftC
         peers=config.peers,
         raft=settings.raft_address,
         http=settings.http_url,
-        secret=read_secret(config),
-        keeper=reloader,
+        secret=certificates.secret(),
+        keeper=certificates.peer,
         version=discovery.__version__,
         level=supported(),
     )

@@ -39,6 +39,7 @@ from discovery.raft.storage.data_dir import DataDirectory
 from discovery.raft.storage.snapshots import SnapshotStore
 from discovery.raft.storage.wal import Wal
 from discovery.raft.transport.handshake import SECRET_BYTES_MIN
+from discovery.raft.transport.pool import Transport
 from discovery.raft.transport.rpc import Handler
 from discovery.security.cert_reloader import CertReloader
 
@@ -281,12 +282,26 @@ class Raft:
         members: Configuration = await self._calls.wait(future)
         return members
 
+    async def reauthenticate(self) -> None:
+        """End every peer connection, after replacing those to members."""
+        await self._peers.reauthenticate()
+
     # -- status -------------------------------------------------------------------------------------------------------
 
     @property
     def node(self) -> str:
         """The id of this node."""
         return self._config.node
+
+    @property
+    def incarnation(self) -> str:
+        """The id of this node's data directory."""
+        return self._members.identity.incarnation
+
+    @property
+    def transport(self) -> Transport:
+        """The connections to the peers."""
+        return self._peers.transport
 
     def announce_backup(self) -> None:
         """Tell peers in the handshake that this node has a backup to restore. Call it before :meth:`start`."""

@@ -8,12 +8,13 @@ what to announce and what to store. Only the engine decides which peers count to
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Callable
 from typing import Final
 
 from discovery.core.feature_levels import UnsupportedFeatureLevel
-from discovery.errors import CorruptData, DiskFull, NotFound
+from discovery.errors import CorruptData, DiskFull, NotFound, RegistryError
 from discovery.raft.core.engine import Engine
 from discovery.raft.driver import Driver
 from discovery.raft.membership import Membership
@@ -32,6 +33,8 @@ _ANNOUNCE_RPC: Final = "raft.announce"
 _RPC_MESSAGES: Final = (messages.AppRequest, messages.AppResponse)
 _PING_RPC: Final = "raft.ping"
 _PING_TIMEOUT_S: Final = 2.0
+_REDIAL_RPC: Final = "raft.redial"
+_REDIAL_TIMEOUT_S: Final = 3.0
 _RETRY_S: Final = 1.0
 
 
@@ -63,6 +66,7 @@ class PeerManager:
         self.transport = Transport(members.node, self, members.announcement, members.addresses(), secret, cert_reloader)
         self.rpc = Rpc(members.node, self._send)
         self.rpc.on_request(_PING_RPC, lambda peer, payload: b"")
+        self.rpc.on_request(_REDIAL_RPC, self._on_redial_request)
         self.running: tuple[Engine, Driver] | None = None
         self.accepted: set[str] = set()
         """The connected nodes of this cluster. Only their messages reach the engine and the RPC handlers."""
@@ -87,6 +91,26 @@ class PeerManager:
         """Wait until the identity is stored."""
         if self._store_task is not None:
             await self._store_task
+
+    async def reauthenticate(self) -> None:
+        """End every connection, so that each peer must present a credential that is accepted now.
+
+        Members are connected anew first, one at a time, so that the cluster keeps its leader.
+        """
+        connections = self.transport.connections()
+        for connection in connections:
+            if connection.is_open and connection.peer in self._members.active.members:
+                if connection.dialed:
+                    self.transport.redial(connection.peer)
+                else:
+                    with contextlib.suppress(RegistryError):  # the new connection may come before the response
+                        await self.rpc.request(connection.peer, _REDIAL_RPC, b"", _REDIAL_TIMEOUT_S)
+                await asyncio.wait([connection.closed], timeout=_REDIAL_TIMEOUT_S)
+            connection.close()
+
+    def _on_redial_request(self, peer: str, payload: bytes) -> bytes:
+        self.transport.redial(peer)
+        return b""
 
     def _send(self, peer: str, message: messages.AppRequest | messages.AppResponse) -> bool:
         return self.transport.send(peer, [messages.frame(messages.encode(message))])

@@ -1,6 +1,6 @@
 """A small certificate authority (CA) for one cluster. It works on PEM bytes and does no I/O.
 
-This is the only module that uses ``cryptography``, and no long-running process imports it. Its certificates meet
+No long-running process imports this module, because ``cryptography`` costs memory. Its certificates meet
 the requirements of :mod:`discovery.security.server_tls`: they contain the node id as a DNS name, and are valid for both
 servers and clients.
 """
@@ -8,7 +8,9 @@ servers and clients.
 from __future__ import annotations
 
 import datetime
+import hashlib
 import ipaddress
+from collections.abc import Sequence
 from typing import Final
 
 import msgspec
@@ -24,6 +26,7 @@ from discovery.errors import InvalidInput
 
 DAYS_MAX: Final = 36_500
 DAY_S: Final = 86_400
+CA_DAYS: Final = 3650
 _SKEW: Final = datetime.timedelta(hours=1)
 """Certificates are backdated by this much to allow for clock skew."""
 _CURVE: Final = ec.SECP256R1  # signing takes 0.03 ms; RSA would block a node's event loop for milliseconds
@@ -77,16 +80,56 @@ def new_authority(name: str, days: int, now: float) -> Pair:
     if not 1 <= len(name) <= 64 or not name.isprintable():
         raise InvalidInput(f"the CA name must have 1..64 printable characters (got {name!r})")
     key = ec.generate_private_key(_CURVE())
-    subject = _name(name)
+    return _certify_authority(_name(name), key, key, days, now)
+
+
+def new_successor(authority: Pair, now: float) -> tuple[Pair, bytes]:
+    """Create a CA that replaces another, and their *link certificate*: the new public key, signed with the old key.
+
+    With the link in a server's chain, a client that trusts only the old CA verifies certificates of the new one. Both
+    CAs have one name, so the link is self-issued and a path length of 0 allows it (RFC 5280, section 6.1).
+
+    Raises:
+        InvalidInput: the CA is unusable or has expired.
+    """
+    old, old_key = _load_authority(authority, now)
+    identifier = x509.SubjectKeyIdentifier.from_public_key(old_key.public_key())
+    if not any(extension.value == identifier for extension in old.extensions):
+        raise InvalidInput("the CA certificate lacks the usual subject key identifier; replace it by hand")
+    key = ec.generate_private_key(_CURVE())
+    new, link = (_certify_authority(old.subject, key, signer, CA_DAYS, now) for signer in (key, old_key))
+    return new, link.cert
+
+
+def _certify_authority(
+    name: x509.Name, key: ec.EllipticCurvePrivateKey, signer: ec.EllipticCurvePrivateKey, days: int, now: float
+) -> Pair:
     usage = x509.KeyUsage(False, False, False, False, False, True, True, False, False)
-    public = key.public_key()
     builder = (
-        _builder(subject, subject, public, days, now)
+        _builder(name, name, key.public_key(), days, now)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(usage, critical=True)
-        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(public), critical=False)
+        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), critical=False)
     )
-    return _sign(builder, key, key)
+    return _sign(builder, key, signer)
+
+
+def extend_authority(authority: Pair, now: float) -> bytes:
+    """Return a certificate for the same CA that lasts twice as long from the same start.
+
+    The result depends only on the CA, so nodes that renew it independently get the same bytes (RFC 6979).
+
+    Raises:
+        InvalidInput: the CA is unusable or has expired.
+    """
+    old, key = _load_authority(authority, now)
+    start, end = old.not_valid_before_utc, old.not_valid_after_utc
+    serial = int.from_bytes(hashlib.sha256(old.tbs_certificate_bytes).digest()[:19], "big")
+    builder = x509.CertificateBuilder(
+        old.subject, old.subject, key.public_key(), serial, extensions=list(old.extensions)
+    ).not_valid_before(start)
+    builder = builder.not_valid_after(end + min(end - start, datetime.timedelta(days=DAYS_MAX)))
+    return builder.sign(key, hashes.SHA256(), ecdsa_deterministic=True).public_bytes(serialization.Encoding.PEM)
 
 
 def issue(authority: Pair, subject: Subject, days: float, now: float) -> Pair:
@@ -147,20 +190,54 @@ def is_issued_by(pem: bytes, authority: Pair) -> bool:
     return True
 
 
-def extend(authority: Pair, pem: bytes, days: float, now: float) -> bytes:
+def extend(authority: Pair, pem: bytes, days: float, now: float, addresses: Sequence[str] | None = None) -> bytes:
     """Return a certificate of this CA with new dates. Its key and names stay, so only one file has to be replaced.
+
+    Args:
+        addresses: replace its IP addresses.
 
     Raises:
         InvalidInput: the CA is unusable, has expired or did not sign the certificate.
     """
-    issuer, issuer_key = _load_authority(authority, now)
     if not is_issued_by(pem, authority):
         raise InvalidInput("the certificate was not issued by this CA")
     old = x509.load_pem_x509_certificate(pem)
-    builder = _builder(old.subject, issuer.subject, old.public_key(), days, now, issuer.not_valid_after_utc)
+    return _copy(authority, old, old.public_key(), days, now, addresses)
+
+
+def new_key() -> bytes:
+    """Return a private key for :func:`reissue`."""
+    return _key_pem(ec.generate_private_key(_CURVE()))
+
+
+def reissue(authority: Pair, pem: bytes, key: bytes, days: float, now: float) -> bytes:
+    """Return a certificate of this CA for ``key``, with the names of the first one in ``pem``. Raises InvalidInput."""
+    public = serialization.load_pem_private_key(key, password=None).public_key()
+    assert isinstance(public, ec.EllipticCurvePublicKey)
+    return _copy(authority, x509.load_pem_x509_certificate(pem), public, days, now)
+
+
+def _copy(
+    authority: Pair,
+    old: x509.Certificate,
+    public: CertificatePublicKeyTypes,
+    days: float,
+    now: float,
+    addresses: Sequence[str] | None = None,
+) -> bytes:
+    issuer, issuer_key = _load_authority(authority, now)
+    builder = _builder(old.subject, issuer.subject, public, days, now, issuer.not_valid_after_utc)
+    identifiers = (extension.value for extension in issuer.extensions)
+    if identifier := next((value for value in identifiers if isinstance(value, x509.SubjectKeyIdentifier)), None):
+        builder = builder.add_extension(x509.AuthorityKeyIdentifier(identifier.digest, None, None), critical=False)
     for extension in old.extensions:
-        if not isinstance(extension.value, x509.SubjectKeyIdentifier):
-            builder = builder.add_extension(extension.value, extension.critical)
+        value = extension.value
+        if isinstance(value, x509.SubjectAlternativeName) and addresses is not None:
+            names = [name for name in value if not isinstance(name, x509.IPAddress)]
+            names += [x509.IPAddress(_parse_address(text)) for text in addresses]
+            value = x509.SubjectAlternativeName(list(dict.fromkeys(names)))
+        if not isinstance(value, x509.SubjectKeyIdentifier | x509.AuthorityKeyIdentifier):
+            builder = builder.add_extension(value, extension.critical)
     return builder.sign(issuer_key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
 
@@ -257,10 +334,12 @@ def _builder(
 def _sign(
     builder: x509.CertificateBuilder, key: ec.EllipticCurvePrivateKey, issuer_key: ec.EllipticCurvePrivateKey
 ) -> Pair:
-    return Pair(
-        builder.sign(issuer_key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM),
-        key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()),
-    )
+    return Pair(builder.sign(issuer_key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM), _key_pem(key))
+
+
+def _key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
+    form = serialization.PrivateFormat.PKCS8
+    return key.private_bytes(serialization.Encoding.PEM, form, serialization.NoEncryption())
 
 
 def _describe(cert: x509.Certificate) -> Description:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import threading
 import time
 from collections.abc import Callable
 from typing import Final
@@ -48,6 +49,7 @@ class CertReloader:
         """The error from loading the current files, or an empty string."""
         self._loaded_stats = self._polled_stats = self._stat_files()
         self._warned_at = 0.0
+        self._loading = threading.Lock()  # so that an earlier reading cannot replace a later one
         self._reload_requested: asyncio.Event | None = None
         self.reload()
 
@@ -67,6 +69,10 @@ class CertReloader:
 
     def reload(self) -> None:
         """Read the files. This blocks, and does not affect open connections."""
+        with self._loading:
+            self._reload()
+
+    def _reload(self) -> None:
         self._loaded_stats = self._stat_files()
         try:
             new = self._load(self._files, self._name)

@@ -7,23 +7,22 @@ node's memory. An old node runs the newly installed version of this module, so b
 from __future__ import annotations
 
 import contextlib
-import os
 import sys
 import time
 from pathlib import Path
 
 import msgspec
 
-from discovery.core import join_token
+from discovery.core import trust
 from discovery.errors import InvalidInput
 from discovery.security import ca
 from discovery.security.renewal import Managed, Report, Request, renewal_time
 from discovery.security.server_tls import format_time
-from discovery.system import user_files
+from discovery.system import backup_file, user_files
 
 
 def renew(request: Request, now: float) -> Report:
-    """Replace the certificates that the CA issued and that are due. Errors are part of the report."""
+    """Renew the CA and the certificates that it issued, if they are due. Errors are part of the report."""
     try:
         bundle, key = (user_files.read_pem(path).encode() for path in (request.ca, request.ca_key))
         authority = ca.find_authority(bundle, key)
@@ -36,6 +35,10 @@ def renew(request: Request, now: float) -> Report:
         return Report(error=f"the CA is not valid before {format_time(root.begins)}; check this host's clock")
     if now >= root.expires:
         return Report(error=f"the CA expired on {format_time(root.expires)}; replace it (docs/security.md)")
+    if now >= (root.begins + root.expires) / 2:
+        with contextlib.suppress(OSError):  # the warnings before its expiry ask the operator to replace it
+            authority, bundle = _renew_authority(request.ca, bundle, authority, now)
+        root = ca.describe(authority.cert)[0]
     managed: dict[str, Managed] = {}
     errors = []
     for path in request.certificates:
@@ -48,7 +51,18 @@ def renew(request: Request, now: float) -> Report:
             errors.append(f"cannot replace {path}: {error.strerror}")
     if not managed and not errors:
         errors.append(f"the CA of {request.ca_key} did not issue {' or '.join(request.certificates)}")
-    return Report(authority.cert.decode(), root.expires, managed, "; ".join(errors))
+    return Report(authority.cert.decode(), root.expires, managed, "; ".join(errors), _public(bundle.decode()))
+
+
+def _renew_authority(path: str, bundle: bytes, authority: ca.Pair, now: float) -> tuple[ca.Pair, bytes]:
+    """Add a longer certificate for the CA's key to the bundle. The old one stays, because join tokens pin it."""
+    cert = ca.extend_authority(authority, now)
+    backup_file.replace(Path(path), cert + bundle)
+    return ca.Pair(cert, authority.key), cert + bundle
+
+
+def _public(text: str) -> str:
+    return "".join(trust.certificates(text))
 
 
 def _renew_file(path: str, authority: ca.Pair, lifetime_s: float, now: float) -> Managed | None:
@@ -65,26 +79,13 @@ def _renew_file(path: str, authority: ca.Pair, lifetime_s: float, now: float) ->
     renew_at = due(text)
     renewed = renew_at is not None and renew_at <= now
     if renewed:
-        old = join_token.certificates(text)[0]
+        old, *links = trust.certificates(text)
         text = text.replace(old, ca.extend(authority, old.encode(), lifetime_s / ca.DAY_S, now).decode(), 1)
-        _replace(Path(path).resolve(), text.encode())
-    return Managed("".join(join_token.certificates(text)), due(text), renewed)
-
-
-def _replace(path: Path, content: bytes) -> None:
-    """Replace a file atomically, keeping its mode. After a crash it has the old or the new content."""
-    temporary = path.with_name(f".{path.name}.new")
-    try:
-        temporary.unlink(missing_ok=True)
-        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-            os.fchmod(file.fileno(), path.stat().st_mode & 0o777)
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(path)  # if a crash undoes the rename, the next start renews again
-    finally:
-        with contextlib.suppress(OSError):
-            temporary.unlink()
+        for link in links:  # one that expires first would count as the end of the chain
+            if ca.describe(link.encode())[0].expires < ca.describe(text.encode())[0].expires:
+                text = text.replace(link, "", 1)
+        backup_file.replace(Path(path), text.encode())
+    return Managed(_public(text), due(text), renewed)
 
 
 if __name__ == "__main__":

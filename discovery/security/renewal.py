@@ -40,12 +40,14 @@ class Report(msgspec.Struct, frozen=True):
         ca: the CA certificate that the key belongs to, as PEM; empty if the key is unusable.
         managed: by path. Certificates of other CAs are left out.
         error: why a renewal failed or would fail; empty if none did.
+        trusted: all certificates in the CA file, as PEM.
     """
 
     ca: str = ""
     ca_expires: float = 0.0
     managed: dict[str, Managed] = {}
     error: str = ""
+    trusted: str = ""
 
 
 def renewal_time(begins: float, expires: float, ca_expires: float, lifetime_s: float, now: float) -> float | None:

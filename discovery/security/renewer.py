@@ -6,12 +6,14 @@ import asyncio
 import logging
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable
 from typing import Final
 
 import msgspec
 
+from discovery.errors import Unavailable
 from discovery.security.renewal import Report, Request
 
 _log: Final = logging.getLogger(__name__)
@@ -24,19 +26,29 @@ TIMEOUT_S: Final = 30.0
 
 def run_child(request: Request) -> Report:
     """Run the renewal process and return its report. Blocks."""
-    command = [sys.executable, "-P", "-m", "discovery.security.renew", msgspec.json.encode(request).decode()]
+    try:
+        return msgspec.json.decode(run_module("renew", msgspec.json.encode(request).decode()), type=Report)
+    except Unavailable as error:
+        return Report(error=error.detail)
+    except msgspec.MsgspecError as error:
+        return Report(error=f"cannot decode the output of the renew process: {error}")
+
+
+def run_module(name: str, *arguments: str, stdin: bytes = b"") -> bytes:
+    """Run a module of this package in a child process, and return its output. Blocks. Raises Unavailable."""
+    command = [sys.executable, "-P", "-m", f"discovery.security.{name}", *arguments]
     try:
         result = subprocess.run(  # noqa: S603 -- this interpreter and a fixed module
-            command, stdin=subprocess.DEVNULL, capture_output=True, timeout=TIMEOUT_S, check=False
+            command, input=stdin, capture_output=True, timeout=TIMEOUT_S, check=False
         )
-        return msgspec.json.decode(result.stdout, type=Report)
     except subprocess.TimeoutExpired:
-        return Report(error=f"the renewal process timed out after {TIMEOUT_S:.0f} s")
+        raise Unavailable(f"the {name} process timed out after {TIMEOUT_S:.0f} s") from None
     except OSError as error:
-        return Report(error=f"cannot start the renewal process: {error.strerror}")
-    except msgspec.MsgspecError:
+        raise Unavailable(f"cannot start the {name} process: {error.strerror}") from error
+    if result.returncode:
         reason = result.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-        return Report(error=f"the renewal process exited with code {result.returncode}: {reason}")
+        raise Unavailable(f"the {name} process exited with code {result.returncode}: {reason}")
+    return result.stdout
 
 
 class Renewer:
@@ -48,6 +60,7 @@ class Renewer:
 
     Attributes:
         report: the result of the last attempt.
+        lock: held by whichever thread changes the files.
     """
 
     def __init__(
@@ -60,6 +73,7 @@ class Renewer:
         self.request: Final = request
         self._clock, self._renew = clock, renew
         self.report = Report()
+        self.lock: Final = threading.RLock()
         self._checked_at = self._next_check_at = self._logged_at = 0.0
         self._check_requested = False
         self.check()
@@ -80,8 +94,9 @@ class Renewer:
     def check(self) -> bool:
         """Renew the certificates that are due, and return whether a file was replaced. Blocks."""
         self._check_requested = False
-        previous, report = self.report, self._renew(self.request)
-        self.report, now = report, self._clock()
+        with self.lock:
+            previous, report = self.report, self._renew(self.request)
+            self.report, now = report, self._clock()
         times = [now + CHECK_INTERVAL_S, *(item.renew_at for item in report.managed.values() if item.renew_at)]
         if report.error:
             times.append(now + min(RETRY_S_MAX, max(1.0, self.request.lifetime_s / 20)))

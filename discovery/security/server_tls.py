@@ -11,13 +11,14 @@ from __future__ import annotations
 
 import contextlib
 import math
+import re
 import ssl
 import time
 from typing import Any, Final, Literal, NoReturn
 
 import msgspec
 
-from discovery.security.pem_files import normalized
+from discovery.security.pem_files import in_memory, normalized
 from discovery.system import user_files
 
 Part = Literal["cert", "key", "ca"]
@@ -25,6 +26,7 @@ Part = Literal["cert", "key", "ca"]
 EXPIRY_WARNING_S: Final = 30 * 24 * 3600.0
 _DAY_S: Final = 24 * 3600
 _NO_CHECK_TIME: Final = 0x200000  # X509_V_FLAG_NO_CHECK_TIME, which the ssl module does not export
+_KEY: Final = re.compile(r"-----BEGIN ([A-Z ]*PRIVATE KEY)-----.*?-----END \1-----\n", re.DOTALL)
 _HANDSHAKE_ROUNDS_MAX: Final = 8  # a handshake needs three flights
 
 
@@ -156,7 +158,18 @@ def _load_pair(context: ssl.SSLContext, files: TlsFiles) -> None:
     except _Encrypted:
         raise InvalidCertificate("key", f"{files.key} is encrypted; remove its passphrase") from None
     except (ssl.SSLError, OSError) as error:
-        _raise_pair_error(files, error)
+        if not _load_last_key(context, files):
+            _raise_pair_error(files, error)
+
+
+def _load_last_key(context: ssl.SSLContext, files: TlsFiles) -> bool:
+    """Try the last key of the file, which holds the old and the new one while a rotation replaces the certificate."""
+    with contextlib.suppress(OSError, user_files.InvalidFile, _Encrypted):
+        for match in list(_KEY.finditer(user_files.read_pem(files.key)))[1:][-1:]:
+            with normalized(files.cert) as cert, in_memory(match[0].encode()) as key:
+                context.load_cert_chain(cert, key, password=_no_password)
+            return True
+    return False
 
 
 def _load_authorities(context: ssl.SSLContext, files: TlsFiles) -> None:

@@ -15,6 +15,8 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from discovery.security import rotation
+
 LAG_ENTRIES_MAX: Final = 1_000  # a smaller lag is normal under load
 CLOCK_SKEW_S_MAX: Final = 5.0  # the Date header has a resolution of one second, and responses take time
 BACKUP_OVERDUE_S_MAX: Final = 600.0
@@ -309,6 +311,16 @@ def _check_certificates(view: ClusterView) -> Iterator[Finding]:
                 )
 
 
+def _check_rotations(view: ClusterView) -> Iterator[Finding]:
+    for credential, name in rotation.NAMES.items():
+        samples = (sample for node in view.reachable for sample in node.metrics.get("discovery_rotation_phase", ()))
+        if phase := max((value for labels, value in samples if labels.get("credential") == credential), default=0):
+            what = f"is rotating its {name} (phase {phase:.0f} of 3), and nodes cannot join until that ends"
+            yield Finding(
+                "advice", "", what, f"if no command is running, finish with `{rotation.COMMANDS[credential]}`"
+            )
+
+
 def _expiries(node: NodeReport) -> list[tuple[float, list[str]]]:
     """Group a node's certificates by expiry time, because Raft and HTTPS often use the same one."""
     uses: dict[float, list[str]] = {}
@@ -469,6 +481,7 @@ RULES: Final[tuple[Callable[[ClusterView], Iterator[Finding]], ...]] = (
     _check_stale_dns,
     _check_access,
     _check_certificates,
+    _check_rotations,
     _check_processes,
     _check_cluster_size,
     _check_replication_lag,

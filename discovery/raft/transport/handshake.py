@@ -12,10 +12,14 @@ A proof is an HMAC-SHA256, keyed with the cluster secret, of the role, both ids,
 cannot be replayed, reflected or moved to another connection. Without a secret the proofs are empty. Over TLS, the
 peer's id must also be a DNS name in its certificate. With neither, the transport accepts only loopback peers.
 
+During a rotation, a node proves the secret that it uses and accepts proofs of a second one. Over TLS, that may be none.
+
 With a secret but without TLS (protocol 2), every later frame carries a tag (:class:`FrameMac`) under per-connection
 keys. An attacker on the path cannot alter, replay, reorder or drop a frame undetected. Only TLS encrypts frames.
 
 An *announcement* is a node's metadata: its ids, addresses, version and member list.
+
+Instead of ``Hello``, any node may send ``KeyQuery(to)``. The response is the listener's public key for sealed messages.
 """
 
 from __future__ import annotations
@@ -75,7 +79,13 @@ class Accepted(msgspec.Struct, frozen=True, array_like=True, tag="accepted"):
     """The listener's confirmation, after which messages may be sent."""
 
 
-_Frame = Hello | Welcome | Proof | Accepted
+class KeyQuery(msgspec.Struct, frozen=True, array_like=True, tag="key?"):
+    """A request for the public key of the node ``to``. The response is the bare key."""
+
+    to: str
+
+
+_Frame = Hello | Welcome | Proof | Accepted | KeyQuery
 _encoder: Final = msgspec.msgpack.Encoder()
 _decoder: Final = msgspec.msgpack.Decoder(_Frame)
 _announcement_decoder: Final = msgspec.msgpack.Decoder(Announcement)
@@ -133,12 +143,17 @@ class FrameMac:
 
 
 class Handshake(abc.ABC):
-    """The logic common to both sides. :attr:`peer` is set once the peer is authenticated, :attr:`done` at the end."""
+    """The logic common to both sides. :attr:`peer` is set once the peer is authenticated, :attr:`done` at the end.
+
+    Attributes:
+        other_secrets: those that the peer may prove instead of this node's.
+    """
 
     def __init__(self, node: str, announcement: Announcement, secret: bytes | None, nonce: bytes) -> None:
         self._node = node
         self._announcement = encode_announcement(announcement)
-        self._secret = secret
+        self._secret = self._peer_secret = secret
+        self.other_secrets: tuple[bytes | None, ...] = ()
         self._nonce = nonce
         self._peer_nonce = b""
         self._certificate_names: frozenset[str] | None = None
@@ -184,31 +199,35 @@ class Handshake(abc.ABC):
         """Return the (send, receive) MACs for later frames, or ``None`` with TLS or without a secret."""
         if self._secret is None or self.protocol != PROTOCOL_TAGGED:
             return None
-        dialing = isinstance(self, Dialer)
-        ids = (self._node, self.peer_id) if dialing else (self.peer_id, self._node)
-        dialer_mac, listener_mac = (FrameMac(self._mac(f"{role} frames", *ids)) for role in ("dialer", "listener"))
-        return (dialer_mac, listener_mac) if dialing else (listener_mac, dialer_mac)
+        assert self._peer_secret is not None
+        own, peer = ("dialer", "listener") if isinstance(self, Dialer) else ("listener", "dialer")
+        send, receive = self._mac(self._secret, f"{own} frames"), self._mac(self._peer_secret, f"{peer} frames")
+        return FrameMac(send), FrameMac(receive)
 
     @abc.abstractmethod
     def _on_frame(self, frame: _Frame) -> bytes | None:
         """Process a decoded frame and return the payload of the response, if any."""
 
-    def _proof(self, role: str, dialer: str, listener: str, announcement: bytes) -> bytes:
-        return b"" if self._secret is None else self._mac(role, dialer, listener, announcement)
+    def _proof(self, secret: bytes | None, role: str, announcement: bytes) -> bytes:
+        return b"" if secret is None else self._mac(secret, role, announcement)
 
-    def _mac(self, role: str, dialer: str, listener: str, announcement: bytes = b"") -> bytes:
-        assert self._secret is not None
-        nonces = (self._nonce, self._peer_nonce) if self._node == dialer else (self._peer_nonce, self._nonce)
+    def _mac(self, secret: bytes, role: str, announcement: bytes = b"") -> bytes:
+        sides = [(self._node.encode(), self._nonce), (self.peer_id.encode(), self._peer_nonce)]
+        (dialer, dialer_nonce), (listener, listener_nonce) = sides if isinstance(self, Dialer) else sides[::-1]
         tag = b"discovery-peer-%d" % self.protocol
-        parts = (tag, role.encode(), dialer.encode(), listener.encode(), *nonces, announcement)
+        parts = (tag, role.encode(), dialer, listener, dialer_nonce, listener_nonce, announcement)
         text = b"".join(len(part).to_bytes(4, "big") + part for part in parts)
-        return hmac.new(self._secret, text, hashlib.sha256).digest()
+        return hmac.new(secret, text, hashlib.sha256).digest()
 
-    def _check_proof(self, expected: bytes, proof: bytes) -> None:
-        if not hmac.compare_digest(expected, proof):
-            raise Refused(
-                "does not know the cluster secret" if self._secret else "uses a cluster secret, but this node has none"
-            )
+    def _check_proof(self, role: str, announcement: bytes, proof: bytes) -> None:
+        others = [other for other in self.other_secrets if other is not None or self._certificate_names is not None]
+        for secret in (self._secret, *others):
+            if hmac.compare_digest(self._proof(secret, role, announcement), proof):
+                self._peer_secret = secret
+                return
+        raise Refused(
+            "does not know the cluster secret" if self._secret else "uses a cluster secret, but this node has none"
+        )
 
     def _accept_announcement(self, announcement: bytes) -> None:
         peer = decode_announcement(announcement)
@@ -237,27 +256,29 @@ class Dialer(Handshake):
         if frame.node != self.peer_id:
             raise Refused(f"is {frame.node} and not {self.peer_id}: the address leads to another node")
         self._peer_nonce = _validate_nonce(frame.nonce, self._nonce)
-        self._check_proof(self._proof("listener", self._node, self.peer_id, frame.announcement), frame.proof)
+        self._check_proof("listener", frame.announcement, frame.proof)
         self._accept_announcement(frame.announcement)
-        return _encoder.encode(
-            Proof(self._announcement, self._proof("dialer", self._node, self.peer_id, self._announcement)),
-        )
+        return _encoder.encode(Proof(self._announcement, self._proof(self._secret, "dialer", self._announcement)))
 
 
 class Listener(Handshake):
-    """The accepting side. ``peers`` holds the ids that may dial it."""
+    """The accepting side. ``peers`` holds the ids that may dial it, and ``public_key`` answers a KeyQuery."""
 
     def __init__(
         self, node: str, peers: Container[str], announcement: Announcement, secret: bytes | None, nonce: bytes
     ) -> None:
         super().__init__(node, announcement, secret, nonce)
         self._peers = peers
+        self.public_key = b""
 
     def _on_frame(self, frame: _Frame) -> bytes | None:
         if isinstance(frame, Hello) and not self.peer_id:
             return self._welcome(frame)
+        if isinstance(frame, KeyQuery) and frame.to == self._node and self.public_key:
+            key, self.public_key = self.public_key, b""  # one response per connection
+            return key
         if isinstance(frame, Proof) and self.peer_id and not self.done:
-            self._check_proof(self._proof("dialer", self.peer_id, self._node, frame.announcement), frame.proof)
+            self._check_proof("dialer", frame.announcement, frame.proof)
             self._accept_announcement(frame.announcement)
             self.done = True
             return _encoder.encode(Accepted())
@@ -275,7 +296,7 @@ class Listener(Handshake):
         self.peer_id = hello.node
         self._check_name()
         self._peer_nonce = _validate_nonce(hello.nonce, self._nonce)
-        proof = self._proof("listener", self.peer_id, self._node, self._announcement)
+        proof = self._proof(self._secret, "listener", self._announcement)
         return _encoder.encode(Welcome(self._node, self._nonce, self._announcement, proof))
 
 

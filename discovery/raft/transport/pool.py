@@ -20,16 +20,20 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final, Protocol
 
+import msgspec
+
 from discovery import limits
 from discovery.raft.protocol import messages
 from discovery.raft.protocol.bootstrap import Announcement
 from discovery.raft.transport.connection import Connection
-from discovery.raft.transport.handshake import NONCE_BYTES, Dialer, Listener, Refused
+from discovery.raft.transport.handshake import NONCE_BYTES, Dialer, KeyQuery, Listener, Refused
 from discovery.raft.transport.tls import TlsStream
 from discovery.security.cert_reloader import CertReloader
 
 _log: Final = logging.getLogger(__name__)
 _DIAL_TIMEOUT_S: Final = 1.0
+_KEY_QUERY_TIMEOUT_S: Final = 5.0
+_PUBLIC_KEY_BYTES: Final = 32
 _REDIAL_S: Final = (0.05, 0.2)
 _SLOW_REDIAL_S: Final = (2.0, 4.0)
 _FOREIGN_REDIAL_S: Final = (60.0, 120.0)
@@ -65,6 +69,9 @@ class Transport:
         secret: the cluster secret, or ``None``.
         cert_reloader: provides this node's certificate; ``None`` disables TLS. Without TLS or a secret, only loopback
             peers are accepted.
+
+    Attributes:
+        public_key: what :meth:`fetch_public_key` returns for this node; empty if it has none.
     """
 
     def __init__(
@@ -81,6 +88,9 @@ class Transport:
         self._announce = announce
         self._addresses = {peer: tuple(candidates) for peer, candidates in addresses.items() if peer != node}
         self._secret = secret
+        self._other_secrets: tuple[bytes | None, ...] = ()
+        self.public_key = b""
+        self._redials: dict[str, asyncio.Future[None]] = {}
         self._cert_reloader = cert_reloader
         self._connections: dict[str, Connection] = {}
         self._handshakes: dict[Connection, None] = {}
@@ -111,6 +121,39 @@ class Transport:
         if self._cert_reloader is None or (current := self._cert_reloader.current) is None:
             return None
         return TlsStream(current.server if server else current.client, server=server)
+
+    def set_secrets(self, secret: bytes | None, *others: bytes | None) -> None:
+        """Set the secret that new connections prove, and the others that they accept."""
+        self._secret, self._other_secrets = secret, others
+
+    def connections(self) -> list[Connection]:
+        """Return all connections, including those with an unfinished handshake."""
+        return [*self._connections.values(), *self._handshakes]
+
+    def redial(self, peer: str) -> None:
+        """Replace the connection that this node dialed. It stays in use until the new one is open."""
+        if (request := self._redials.get(peer)) is not None and not request.done():
+            request.set_result(None)
+
+    async def fetch_public_key(self, peer: str, address: str) -> bytes:
+        """Connect to a peer's address and return the public key of whoever listens there.
+
+        A stolen certificate or secret lets a host connect in a member's name, but not answer at its address.
+
+        Raises:
+            OSError, EOFError: there was no valid response.
+        """
+        host, _, port = address.rpartition(":")
+        credentials = None if self._cert_reloader is None else self._cert_reloader.current
+        context = None if credentials is None else credentials.client
+        query = msgspec.msgpack.encode(KeyQuery(peer))
+        async with asyncio.timeout(_KEY_QUERY_TIMEOUT_S):
+            reader, writer = await asyncio.open_connection(host.strip("[]"), int(port), ssl=context)
+            try:
+                writer.write(len(query).to_bytes(4, "big") + query)
+                return (await reader.readexactly(4 + _PUBLIC_KEY_BYTES))[4:]
+            finally:
+                writer.transport.abort()
 
     @property
     def peers(self) -> frozenset[str]:
@@ -150,6 +193,7 @@ class Transport:
         """Replace the set of peers. Those in ``slow_peers`` are redialed less often."""
         for peer in set(self._addresses) - set(addresses):
             del self._addresses[peer]
+            self._redials.pop(peer, None)
             dialer = self._dialers.pop(peer, None)
             if dialer is not None:
                 dialer.cancel()
@@ -178,8 +222,8 @@ class Transport:
         for task in dialers:
             task.cancel()
         await asyncio.gather(*dialers, return_exceptions=True)
-        closed_futures = [connection.closed for connection in (*self._connections.values(), *self._handshakes)]
-        for connection in (*self._connections.values(), *self._handshakes):
+        closed_futures = [connection.closed for connection in self.connections()]
+        for connection in self.connections():
             connection.close()
         if closed_futures:
             await asyncio.wait(closed_futures, timeout=1.0)
@@ -267,8 +311,9 @@ class Transport:
     # -- internals ----------------------------------------------------------------------------------------------
 
     def _accept(self) -> Connection:
-        nonce = os.urandom(NONCE_BYTES)
-        return Connection(self, Listener(self._node, self._addresses, self._announce(), self._secret, nonce))
+        listener = Listener(self._node, self._addresses, self._announce(), self._secret, os.urandom(NONCE_BYTES))
+        listener.other_secrets, listener.public_key = self._other_secrets, self.public_key
+        return Connection(self, listener)
 
     def _start_dialer(self, peer: str) -> None:
         """Start dialing if this node has the lower id, so that each pair has one connection."""
@@ -282,11 +327,18 @@ class Transport:
         while not self._stopping:
             addresses = self._addresses[peer]
             connection = await self._dial(peer, addresses[attempt % len(addresses)])
-            if connection is not None:
-                await asyncio.shield(connection.closed)
+            if connection is not None and await self._is_redialed(peer, connection):
+                continue
             attempt = 0 if connection is not None and connection.peer else attempt + 1
             wait = _SLOW_REDIAL_S if peer in self._slow_peers else _REDIAL_S
             await asyncio.sleep(random.uniform(*wait))  # noqa: S311 -- jitter, not security
+
+    async def _is_redialed(self, peer: str, connection: Connection) -> bool:
+        """Wait until a connection is closed or :meth:`redial` asks for another, and return whether it asked."""
+        request = self._redials[peer] = asyncio.get_running_loop().create_future()
+        await asyncio.wait([connection.closed, request], return_when=asyncio.FIRST_COMPLETED)
+        del self._redials[peer]
+        return request.done()
 
     async def _notify_loop(self, peer: str, address: str) -> None:
         """Dial until the replaced member has received the announcement."""
@@ -306,8 +358,9 @@ class Transport:
         loop = asyncio.get_running_loop()
 
         def create_protocol() -> Connection:
-            nonce = os.urandom(NONCE_BYTES)
-            return Connection(self, Dialer(self._node, peer, self._announce(), self._secret, nonce))
+            dialer = Dialer(self._node, peer, self._announce(), self._secret, os.urandom(NONCE_BYTES))
+            dialer.other_secrets = self._other_secrets
+            return Connection(self, dialer)
 
         with contextlib.suppress(OSError, TimeoutError, UnicodeError):
             async with asyncio.timeout(_DIAL_TIMEOUT_S):

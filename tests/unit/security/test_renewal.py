@@ -101,8 +101,27 @@ def test_certificate_of_another_ca_is_left_alone(tmp_path: Path) -> None:
     assert host.cert.read_bytes() == foreign
 
 
-def test_renewal_stops_at_the_expiry_of_the_ca(tmp_path: Path) -> None:
+def test_ca_renews_itself_identically_on_every_node(tmp_path: Path) -> None:
+    host = Host(tmp_path, ca_days=10)
+    renewer, start = host.renewer(), host.now
+    assert host.ca.read_bytes() == host.root.cert
+    bundles = set()
+    for days in (6, 7):
+        host.ca.write_bytes(host.root.cert)
+        host.now = start + days * ca.DAY_S
+        renewer.check()
+        bundles.add(renewer.report.trusted)
+    assert bundles == {host.ca.read_text()}
+    assert ca.is_issued_by(host.cert.read_bytes(), host.root)
+    for days in range(8, 100, 4):
+        host.now = start + days * ca.DAY_S
+        renewer.check()
+        assert server_tls.load(host.files, "n1").expires == host.now + LIFETIME_S
+
+
+def test_renewal_stops_at_the_expiry_of_a_ca_that_cannot_be_replaced(tmp_path: Path) -> None:
     host = Host(tmp_path, ca_days=1)
+    (tmp_path / ".ca.new").mkdir()
     host.now += ca.DAY_S - 100
     renewer = host.renewer()
     assert host.described().expires == host.now + 100

@@ -95,6 +95,11 @@ CASES: list[tuple[ClusterView, dict[str, str], dict[str, str]]] = [
     (view_with(n2=node("n2", **metric("dns_stale", 1, worker="0"))), {"n2": "stale"}, {}),
     (view_with(n2=node("n2", **metric("tls_certificate_unfit", 1))), {"n2": "cannot load its new certificate"}, {}),
     (view_with(n2=node("n2", **metric("tls_certificate_renewal_failing", 1))), {"n2": "cannot renew its"}, {}),
+    (
+        view_with(n2=node("n2", metrics={"discovery_rotation_phase": [({"credential": "ca"}, 2)]})),
+        {},
+        {"": "rotating its CA"},
+    ),
     (view_with(n2=node("n2", **metric("lease_expiry_paused", 1))), {"n2": "has paused lease expiry"}, {}),
     (view_with(n2=node("n2", **metric(EXPIRY, NOW - 1))), {"n2": "has expired"}, {}),
     (view_with(n2=node("n2", **metric(EXPIRY, NOW + 9.5 * DAY_S))), {}, {"n2": "expires in 9 days"}),

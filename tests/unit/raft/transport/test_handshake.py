@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import pickle
 
 import msgspec
@@ -52,6 +53,25 @@ def test_different_secrets_are_refused(one, other):
         run_handshake(left, right)
     assert not left.done
     assert not right.done
+
+
+@pytest.mark.parametrize("old", [SECRET, None])
+@pytest.mark.parametrize("dialer_is_ahead", [False, True])
+def test_peers_in_adjacent_phases_of_a_rotation_connect(old, dialer_is_ahead):
+    new = b"the secret that replaces it"
+    phases = [(old,), (old, new), (new, old), (new,)]
+    for pair in itertools.pairwise(phases):
+        first, second = pair[::-1] if dialer_is_ahead else pair
+        one, other = dialer(first[0]), listener(second[0])
+        one.other_secrets, other.other_secrets = first[1:], second[1:]
+        if old is None:  # a first secret is introduced only over TLS
+            one.set_certificate_names(frozenset({"n2"}))
+            other.set_certificate_names(frozenset({"n1"}))
+        run_handshake(one, other)
+        assert (one.done, other.done) == (True, True)
+        if old is not None:
+            for sender, receiver in zip(one.frame_macs(), other.frame_macs()[::-1], strict=True):
+                assert sender.tag(b"frame") == receiver.tag(b"frame")
 
 
 def test_proof_cannot_be_replayed_on_another_connection():
