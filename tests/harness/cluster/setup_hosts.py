@@ -38,6 +38,8 @@ class Machine:
     def __init__(self, network: Hosts, number: int, name: str, folder: Path) -> None:
         self.network, self.number, self.name, self.folder = network, number, name, folder
         self.address = network.address(number)
+        self.environment = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "HOME": str(folder / "home")}
+        self._started: list[subprocess.Popen[bytes]] = []
         for directory in ("lib", "home"):
             (folder / directory).mkdir(parents=True)
         run(*network.prefix(number), "ip", "route", "add", "default", "via", f"{NETWORK}.254")
@@ -45,16 +47,34 @@ class Machine:
         boot = [*network.prefix(number), *unshare, "bash", "-ec", _BOOT, "boot", name, str(folder)]
         self._process = subprocess.Popen(boot, stdin=subprocess.DEVNULL)  # noqa: S603
 
-    def shell(self, command: str, *, as_user: bool = False) -> subprocess.CompletedProcess[str]:
-        """Run a shell command as root, or with ``as_user`` as user 1000 without capabilities."""
+    def _argv(self, command: str, as_user: bool) -> list[str]:
         eventually((self.folder / "booted").exists, TIMEOUT_S, f"the start of {self.name}")
         enter = ["nsenter", f"--target={children(self._process.pid)[0]}", "--mount", "--pid", "--net", "--uts"]
         user = ["unshare", "--map-user=1000", "--map-group=1000"] if as_user else []
-        environment = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "HOME": str(self.folder / "home")}
+        return [*enter, *user, "bash", "-c", f"cd; {command}"]
+
+    def shell(self, command: str, *, as_user: bool = False) -> subprocess.CompletedProcess[str]:
+        """Run a shell command as root, or with ``as_user`` as user 1000 without capabilities."""
         return subprocess.run(  # noqa: S603
-            [*enter, *user, "bash", "-c", f"cd; {command}"], env=environment, stdin=subprocess.DEVNULL,
+            self._argv(command, as_user), env=self.environment, stdin=subprocess.DEVNULL,
             capture_output=True, text=True, timeout=TIMEOUT_S, check=False,
         )  # fmt: skip
+
+    def start(self, command: str, log: str) -> subprocess.Popen[bytes]:
+        """Start a shell command that runs until :meth:`power_off`. Its output goes to ``log`` in ``folder``."""
+        with (self.folder / log).open("ab") as file:
+            process = subprocess.Popen(  # noqa: S603
+                self._argv(command, False), env=self.environment, stdin=subprocess.DEVNULL, stdout=file, stderr=file
+            )
+        self._started.append(process)
+        return process
+
+    def install(self, source: Path) -> None:
+        """Make commands and new processes use the package in ``source``, as an installation with pip does."""
+        (packages := self.folder / "packages").mkdir(exist_ok=True)
+        (link := packages / "new").symlink_to(source / "discovery")
+        link.replace(packages / "discovery")
+        self.environment["PYTHONPATH"] = str(packages)
 
     def output(self, command: str, *, as_user: bool = False) -> str:
         """Run a shell command and return its stdout. Raises :class:`OSError` if it fails."""
@@ -71,7 +91,8 @@ class Machine:
     def power_off(self) -> None:
         """Kill all processes of the machine."""
         self._process.kill()
-        self._process.wait()
+        for process in (self._process, *self._started):
+            process.wait()
 
 
 def join_commands(output: str) -> list[str]:
