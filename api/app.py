@@ -40,7 +40,7 @@ from discovery.api.http.request_guard import RateLimiter, RequestGuard, UnknownH
 from discovery.api.http.server import Connection, Runner, Server, client_of
 from discovery.api.join.authority import Authority
 from discovery.api.local_clients import Host, with_record
-from discovery.api.request import blocking
+from discovery.api.request import blocking, member_news
 from discovery.api.request.candidate_cache import CandidateCache
 from discovery.api.request.coalescing import Coalescer
 from discovery.api.request.context import CLIENT, JSON, REVISION, Call, Registry, Resolver
@@ -132,6 +132,7 @@ class App:
         self.restoring = False
         self.long_polls: Final = blocking.LongPolls()
         self.quorum: Final = QuorumMonitor(registry)
+        self.member_news: Final = member_news.MemberNews(registry, now, settings.own)
         self._common_headers: Final[dict[str, str]] = {
             _NODE: registry.node_id,
             _NOSNIFF: "nosniff",
@@ -260,6 +261,10 @@ class App:
             if authorizer is not None:
                 authorizer.log_denial(call, error)
             raise
+        except NotFound as error:
+            response = self._error_response(request, error)
+        if member_news.HEADER in request.headers and endpoint.permission != "open":
+            self.member_news.add(call, response)
         if endpoint.permission == "read" and method != "HEAD" and is_large(response):
             return await self.transfers.send(request, response)
         return self._serialized(request, response) if route.pattern.startswith(consul.PREFIX) else response

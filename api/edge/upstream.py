@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-import ssl
 import struct
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterator, Mapping, Sequence
 from typing import Final
@@ -20,6 +19,7 @@ from aiohttp import hdrs
 from yarl import URL
 
 from discovery import limits
+from discovery.core.server_list import InvalidServer, ServerList, redirect_origin, retry_delay_s
 from discovery.errors import BY_CODE, NotApplied, OutcomeUnknown, Overloaded, RegistryError
 from discovery.registry import forwarded
 from discovery.security import client_tls
@@ -33,10 +33,8 @@ ATTEMPT_TIMEOUT_S: Final = limits.WRITE_TIMEOUT_S + 2 * limits.VISIBLE_TIMEOUT_S
 FIRST_ROUND_S_MAX: Final = 10.0  # to look for a node that accepts a connection
 PROBE_INTERVAL_S: Final = 0.5  # a node is probed while a write has waited for it this long
 SILENCE_S_MAX: Final = forwarded.PATIENCE_S
-PAUSE_S_MIN: Final = 0.05
 PAUSE_S_MAX: Final = 0.5
 IDLE_S_MAX: Final = 30.0  # far below the node's limit, so that a node does not close a connection as it is reused
-TLS_CONTEXT_TTL_S: Final = 60.0  # the CA file is read again after this time
 IN_FLIGHT_MAX: Final = 256
 QUEUED_MAX: Final = 4_096
 QUEUED_BYTES_MAX: Final = limits.HTTP_BODIES_BYTES_MAX
@@ -177,22 +175,20 @@ class Upstream:
     """A connection pool to the followed nodes.
 
     Args:
-        urls: returns the URLs of the nodes, the preferred one first. It may raise NotApplied.
-        avoid_s: how long a node that failed is tried last.
+        urls: returns the nodes to try, in order. It may raise NotApplied.
+        servers: receives the outcome of each attempt.
 
     Attributes:
         requests: the number of requests sent, including repeats.
     """
 
-    def __init__(self, urls: Callable[[], Sequence[str]], avoid_s: float = 3.0) -> None:
+    def __init__(self, urls: Callable[[], Sequence[str]], servers: ServerList | None = None) -> None:
         self._urls = urls
-        self._avoid_s = avoid_s
-        self._failed_at: dict[str, float] = {}
+        self._servers = servers or ServerList((), float)
         self._waiting: dict[str, dict[asyncio.Timeout, None]] = {}  # the attempts that need a leader, by node
         self._probes: dict[str, asyncio.Task[None]] = {}
         self._session: aiohttp.ClientSession | None = None
         self._renewals, self._others = _Lane(), _Lane()
-        self._tls: tuple[float, ssl.SSLContext] | None = None
         self._closed = False
         self.requests = 0
 
@@ -217,11 +213,11 @@ class Upstream:
 
     async def _send_with_failover(self, request: Request) -> Reply:
         clock = asyncio.get_running_loop().time
-        started, pause_s = clock(), PAUSE_S_MIN
+        started, rounds = clock(), 0
         attempts = _Attempts(request)
         while True:
             try:
-                urls = self._candidates(clock())
+                urls = self._urls()
             except NotApplied:
                 if attempts.maybe_applied:
                     return attempts.give_up()
@@ -229,21 +225,16 @@ class Upstream:
             for url in urls:
                 outcome = await self._attempt(url, request, watched=request.needs_leader and len(urls) > 1)
                 if isinstance(outcome, Reply) and not attempts.is_failure(outcome):
-                    self._failed_at.pop(url, None)
+                    self._servers.served(url)
                     return msgspec.structs.replace(outcome, is_repeat=True) if attempts.maybe_applied else outcome
-                self._failed_at[url] = clock()
+                self._servers.failed(url)
                 patience_s = request.retry_s if isinstance(outcome, Reply) else max(request.retry_s, FIRST_ROUND_S_MAX)
                 if not attempts.record(url, outcome) or clock() - started >= patience_s:
                     return attempts.give_up()
+            pause_s = retry_delay_s(rounds := rounds + 1, PAUSE_S_MAX)
             if self._closed or clock() - started + pause_s >= request.retry_s:
                 return attempts.give_up()
             await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, PAUSE_S_MAX)
-
-    def _candidates(self, now: float) -> list[str]:
-        """Return the URLs in order of preference, with those that failed recently at the end."""
-        recent = {url: at for url, at in self._failed_at.items() if now - at < self._avoid_s}
-        return sorted(self._urls(), key=lambda url: recent.get(url, float("-inf")))
 
     async def _attempt(self, url: str, request: Request, *, watched: bool) -> Reply | _Failure:
         deadline = asyncio.get_running_loop().time() + request.attempt_s
@@ -282,14 +273,13 @@ class Upstream:
 
     async def _finds_leader(self, url: str) -> bool:
         """Return whether the node shows within :data:`SILENCE_S_MAX` that it is running and knows a leader."""
-        clock = asyncio.get_running_loop().time
-        self._failed_at[url] = clock()  # new requests try the other nodes first
+        self._servers.failed(url)  # new requests try the other nodes first
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(SILENCE_S_MAX):
                 while True:
                     with contextlib.suppress(_Failure):  # a node that is shutting down still finishes its requests
                         if _NO_LEADER not in (await self._exchange(url + _PROBE.target, _PROBE)).body:
-                            self._failed_at.pop(url, None)
+                            self._servers.served(url)
                             return True
                     await asyncio.sleep(PROBE_INTERVAL_S)
         return False
@@ -297,10 +287,10 @@ class Upstream:
     async def _exchange_with_redirect(self, url: str, request: Request) -> Reply:
         """Send the request, and follow the redirect of an edge of release 0.1.0 to its node. Raises _Failure."""
         reply = await self._exchange(url + request.target, request)
-        location = reply.headers.get(hdrs.LOCATION, "")
-        may_follow = location.startswith(("http://", "https://")) and not client_tls.leaves_tls(url, location)
-        if reply.status == 307 and may_follow and not _is_consumed(request):
-            return await self._exchange(location, request)
+        if reply.status == 307 and not _is_consumed(request):
+            with contextlib.suppress(InvalidServer):
+                node = redirect_origin(url, reply.headers.get(hdrs.LOCATION, ""))
+                return await self._exchange(node + request.target, request)
         return reply
 
     async def _exchange(self, url: str, request: Request) -> Reply:
@@ -308,7 +298,7 @@ class Upstream:
         self.requests += 1
         history = request.history()
         try:
-            session, tls = self._open(), self._tls_context() if url.startswith("https:") else True
+            session, tls = self._open(), client_tls.context() if url.startswith("https:") else True
             target = URL(url, encoded=True)
         except (OSError, ValueError) as error:
             raise _Failure(str(error), sent=False) from None
@@ -338,12 +328,6 @@ class Upstream:
                 middlewares=(_never_repeat,),
             )
         return self._session
-
-    def _tls_context(self) -> ssl.SSLContext:
-        now = asyncio.get_running_loop().time()
-        if self._tls is None or now - self._tls[0] >= TLS_CONTEXT_TTL_S:
-            self._tls = now, client_tls.context()
-        return self._tls[1]
 
 
 class _Attempts:

@@ -11,7 +11,7 @@ from aiohttp import HttpVersion11, hdrs, web
 from discovery import limits
 from discovery.api.handlers import kv, service_sites
 from discovery.api.http.server import Connection
-from discovery.api.request import blocking, quorum
+from discovery.api.request import blocking, member_news, quorum
 from discovery.api.request.context import REVISION, Call
 from discovery.api.schema import codec, requests
 from discovery.api.watch.encoding import Format
@@ -56,8 +56,9 @@ async def stream_changes(
         call.app.watches.watcher(topic, format, connection, since, call.store.history) as watcher,
         call.app.on_token_invalid(call, lambda: watcher.terminate("token", "the token has expired or was revoked")),
         call.app.quorum.on_loss(lambda: watcher.terminate("quorum", quorum.LOST)) if call.strong else nullcontext(),
+        call.app.member_news.on_change(call, lambda: watcher.terminate("members", member_news.CHANGED)) as news,
     ):
-        response = call.app.stream(headers[hdrs.CONTENT_TYPE], {**_headers(call, topic), **headers})
+        response = call.app.stream(headers[hdrs.CONTENT_TYPE], {**_headers(call, topic), **headers, **news})
         response.force_close()
         writer = await response.prepare(request)
         assert writer is not None

@@ -23,6 +23,7 @@ from discovery.api.http.body import Uploads
 from discovery.api.request.candidate_cache import CandidateCache
 from discovery.api.request.coalescing import Coalescer
 from discovery.api.request.list_cache import ListCache
+from discovery.api.request.member_news import MemberNews
 from discovery.api.request.quorum import QuorumMonitor
 from discovery.api.schema import codec
 from discovery.api.schema.views import ConsulView
@@ -165,6 +166,10 @@ class Application(Protocol):
     @property
     def quorum(self) -> QuorumMonitor:
         """The consistent reads that are waiting."""
+
+    @property
+    def member_news(self) -> MemberNews:
+        """The list of members that clients learn."""
 
     @property
     def candidate_cache(self) -> CandidateCache:

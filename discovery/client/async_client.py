@@ -103,8 +103,8 @@ class AsyncClient(base.BaseClient):
 
     def _runner(self) -> AsyncRunner:
         token_file = str(self._token_file or "")
-        transport = async_http.AsyncClient(self._server_order(), self._token, token_file, self._tls_context)
-        return AsyncRunner(transport, self._on_response)
+        transport = async_http.AsyncClient(self._servers, self._token, token_file, self._tls_context)
+        return AsyncRunner(transport)
 
     async def _run(self, operation: Operation[T]) -> T:
         self._require_open()

@@ -25,7 +25,8 @@ from discovery.client import protocol
 from discovery.client.protocol import Request, Stream
 from discovery.client.protocol import Unreachable as Unreachable
 from discovery.client.protocol import instance_path as instance_path
-from discovery.client.servers import InvalidServer, redirect_origin, server_url
+from discovery.client.servers import to_list
+from discovery.core.server_list import InvalidServer, ServerList, redirect_origin
 from discovery.security import client_tls
 
 CONNECT_TIMEOUT_S: Final = 1.0
@@ -85,20 +86,20 @@ async def _read_lines(response: aiohttp.ClientResponse, stream: Stream) -> None:
 
 
 class AsyncClient:
-    """An asynchronous context manager that sends requests. It prefers the last server that responded.
+    """An asynchronous context manager that tries its servers in the order of a :class:`ServerList`.
 
     Args:
-        servers: the server URLs.
+        servers: URLs, or a list that other clients may share.
         token: a bearer token, or empty.
         token_file: a token file that is read for every request, or empty.
         tls_context: returns the TLS context, once.
     """
 
     def __init__(
-        self, servers: Sequence[str], token: str = "", token_file: str = "",
+        self, servers: Sequence[str] | ServerList, token: str = "", token_file: str = "",
         tls_context: Callable[[], ssl.SSLContext] = client_tls.context,
     ) -> None:  # fmt: skip
-        self._servers = [server_url(url) for url in servers]
+        self._servers = to_list(servers)
         self._token, self._token_file = token, token_file
         self._tls_context = tls_context
         self._session: aiohttp.ClientSession | None = None
@@ -153,32 +154,26 @@ class AsyncClient:
         Args:
             expect_json: also fail over if a successful response has a body that is not a JSON object.
         """
-        if isinstance(request, Stream) and request.next_server:
-            self._demote(self._servers[0])
-        if request.start_at:
-            self._prefer(request.start_at)
         reasons = []
-        for url in tuple(self._servers):
+        for url in self._servers.attempts():
             try:
                 response = await self._exchange(url, request)
                 if expect_json and response.ok and response.body and not isinstance(_decode(response).value, dict):
                     raise aiohttp.ClientPayloadError("the response is not a JSON object; is this a discovery server?")
+                if response.status not in FAILOVER_STATUSES:
+                    self.reachable = True
+                    return response
+                reasons.append(f"{url}: {_decode(response).error_text()}")
             except (aiohttp.ClientError, OSError, TimeoutError, InvalidServer) as error:
                 reasons.append(f"{url}: {describe_error(error)}")
-                self._demote(url)
-                continue
-            if response.status not in FAILOVER_STATUSES:
-                self._prefer(url)
-                self.reachable = True
-                return response
-            reasons.append(f"{url}: {_decode(response).error_text()}")
+            self._servers.failed(url)
         self.reachable = False
         raise Unreachable("; ".join(reasons))
 
     def _headers(self) -> dict[str, str]:
         if self._token_file:
             self._token = client_tls.read_token(self._token_file, self._token)
-        return {"Authorization": f"Bearer {self._token}"} if self._token else {}
+        return self._servers.request_headers() | ({"Authorization": f"Bearer {self._token}"} if self._token else {})
 
     async def _exchange(self, url: str, request: Request | Stream) -> protocol.Response:
         """Send a request to one server.
@@ -192,7 +187,7 @@ class AsyncClient:
 
     async def _request(self, server: str, url: str, request: Request | Stream) -> protocol.Response:
         """Send a request to ``url`` on behalf of ``server``. aiohttp follows no redirect: it would drop the token."""
-        timeout_s = request.timeout_s or (FAILOVER_TIMEOUT_S if len(self._servers) > 1 else TIMEOUT_S)
+        timeout_s = request.timeout_s or (FAILOVER_TIMEOUT_S if len(self._servers.regular) > 1 else TIMEOUT_S)
         plain = request if isinstance(request, Request) else Request("GET", request.path)
         async with asyncio.timeout(timeout_s) as timeout, self._open().request(
             plain.method, URL(url + plain.path, encoded=True), data=plain.body, allow_redirects=False,
@@ -200,21 +195,13 @@ class AsyncClient:
             timeout=aiohttp.ClientTimeout(sock_connect=min(CONNECT_TIMEOUT_S, timeout_s)),
         ) as response:  # fmt: skip
             headers = {name.lower(): value for name, value in response.headers.items()}
+            self._servers.admit(url, response.status, headers)
             if isinstance(request, Request) or response.status != HTTPStatus.OK:
                 return protocol.Response(response.status, headers, await response.read(), server)
             timeout.reschedule(None)
             if request.on_headers(headers):
                 await _read_lines(response, request)
             return protocol.Response(response.status, headers, b"", server)
-
-    def _prefer(self, url: str) -> None:
-        index = self._servers.index(url)
-        self._servers[:] = self._servers[index:] + self._servers[:index]
-
-    def _demote(self, url: str) -> None:
-        """Move a server to the end of the list, so that other requests do not wait for it too."""
-        self._servers.remove(url)
-        self._servers.append(url)
 
     async def list_instances(self, meta: str) -> list[dict[str, Any]]:
         """Return all instances whose metadata contains ``KEY=VALUE``.

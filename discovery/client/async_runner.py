@@ -13,15 +13,10 @@ from discovery.client.protocol import Operation, Request, Response, Sleep, Strea
 
 
 class AsyncRunner:
-    """A runner of operations that share one pool of connections.
+    """A runner of operations that share one pool of connections."""
 
-    Args:
-        on_response: receives each response.
-    """
-
-    def __init__(self, transport: AsyncClient, on_response: Callable[[Response], object]) -> None:
+    def __init__(self, transport: AsyncClient) -> None:
         self._transport = transport
-        self._on_response = on_response
         self._wakeup = asyncio.Event()
         self._stopped = False
         self._tasks: set[asyncio.Task[object]] = set()
@@ -82,6 +77,4 @@ class AsyncRunner:
                     await self._wakeup.wait()
                 self._wakeup.clear()
             return None
-        response = await self._transport.perform(step)
-        self._on_response(response)
-        return response
+        return await self._transport.perform(step)

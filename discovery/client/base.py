@@ -23,13 +23,14 @@ from discovery.client.group_state import GroupState
 from discovery.client.instance import Instance, Status, select, unique_id
 from discovery.client.lock_state import LockState
 from discovery.client.operations import SERVER_TIMEOUT_S, Operations
-from discovery.client.protocol import Response, instance_path
+from discovery.client.protocol import instance_path
 from discovery.client.registration_state import Phase
 from discovery.client.servers import split_servers
 from discovery.client.service_state import Selection, ServiceState
 from discovery.client.worker_file import WorkerFile
 from discovery.client.worker_state import WorkerState
 from discovery.core import inputs
+from discovery.core.server_list import ServerList
 from discovery.security import client_tls
 from discovery.system import user_files
 
@@ -197,7 +198,7 @@ class BaseClient:
     """The settings of a client. Each comes from its argument, or else the environment, or else the profile.
 
     Args:
-        servers: one or more server URLs.
+        servers: one or more server URLs. The client learns the cluster's members from them.
         token: an API token.
         token_file: a file with the token. It is read for every request, so the token can be rotated.
         ca_file: the CA certificates that HTTPS servers are verified with, instead of the system's. It is read for
@@ -238,10 +239,8 @@ class BaseClient:
         self._cluster_name = servers or os.environ.get(profile.SERVER_VARIABLE) or str(profile.find())
         self.namespace = valid_name("namespace", namespace)
         self._token_file = settings.token_file and settings.token_file.absolute()  # a server may change its directory
-        self._last_server = self.servers[0]
-        server_timeout_s = SERVER_TIMEOUT_S if len(self.servers) > 1 else timeout_s
-        home = self.servers[0] if len(self.servers) > 1 else ""
-        self._operations = Operations(clock, timeout_s, server_timeout_s, settings.token_note, home)
+        self._servers = ServerList(self.servers, clock, learns=True)
+        self._operations = Operations(clock, timeout_s, SERVER_TIMEOUT_S, settings.token_note, self._servers)
         self._closed = False
         if settings.login_profile is not None:
             follower.shared(settings.login_profile.absolute()).follow(self)
@@ -253,15 +252,6 @@ class BaseClient:
     def _require_open(self) -> None:
         if self._closed:
             raise errors.ClientClosed("the client is closed")
-
-    def _on_response(self, response: Response) -> None:
-        if response.server in self.servers and not errors.is_temporary(response):
-            self._last_server = response.server
-
-    def _server_order(self) -> tuple[str, ...]:
-        """Return the servers for a new transport, starting with the one that responded last."""
-        index = self.servers.index(self._last_server)
-        return self.servers[index:] + self.servers[:index]
 
     def _registration_state(self, plan: RegistrationPlan) -> WorkerState:
         workers = WorkerFile([self._cluster_name, plan.key, plan.body.get("addresses"), plan.body["ports"]])

@@ -1,8 +1,8 @@
 """The logic of a cache that follows one service with a watch. Free of I/O.
 
 A watch does not report that its node has lost the leader, but the headers of a new watch do. The cache therefore
-resumes a quiet watch every few seconds. That also detects a server that hangs. If the position matters, it also
-resumes a busy watch, so that it can return to the first server.
+resumes a quiet watch every few seconds. That also detects a server that hangs. It also resumes a busy watch in
+order to return to a preferred server.
 
 If the service has ``failover``, the cache replaces its watch with one that includes the other sites. It can then fail
 over and back without a request.
@@ -14,13 +14,14 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from discovery.client import errors, failback
+from discovery import limits
+from discovery.client import errors
 from discovery.client.instance import Instance
-from discovery.client.operations import NODE_STALENESS_S_MAX, SERVER_TIMEOUT_S, Operations, node_staleness_s
+from discovery.client.operations import SERVER_TIMEOUT_S, Operations
 from discovery.client.protocol import Operation, Response, Sleep, Stream, Unreachable, retry_delay_s
 from discovery.client.service_state import ServiceState, Settings, Sites, parse_position
 from discovery.client.watch_cursor import Group, WatchCursor
-from discovery.core import sites
+from discovery.core import server_list, sites
 from discovery.core.selection import Position
 
 QUIET_S: Final = 10.0
@@ -51,7 +52,6 @@ class CacheState:
         self._confirmed_at = -math.inf
         self._node_staleness_s = 0.0
         self._position = Position()  # of the agent that serves the current stream
-        self._failback = failback.Failback(operations.home, operations.clock)
         self._opened_at = -math.inf
         self._synced = False  # the current stream has caught up
         self._with_sites = False
@@ -80,16 +80,13 @@ class CacheState:
 
     @property
     def _node_is_current(self) -> bool:
-        return self._node_staleness_s <= NODE_STALENESS_S_MAX
+        return self._node_staleness_s <= limits.STALE_AFTER_S
 
     def follow(self) -> Operation[None]:
         """Follow the service forever."""
         failures = 0
         while True:
-            start_at = "" if failures else self._failback.start_at()
-            error = yield from self._watch(failures > 0, start_at)
-            if error is not None and start_at:  # the other servers get their turn before the cache counts as cut off
-                error = yield from self._watch(True, "")
+            error = yield from self._watch()
             if error is None:
                 failures = 0
             else:
@@ -99,17 +96,17 @@ class CacheState:
                     self._on_loaded()
             yield Sleep(retry_delay_s(max(failures, 1)))
 
-    def _watch(self, next_server: bool, start_at: str) -> Operation[errors.DiscoveryError | None]:
+    def _watch(self) -> Operation[errors.DiscoveryError | None]:
         """Read one stream. Return the error if it did not bring the cache up to date."""
         self._synced = False
         try:
             response: Response = yield Stream(
-                self._cursor.path, self._on_headers, self._on_line, SERVER_TIMEOUT_S, QUIET_S, next_server, start_at
+                self._cursor.path, self._on_headers, self._on_line, SERVER_TIMEOUT_S, QUIET_S
             )
         except Unreachable as error:
             return errors.Unavailable(str(error))
-        is_current = self._synced and self._node_is_current
-        self._failback.record(response.server, is_current=is_current, is_needed=self.current.depends_on_position)
+        if response.ok and not (self._synced and self._node_is_current):
+            self._operations.servers.failed(response.server)
         if response.ok and not self._node_is_current:
             return errors.Unavailable(f"{response.server} has no contact with a leader")
         if response.ok:
@@ -125,7 +122,7 @@ class CacheState:
         return errors.Unavailable(str(rejection))
 
     def _on_headers(self, headers: Mapping[str, str]) -> bool:
-        self._node_staleness_s = node_staleness_s(headers)
+        self._node_staleness_s = server_list.staleness_s(headers)
         self._opened_at = self._operations.clock()
         self._position = parse_position(headers)
         self._cursor.start(headers.get("x-registry-history"))
@@ -142,9 +139,7 @@ class CacheState:
 
     def _should_resume(self) -> bool:
         """Return whether to end a stream that has caught up, so that the next one can start at another server."""
-        if self._operations.home and self.current.depends_on_position:
-            return not self._node_is_current or self._operations.clock() - self._opened_at >= failback.INTERVAL_S
-        return not self._node_is_current
+        return not self._node_is_current or self._operations.servers.should_reconnect(self._opened_at)
 
     def _on_group(self, group: Group) -> None:
         for _, message in group:
@@ -187,6 +182,7 @@ class CacheState:
                 self._sorted[site] = tuple([by_id[id] for id in sorted(by_id)])
         others = Sites({site: items for site, items in self._sorted.items() if site}, frozenset(self._stale))
         self.current = ServiceState(self.service, self._sorted.get("", ()), self._settings, self._position, others)
+        self._operations.servers.keeps_position |= self.current.depends_on_position
         self._confirmed_at = max(self._confirmed_at, self._operations.clock() - self._node_staleness_s)
         if self._node_is_current:
             self.connected, self.error = True, None

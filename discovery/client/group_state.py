@@ -127,7 +127,7 @@ class GroupState(Renewal):
         """
         yield from self._renew_if_due()  # many requests can outlast the TTL
         if self.results:  # keep() tries again after the next heartbeat; retrying here could let the lease expire
-            response: Response = yield Request(method, target, body, timeout_s=self._operations.server_timeout_s)
+            response: Response = yield Request(method, target, body, timeout_s=self._operations.attempt_s)
             return response
         return (yield from self._operations.call(method, target, body, allow=_REFUSALS, keyed=False))
 

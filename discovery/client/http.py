@@ -9,6 +9,7 @@ redirect from HTTPS to HTTP is refused.
 from __future__ import annotations
 
 import contextlib
+import functools
 import http.client
 import json
 import socket
@@ -19,6 +20,7 @@ from pathlib import Path
 from typing import BinaryIO, Final, Self
 from urllib.parse import urlsplit
 
+from discovery.client import forks
 from discovery.client.protocol import API as API
 from discovery.client.protocol import ENCODING_ERRORS as ENCODING_ERRORS
 from discovery.client.protocol import Response as Response
@@ -28,7 +30,8 @@ from discovery.client.protocol import path as path
 from discovery.client.protocol import with_query as with_query
 from discovery.client.servers import DEFAULT_SERVER as DEFAULT_SERVER
 from discovery.client.servers import InvalidServer as InvalidServer
-from discovery.client.servers import redirect_origin, server_url
+from discovery.client.servers import to_list
+from discovery.core.server_list import ServerList, redirect_origin, server_url
 from discovery.security import client_tls
 
 CONNECT_TIMEOUT_S: Final = 2.0
@@ -41,10 +44,15 @@ ContextFactory = Callable[[], ssl.SSLContext]
 
 
 class Connection:
-    """A keep-alive connection to one server. It opens on demand, and reconnects once if the server has closed it."""
+    """A keep-alive connection to one server. It opens on demand, and reconnects once if the server has closed it.
 
-    def __init__(self, url: str, tls_context: ContextFactory = client_tls.context) -> None:
+    Args:
+        admit: receives the status and the headers of each response before its body is read, and may raise.
+    """
+
+    def __init__(self, url: str, tls_context: ContextFactory, admit: Callable[[int, Mapping[str, str]], None]) -> None:
         self.url = server_url(url)
+        self._admit = admit
         self._tls_context = tls_context
         self._parts = urlsplit(self.url)
         self._http: http.client.HTTPConnection | None = None
@@ -114,13 +122,15 @@ class Connection:
             connection = self._open(timeout_s)
             self._send(connection, method, path, body, headers)
             response = connection.getresponse()
+            received = {name.lower(): value for name, value in response.getheaders()}
+            self._admit(response.status, received)
             data = read_body(response) if 200 <= response.status < 300 else response.read()
         except BaseException:
             self.close()
             raise
         if response.will_close:
             self.close()
-        return Response(response.status, {name.lower(): value for name, value in response.getheaders()}, data, self.url)
+        return Response(response.status, received, data, self.url)
 
     def _send(
         self, connection: http.client.HTTPConnection, method: str, path: str, body: Body, headers: Mapping[str, str]
@@ -149,6 +159,7 @@ class Connection:
                 self._http = http.client.HTTPConnection(host, port or 80, timeout=connect_s)
             self._http.connect()
             self._socket = self._http.sock
+            forks.close_in_children(self._http.sock)
         if self._http is None or self._aborted:
             raise ConnectionAbortedError("the request was aborted")
         self._http.sock.settimeout(timeout_s)
@@ -157,28 +168,31 @@ class Connection:
 
 @dataclass
 class Client:
-    """A client that tries its servers in order, starting with the last one that responded.
+    """A client that tries its servers in the order of a :class:`ServerList`.
 
     Args:
+        servers: URLs, or a list that other clients may share.
         token: a bearer token, or empty.
         token_file: a token file that is read for every request, so that the token can be rotated.
         tls_context: returns the TLS context for each new HTTPS connection.
+        only: the one server of the list to use, or empty.
 
     Raises:
         InvalidServer: a server URL is invalid.
     """
 
-    servers: Sequence[str]
+    servers: Sequence[str] | ServerList
     token: str = field(default="", repr=False)
     timeout_s: float = TIMEOUT_S
     token_file: Path | None = None
     tls_context: ContextFactory = client_tls.context
-    _connections: list[Connection] = field(init=False)
-    _redirect_targets: dict[str, Connection] = field(init=False, default_factory=dict)
+    only: str = ""
+    server_list: ServerList = field(init=False)
+    _connections: dict[str, Connection] = field(init=False, default_factory=dict)
     _aborted: bool = field(init=False, default=False)
 
     def __post_init__(self) -> None:
-        self._connections = [Connection(url, self.tls_context) for url in self.servers or (DEFAULT_SERVER,)]
+        self.server_list = to_list(self.servers)
 
     def get(self, path: str) -> Response:
         """Send a GET request. Raises :class:`Unreachable`."""
@@ -215,7 +229,7 @@ class Client:
         Raises:
             Unreachable: no server responded.
         """
-        request_headers = dict(headers or {})
+        request_headers = {**self.server_list.request_headers(), **(headers or {})}
         if body is not None:
             request_headers["Content-Type"] = content_type(path)
         if self.token_file is not None:
@@ -224,51 +238,50 @@ class Client:
             request_headers["Authorization"] = f"Bearer {self.token}"
         last_error: Response | None = None
         reasons = []
-        for connection in list(self._connections):
+        arguments = (method, path, body, request_headers, timeout_s or self.timeout_s, read_body)
+        for url in [self.only] if self.only else self.server_list.attempts():
+            connection = self._connection(url, url)
             try:
-                response = connection.request(
-                    method, path, body, request_headers, timeout_s or self.timeout_s, read_body
-                )
+                response = connection.request(*arguments)
                 if response.status == http.client.TEMPORARY_REDIRECT:
-                    node = self._redirect_target(redirect_origin(connection.url, response.headers.get("location", "")))
-                    response = node.request(method, path, body, request_headers, timeout_s or self.timeout_s, read_body)
+                    node = redirect_origin(url, response.headers.get("location", ""))
+                    response = self._connection(node, url).request(*arguments)
+                if response.status not in failover_on:
+                    return response
+                last_error = response
             except (OSError, http.client.HTTPException, InvalidServer) as error:
-                reasons.append(f"{connection.url}: {connection.https_hint(error) or client_tls.describe_error(error)}")
-                continue
-            if response.status not in failover_on:
-                self.prefer(connection.url)
-                return response
-            last_error = response
+                reasons.append(f"{url}: {connection.https_hint(error) or client_tls.describe_error(error)}")
+            if not self._aborted:
+                self.server_list.failed(url)
         if last_error is not None:
             return last_error
         raise Unreachable("no server answered\n" + "\n".join(f"  {reason}" for reason in reasons))
 
-    def _redirect_target(self, origin: str) -> Connection:
-        """Return the connection to the node that an edge redirects to."""
-        connection = self._redirect_targets.setdefault(origin, Connection(origin, self.tls_context))
+    def _connection(self, url: str, server: str) -> Connection:
+        """Return the connection to ``url``, which is ``server`` or the node that it redirects to."""
+        if url not in self._connections:
+            for gone in self._connections.keys() - {server, *self.server_list.urls}:
+                self._connections.pop(gone).close()
+            admit = functools.partial(self.server_list.admit, url)
+            self._connections[url] = Connection(url, self.tls_context, admit)
         if self._aborted:
-            connection.abort()
-        return connection
+            self._connections[url].abort()
+        return self._connections[url]
 
     def rotate(self) -> None:
-        """Move the first server to the end of the list."""
-        self._connections[:] = self._connections[1:] + self._connections[:1]
+        """Try the first server last from now on."""
+        self.server_list.failed(self.server_list.order()[0])
 
     def abort(self) -> None:
         """Make the current request and all later ones fail. Any thread may call this."""
         self._aborted = True
-        for connection in (*self._connections, *self._redirect_targets.values()):
+        for connection in list(self._connections.values()):
             connection.abort()
 
     def set_read_timeout(self, timeout_s: float) -> None:
         """Change the timeout for the rest of the current response. For use in ``read_body``."""
-        for connection in (*self._connections, *self._redirect_targets.values()):
+        for connection in self._connections.values():
             connection.set_read_timeout(timeout_s)
-
-    def prefer(self, url: str) -> None:
-        """Rotate the list so that the server with this complete URL is tried first."""
-        index = [connection.url for connection in self._connections].index(url)
-        self._connections[:] = self._connections[index:] + self._connections[:index]
 
     def __enter__(self) -> Self:
         return self
@@ -278,5 +291,5 @@ class Client:
 
     def close(self) -> None:
         """Close all connections."""
-        for connection in (*self._connections, *self._redirect_targets.values()):
+        for connection in list(self._connections.values()):
             connection.close()

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import base64
-import functools
 import json
-import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, Generic, NamedTuple, Protocol
 
 from discovery.client import errors
-from discovery.client.failback import Failback
 from discovery.client.instance import Instance
 from discovery.client.problem import format_problem
 from discovery.client.protocol import (
@@ -29,10 +26,10 @@ from discovery.client.protocol import (
 )
 from discovery.client.service_state import ServiceState, Settings, Sites, parse_position
 from discovery.core import selection, sites
+from discovery.core.server_list import ServerList
 
 SERVER_TIMEOUT_S: Final = 3.0  # with several servers, the next one is tried after this time
 RETRY_S_MAX: Final = 0.5  # a caller is waiting, and an election takes less than a second
-NODE_STALENESS_S_MAX: Final = 2.0  # a node without contact to a leader for longer is avoided
 
 
 @dataclass(frozen=True)
@@ -77,25 +74,24 @@ class Operations:
 
     Attributes:
         timeout_s: a request is retried for this long.
-        server_timeout_s: the time that each server has to respond.
+        server_timeout_s: the time that each of several servers has to respond.
         token_note: added to errors that the token may have caused.
-        home: the first of several servers, whose position the client should have.
     """
 
     clock: Clock
     timeout_s: float
     server_timeout_s: float = SERVER_TIMEOUT_S
     token_note: str = ""
-    home: str = ""
+    servers: ServerList = field(default_factory=lambda: ServerList((), float))
 
-    @functools.cached_property
-    def _failback(self) -> Failback:
-        return Failback(self.home, self.clock)
+    @property
+    def attempt_s(self) -> float:
+        """The time that a server has to respond. An only server has all of it."""
+        return self.timeout_s if len(self.servers.regular) == 1 else min(self.server_timeout_s, self.timeout_s)
 
     def call(
-        self, method: str, target: str, body: bytes | None = None, allow: tuple[int, ...] = (), *, keyed: bool = True,
-        start_at: str = "",
-    ) -> Operation[Response]:  # fmt: skip
+        self, method: str, target: str, body: bytes | None = None, allow: tuple[int, ...] = (), *, keyed: bool = True
+    ) -> Operation[Response]:
         """Send a request until a server handles it. If ``keyed``, all attempts at a write share an idempotency key.
 
         Raises:
@@ -103,7 +99,7 @@ class Operations:
             Unavailable: the timeout has passed.
         """
         headers = {"Idempotency-Key": new_idempotency_key()} if keyed and method != "GET" else {}
-        request = Request(method, target, body, headers, min(self.server_timeout_s, self.timeout_s), start_at)
+        request = Request(method, target, body, headers, self.attempt_s)
         deadline, failures = self.clock() + self.timeout_s, 0
         while True:
             try:
@@ -125,31 +121,29 @@ class Operations:
             yield Sleep(delay_s)
 
     def _pages(
-        self, target: str, query: Mapping[str, object], name: str, convert: Callable[[Any], T], start_at: str = ""
+        self, target: str, query: Mapping[str, object], name: str, convert: Callable[[Any], T]
     ) -> Operation[_List[T]]:
         items: list[T] = []
         after = None
         while True:
-            response = yield from self.call("GET", with_query(target, {**query, "after": after}), start_at=start_at)
+            response = yield from self.call("GET", with_query(target, {**query, "after": after}))
             with errors.parsing(response):
                 page = response.json()
                 items += map(convert, page[name])
                 after = page.get("next")
             if after is None:
                 return _List(items, response, page)
-            start_at = ""
 
     def service(self, namespace: str, service: str, strong: bool = False) -> Operation[ServiceState]:
         """List all instances of a service. The response includes its settings if it has a policy."""
         target = path("namespaces", namespace, "services", service, "instances")
         instances, response, page = yield from self._pages(
-            target, _consistency(strong), "instances", Instance.from_json, self._failback.start_at()
+            target, _consistency(strong), "instances", Instance.from_json
         )
         with errors.parsing(response):
             settings = Settings.from_json(page.get("settings", {}))
         state = ServiceState(service, instances, settings, parse_position(response.headers))
-        is_current = node_staleness_s(response.headers) <= NODE_STALENESS_S_MAX
-        self._failback.record(response.server, is_current=is_current, is_needed=state.depends_on_position)
+        self.servers.keeps_position |= state.depends_on_position
         return state
 
     def service_with_failover(
@@ -218,12 +212,6 @@ class Operations:
         response = yield from self.call("DELETE", with_query(path("kv", key), {"if_revision": if_revision}))
         with errors.parsing(response):
             return bool(response.json()["deleted"])
-
-
-def node_staleness_s(headers: Mapping[str, str]) -> float:
-    """Return how long the server that sent a response has had no contact with a leader."""
-    staleness_ms = headers.get("x-registry-staleness-ms", "0")
-    return int(staleness_ms) / 1000 if staleness_ms.isdecimal() else math.inf
 
 
 def _consistency(strong: bool) -> dict[str, object]:

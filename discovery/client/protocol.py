@@ -13,11 +13,11 @@ from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias, TypeVar
 from urllib.parse import quote, urlencode
 
+from discovery.core.server_list import retry_delay_s as retry_delay_s
+
 API: Final = "/api/v1/"
 ENCODING_ERRORS: Final = "surrogateescape"  # send non-UTF-8 arguments unchanged, and let the server validate them
 HEARTBEATS_PER_TTL: Final = 3
-RETRY_S_MIN: Final = 0.1
-RETRY_S_MAX: Final = 2.0
 LINE_BYTES_MAX: Final = 4 * 1024 * 1024  # of one line in a stream; a value of 512 KiB takes about 700 KiB
 _CLIENT_NAME: Final = uuid.uuid4().hex[:12]
 
@@ -55,19 +55,13 @@ class Response:
 
 @dataclass(frozen=True)
 class Request:
-    """A request for the first server that can serve it.
-
-    Attributes:
-        timeout_s: applies to each server.
-        start_at: the server to try first, instead of the one that responded last.
-    """
+    """A request for the first server that can serve it. ``timeout_s`` applies to each server."""
 
     method: str
     path: str
     body: bytes | None = None
     headers: Mapping[str, str] = field(default_factory=dict)
     timeout_s: float | None = None
-    start_at: str = ""
 
 
 @dataclass(frozen=True)
@@ -79,8 +73,6 @@ class Stream:
         on_line: receives each line, and returns whether to continue.
         timeout_s: the time that each server has to start its response.
         quiet_s: the stream ends after this time without data.
-        next_server: start with the server after the one that responded last.
-        start_at: as in :class:`Request`.
     """
 
     path: str
@@ -88,8 +80,6 @@ class Stream:
     on_line: Callable[[bytes], bool]
     timeout_s: float
     quiet_s: float
-    next_server: bool = False
-    start_at: str = ""
 
 
 @dataclass(frozen=True)
@@ -121,8 +111,3 @@ def with_query(path: str, query: Mapping[str, object]) -> str:
 def content_type(path: str) -> str:
     """Return the media type of a request body for ``path``."""
     return "application/octet-stream" if path.startswith((f"{API}kv/", f"{API}snapshot")) else "application/json"
-
-
-def retry_delay_s(failures: int, max_s: float = RETRY_S_MAX) -> float:
-    """Return the delay after ``failures`` consecutive failures: 0.1, 0.2, 0.4 … seconds, at most ``max_s``."""
-    return min(RETRY_S_MIN * 2.0 ** min(failures - 1, 10), max_s)

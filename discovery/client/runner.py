@@ -55,15 +55,10 @@ def perform(sender: Sender, wakeup: threading.Event, step: Request | Stream | Sl
 
 
 class Runner:
-    """A runner of one operation at a time, on its own connections. Any thread may stop it.
+    """A runner of one operation at a time, on its own connections. Any thread may stop it."""
 
-    Args:
-        on_response: receives each response.
-    """
-
-    def __init__(self, transport: Client, on_response: Callable[[Response], object]) -> None:
+    def __init__(self, transport: Client) -> None:
         self._transport = transport
-        self._on_response = on_response
         self._wakeup = threading.Event()
         self._stopped = False
         self._thread: threading.Thread | None = None
@@ -103,16 +98,11 @@ class Runner:
 
     def _perform(self, step: Request | Stream | Sleep) -> Response | None:
         self._require_running()
-        if not isinstance(step, Sleep) and step.start_at:
-            self._transport.prefer(step.start_at)
         try:
-            response = self._stream(step) if isinstance(step, Stream) else perform(self._transport, self._wakeup, step)
+            return self._stream(step) if isinstance(step, Stream) else perform(self._transport, self._wakeup, step)
         except Unreachable:
             self._require_running()
             raise
-        if response is not None:
-            self._on_response(response)
-        return response
 
     def _require_running(self) -> None:
         if self._stopped:
@@ -127,8 +117,6 @@ class Runner:
                         pass
             return b""
 
-        if stream.next_server:
-            self._transport.rotate()
         try:
             return self._transport.send("GET", stream.path, timeout_s=stream.timeout_s, read_body=read)
         finally:

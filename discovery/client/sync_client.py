@@ -134,12 +134,10 @@ class Client(base.BaseClient):
         self.close()
 
     def _transport(self) -> http.Client:
-        return http.Client(
-            self._server_order(), self._token, token_file=self._token_file, tls_context=self._tls_context
-        )
+        return http.Client(self._servers, self._token, token_file=self._token_file, tls_context=self._tls_context)
 
     def _runner(self) -> Runner:
-        return Runner(self._transport(), self._on_response)
+        return Runner(self._transport())
 
     def _run(self, operation: Operation[T]) -> T:
         work = self._work()
@@ -405,7 +403,7 @@ class Lock(base.BaseLock):
 
     def _revoke(self, state: LockState) -> None:
         with self._client._transport() as transport:
-            Runner(transport, self._client._on_response).run(state.revoke())
+            Runner(transport).run(state.revoke())
 
     def __enter__(self) -> Self:
         return self.acquire()

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import http.client
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Final
 
-from discovery.client.http import DEFAULT_SERVER, FAILOVER_STATUSES, Connection, Response, Unreachable
+from discovery.client.http import FAILOVER_STATUSES, Client, Response, Unreachable
+from discovery.client.problem import format_problem
 from discovery.client.watch_cursor import Group, GroupHandler, WatchCursor
-from discovery.security import client_tls
+from discovery.core.server_list import retry_delay_s
 
 READ_TIMEOUT_S: Final = 40.0  # a node sends a progress message every 15 s
-RETRY_S_MIN: Final = 0.2
 RETRY_S_MAX: Final = 5.0
 
 
@@ -45,16 +46,14 @@ class Watch:
 
     def __init__(
         self,
-        servers: Sequence[str],
-        token: str,
+        client: Client,
         query: Mapping[str, object],
         since: int | None,
         on_group: GroupHandler,
         sleep: Callable[[float], object] = time.sleep,
     ) -> None:
         self._cursor = WatchCursor(query, since, self._deliver)
-        self._connections = [Connection(url) for url in servers or (DEFAULT_SERVER,)]
-        self._headers = {"Authorization": f"Bearer {token}"} if token else {}
+        self._client = client
         self._on_group = on_group
         self._sleep = sleep
         self._received = False
@@ -72,43 +71,43 @@ class Watch:
             WatchRejected: the request is invalid, or its revision has been compacted.
             OSError: raised by ``on_group``, for example after a broken pipe or on a full disk.
         """
-        ever_connected, delay_s = False, RETRY_S_MIN
+        ever_connected, failures = False, 0
         while True:
-            reasons = []
-            self._received = False
-            for connection in list(self._connections):
-                reasons.append(f"{connection.url}: {self._attempt(connection)}")
-                if self._received:
-                    self._connections.append(self._connections.pop(0))
-                    break
-            ever_connected |= self._received
-            if not ever_connected:
-                raise Unreachable("no server answered\n" + "\n".join(f"  {reason}" for reason in reasons))
-            delay_s = RETRY_S_MIN if self._received else min(delay_s * 2, RETRY_S_MAX)
-            if not self._received:
-                self._sleep(delay_s)
+            try:
+                self._attempt()
+                ever_connected, failures = True, 0
+            except Unreachable:
+                if not ever_connected:
+                    raise
+                failures += 1
+                self._sleep(retry_delay_s(failures, RETRY_S_MAX))
 
-    def _attempt(self, connection: Connection) -> str:
-        """Watch one server until the stream ends, and return the reason."""
-        path = self._cursor.path
+    def _attempt(self) -> None:
+        """Read a stream from the first server that delivers a group. Raises like :meth:`run`."""
+        self._received = False
         try:
-            response = connection.request("GET", path, None, self._headers, READ_TIMEOUT_S, self._read_stream)
-        except (OSError, http.client.HTTPException) as error:
-            return client_tls.describe_error(error)
+            with self._client as client:
+                response = client.send("GET", self._cursor.path, read_body=self._read_stream)
         except _HandlerError as wrapper:
             raise wrapper.error from None
-        finally:
-            connection.close()
-        if not response.ok and response.status not in FAILOVER_STATUSES:
+        if response.status in FAILOVER_STATUSES:
+            raise Unreachable(format_problem(response))
+        if not response.ok:
             raise WatchRejected(response)
-        return "the stream ended" if response.ok else _describe_error(response)
 
     def _read_stream(self, response: http.client.HTTPResponse) -> bytes:
-        """Read the stream and deliver each group once it is complete."""
+        """Deliver each group once it is complete. Until there is one, the client may repeat the request elsewhere."""
         self._cursor.start(response.headers.get("X-Registry-History"))
-        for line in response:
-            if not self._cursor.feed(line):
-                break
+        self._client.set_read_timeout(READ_TIMEOUT_S)
+        opened_at = time.monotonic()
+        with response, contextlib.suppress(OSError, http.client.HTTPException):
+            for line in response:
+                if not self._cursor.feed(line):
+                    break
+                if self._received and self._client.server_list.should_reconnect(opened_at):
+                    break
+        if not self._received:
+            raise OSError("the stream ended")
         return b""
 
     def _deliver(self, group: Group) -> None:
@@ -117,11 +116,3 @@ class Watch:
             self._on_group(group)
         except OSError as error:
             raise _HandlerError(error) from error
-
-
-def _describe_error(response: Response) -> str:
-    """Describe an error response."""
-    try:
-        return f"status {response.status}: {response.json()['detail']}"
-    except (ValueError, KeyError, TypeError):
-        return f"status {response.status}"

@@ -9,7 +9,6 @@ import asyncio
 import json
 import logging
 import math
-import random
 import uuid
 from collections.abc import Callable, Iterable, Sequence
 from ipaddress import ip_address
@@ -24,6 +23,7 @@ from discovery.api.consul.protocol import names, records
 from discovery.api.edge.upstream import Reply, Request, Upstream
 from discovery.core import feature_levels, trust
 from discovery.core.agents import AgentInfo, Registration
+from discovery.core.server_list import ServerList
 from discovery.edge.replica import Replica
 from discovery.errors import NotApplied, RegistryError
 from discovery.model import is_host_name
@@ -90,15 +90,15 @@ class ClusterClient:
     """The transport of :class:`discovery.node.agent_loop.AgentLoop`. It stays with one node until that node fails.
 
     Args:
-        usable: returns whether a node may be used.
+        related: returns those of some nodes that may be used.
         revision: returns the revision of the edge's copy, from which the cluster computes its lag.
     """
 
     def __init__(
-        self, urls: Sequence[str], usable: Callable[[str], bool], token: Callable[[], str], revision: Callable[[], int]
-    ) -> None:
-        shuffled = random.sample(urls, len(urls))  # need not be unpredictable
-        self._upstream = Upstream(lambda: list(filter(usable, shuffled)), avoid_s=math.inf)
+        self, servers: ServerList, related: Callable[[list[str]], Sequence[str]], token: Callable[[], str],
+        revision: Callable[[], int],
+    ) -> None:  # fmt: skip
+        self._upstream = Upstream(lambda: related(servers.order()), servers)
         self._token = token
         self._revision = revision
         self._announced_ca = ""
@@ -156,7 +156,7 @@ class ClusterClient:
         return reply
 
 
-async def track_address(urls: Sequence[str], fallback: str, on_change: Callable[[str], None], replica: Replica) -> None:
+async def track_address(servers: ServerList, fallback: str, on_change: Callable[[str], None], replica: Replica) -> None:
     """Report the source address of the route to the nodes, and each change of it, until canceled.
 
     Args:
@@ -165,7 +165,7 @@ async def track_address(urls: Sequence[str], fallback: str, on_change: Callable[
     """
     known = ""
     while True:
-        source = await asyncio.to_thread(route_address, urls)
+        source = await asyncio.to_thread(route_address, servers.regular)
         address = fallback if source and _is_loopback(source) else source
         if address and _is_loopback(address):
             address = await asyncio.to_thread(_external_source, await _node_addresses(replica)) or address

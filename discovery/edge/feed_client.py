@@ -1,6 +1,7 @@
 """The edge's client of the change feed, an HTTP stream of every change that a node applies.
 
 An edge is a read-only replica. It switches to another node if the current one is silent, behind or without a leader.
+It learns the members from the status that the node sends every second.
 
 A *history* is a sequence of revisions with a random id; each bootstrap or restore starts a new one. Within one history,
 the edge never accepts a state older than its own. It accepts another history only if that comes from a restore or the
@@ -14,7 +15,6 @@ import asyncio
 import contextlib
 import logging
 import random
-import ssl
 from collections.abc import Sequence
 from typing import Final, NoReturn
 
@@ -24,6 +24,7 @@ from discovery import limits
 from discovery.api.edge.upstream import new_socket
 from discovery.client.async_http import describe_error
 from discovery.core import feature_levels
+from discovery.core.server_list import ServerList, retry_delay_s
 from discovery.edge.replica import Replica
 from discovery.errors import ConfigError, CorruptData, NotApplied, Unavailable
 from discovery.feed import edge_frames, frames
@@ -40,10 +41,9 @@ CONNECT_TIMEOUT_S: Final = (1.5, 2.0)
 HEDGE_S: Final = 0.5  # a strong read also asks the next node after this time
 READ_TIMEOUT_S: Final = 3.0  # a node sends its state every second
 SNAPSHOT_READ_TIMEOUT_S: Final = 30.0
-RETRY_S_MIN: Final = 0.1
+AVOID_S: Final = 3.0  # after the followed node has failed a write, the others get the writes first for this long
 RETRY_S_MAX: Final = 1.0
 WARNING_INTERVAL_S: Final = 10.0
-TLS_CONTEXT_TTL_S: Final = 60.0  # the CA file is read again after this time
 _FAILURES: Final = (aiohttp.ClientError, OSError, TimeoutError, frames.FeedError, CorruptData, ValueError)
 
 
@@ -61,7 +61,8 @@ class FeedClient:
         accept_history: id of a history to follow even if it does not come from a restore.
 
     Attributes:
-        url: the current node, or the next one to try.
+        servers: the configured nodes and the members, for all requests of this edge.
+        url: the current node, or the last one that was tried.
         following: whether a node is being followed.
         synced: set once the replica has caught up with a node for the first time.
         needs_snapshot: the replica's state must be replaced before changes can be applied to it.
@@ -73,7 +74,7 @@ class FeedClient:
         self, replica: Replica, urls: Sequence[str], token_file: str = "", zone: str = "", accept_history: str = ""
     ) -> None:
         self._replica = replica
-        self._urls = random.sample(urls, len(urls))  # need not be unpredictable
+        self.servers = ServerList(random.sample(urls, len(urls)), lambda: asyncio.get_running_loop().time())
         self._token_file = token_file
         self._zone = zone
         self._accept_history = accept_history
@@ -87,8 +88,8 @@ class FeedClient:
         self._reading_done.set()
         self.needs_snapshot = False
         self._warned_at = float("-inf")
-        self._tls: tuple[float, ssl.SSLContext] | None = None
-        self.url = self._urls[0]
+        self._returning: asyncio.Task[None] | None = None
+        self.url = self.servers.configured[0]
         self.following = False
         self.synced = asyncio.Event()
         self.switches = 0
@@ -100,23 +101,33 @@ class FeedClient:
 
         Raises ConfigError if the cluster serves another zone and no state is known.
         """
-        delay_s = RETRY_S_MIN
-        clock = asyncio.get_running_loop().time
+        failures, clock = 0, asyncio.get_running_loop().time
         connector = aiohttp.TCPConnector(limit=0, socket_factory=new_socket)
         async with aiohttp.ClientSession(connector=connector, cookie_jar=aiohttp.DummyCookieJar()) as self._session:
-            while True:
-                reasons, started = [], clock()
-                self._made_contact = False
-                for _ in self._urls:
-                    reasons.append(f"{self.url}: {await self._attempt()}")
-                    self._next_node()
-                    if self._made_contact:
-                        break
-                delay_s = RETRY_S_MIN if self._made_contact else min(2 * delay_s, RETRY_S_MAX)
-                self._log_failures(reasons)
-                # The jitter keeps edges from reconnecting all at once. Attempts that timed out have waited enough.
-                waited_s = 0.0 if self._made_contact else clock() - started
-                await asyncio.sleep(max(0.0, delay_s * random.random() - waited_s))  # noqa: S311
+            try:
+                while True:
+                    started = clock()
+                    self._log_failures(await self._try_nodes())
+                    failures = 1 if self._made_contact else failures + 1
+                    # The jitter keeps edges from reconnecting all at once. Attempts that timed out have waited enough.
+                    delay_s = retry_delay_s(failures, RETRY_S_MAX) * random.random()  # noqa: S311
+                    await asyncio.sleep(delay_s if self._made_contact else max(0.0, started + delay_s - clock()))
+            finally:
+                if self._returning is not None:
+                    self._returning.cancel()
+
+    async def _try_nodes(self) -> list[str]:
+        """Follow the first node that can be followed until it fails. Return why each attempt ended."""
+        urls = dict.fromkeys(filter(None, [self._successor, *self.servers.order()]))
+        reasons, self._made_contact, self._successor = [], False, ""
+        for url in urls:
+            self.switches += url != self.url
+            self.url = url
+            reasons.append(f"{url}: {await self._attempt()}")
+            self.servers.failed(url)
+            if self._made_contact or self._successor:
+                break
+        return reasons
 
     def _log_failures(self, reasons: Sequence[str]) -> None:
         """Log why the feed ended. While no node can be followed, warn at intervals."""
@@ -128,22 +139,17 @@ class FeedClient:
             logger.warning("cannot follow any node, serving the last known state: %s", "; ".join(reasons))
             self._warned_at = now
 
-    def is_usable(self, url: str) -> bool:
-        """Return whether writes may go to a node: it is not known to belong to an unrelated cluster."""
-        return url not in self._refused_histories
+    def related(self, urls: Sequence[str]) -> list[str]:
+        """Return the nodes that are not known to belong to an unrelated cluster. Raises NotApplied if there is none."""
+        if related := [url for url in urls if url not in self._refused_histories]:
+            return related
+        raise NotApplied(f"this edge refuses to follow an unrelated cluster; see its log: {', '.join(urls)}")
 
-    def usable_urls(self) -> list[str]:
-        """Return the nodes that writes may go to, the current one first. Raises NotApplied if there is none."""
-        if urls := [url for url in self._urls if self.is_usable(url)]:
-            return urls
-        raise NotApplied(f"this edge refuses to follow an unrelated cluster; see its log: {', '.join(self._urls)}")
-
-    def _next_node(self) -> None:
-        if len(self._urls) > 1:
-            self.switches += 1
-        steps = self._urls.index(self._successor) if self._successor else 1
-        self._urls, self._successor = self._urls[steps:] + self._urls[:steps], ""
-        self.url = self._urls[0]
+    def followed_first(self) -> list[str]:
+        """Return the :meth:`related` nodes for a write. It becomes visible soonest if it goes to the followed node."""
+        urls = self.servers.order()
+        is_first = self.following and not self.servers.has_failed(self.url, AVOID_S)
+        return self.related(list(dict.fromkeys([self.url, *urls])) if is_first else urls)
 
     async def _attempt(self) -> str:
         """Follow the current node until it fails, and return the reason."""
@@ -152,7 +158,7 @@ class FeedClient:
                 if self.needs_snapshot or not self._replica.store.history or not await self._follow_changes():
                     await self._load_snapshot()
         except _FAILURES as error:
-            return f"it is behind {self._successor}" if self._successor else describe_error(error)
+            return f"switching to {self._successor}" if self._successor else describe_error(error)
         finally:
             self.following = False
 
@@ -168,15 +174,9 @@ class FeedClient:
             params=query,
             allow_redirects=False,
             headers=level | ({"Authorization": f"Bearer {token}"} if token else {}),
-            ssl=self._tls_context() if url.startswith("https:") else True,
+            ssl=client_tls.context() if url.startswith("https:") else True,
             timeout=aiohttp.ClientTimeout(total=None, sock_connect=connect_s, sock_read=read_timeout_s),
         )
-
-    def _tls_context(self) -> ssl.SSLContext:
-        now = asyncio.get_running_loop().time()
-        if self._tls is None or now - self._tls[0] >= TLS_CONTEXT_TTL_S:
-            self._tls = now, client_tls.context()
-        return self._tls[1]
 
     async def _requires_token(self, feed_response: aiohttp.ClientResponse) -> bool:
         """Return whether the node rejects anonymous reads. Raises FollowError if its response is inconclusive.
@@ -235,14 +235,34 @@ class FeedClient:
 
     def _on_node_state(self, state: edge_frames.State) -> None:
         """Record that the node is up. Raise FollowError if it has lost its leader and there are other nodes to try."""
+        if state.leader is not None and state.stale_ms < limits.STALE_AFTER_S * 1000:
+            urls = [member.http for member in state.members]
+            self.servers.learn(self._replica.store.history, random.sample(urls, len(urls)))
+            if not self.following:
+                self.servers.served(self.url)
         if not self.following:
             self.following = self._made_contact = True
             self._refused_histories.pop(self.url, None)
             self.synced.set()
             logger.info("following %s from revision %d", self.url, self._replica.store.revision)
-        if state.stale_ms >= READ_TIMEOUT_S * 1000 and len(self._urls) > 1:
+        if preferred := self.servers.claim_return(self.url):
+            self._returning = asyncio.create_task(self._return_to(preferred), name="return")
+        if state.stale_ms >= READ_TIMEOUT_S * 1000 and len(self.servers.urls) > 1:
             self._made_contact = False
             raise FollowError(f"the node has had no leader for {state.stale_ms / 1000:.0f} s")
+
+    async def _return_to(self, url: str) -> None:
+        """Follow a preferred server again if it answers a strong read."""
+        if isinstance(await self._revision_at(url), int):
+            self._switch_to(url)
+        else:
+            self.servers.failed(url)
+
+    def _switch_to(self, url: str) -> None:
+        timeout = self._following_timeout
+        if url != self.url and timeout is not None and not timeout.expired():
+            self._successor = url
+            timeout.reschedule(0)
 
     # Snapshots
 
@@ -323,7 +343,8 @@ class FeedClient:
                 await self._reading_done.wait()
         self._next_read, done = None, asyncio.Event()
         self._reading_done = done
-        urls, reasons = list(self._urls), dict.fromkeys(self._urls, "timed out")
+        reasons = dict.fromkeys([self.url, *self.servers.order()], "timed out")
+        urls = list(reasons)
         asking: dict[asyncio.Task[int | str], str] = {}
         try:
             with contextlib.suppress(TimeoutError):
@@ -336,7 +357,8 @@ class FeedClient:
                         for task in ended:
                             url, result = asking.pop(task), task.result()
                             if isinstance(result, int):
-                                self._on_revision(url, result)
+                                if result > self._replica.store.revision:  # the current node may never send it
+                                    self._switch_to(url)
                                 return result
                             reasons[url] = result
         finally:
@@ -359,14 +381,6 @@ class FeedClient:
                 return int(response.headers["X-Registry-Revision"])
         except _FAILURES as error:
             return describe_error(error)
-
-    def _on_revision(self, url: str, revision: int) -> None:
-        """Follow the node that has confirmed a revision if the current one has neither confirmed nor sent it."""
-        timeout = self._following_timeout
-        is_needed = url != self.url and revision > self._replica.store.revision
-        if is_needed and timeout is not None and not timeout.expired():
-            self._successor = url
-            timeout.reschedule(0)
 
 
 async def _check_response(response: aiohttp.ClientResponse) -> None:

@@ -33,6 +33,7 @@ from discovery.api.edge.upstream import Upstream
 from discovery.config.schema import Config
 from discovery.core import feature_levels
 from discovery.core.agents import AgentInfo
+from discovery.core.server_list import Known, ServerList
 from discovery.definitions import record_file
 from discovery.definitions.host import Host
 from discovery.definitions.service import LocalServices
@@ -65,6 +66,7 @@ STATE_FILE: Final = "edge.state2"
 LEGACY_STATE_FILE: Final = "edge.state"
 """Written by release 0.1.0, which cannot read newer records and receives substitutes for them."""
 METADATA_FILE: Final = "edge.json"
+MEMBERS_FILE: Final = "members.json"
 SAVE_INTERVAL_S: Final = 5.0
 SAVE_TIME_FRACTION: Final = 0.01  # saving may take at most this share of the time
 FRESHNESS_INTERVAL_S: Final = 0.5
@@ -104,6 +106,8 @@ class StateFile:
         self._metadata_path = self._directory.path / METADATA_FILE
         self._saved_metadata: Metadata | None = None
         self._saved_level = 0
+        self._members_path = self._directory.path / MEMBERS_FILE
+        self._saved_members = Known()
         self._legacy_path = self._directory.path / LEGACY_STATE_FILE
         self._legacy_store: Store | None = None
         self._has_token = bool(config.edge.token_file)
@@ -173,6 +177,26 @@ class StateFile:
         except OSError as problem:
             logger.warning("cannot save the edge's state to disk: %s", problem)
 
+    def load_members(self, servers: ServerList, accept_history: str) -> None:
+        """Add the saved members to ``servers``, unless the operator moves the edge to another cluster."""
+        path = self._members_path
+        try:
+            known = msgspec.json.decode(path.read_bytes(), type=Known)
+        except FileNotFoundError:
+            return
+        except (OSError, ValueError, msgspec.MsgspecError) as error:
+            logger.warning("cannot load the saved members from %s, using only edge.follow: %s", path, error)
+            return
+        if accept_history in ("", known.history):
+            servers.resume(known)
+            self._saved_members = servers.known
+
+    async def save_members(self, servers: ServerList) -> None:
+        """Save the learned members if they have changed."""
+        if (known := servers.known) != self._saved_members:
+            await asyncio.to_thread(_write_atomically, self._members_path, [msgspec.json.encode(known)])
+            self._saved_members = known
+
     async def _save_metadata(self, metadata: Metadata) -> None:
         if metadata != self._saved_metadata:
             await asyncio.to_thread(_write_atomically, self._metadata_path, [msgspec.json.encode(metadata)])
@@ -227,10 +251,12 @@ class Edge:
         self._feed_client = FeedClient(
             self._replica, config.edge.follow, config.edge.token_file, config.zone, config.edge.accept_history
         )
-        self._upstream = Upstream(self._feed_client.usable_urls)
+        self._servers = self._feed_client.servers
+        self._state_file.load_members(self._servers, config.edge.accept_history)
+        self._upstream = Upstream(self._feed_client.followed_first, self._servers)
         self._token = agent.TokenFile(config.edge.token_file, time.monotonic)
         self._cluster = agent.ClusterClient(
-            config.edge.follow, self._feed_client.is_usable, self._token, lambda: self._replica.store.revision
+            self._servers, self._feed_client.related, self._token, lambda: self._replica.store.revision
         )
         file = record_file.RecordFile(Path(config.data_dir), config.id, record_file.boot_id())
         self._host = Host(file, self._replica, self._hub.override, self._token)
@@ -283,8 +309,9 @@ class Edge:
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self._stop.set)
         self._cluster_tasks.spawn("agent", self._agent_loop.run())  # first, because the lease runs during a restart
         if not self._has_address:
-            urls, fallback = self._settings.config.edge.follow, self._frontend.agent.address
-            self._cluster_tasks.spawn("address", agent.track_address(urls, fallback, self._set_address, self._replica))
+            fallback = self._frontend.agent.address
+            tracking = agent.track_address(self._servers, fallback, self._set_address, self._replica)
+            self._cluster_tasks.spawn("address", tracking)
         await self._hub.start(self._settings.feed)
         self._hub.on_serving(self._control.serving)
         self._control.listen(self._set_workers, self._reload)
@@ -303,6 +330,7 @@ class Edge:
         following = self._client_files.run(self._replica.status, self._cluster.bundle, self._agent_loop.wake)
         self._tasks.spawn("client files", following)
         self._tasks.spawn("saving", self._save_loop())
+        self._tasks.spawn("members", self._save_members_loop())
         gc.collect()
         gc.freeze()
         gc.set_threshold(_GC_THRESHOLD, 50, 100)
@@ -321,7 +349,7 @@ class Edge:
 
     def _samples(self) -> Iterator[Sample]:
         client = self._feed_client
-        for url in self._settings.config.edge.follow:
+        for url in dict.fromkeys([*self._servers.urls, client.url]):
             yield Sample("edge_following", (("url", url),), client.following and client.url == url)
         yield Sample("edge_switches_total", (), client.switches)
         yield Sample("edge_states_total", (), client.snapshots)  # full snapshots loaded
@@ -352,6 +380,15 @@ class Edge:
             await self._state_file.save(self._replica)
             elapsed_s = time.monotonic() - started
 
+    async def _save_members_loop(self) -> None:
+        while True:
+            try:
+                await self._state_file.save_members(self._servers)
+                await asyncio.sleep(CHANGE_POLL_S)
+            except OSError as problem:
+                logger.warning("cannot save the edge's state to disk: %s", problem)
+                await asyncio.sleep(SAVE_INTERVAL_S)
+
     async def _start_api(self) -> None:
         """Start the API, and report readiness once DNS is available, even during an outage.
 
@@ -370,7 +407,7 @@ class Edge:
         if self._feed_client.following:
             await self._agent_loop.wait_decided()
         while missing := [problem.detail for problem in self._replica.readiness() if "dns" in problem.areas]:
-            nodes = ", ".join(self._settings.config.edge.follow)
+            nodes = ", ".join(self._servers.urls)
             has_state = self._replica.store.history
             self._control.waiting("; ".join(missing) if has_state else f"the initial state from one of: {nodes}")
             await asyncio.sleep(0.02)

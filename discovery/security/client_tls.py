@@ -32,11 +32,6 @@ def read_token(file: str | Path, previous: str) -> str:
     return previous
 
 
-def leaves_tls(url: str, location: str) -> bool:
-    """Return whether following a redirect from ``url`` would send a request that TLS protected in plain text."""
-    return url.lower().startswith("https://") and not location.lower().startswith("https://")
-
-
 def unverified_context() -> ssl.SSLContext:
     """Return a context that does not verify the server. Use it only for requests that carry no secrets."""
     ssl_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -154,7 +154,7 @@ class Sites:
 
         def watch(since: int) -> None:
             with suppress(EOFError):
-                Watch([self.mirror.url], "", {"namespace": "default@east"}, since, record).run()
+                Watch(Client([self.mirror.url]), {"namespace": "default@east"}, since, record).run()
 
         revision = int(self.mirror.request("GET", "cluster").headers["x-registry-revision"])
         thread = threading.Thread(target=watch, args=(revision,), daemon=True)

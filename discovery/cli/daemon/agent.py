@@ -115,7 +115,7 @@ def agent(
         engines=urls, servers=tuple(servers) or (DEFAULT_SERVER,), host=host or default_host(),
         host_address=host_address, network=network, namespace=namespace, ttl_s=ttl_s, listen=listen,
         token=options.fixed_token(), token_file=str(token_file or ""), log_format=log_format, log_level=log_level,
-        compose=compose, registrator=registrator, registrator_internal=registrator_internal,
+        compose=compose, registrator=registrator, registrator_internal=registrator_internal, learns=True,
     )  # fmt: skip
     if errors := validate_settings(settings):
         raise click.UsageError("; ".join(errors))

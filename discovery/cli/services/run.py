@@ -17,6 +17,7 @@ from discovery.cli.services import instance, instance_ids, run_check
 from discovery.cli.services.default_address import RegisteringClient
 from discovery.cli.services.run_process import TERMINATION_SIGNALS, Child, StartError
 from discovery.client.registration import LEAVE_TIMEOUT_S, KeepAlive, Registration
+from discovery.client.servers import to_list
 from discovery.core import validation
 from discovery.model import Instance, Port
 
@@ -116,7 +117,7 @@ def run(
     target, instance_id = targets.instance_or_service(service, instance_id, namespace)
     name = instance_id or instance_ids.default_id(fields["ports"])
     _validate_instance(target.name, target.namespace, name, ttl, fields)
-    client = RegisteringClient(servers, options.fixed_token(), token_file=token_file)
+    client = RegisteringClient(to_list(servers, learns=True), options.fixed_token(), token_file=token_file)
     checks = _parse_checks(http_checks, tcp_checks, fields, lambda: client.address)
     try:
         child = Child(command)

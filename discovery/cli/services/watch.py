@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import click
 
 from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import Command
-from discovery.client.http import Unreachable
+from discovery.client.http import Client, Unreachable
+from discovery.client.servers import to_list
 from discovery.client.watch import Watch, WatchRejected
 
 
@@ -33,10 +35,10 @@ Examples:
 )
 @click.option("--since", type=int, metavar="REV", help="Show only changes after this revision")
 @click.option("--json", "as_json", is_flag=True, help="Print changes and errors as JSON, one object per line")
-@options.servers
+@options.servers_with_token_file
 def watch(
     service: str | None, namespace: str | None, key_prefix: str | None, since: int | None, as_json: bool,
-    servers: list[str], token: str,
+    servers: list[str], token_file: Path | None,
 ) -> None:  # fmt: skip
     """Stream changes to instances or keys.
 
@@ -49,7 +51,8 @@ def watch(
     if service:
         namespace, service = targets.service(service, namespace)
     query = {"namespace": namespace, "service": service}
-    stream = Watch(servers, token, {**query, "key_prefix": key_prefix}, since, _print_json if as_json else _print_text)
+    client = Client(to_list(servers, learns=True), options.fixed_token(), token_file=token_file)
+    stream = Watch(client, {**query, "key_prefix": key_prefix}, since, _print_json if as_json else _print_text)
     try:
         stream.run()
     except Unreachable as error:

@@ -75,7 +75,7 @@ def cluster(
 
     remote = Remote(_source_urls(source), "", source.token_file, source.tls_context, is_source=True)
     client = common.connect()
-    local = Remote(client.servers, client.token, client.token_file)
+    local = Remote(client.server_list, client.token, client.token_file)
     try:
         identity = _source_identity(remote, namespaces[0])
     except SourceUnavailable as error:
@@ -89,7 +89,7 @@ def cluster(
     if reason := conflict(site, identity, _local_identity(local)):
         raise click.UsageError(reason)
     remote.verify = SourceCheck(site, local.identity, identity.site if identity else "")
-    logger.info("following %s as site %s", ", ".join(remote.urls), site)
+    logger.info("following %s as site %s", ", ".join(remote.servers.configured), site)
     shared.run("cluster", site, ClusterAdapter(remote, site, namespaces), common)
 
 

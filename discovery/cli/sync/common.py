@@ -21,6 +21,7 @@ from discovery import model
 from discovery.cli.common import options
 from discovery.cli.common.command import CONNECTION_SECTION, Sections
 from discovery.client.http import Client
+from discovery.client.servers import to_list
 from discovery.core import inputs, validation
 from discovery.security import client_tls
 from discovery.sync.engine.model import Owner, Source, SourceUnavailable
@@ -187,7 +188,8 @@ def sync_options(*, keep_stale: str = "1h") -> Decorator:
             log.setup(log_format, log_level, process="sync")
             if log_level != "debug":
                 logging.getLogger("httpx2").setLevel(logging.WARNING)  # it logs every request
-            connect = functools.partial(Client, servers, options.fixed_token(), token_file=token_file)
+            shared = to_list(servers, learns=True)
+            connect = functools.partial(Client, shared, options.fixed_token(), token_file=token_file)
             settings = Settings(ttl_s, keep_stale_s, once or dry_run, dry_run)
             command(common=SyncOptions(settings, listen, connect), **values)
 

@@ -113,7 +113,7 @@ def consul(
     tasks: list[Task] = []
     if outbound:
         with common.connect() as registry:
-            remote = Remote(registry.servers, registry.token, registry.token_file)
+            remote = Remote(registry.server_list, registry.token, registry.token_file)
         tasks.append(CatalogWriter(client, remote, selection))
     if keys := tuple(prefix.removeprefix("/") for prefix in prefixes):
         tasks.append(KeyMirror(client, imports=keys if inbound else (), exports=keys if outbound else ()))

@@ -17,6 +17,7 @@ from typing import Final
 from aiohttp import web
 
 from discovery.client.async_http import AsyncClient
+from discovery.client.servers import to_list
 from discovery.containers.agent.reconciler import Reconciler, backoff_s, describe_error
 from discovery.containers.agent.registrar import REGISTRY_ERRORS
 from discovery.containers.agent.tasks import BackgroundTasks
@@ -47,7 +48,8 @@ class Agent:
         self._ready = ready
         self._ready_reported = False
         self._telemetry = Telemetry()
-        self._client = AsyncClient(settings.servers, settings.token, settings.token_file)
+        servers = to_list(settings.servers, learns=settings.learns)
+        self._client = AsyncClient(servers, settings.token, settings.token_file)
         self._tasks = BackgroundTasks()
         self._reconciler = Reconciler(self._client, settings.host, self._telemetry, self._tasks)
         options = desired.Options(

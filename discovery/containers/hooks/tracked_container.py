@@ -13,9 +13,11 @@ from urllib.parse import urlsplit
 from discovery.client.http import DEFAULT_SERVER, Client, Response, Unreachable, path
 from discovery.client.protocol import HEARTBEATS_PER_TTL
 from discovery.client.registration import Registration
+from discovery.client.servers import to_list
 from discovery.containers.hooks.records import Record, RecordDirectory
 from discovery.containers.linux import liveness, netns
 from discovery.containers.model import labels, services
+from discovery.core.server_list import ServerList
 from discovery.system.host import source_address
 
 IDLE_S: Final = 3600.0  # the delay when there is nothing to do
@@ -31,6 +33,7 @@ class ClientPool:
 
     def __init__(self) -> None:
         self._local = threading.local()
+        self._servers: dict[tuple[str, ...], ServerList] = {}
 
     def client(self, servers: tuple[str, ...], token_file: str) -> Client:
         """Return the calling thread's client.
@@ -43,7 +46,8 @@ class ClientPool:
                 token = Path(token_file).read_text("ascii").strip() if token_file else ""
             except (OSError, UnicodeDecodeError) as error:
                 raise Unreachable(f"cannot read the token file: {error}") from error
-            clients[servers, token_file] = Client(servers, token, token_file=Path(token_file) if token_file else None)
+            shared = self._servers.setdefault(servers, to_list(servers, learns=True))
+            clients[servers, token_file] = Client(shared, token, token_file=Path(token_file) if token_file else None)
         return clients[servers, token_file]
 
 

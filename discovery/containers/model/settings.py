@@ -28,6 +28,7 @@ class Settings(msgspec.Struct, frozen=True):
         compose: whether Compose services are registered without labels.
         registrator: whether Registrator's variables and labels are read.
         registrator_internal: the same, with exposed ports and container addresses instead of published ones.
+        learns: whether it learns the members. The agent of a node or an edge uses only that one.
     """
 
     engines: tuple[str, ...]
@@ -45,6 +46,7 @@ class Settings(msgspec.Struct, frozen=True):
     compose: bool = False
     registrator: bool = False
     registrator_internal: bool = False
+    learns: bool = False
 
 
 def validate_settings(settings: Settings) -> Sequence[str]:

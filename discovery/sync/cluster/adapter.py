@@ -38,7 +38,8 @@ class ClusterAdapter:
     def identity(self) -> SourceIdentity | None:
         """Return the datacenter and the history of the source."""
         source = self._remote.verified
-        return None if source is None else SourceIdentity.of(source.site, [source.history], self._remote.urls)
+        urls = self._remote.servers.configured
+        return None if source is None else SourceIdentity.of(source.site, [source.history], urls)
 
     def follow(self, scope: str, sink: Sink, stopped: threading.Event) -> None:
         """Follow a namespace until ``stopped`` is set. Raises SourceUnavailable."""

@@ -141,11 +141,13 @@ class _Stream(Generic[T]):
     def _monitor(self, stopped: threading.Event) -> None:
         """End the stream if the sync stops, if the server is not current, or if a change does not arrive."""
         with self._remote.client(self._server.url) as client:
-            expected, expected_at = 0, 0.0
+            expected, expected_at, opened_at = 0, 0.0, time.monotonic()
             try:
                 while not stopped.wait(PROBE_INTERVAL_S) and not self._ended.is_set():
                     if not self.caught_up:  # a large state can fill the link and delay the probe
                         continue
+                    if self._remote.servers.should_reconnect(opened_at):
+                        return
                     revision = self._remote.probe(client, self._server, self._namespace)
                     if (self._changes.cursor.since or 0) >= expected:
                         expected, expected_at = revision, time.monotonic()

@@ -18,6 +18,8 @@ import msgspec
 from discovery.client.http import BodyReader, Client, ContextFactory
 from discovery.client.problem import format_problem, printable
 from discovery.client.protocol import Response, Unreachable, path, with_query
+from discovery.client.servers import to_list
+from discovery.core.server_list import ServerList
 from discovery.security import client_tls
 from discovery.sync.engine.model import SourceUnavailable
 
@@ -62,6 +64,7 @@ class Remote:
     """The servers of one cluster, and the credentials for them. Any thread may call its methods.
 
     Args:
+        urls: the configured servers, or a list that other clients share.
         token_file: a file that is read for every request, so that the token can be rotated.
         is_source: error messages recommend the ``--source-*`` options instead of those for the local cluster.
 
@@ -71,10 +74,10 @@ class Remote:
     """
 
     def __init__(
-        self, urls: Sequence[str], token: str = "", token_file: Path | None = None,
+        self, urls: Sequence[str] | ServerList, token: str = "", token_file: Path | None = None,
         tls_context: ContextFactory = client_tls.context, is_source: bool = False,
     ) -> None:  # fmt: skip
-        self.urls: Final = tuple(urls)
+        self.servers: Final = to_list(urls, learns=True)
         self._token, self._token_file = token, token_file
         self._tls_context = tls_context
         self.verify: Callable[[Identity], object] = lambda _: None
@@ -83,11 +86,16 @@ class Remote:
         self._read_lock = threading.Lock()
         self._reader: tuple[Client, Server] | None = None
 
+    @property
+    def urls(self) -> list[str]:
+        """The servers to try."""
+        return self.servers.attempts()
+
     def client(self, url: str, timeout_s: float = TIMEOUT_S) -> Client:
         """Return a new client of one server."""
         if self._token_file is not None:
             self._token = client_tls.read_token(self._token_file, self._token)
-        return Client([url], self._token, timeout_s, self._token_file, self._tls_context)
+        return Client(self.servers, self._token, timeout_s, self._token_file, self._tls_context, only=url)
 
     def send(self, client: Client, target: str, read_body: BodyReader | None = None) -> Response:
         """Send a GET request and return the response, whatever its status. Raises SourceUnavailable."""
@@ -129,7 +137,10 @@ class Remote:
         return identity
 
     def select(self, namespace: str, urls: Sequence[str]) -> Server:
-        """Return the first of ``urls`` to prove that it is current. Raises SourceUnavailable."""
+        """Return a preferred server if one is current, or else the first to prove it. Raises SourceUnavailable."""
+        if urls[0] in self.servers.preferred and len(urls) > 1:
+            with contextlib.suppress(SourceUnavailable):
+                return self.select(namespace, urls[:1])
         server, self.verified = next(_results(urls, lambda url: self._check(url, namespace)))
         return server
 

@@ -17,6 +17,7 @@ import httpx2
 import msgspec
 
 from discovery import __version__, limits
+from discovery.core.server_list import ServerList
 from discovery.security import client_tls
 from discovery.sync.engine.model import SourceIdentity, SourceUnavailable
 from discovery.system import user_files
@@ -115,14 +116,13 @@ class ConsulClient:
         tls: Callable[[], ssl.SSLContext] = ssl.create_default_context,
     ) -> None:  # fmt: skip
         self.identity: SourceIdentity | None = None
-        self._urls = [url.rstrip("/") for url in urls]
-        self._current = 0
+        self._servers = ServerList([url.rstrip("/") for url in urls], time.monotonic)
         self._token = token
         self._tls = tls
         self._http = self._connect()
 
     def _connect(self) -> httpx2.Client:
-        has_tls = any(url.startswith("https:") for url in self._urls)
+        has_tls = any(url.startswith("https:") for url in self._servers.urls)
         transport = httpx2.HTTPTransport(verify=has_tls and self._tls())
         headers = {"User-Agent": f"discovery/{__version__}", "Accept-Encoding": "identity"}
         return httpx2.Client(transport=transport, headers=headers, trust_env=False)
@@ -142,17 +142,17 @@ class ConsulClient:
         accept: Collection[int] = (), timeout_s: float = TIMEOUT_S,
     ) -> Response:  # fmt: skip
         """Send a request that is safe to repeat, to each address in turn until one responds. Raises ConsulError."""
-        first, errors = self._current, []
-        for offset in range(len(self._urls)):
-            number = (first + offset) % len(self._urls)
+        errors = []
+        for url in self._servers.order():
             try:
-                response = self._send(self._urls[number], method, path, params, body, accept, timeout_s)
+                response = self._send(url, method, path, params, body, accept, timeout_s)
             except ConsulError as error:
                 if error.status in (HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN, HTTPStatus.REQUEST_ENTITY_TOO_LARGE):
                     raise
                 errors.append(error)
+                self._servers.failed(url)
                 continue
-            self._current = number
+            self._servers.served(url)
             return response
         raise ConsulError("; ".join(map(str, errors)), errors[0].status)
 
@@ -204,27 +204,26 @@ class ConsulClient:
                 yield result
                 stopped.wait(max(0.0, resume_at - time.monotonic()))
 
-    def _probe(self) -> tuple[int, bytes]:
+    def _probe(self) -> tuple[str, bytes]:
         """Check the leader and the token, which a blocked query does not. Return the address and the servers."""
         body = self.get(_PROBE_PATH, timeout_s=PROBE_TIMEOUT_S).body
         with contextlib.suppress(msgspec.DecodeError):  # the watch reports a server that is not Consul
             if servers := _SERVERS.decode(body):
                 ids = (f"{server.datacenter}/{server.id}" for server in servers if server.id)
-                self.identity = SourceIdentity.of(servers[0].datacenter, ids, self._urls)
-        return self._current, body
+                self.identity = SourceIdentity.of(servers[0].datacenter, ids, self._servers.urls)
+        return self._servers.order()[0], body
 
     def _start(self, path: str, params: Params, accept: Collection[int]) -> queue.SimpleQueue[Response | Exception]:
         """Start a read of the current address, and return the queue that gets its result."""
         results: queue.SimpleQueue[Response | Exception] = queue.SimpleQueue()
-        number = self._current
+        url = self._servers.order()[0]
 
         def run() -> None:
             query = {**params, "consistent": ""}
             try:
-                results.put(self._send(self._urls[number], "GET", path, query, None, accept, WAIT_S + TIMEOUT_S))
+                results.put(self._send(url, "GET", path, query, None, accept, WAIT_S + TIMEOUT_S))
             except Exception as error:
-                if self._current == number:
-                    self._current = (number + 1) % len(self._urls)
+                self._servers.failed(url)
                 results.put(error)
 
         threading.Thread(target=run, name="consul-query", daemon=True).start()

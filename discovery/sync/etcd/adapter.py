@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from discovery import limits
+from discovery.core.server_list import ServerList
 from discovery.sync.engine.adapter import Record, Sink
 from discovery.sync.engine.model import Coverage, Key, SourceIdentity, SourceUnavailable
 from discovery.sync.etcd import client
@@ -34,11 +35,10 @@ class EtcdAdapter:
     """
 
     def __init__(self, urls: Sequence[str], layout: Layout, tls: Callable[[], ssl.SSLContext], login: Login) -> None:
-        self._urls = urls
+        self._servers = ServerList(urls, time.monotonic)
         self._layout = layout
         self._tls = tls
         self._login = login
-        self._current = 0
         self._member: Member | None = None
         self._identity: SourceIdentity | None = None
         self._users: list[Member] = []  # one item for each thread that uses a member
@@ -57,7 +57,7 @@ class EtcdAdapter:
         return self._identity
 
     def _identify(self, cluster_id: str) -> None:
-        self._identity = SourceIdentity.of("", [cluster_id], self._urls)
+        self._identity = SourceIdentity.of("", [cluster_id], self._servers.urls)
 
     def follow(self, scope: str, sink: Sink, stopped: threading.Event) -> None:
         """Follow the keys until all members have failed in a row."""
@@ -74,8 +74,8 @@ class EtcdAdapter:
                     logger.debug("leaving an etcd member: %s", error)
                 finally:
                     self._member = None
-            self._current = (self._current + 1) % len(self._urls)
-            if len(failures) == len(self._urls):
+            self._servers.failed(self._servers.order()[0])
+            if len(failures) == len(self._servers.urls):
                 raise SourceUnavailable("; ".join(sorted(failures)))
 
     def read(self, key: Key, timeout_s: float) -> Sequence[Record]:
@@ -104,7 +104,7 @@ class EtcdAdapter:
                     member.close()
 
     def _connect(self) -> Member:
-        url = self._urls[self._current]
+        url = self._servers.order()[0]
         return Member(url, self._tls() if url.startswith("https:") else None, self._login)
 
 

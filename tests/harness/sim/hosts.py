@@ -302,8 +302,8 @@ class SimEdge:
         machine, loop, address = self.machine, self._loop, self.machine.sockets.addresses[self.name]
         replica = Replica(self.name, FeedHub(lambda pid: None, loop.time), loop.time)
         feed = FeedClient(replica, self._urls)
-        upstream = Upstream(feed.usable_urls)
-        cluster = ClusterClient(self._urls, feed.is_usable, str, lambda: replica.store.revision)
+        upstream = Upstream(feed.followed_first, feed.servers)
+        cluster = ClusterClient(feed.servers, feed.related, str, lambda: replica.store.revision)
         agent = machine.begin(loop, replica, AgentInfo(self.name, address, "edge", self._id, url=_url(address)))
         registration = AgentLoop(lambda: agent, cluster)
 

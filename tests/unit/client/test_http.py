@@ -83,7 +83,7 @@ def test_connection_is_reopened_after_the_server_closes_it(make_client, server) 
 def test_unreachable_server_is_skipped_and_then_tried_last(make_client, server) -> None:
     client = make_client(closed_port(), server.url)
     assert client.get("/x").server == server.url
-    assert client._connections[0].url == server.url
+    assert client.server_list.order()[0] == server.url
 
 
 @pytest.mark.parametrize("status", [502, 503, 504])

@@ -16,7 +16,8 @@ from typing import Any
 import pytest
 
 import discovery.client as library
-from discovery.client import AsyncClient, Client, InvalidArgument, cache_state, failback, operations, profile
+from discovery.client import AsyncClient, Client, InvalidArgument, cache_state, operations, profile
+from discovery.core import server_list
 from harness.cluster.certificates import Authority
 from harness.cluster.nodes import free_port
 from harness.fakes import http_server
@@ -233,8 +234,8 @@ async def test_reads_return_to_the_first_server_only_if_the_position_matters(
     second_server.respond_with((200, page, {"X-Registry-Position": "n2"}))
     client = connect([server.url, second_server.url])
     assert (await hosts_after(0), len(server.requests)) == ({"n2"}, 1)
-    assert (await hosts_after(failback.INTERVAL_S), len(server.requests)) == ({"n2"}, 1 + ("prefer" in settings))
-    assert await hosts_after(failback.INTERVAL_S) == {"n1" if "prefer" in settings else "n2"}
+    assert (await hosts_after(server_list.RETURN_S), len(server.requests)) == ({"n2"}, 1 + ("prefer" in settings))
+    assert await hosts_after(server_list.RETURN_S) == {"n1" if "prefer" in settings else "n2"}
 
 
 async def test_cache_returns_to_the_first_server_once_that_is_current(
@@ -244,7 +245,7 @@ async def test_cache_returns_to_the_first_server_once_that_is_current(
         assert (cache.connected, cache.select().host) == (True, "n2")
         return len(server.requests) >= 3
 
-    monkeypatch.setattr(failback, "INTERVAL_S", 0.0)
+    monkeypatch.setattr(server_list, "RETURN_S", 0.0)
     policy = {"kind": "put", "resource": "service", "settings": {"prefer": ["zone"]}}
     server.respond_with((503, {}), stream(staleness_ms=90_000))
     second_server.respond_with(watch_at("n2 eu/b", policy))
@@ -257,12 +258,14 @@ async def test_cache_returns_to_the_first_server_once_that_is_current(
 @pytest.mark.parametrize("prefer", [["zone"], []])
 def test_cache_ends_a_busy_watch_only_if_the_position_matters(prefer: list[str]) -> None:
     now = [0.0]
-    factory = operations.Operations(lambda: now[0], 10, home="http://n1:8500")
+    servers = server_list.ServerList(["http://n1:8500", "http://n2:8500"], lambda: now[0])
+    servers.failed("http://n1:8500")
+    factory = operations.Operations(lambda: now[0], 10, servers=servers)
     watch = next(cache_state.CacheState(factory, "default", "web", lambda: None).follow())
     policy = {"kind": "put", "resource": "service", "settings": {"prefer": prefer}}
     change, synced = watch_at("n2", policy)[1].splitlines(keepends=True)
     assert (watch.on_headers({}), watch.on_line(change), watch.on_line(synced)) == (True, True, True)
-    now[0] += failback.INTERVAL_S
+    now[0] += server_list.RETURN_S
     assert watch.on_line(change) == (not prefer)
 
 
@@ -307,6 +310,7 @@ def test_client_needs_no_unix_or_server_module_and_deregisters_at_exit(server: A
             "core.health",
             "core.inputs",
             "core.selection",
+            "core.server_list",
             "core.sites",
             "core.trust",
             "limits",

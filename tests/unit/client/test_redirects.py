@@ -11,7 +11,7 @@ import pytest
 from discovery.api.edge.upstream import Request, Upstream
 from discovery.client.async_http import AsyncClient
 from discovery.client.http import Client, Unreachable
-from discovery.client.watch import Watch, WatchRejected
+from discovery.client.watch import Watch
 from discovery.edge.feed_client import FeedClient
 from discovery.edge.replica import Replica
 from discovery.feed.server import FeedHub
@@ -49,8 +49,8 @@ async def test_async_client_refuses(secure) -> None:
 
 
 def test_watch_refuses(secure) -> None:
-    with pytest.raises(WatchRejected):
-        Watch([secure.url], "t.secret", {}, None, print).run()
+    with pytest.raises(Unreachable, match="from HTTPS to"):
+        Watch(Client([secure.url], "t.secret"), {}, None, print).run()
 
 
 async def test_forwarder_refuses(secure) -> None:

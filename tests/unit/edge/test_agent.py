@@ -11,6 +11,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
+from discovery.client.servers import to_list
 from discovery.edge import agent
 from discovery.edge.replica import Replica
 from discovery.errors import NotFound
@@ -28,7 +29,7 @@ def test_id_is_kept_in_the_data_directory(tmp_path: Path) -> None:
 async def test_edge_that_follows_loopback_keeps_its_fallback_address() -> None:
     found: asyncio.Future[str] = asyncio.get_running_loop().create_future()
     replica = Replica("e1", FeedHub())
-    task = asyncio.create_task(agent.track_address(["http://127.0.0.1:1"], "10.0.0.4", found.set_result, replica))
+    task = asyncio.create_task(agent.track_address(to_list([":1"]), "10.0.0.4", found.set_result, replica))
     assert await found == "10.0.0.4"
     task.cancel()
 
@@ -51,7 +52,7 @@ async def test_renewals_leave_a_silent_node_and_stay_with_the_next(monkeypatch: 
     async with RawTestServer(handle) as first, RawTestServer(handle) as second:
         urls = [f"http://127.0.0.1:{server.port}" for server in (first, second)]
         async with contextlib.AsyncExitStack() as stack:
-            client = agent.ClusterClient(urls, lambda url: True, lambda: "t", lambda: 7)
+            client = agent.ClusterClient(to_list(urls), list, lambda: "t", lambda: 7)
             stack.push_async_callback(client.close)
             await client.renew("e1", "r")
             await client.renew("e1", "r")

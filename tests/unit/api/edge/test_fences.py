@@ -12,6 +12,7 @@ import pytest
 from discovery.api.edge import forwarder
 from discovery.api.edge.forwarder import Link
 from discovery.api.edge.upstream import Upstream
+from discovery.client.servers import to_list
 from discovery.core import feature_levels
 from discovery.core.agents import AgentInfo
 from harness.api.server import serving
@@ -40,7 +41,9 @@ async def hosts(registry, agent_scope, client, monkeypatch):
         async def edge(*nodes, state=None):
             urls, replica = [f"http://127.0.0.1:{target.port}" for target in nodes], copy.copy(registry)
             replica.token_required, replica.store = False, state or registry.store
-            link, agent = Link(Upstream(lambda: urls), AGENT, str, caught_up), AgentInfo("e1", "10.0.0.4", "edge")
+            servers = to_list(urls)
+            upstream = Upstream(lambda: [url for url in servers.order() if url in urls] or urls, servers)
+            link, agent = Link(upstream, AGENT, str, caught_up), AgentInfo("e1", "10.0.0.4", "edge")
             return await stack.enter_async_context(serving(replica, "inherit", link=link, agent=agent)), urls
 
         async def resume():

@@ -22,6 +22,7 @@ from discovery.api.edge.routes import is_forwarded
 from discovery.api.edge.upstream import Upstream
 from discovery.api.http import problem
 from discovery.api.routes import ROUTES
+from discovery.client.servers import to_list
 from discovery.command import PutToken
 from discovery.core.agents import AgentInfo
 from discovery.errors import FieldError, NotApplied, OutcomeUnknown, Unavailable
@@ -66,7 +67,9 @@ def edge(registry: Any) -> Callable[..., Any]:
 
         replica = copy.copy(registry)
         replica.node_id, replica.token_required = name, False
-        link = Link(Upstream(lambda: urls), registration, lambda: token, caught_up, settings.pop("certificate", False))
+        servers = to_list(urls)
+        upstream = Upstream(servers.order if urls else list, servers)
+        link = Link(upstream, registration, lambda: token, caught_up, settings.pop("certificate", False))
         agent = AgentInfo(name, "10.0.0.4", "edge")
         return serving(replica, **{"anonymous": "inherit", **settings}, link=link, agent=agent)
 

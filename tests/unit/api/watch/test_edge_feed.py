@@ -242,7 +242,7 @@ async def test_edge_skips_a_server_that_is_not_a_node(registry, client, headers:
         [socket] = server.sockets
         async with following(SimpleNamespace(port=socket.getsockname()[1])) as edge:
             await asyncio.wait_for(requested.wait(), 30)
-            edge.follower._urls.append(f"http://127.0.0.1:{client.port}")
+            edge.follower.servers.configured += (f"http://127.0.0.1:{client.port}",)
             await until(lambda: edge.follower.following)
 
 

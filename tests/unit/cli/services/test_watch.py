@@ -11,6 +11,7 @@ from click.testing import CliRunner
 
 from discovery.cli.root import group
 from discovery.client import watch
+from discovery.client.http import Client
 from discovery.client.watch import Watch, WatchRejected
 
 COMPACTED = (410, {"title": "Revision compacted", "detail": "revision 3 was compacted", "status": 410})
@@ -52,7 +53,7 @@ class Reader:
         """Watch until enough groups have arrived, and return the retry delays."""
         pauses: list[float] = []
         with pytest.raises(Enough):
-            Watch(servers, "", {"key_prefix": ""}, since, self, pauses.append).run()
+            Watch(Client(servers), {"key_prefix": ""}, since, self, pauses.append).run()
         return pauses
 
 
@@ -88,17 +89,17 @@ def test_watch_resumes_on_the_next_server(server: Any, second_server: Any) -> No
 
 
 def test_watch_backs_off_while_no_server_is_available(server: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watch, "RETRY_S_MAX", 1.0)
+    monkeypatch.setattr(watch, "RETRY_S_MAX", 0.3)
     server.respond_with(stream(put(1, "a")), BUSY, BUSY, BUSY, BUSY, stream(put(2, "b")))
     reader = Reader(2)
-    assert reader.run([server.url]) == [0.4, 0.8, 1.0, 1.0]
+    assert reader.run([server.url]) == [0.1, 0.2, 0.3, 0.3]
 
 
 def test_watch_stops_when_its_revision_is_compacted(server: Any) -> None:
     server.respond_with(stream(put(3, "a")), COMPACTED)
     reader = Reader(9)
     with pytest.raises(WatchRejected) as rejection:
-        Watch([server.url], "secret", {}, None, reader).run()
+        Watch(Client([server.url], "secret"), {}, None, reader).run()
     assert rejection.value.response.status == 410
     assert server.requests[0].headers["Authorization"] == "Bearer secret"
 
@@ -111,7 +112,7 @@ def test_watch_stops_on_an_output_error_without_reconnecting(server: Any) -> Non
 
     server.respond_with(stream(put(3, "a")), COMPACTED)
     with pytest.raises(BrokenPipeError):
-        Watch([server.url], "", {}, None, gone).run()
+        Watch(Client([server.url]), {}, None, gone).run()
     assert len(server.requests) == 1
 
 
@@ -159,7 +160,7 @@ def test_watch_exits_1_if_no_server_is_available_at_first(cli: Any, server: Any)
     server.respond_with(BUSY)
     result = cli("watch", "web")
     assert result.exit_code == 1
-    assert "status 503: this node is at revision 2" in result.stderr
+    assert "this node is at revision 2 (503 from" in result.stderr
 
 
 def test_watch_rejects_a_service_with_a_key_prefix() -> None:
