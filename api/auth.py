@@ -1,4 +1,4 @@
-"""Authentication, authorization and the audit log.
+"""Authentication, authorization, and the log of refusals and of operators' requests.
 
 Each request is authorized once, after its path and query are parsed and before its body is read. The route table gives
 the permission and scope of each endpoint; this module resolves the scope to resources. Names are compared as the
@@ -39,6 +39,7 @@ DENIAL_LOG_CHARS_MAX: Final = 1_000  # a reason quotes names from the body befor
 RECHECK_INTERVAL_S: Final = 2.0  # how often the tokens of open watches are checked
 CATCH_UP_INTERVAL_S: Final = 0.05  # limits the load that unknown tokens can put on the leader
 CONSUL_PREFIX: Final = "/v1/"
+_BACKUP_ROUTES: Final = ("snapshot", "consul_snapshot")
 _CONSUL_TOKEN: Final = istr("X-Consul-Token")
 
 
@@ -317,12 +318,13 @@ def bearer_token(authorization: str) -> str:
 
 
 def audited(route: Route) -> Route:
-    """Return the route with audit logging: each ``operate`` request is logged with its client and outcome."""
-    if all(endpoint.permission != "operate" for endpoint in route.methods.values()):
-        return route
+    """Return the route with its ``operate`` requests logged, including those that fail and so leave no audit record.
+
+    Reads are not logged, because clients poll them. The exception is a backup, which exports every key.
+    """
     methods = {
         method: structs.replace(endpoint, handler=_audited(endpoint.handler))
-        if endpoint.permission == "operate"
+        if endpoint.permission == "operate" and (method != "GET" or route.name in _BACKUP_ROUTES)
         else endpoint
         for method, endpoint in route.methods.items()
     }

@@ -10,6 +10,7 @@ from discovery.api.agents import instance_checks, instance_status
 from discovery.api.agents import routes as agents
 from discovery.api.edge import renewals
 from discovery.api.handlers import (
+    audit,
     envoy,
     feed,
     instances,
@@ -513,6 +514,7 @@ _API_ROUTES: Final = (
     *syncs.ROUTES,
     *feed.ROUTES,
     *tokens.ROUTES,
+    *audit.ROUTES,
     *join.ROUTES,
     *operator.HEALTH,
 )

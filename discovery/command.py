@@ -290,6 +290,18 @@ class DropToken(msgspec.Struct, frozen=True, array_like=True, tag="drop_token"):
     name: str
 
 
+AuditKind = Literal["key", "token", "member", "setting", "status", "cluster"]
+
+
+class Note(msgspec.Struct, frozen=True, array_like=True, tag="note"):
+    """Command that adds a record to the audit trail, for a change outside the state such as one of the members."""
+
+    kind: AuditKind
+    action: str
+    name: str
+    detail: str = ""
+
+
 class Guarded(msgspec.Struct, frozen=True, array_like=True, tag="guarded"):
     """Catalog command that applies only if the state it was based on has not changed.
 
@@ -368,7 +380,7 @@ _InstanceCommand = Register | Deregister | SetStatus | ReportChecks | Relocate
 _CatalogCommand = _InstanceCommand | Guarded | Batch | SetService | DeleteService
 _LeaseCommand = Grant | Revoke | Evict | Unbrake | Checkpoint
 _OtherCommand = Put | Delete | Txn | StartHistory | Stage | Switch | Unstage | PutToken | DropToken
-Command = _CatalogCommand | _LeaseCommand | _OtherCommand
+Command = _CatalogCommand | _LeaseCommand | _OtherCommand | Note
 
 Judge = ReportChecks
 """Earlier name of :class:`ReportChecks`, kept for existing importers."""
@@ -383,6 +395,7 @@ SINCE: Final[dict[type, int]] = {
     Guarded: feature_levels.EXACT,
     Batch: feature_levels.ATOMIC,
     Relocate: feature_levels.POLICIES,
+    Note: feature_levels.AUDIT,
 }
 """The feature level that each command type requires. Types not listed require the base level."""
 
@@ -527,12 +540,14 @@ class Meta(msgspec.Struct, frozen=True):
         index, term: position of the Raft entry.
         time_ms: log time of the entry in Unix ms. It never decreases (docs/guarantees.md, guarantee 7).
         level: the feature level in force at the entry.
+        wall_ms: the leader's wall clock in Unix ms, or 0 if it equals log time or the level is below 12.
     """
 
     index: int
     term: int
     time_ms: int
     level: int = feature_levels.LEVEL
+    wall_ms: int = 0
 
 
 class Written(msgspec.Struct, frozen=True, array_like=True, tag="written"):

@@ -22,20 +22,20 @@ _URL_RULE: Final = "must be a URL such as http://10.0.0.1:8500"
 async def add(call: Call) -> web.StreamResponse:
     """Add a member, at first as a learner. Repeating the request changes nothing."""
     fields = ADD.read(call.body)
-    await call.registry.consensus().admin.add(fields["id"], fields["raft"], fields.get("http", ""))
+    await call.registry.consensus().admin.add(fields["id"], fields["raft"], fields.get("http", ""), actor=call.actor)
     return await _cluster_response(call)
 
 
 async def update(call: Call) -> web.StreamResponse:
     """Change the addresses of a member."""
     node, fields = requests.label("id", call.parameters["id"]), UPDATE.read(call.body)
-    await call.registry.consensus().admin.update(node, fields["raft"], fields.get("http", ""))
+    await call.registry.consensus().admin.update(node, fields["raft"], fields.get("http", ""), actor=call.actor)
     return await _cluster_response(call)
 
 
 async def remove(call: Call) -> web.StreamResponse:
     """Remove a member. A leader transfers its leadership first."""
-    await call.registry.consensus().admin.remove(requests.label("id", call.parameters["id"]))
+    await call.registry.consensus().admin.remove(requests.label("id", call.parameters["id"]), actor=call.actor)
     return call.app.respond(204, None, JSON, _VISIBLE)
 
 

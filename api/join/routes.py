@@ -12,7 +12,6 @@ import msgspec
 from aiohttp import hdrs, web
 
 from discovery import limits
-from discovery.api import auth
 from discovery.api.consul.backend import agent_membership
 from discovery.api.handlers import members
 from discovery.api.join import access, admission
@@ -26,6 +25,7 @@ from discovery.config.validation import split_address
 from discovery.errors import Conflict, NotFound, Unavailable
 from discovery.raft.protocol.addresses import same_address
 from discovery.raft.protocol.status import MemberStatus
+from discovery.registry import audit
 from discovery.security import client_tls, tokens
 
 EDGE: Final = Body({"id": Field(requests.LABEL, "The ID of the edge", required=True)})
@@ -84,7 +84,7 @@ async def join_node(call: Call) -> web.StreamResponse:
     admission.check_node(id, raft, call.registry.status().members, may_be_member=False)
     _refuse_live_edge(call, id)
     ca, key = authority.certificates().ca, await asyncio.to_thread(authority.read_key)
-    auth.log.info("join: %s received the CA key for node %s at %s", call.actor, id, raft)
+    await audit.note(call.registry, call.actor, "cluster", "exported", "ca", f"the CA key, to the node {id} at {raft}")
     anonymous = access.app_of(call).anonymous
     return _respond(call, NodeGrant(*_settings(call, id, ca), key, authority.lifetime_s, anonymous))
 
@@ -102,18 +102,15 @@ async def add_member(call: Call) -> web.StreamResponse:
         await _require_listener(call, raft)
     admin = call.registry.consensus().admin
     try:
-        await admin.add(id, raft, http)
+        await admin.add(id, raft, http, actor=call.actor)
     except Conflict:
         await call.registry.barrier()
         if not _is_stale_learner(id, raft, call.registry.status().members):
             raise
         with contextlib.suppress(NotFound):
-            await admin.remove(id)
-        await admin.add(id, raft, http)
-        auth.log.info("join: %s replaced the learner %s with the node at %s", call.actor, id, raft)
-    if own is None:
-        auth.log.info("join: %s added node %s at %s as a learner", call.actor, id, raft)
-    elif own.role != "learner":
+            await admin.remove(id, actor=call.actor)
+        await admin.add(id, raft, http, actor=call.actor)
+    if own is not None and own.role != "learner":
         raise Unavailable(f"{id} is a voter, but this node cannot reach it; check that it is running")
     return _respond(call, JoinedMember(id, "learner"))
 
@@ -131,7 +128,6 @@ async def join_edge(call: Call) -> web.StreamResponse:
     if call.store.token(name) is not None:
         await call.registry.write(DropToken(name), actor=call.actor)
     await call.registry.write(PutToken(token), actor=call.actor)
-    auth.log.info("join: %s received the token %s for edge %s", call.actor, name, id)
     return _respond(call, EdgeGrant(*_settings(call, id, ca), text, name))
 
 

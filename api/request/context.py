@@ -41,7 +41,7 @@ from discovery.command import (
     TxnDone,
     Written,
 )
-from discovery.core import acl, consul_names, feature_levels, sites
+from discovery.core import acl, actors, consul_names, feature_levels, sites
 from discovery.core.acl import Access, AccessTarget, Permission
 from discovery.core.agents import AgentInfo, Caller, read_settings
 from discovery.errors import Forbidden, RegistryError, Unauthorized
@@ -417,10 +417,14 @@ class Call:
 
     @property
     def actor(self) -> str:
-        """The client's address and token name, for events and the log. A local client of an edge has its address."""
-        forwarded = self.forwarded
-        remote = (self.request.remote or "") if forwarded is None else (forwarded.origin or forwarded.address)
-        return f"{remote} {self.access.name}" if self.access.name else remote
+        """The client's address, token name and edge. A local client of an edge has the address of that edge."""
+        forwarded, peer = self.forwarded, self.request.remote or ""
+        if forwarded is None:
+            return actors.request_actor(peer, self.access.name)
+        edge = peer if forwarded.agent == self.app.agent.name else forwarded.agent
+        address = forwarded.origin or forwarded.address
+        names_edge = edge != address and self.registry.level >= feature_levels.AUDIT
+        return actors.request_actor(address, self.access.name, edge if names_edge else "")
 
     async def _write(self, command: Command) -> Written | TxnDone:
         headers = self.request.headers

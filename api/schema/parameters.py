@@ -10,6 +10,7 @@ from discovery.api.schema.types import LABEL_SCHEMA, NAME_SCHEMA, NAMESPACE_SCHE
 from discovery.model import INSTANCE_ID, STATUSES
 
 _TEXT: Final[Schema] = {"type": "string"}
+_TIME: Final[Schema] = {"type": "string", "format": "date-time"}
 _FLAG: Final[Schema] = {"type": "string", "enum": ["true", "false"]}
 
 
@@ -19,6 +20,7 @@ def _number(minimum: int, maximum: int = INTEGER_MAX) -> dict[str, Any]:
 
 # Both tables map a parameter's name to its JSON Schema and its description.
 QUERY: Final[dict[str, tuple[Schema, str]]] = {
+    "actor": (_TEXT, "Only changes by this token, from this address or through this edge"),
     "after": (_TEXT, "Start after this item; use `next` from the previous page"),
     "client": (_TEXT, "Resolve for this client address, which selects the network (default: the requester)"),
     "consistency": ({"type": "string", "enum": ["stale", "strong"]}, "strong: a linearizable read through the leader"),
@@ -37,6 +39,7 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
         "Only the instances with these comma-separated IDs",
     ),
     "force": (_FLAG, "Replace the contents of a cluster that is not empty"),
+    "from": (_TIME, "Only changes at or after this time"),
     "history": (
         _TEXT,
         "The X-Registry-History of an earlier response. Fail with 410 if it changed, as after a restore",
@@ -46,11 +49,12 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
     "index": (_number(0), "Block until the resource's X-Registry-Index exceeds this value, or `wait` ends"),
     "instances": (_TEXT, "Comma-separated list of SERVICE/ID"),
     "key_prefix": (_TEXT, "Watch the keys with this prefix"),
+    "kind": (_TEXT, "Only these comma-separated kinds: key, token, member, setting, status or cluster"),
     "lease": ({"type": "string", "pattern": LEASE_PATTERN}, "The lease that the instance or key is attached to"),
     "limit": (_number(1, limits.LIST_LIMIT_MAX), "Maximum number of items"),
     "locality": (_TEXT, "Select for a client in this REGION or REGION/ZONE, instead of at this agent's position"),
     "meta": (_TEXT, "Only instances whose metadata contains KEY=VALUE"),
-    "name": (_TEXT, "The DNS name to resolve"),
+    "name": (_TEXT, "The DNS name to resolve, or the start of the name in an audit record"),
     "namespace": (NAMESPACE_SCHEMA, "Only this namespace"),
     "port": (_TEXT, "Only the port with this name or number"),
     "prefix": (_FLAG, "Apply to all keys that start with the given key"),
@@ -64,6 +68,7 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
     "sites": (_FLAG, "Also watch the mirrors of the service at all sites, and which sites are stale"),
     "status": ({"type": "string", "enum": list(STATUSES)}, "Only instances with this status"),
     "tag": ({"type": "array", "items": {"type": "string"}}, "Only instances with all of these tags"),
+    "to": (_TIME, "Only changes at or before this time"),
     "type": ({"type": "string", "pattern": "^[A-Za-z][A-Za-z0-9]{0,9}$"}, "The DNS record type (default A)"),
     "visible": ({"type": "string", "enum": ["cluster"]}, "Wait until DNS serves the change on every live node"),
     "wait": ({"type": "string", "pattern": DURATION_PATTERN}, "How long `index` blocks (default 60s, up to 10m)"),

@@ -78,7 +78,11 @@ COMMANDS: Final = {
         "recover": "discovery.cli.admin.recover:recover",
         "drill": "discovery.cli.admin.drill:drill",
     },
-    "Security": {"certs": "discovery.cli.admin.certs:certs", "tokens": "discovery.cli.admin.tokens:tokens"},
+    "Security": {
+        "certs": "discovery.cli.admin.certs:certs",
+        "tokens": "discovery.cli.admin.tokens:tokens",
+        "audit": "discovery.cli.admin.audit:audit",
+    },
     "Other": {
         "completion": "discovery.cli.admin.completion:completion",
         "manual": "discovery.cli.admin.manual:manual",

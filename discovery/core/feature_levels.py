@@ -63,6 +63,8 @@ SITES: Final = 11
 """Instances can be mirrored from other sites and registries, and a selection policy can fail over to another site."""
 CONVERGENCE: Final = 12
 """Agents restore the services of their hosts, and the store remembers which of those were deregistered."""
+AUDIT: Final = 12
+"""The state holds an audit trail. Its records, events and tokens are dated by the leader's wall clock."""
 LEVEL: Final = 12
 """The highest level that this version supports."""
 

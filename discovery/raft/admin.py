@@ -54,14 +54,16 @@ class RaftNode(Protocol):
 
 
 class Admin:
-    """The administrative operations of one node."""
+    """The administrative operations of one node. An ``actor`` is recorded in the audit trail."""
 
     def __init__(self, raft: RaftNode) -> None:
         self._raft = raft
         raft.on_request(_CHANGE_RPC, self._on_change_request)
         raft.on_request(_TRANSFER_RPC, self._on_transfer_request)
 
-    async def add(self, node: str, raft: str, http: str, timeout_s: float = limits.MEMBERSHIP_TIMEOUT_S) -> None:
+    async def add(
+        self, node: str, raft: str, http: str, timeout_s: float = limits.MEMBERSHIP_TIMEOUT_S, *, actor: str = ""
+    ) -> None:
         """Add a node as a learner, which is promoted once it has caught up. Adding it again has no effect.
 
         Raises:
@@ -69,9 +71,11 @@ class Admin:
             NotApplied, OutcomeUnknown: no leader made the change in time.
         """
         self._check_size(node, raft)
-        await self._send_to_leader(_CHANGE_RPC, msgspec.msgpack.encode(Add(node, raft, http)), timeout_s)
+        await self._send_to_leader(_CHANGE_RPC, msgspec.msgpack.encode(Add(node, raft, http, actor)), timeout_s)
 
-    async def update(self, node: str, raft: str, http: str, timeout_s: float = limits.MEMBERSHIP_TIMEOUT_S) -> None:
+    async def update(
+        self, node: str, raft: str, http: str, timeout_s: float = limits.MEMBERSHIP_TIMEOUT_S, *, actor: str = ""
+    ) -> None:
         """Store a member's new addresses. It keeps its data and its vote.
 
         Raises:
@@ -91,14 +95,14 @@ class Admin:
             if other.id != node and other.alive and same_address(other.raft_mismatch or other.raft, raft):
                 raise Conflict(f"{raft} is in use by {other.id}; each member needs its own address")
         self._check_size(node, raft)
-        await self._send_to_leader(_CHANGE_RPC, msgspec.msgpack.encode(Update(node, raft, http)), timeout_s)
+        await self._send_to_leader(_CHANGE_RPC, msgspec.msgpack.encode(Update(node, raft, http, actor)), timeout_s)
 
     def _check_size(self, node: str, raft: str) -> None:
         addresses = {member.id: member.raft for member in self._raft.status().members}
         if members_bytes({**addresses, node: raft}) > MEMBERS_BYTES_MAX:
             raise Conflict("the members' ids and Raft addresses are too long for a handshake; use shorter ones")
 
-    async def remove(self, node: str, timeout_s: float = limits.MEMBERSHIP_TIMEOUT_S) -> None:
+    async def remove(self, node: str, timeout_s: float = limits.MEMBERSHIP_TIMEOUT_S, *, actor: str = "") -> None:
         """Remove a member. If it is the leader, it transfers leadership first.
 
         Raises:
@@ -107,7 +111,7 @@ class Admin:
             NotApplied, OutcomeUnknown: no leader made the change in time.
         """
         with contextlib.suppress(_AlreadyRemoved):
-            await self._send_to_leader(_CHANGE_RPC, msgspec.msgpack.encode(Remove(node)), timeout_s)
+            await self._send_to_leader(_CHANGE_RPC, msgspec.msgpack.encode(Remove(node, actor)), timeout_s)
 
     async def transfer_leadership(self, node: str, timeout_s: float = limits.HANDOVER_TIMEOUT_S) -> None:
         """Make ``node`` the leader.

@@ -63,7 +63,7 @@ class Relocation:
                 if await self._is_confirmed(address):
                     await self._raft.read_barrier(limits.BARRIER_TIMEOUT_S)
                     if members.raft_address(node) == stored:  # an update by the operator takes precedence
-                        await self._admin.update(node, address, members.http_address(node))
+                        await self._admin.update(node, address, members.http_address(node), actor=node)
                         _log.info("stored the new Raft address of this node: %s", address)
                         return
             except RegistryError as error:

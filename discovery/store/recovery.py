@@ -27,4 +27,6 @@ def with_new_history(store: Store, history: str, now_ms: int) -> Store:
     for lease_id, lease in leases.items():
         leases[lease_id] = replace(lease, remaining_ms=None)
     restore.mark_leases(tables)
+    if tables.audit.last_id:  # otherwise the feature level may be too low
+        tables.audit.add(now_ms, "recover", "cluster", "recovered", history, f"from revision {store.revision}")
     return Store(tables)

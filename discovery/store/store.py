@@ -26,18 +26,25 @@ from discovery.core.sites import is_mirror
 from discovery.core.zones import AliasIndex
 from discovery.model import Event, Group, Instance, InstanceRecord, KeyRecord, Lease, ServiceRecord, Token
 from discovery.store import replica
+from discovery.store.apply import audit, catalog, check_results, kv, leases, quotas, relocation, restore, tokens
 from discovery.store.apply import batch as batches
-from discovery.store.apply import catalog, check_results, kv, leases, quotas, relocation, restore, tokens
 from discovery.store.apply.context import ApplyContext
 from discovery.store.snapshot import reader
 from discovery.store.snapshot.writer import Snapshot
 from discovery.store.tables.agent_records import lease_agent
+from discovery.store.tables.audit import AuditTrail
 from discovery.store.tables.brakes import policy_of
 from discovery.store.tables.departures import Cause
 from discovery.store.tables.drains import Drain
 from discovery.store.tables.idempotency import is_essential, is_read_only
 from discovery.store.tables.leases import LeaseRecord
 from discovery.store.tables.state import Tables
+
+
+def _note(ctx: ApplyContext, note: commands.Note) -> Result:
+    ctx.audit(note.kind, note.action, note.name, note.detail)
+    return ctx.written()
+
 
 _HANDLERS: Final[dict[type, Callable[[ApplyContext, Any], Result]]] = {
     commands.Register: catalog.register,
@@ -63,6 +70,7 @@ _HANDLERS: Final[dict[type, Callable[[ApplyContext, Any], Result]]] = {
     commands.Unstage: restore.unstage,
     commands.PutToken: tokens.put,
     commands.DropToken: tokens.drop,
+    commands.Note: _note,
 }
 _NO_INSTANCES: Final[Mapping[str, InstanceRecord]] = MappingProxyType({})
 
@@ -157,7 +165,7 @@ class Store:
             # Behave like a version that does not know this command: change nothing, not even the log time.
             return Outcome(Failure("invalid_input", f"needs feature level {needed}, the cluster is at {meta.level}"))
         now_ms = max(self._tables.time_ms, meta.time_ms)
-        ctx = ApplyContext(self._tables, meta.term, now_ms, envelope.actor, meta.level)
+        ctx = ApplyContext(self._tables, meta.term, now_ms, envelope.actor, meta.level, meta.wall_ms)
         request = envelope.idempotency
         # From feature level 6 (EXACT), read-only transactions bypass the idempotency table.
         if request is None or (meta.level >= feature_levels.EXACT and is_read_only(envelope.command)):
@@ -165,9 +173,14 @@ class Store:
         return self._execute_once(ctx, envelope.command, request)
 
     def _execute(self, ctx: ApplyContext, command: Command) -> Outcome:
+        tokens_before = self._tables.tokens
+        ctx.by_operator = type(command) is commands.SetStatus and not command.holder
         result = _HANDLERS[type(command)](ctx, command)
         if isinstance(result, Failure):
             return Outcome(result)
+        if self._tables.tokens is not tokens_before:
+            for entry in audit.tokens(tokens_before, self._tables.tokens, ctx.wall_ms):
+                ctx.audit(*entry)
         self._tables = ctx.tables
         self._tables.time_ms = ctx.time_ms
         restore.drop_stale(self._tables)
@@ -414,6 +427,11 @@ class Store:
             Compacted: events after ``since`` have been dropped.
         """
         return self._tables.events.find(since, namespace, service)
+
+    @property
+    def audit(self) -> AuditTrail:
+        """The audit trail. It is live and must not be modified. Edges do not have this."""
+        return self._tables.audit
 
     def index_of_instance(self, namespace: str, service: str, instance_id: str) -> int:
         """Return the revision of the instance's last change or deletion, or the floor."""

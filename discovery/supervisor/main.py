@@ -22,6 +22,7 @@ import signal
 import socket
 import time
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any, Final
 
 from discovery import __version__
@@ -32,7 +33,7 @@ from discovery.supervisor.child import Child
 from discovery.supervisor.children import Children
 from discovery.supervisor.config_reader import ConfigReader, Reading, Sources
 from discovery.supervisor.sockets import adopt, check_upgrade_exposure, effective_config, open_sockets
-from discovery.system import log, process, sd_notify
+from discovery.system import log, log_file, process, sd_notify
 
 logger: Final = logging.getLogger(__name__)
 
@@ -165,6 +166,7 @@ class Supervisor:
                 self._enforce_deadline()
                 self._watchdog.poll(time.monotonic())
                 self._report_waiting()
+                log_file.rotate_if_full(Path(self._launcher.config.data_dir))
         finally:
             self._kill_all()
             self._selector.close()

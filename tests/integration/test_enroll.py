@@ -185,7 +185,8 @@ def test_edge_join_replaces_its_token_until_the_edge_is_alive(shared: Hosts) -> 
         assert status == 409
         assert text in problem["detail"]
     assert shared.call(n1, "POST", "/api/v1/join/node", absent("e1"))[0] == 409
-    assert "edges received the token joined-edge-e1 for edge e1" in n1.log()
+    latest = shared.call(n1, "GET", "/api/v1/audit?name=joined-edge-e1")[1]["records"][0]
+    assert (latest["actor"], latest["action"]) == ("edges", "created")
     assert all(text.partition(".")[2] not in n1.log() for text in (token, second["token"]))
 
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
+import time
 from collections.abc import Callable
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final, TypeVar, cast
 
@@ -40,6 +43,27 @@ class Duration(click.ParamType[Any]):
             return inputs.duration_s(value)
         except inputs.InvalidValue as error:
             self.fail(f"{value!r} {error}", param, ctx)
+
+
+class Moment(click.ParamType[float]):
+    """A point in time: a duration before now, such as ``10m``, or a time in ISO 8601. Without a zone, it is local."""
+
+    name = "time"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        """Return Unix time in seconds."""
+        if (unix_s := parse_moment(value)) is None:
+            self.fail(f"{value!r} must be a duration such as 10m, or a time such as 2030-01-31T12:00Z", param, ctx)
+        return unix_s
+
+
+def parse_moment(text: str) -> float | None:
+    """Return the Unix time of a :class:`Moment`, or ``None`` if the text is not one."""
+    with contextlib.suppress(ValueError):
+        return max(0.0, time.time() - inputs.duration_s(text))
+    with contextlib.suppress(ValueError, OverflowError):
+        return datetime.fromisoformat(text.strip().upper()).astimezone(UTC).timestamp()
+    return None
 
 
 class Choice(click.Choice[str]):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import sys
-import time
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from http import HTTPStatus
@@ -266,10 +265,8 @@ def _parse_since(ctx: click.Context, param: click.Parameter, value: str | None) 
         return None, None
     with contextlib.suppress(ValueError):
         return inputs.integer(value), None
-    with contextlib.suppress(ValueError):
-        return None, time.time() - inputs.duration_s(value)
-    with contextlib.suppress(ValueError, OverflowError):
-        return None, datetime.fromisoformat(value.strip().upper()).timestamp()
+    if (unix_s := options.parse_moment(value)) is not None:
+        return None, unix_s
     raise click.BadParameter(
         f"{value!r} must be a revision, a duration such as 10m, or a time such as 2030-01-31T12:00Z"
     )

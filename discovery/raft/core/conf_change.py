@@ -15,12 +15,22 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable
 from typing import Final
 
+from discovery.command import encode
 from discovery.core import feature_levels
 from discovery.errors import Conflict, NotApplied, OutcomeUnknown, RegistryError
 from discovery.raft.core.syncobj import LEADER, Core
 from discovery.raft.core.syncobj_patch import frozen
-from discovery.raft.protocol.configuration import Add, Change, Configuration, Update, encode_entry, is_single_change
-from discovery.raft.protocol.messages import Campaign
+from discovery.raft.protocol.configuration import (
+    Add,
+    Change,
+    Configuration,
+    Update,
+    describe_change,
+    encode_entry,
+    is_single_change,
+)
+from discovery.raft.protocol.entries import NO_CALLER
+from discovery.raft.protocol.messages import Campaign, Item
 from discovery.raft.protocol.types import Settings
 
 _SILENT_PERIODS: Final = 3
@@ -40,10 +50,14 @@ def _is_in_sync(core: Core, settings: Settings, peer: str) -> bool:
 
 
 class ConfChanges:
-    """The leader's membership changes. It runs inside the engine's pass; results collect in :attr:`resolved`."""
+    """The leader's membership changes. It runs inside the engine's pass; results collect in :attr:`resolved`.
 
-    def __init__(self, core: Core, settings: Settings) -> None:
-        self._core, self._settings = core, settings
+    Args:
+        stamp: packs commands into a regular entry with the current time.
+    """
+
+    def __init__(self, core: Core, settings: Settings, stamp: Callable[[list[Item]], bytes]) -> None:
+        self._core, self._settings, self._stamp = core, settings, stamp
         self._waiting: list[tuple[Hashable, int]] = []
         self._catch_up_rounds: dict[str, tuple[int, float]] = {}  # per learner: (index to reach, start time)
         self._awaited_since: dict[str, float] = {}
@@ -72,7 +86,7 @@ class ConfChanges:
             after = active.remove_member(change.node)
             self._check_removal(change.node, after)
         if after is not active:
-            self._append(after)
+            self._append(after, change.actor)
         return self._core.configurations.active.index
 
     def _check_can_change(self) -> None:
@@ -117,9 +131,13 @@ class ConfChanges:
         others = (self.peer_levels.get(peer, active.level) for peer in active.members if peer != core.node_id)
         return min((core.configurations.known_level, *others))
 
-    def _append(self, after: Configuration) -> None:
-        assert is_single_change(self._core.configurations.active, after), "only one voter may change at a time"
-        self._core.append_configuration(encode_entry(after))
+    def _append(self, after: Configuration, actor: str = "") -> None:
+        """Append a configuration together with its audit record. Without an actor, that names the leader."""
+        core, before = self._core, self._core.configurations.active
+        assert is_single_change(before, after), "only one voter may change at a time"
+        note = describe_change(before, after) if before.level >= feature_levels.AUDIT else None
+        record = b"" if note is None else self._stamp([(NO_CALLER, encode(note, None, actor or core.node_id))])
+        core.append_configuration(encode_entry(after, record))
 
     def _check_removal(self, node: str, after: Configuration) -> None:
         """Reject a removal that would leave the remaining voters without a working quorum."""

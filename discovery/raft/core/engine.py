@@ -141,7 +141,7 @@ class Engine:
         self._inbox_scanned = 0
         self._log_clock = entries.LogClock(0, frozen.now)
         self._log_changed_at = frozen.now
-        self._changes, self._transfer = ConfChanges(core, settings), LeadershipTransfer(core, settings)
+        self._changes, self._transfer = ConfChanges(core, settings, self._stamped), LeadershipTransfer(core, settings)
         self._step_again = True
         core.on_elected, core.on_deposed, core.on_members = self._on_elected, self._on_deposed, self._on_members
         core.on_pack, core.on_apply = self._on_pack, self._on_apply
@@ -508,8 +508,7 @@ class Engine:
         core = self._core
         self._replication.on_elected()
         self._reads.reset_request(None)
-        timestamped = (command for command, _, _ in reversed(core.wal[:]) if command.startswith(entries.REGULAR))
-        previous_ms = entries.time_of(next(timestamped, entries.NO_OP))
+        previous_ms = next(filter(None, (entries.time_of(command) for command, _, _ in reversed(core.wal[:]))), 0)
         self._log_clock = entries.LogClock(max(previous_ms, self._machine.time_ms), self._log_changed_at)
 
     def _on_deposed(self) -> None:
@@ -539,15 +538,19 @@ class Engine:
 
     def _append_packed(self, items: list[messages.Item]) -> None:
         core, entry_limit = self._core, self._settings.entry_bytes
-        time_ms = self._log_clock.stamp(frozen.now, self._wall_ms())
         start = size = 0
         for position, item in enumerate(items):
             size += len(item[1]) + entries.ITEM_BYTES
             if size > entry_limit:
-                core.wal.add(entries.pack(time_ms, items[start:position]), core.last_index + 1, core.term)
+                core.wal.add(self._stamped(items[start:position]), core.last_index + 1, core.term)
                 start, size = position, len(item[1]) + entries.ITEM_BYTES
         if items:
-            core.wal.add(entries.pack(time_ms, items[start:]), core.last_index + 1, core.term)
+            core.wal.add(self._stamped(items[start:]), core.last_index + 1, core.term)
+
+    def _stamped(self, items: list[messages.Item]) -> bytes:
+        """Return a regular entry with the current log time and, if all members support that, the wall clock."""
+        wall_ms, has_wall_clock = self._wall_ms(), self._core.configurations.active.level >= feature_levels.AUDIT
+        return entries.pack(self._log_clock.stamp(frozen.now, wall_ms), items, wall_ms if has_wall_clock else 0)
 
     def _on_apply(self) -> None:
         core, count = self._core, 0

@@ -4,6 +4,9 @@ Each membership entry (``0x02 | msgpack``) holds a complete configuration, and a
 Snapshot and log together thus define the members (Raft dissertation, section 4.1). A configuration takes effect as soon
 as its entry is *in the log*. Consecutive configurations differ by at most one voter, so their majorities overlap.
 
+From feature level 12, an entry may also hold the command that records the change in the audit trail. The ``actor`` of a
+request (:mod:`discovery.core.actors`) is for that record.
+
 An *incarnation* is the random id of a node's data directory. Hazard numbers refer to ``docs/internals/raft.md``.
 """
 
@@ -16,6 +19,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from discovery import limits
+from discovery.command import Note
 from discovery.core import feature_levels
 from discovery.errors import Conflict, CorruptData, InvalidInput, NotFound
 
@@ -53,12 +57,14 @@ class Add(msgspec.Struct, frozen=True, tag="add"):
     node: str
     raft: str
     http: str
+    actor: str = ""
 
 
 class Remove(msgspec.Struct, frozen=True, tag="remove"):
     """A request to remove a member."""
 
     node: str
+    actor: str = ""
 
 
 class Update(msgspec.Struct, frozen=True, tag="update"):
@@ -67,6 +73,7 @@ class Update(msgspec.Struct, frozen=True, tag="update"):
     node: str
     raft: str
     http: str
+    actor: str = ""
 
 
 Change = Add | Remove | Update
@@ -175,13 +182,48 @@ def is_single_change(before: Configuration, after: Configuration) -> bool:
     return len(votes(before) ^ votes(after)) <= 1
 
 
+def describe_change(before: Configuration, after: Configuration) -> Note | None:
+    """Return the audit record for a change of a member's presence, addresses or role."""
+    for node in sorted(before.members.keys() | after.members.keys()):
+        old, new = before.members.get(node), after.members.get(node)
+        if old is None or new is None:
+            member = old or after.members[node]
+            return Note("member", "added" if old is None else "removed", node, f"{member.role} at {member.raft}")
+        if old.role != new.role:
+            return Note("member", "promoted", node, f"{old.role} -> {new.role}")
+        fields = (("raft", old.raft, new.raft), ("http", old.http or "none", new.http or "none"))
+        if changes := [f"{name} {previous} -> {current}" for name, previous, current in fields if previous != current]:
+            return Note("member", "updated", node, "; ".join(changes))
+    return None
+
+
+class _Embedded(msgspec.Struct):
+    """The field of a membership entry that is not part of the configuration."""
+
+    entry: bytes = b""
+
+
 _encoder: Final = msgspec.msgpack.Encoder()
+_embedded_decoder: Final = msgspec.msgpack.Decoder(_Embedded)
 _decoder: Final = msgspec.msgpack.Decoder(Configuration)
 
 
-def encode_entry(configuration: Configuration) -> bytes:
-    """Return the log entry for a configuration. Its index is given by its position in the log."""
-    return MEMBERSHIP + _encoder.encode(configuration)
+def encode_entry(configuration: Configuration, embedded: bytes = b"") -> bytes:
+    """Return the log entry for a configuration. Its index is given by its position in the log.
+
+    Args:
+        embedded: a regular entry, whose commands are applied if and only if the configuration is committed.
+    """
+    fields = msgspec.structs.asdict(configuration)
+    return MEMBERSHIP + _encoder.encode(fields | {"entry": embedded} if embedded else fields)
+
+
+def embedded_entry(command: bytes) -> bytes:
+    """Return the regular entry inside a membership entry, or empty bytes."""
+    try:
+        return _embedded_decoder.decode(memoryview(command)[1:]).entry
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        return b""
 
 
 def decode_entry(command: bytes, index: int) -> Configuration | None:

@@ -3,8 +3,9 @@
 A regular entry packs many callers' commands: ``0x00 | log time, u64 ms | msgpack [[wire id, command], ...]``. A no-op
 is the single byte ``0x01``. The first byte is PySyncObj's command type.
 
-*Log time* is the leader's timestamp on an entry. A *wire id* matches a command to the caller that proposed it. Hazard
-numbers refer to ``docs/internals/raft.md``.
+*Log time* is the leader's timestamp on an entry. From feature level 12, an entry whose log time differs from the
+leader's wall clock starts with the item ``[empty, wall clock as u64 ms]``. A *wire id* matches a command to the caller
+that proposed it. Hazard numbers refer to ``docs/internals/raft.md``.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import msgspec
 
 from discovery.command import Meta
 from discovery.errors import InvalidInput
+from discovery.raft.protocol.configuration import MEMBERSHIP, embedded_entry
 from discovery.raft.protocol.messages import Entry, Item
 
 REGULAR: Final = b"\x00"
@@ -23,23 +25,36 @@ NO_OP: Final = b"\x01"
 ITEM_BYTES: Final = 32
 """An upper bound for the framing overhead of one command."""
 
+NO_CALLER: Final = bytes(16)
+"""The wire id of a command that nobody waits for."""
+
 _HEADER_BYTES: Final = 9
+_WALL_CLOCK: Final = b""
 _encoder: Final = msgspec.msgpack.Encoder()
 _decoder: Final = msgspec.msgpack.Decoder(list[Item])
 
 
-def pack(time_ms: int, items: list[Item]) -> bytes:
-    """Encode a regular entry."""
+def pack(time_ms: int, items: list[Item], wall_ms: int = 0) -> bytes:
+    """Encode a regular entry. ``wall_ms`` must be 0 below feature level 12."""
+    if wall_ms > 0 and wall_ms != time_ms:
+        items = [(_WALL_CLOCK, wall_ms.to_bytes(8, "big")), *items]
     return REGULAR + time_ms.to_bytes(8, "big") + _encoder.encode(items)
 
 
+def _regular(command: bytes) -> bytes:
+    """Return the regular entry that an entry is or contains, or empty bytes."""
+    if command.startswith(MEMBERSHIP):
+        command = embedded_entry(command)
+    return command if command.startswith(REGULAR) else b""
+
+
 def unpack(command: bytes) -> tuple[int, list[Item]]:
-    """Return the log time in ms and the items of an entry; ``(0, [])`` if it is not a regular entry.
+    """Return the log time in ms and the items of an entry; ``(0, [])`` if it has no commands.
 
     Raises:
         InvalidInput: the entry cannot be decoded. The same bytes fail in the same way on every node.
     """
-    if not command.startswith(REGULAR):
+    if not (command := _regular(command)):
         return 0, []
     try:
         return time_of(command), _decoder.decode(memoryview(command)[_HEADER_BYTES:])
@@ -56,7 +71,8 @@ def apply_entry(
         time_ms, items = unpack(command)
     except InvalidInput:
         return 0
-    meta = Meta(index, term, time_ms, level)
+    wall_ms = int.from_bytes(items.pop(0)[1][:8], "big") if items and items[0][0] == _WALL_CLOCK else 0
+    meta = Meta(index, term, time_ms, level, wall_ms)
     for wire_id, data in items:
         try:
             result = apply(data, meta)
@@ -69,8 +85,8 @@ def apply_entry(
 
 
 def time_of(command: bytes) -> int:
-    """Return the log time of an entry in ms; 0 for a no-op."""
-    return int.from_bytes(command[1:_HEADER_BYTES], "big")
+    """Return the log time of an entry in ms; 0 if it has no commands."""
+    return int.from_bytes(_regular(command)[1:_HEADER_BYTES], "big")
 
 
 _NS_PER_MS: Final = 1_000_000

@@ -21,8 +21,8 @@ from typing import Final
 import msgspec
 
 from discovery import limits
-from discovery.command import Failure, LeaseEffect, Written
-from discovery.core import feature_levels, sites
+from discovery.command import AuditKind, Failure, LeaseEffect, Written
+from discovery.core import actors, feature_levels, sites
 from discovery.core.agents import liveness_key
 from discovery.core.validation import summary
 from discovery.errors import FieldError
@@ -36,9 +36,11 @@ from discovery.model import (
     InstanceRecord,
     KeyRecord,
     Lease,
+    Service,
     ServiceRecord,
     lease_text,
 )
+from discovery.store.apply import audit
 from discovery.store.tables.brakes import dependent_instances
 from discovery.store.tables.catalog import settings_size
 from discovery.store.tables.keyspace import key_scope
@@ -52,9 +54,12 @@ class ApplyContext:
 
     Args:
         term, level: the term of the log entry, and the feature level in force there.
-        time_ms: log time of the command in Unix ms.
+        time_ms: log time of the command in Unix ms. It measures ages.
+        wall_ms: the leader's wall clock, or 0 if it equals log time.
 
     Attributes:
+        wall_ms: the time that users see, in Unix ms. Below feature level 12 it is log time.
+        by_operator: the command is an operator's ``SetStatus``.
         revision: the revision that the changes will get.
         effects: the effects on leases, for the leader's clocks.
         owner: the token that new records are charged to, or empty.
@@ -62,8 +67,10 @@ class ApplyContext:
 
     __slots__ = (
         "_actor",
+        "_audit_actor",
         "_catalog",
         "_changes",
+        "_deleted_keys",
         "_detached",
         "_events",
         "_leases",
@@ -71,6 +78,7 @@ class ApplyContext:
         "_published_brakes",
         "_touches_dns",
         "_touches_mirrors",
+        "by_operator",
         "effects",
         "level",
         "owner",
@@ -78,15 +86,22 @@ class ApplyContext:
         "tables",
         "term",
         "time_ms",
+        "wall_ms",
     )
 
-    def __init__(self, tables: Tables, term: int, time_ms: int, actor: str, level: int) -> None:
+    def __init__(self, tables: Tables, term: int, time_ms: int, actor: str, level: int, wall_ms: int = 0) -> None:
         self.tables = tables
         self.revision: Final = tables.revision + 1
         self.term: Final = term
         self.level: Final = level
         self.time_ms: Final = time_ms
         self.effects: list[LeaseEffect] = []
+        self._audit_actor: str | None = None  # None if nothing is recorded
+        if level >= feature_levels.AUDIT:
+            self._audit_actor, actor = actor, actors.without_edge(actor)
+        self.wall_ms: Final = wall_ms if wall_ms and level >= feature_levels.AUDIT else time_ms
+        self.by_operator = False
+        self._deleted_keys: dict[str, list[str]] = {}  # by reason
         self._actor = actor[: limits.ACTOR_CHARS_MAX]
         self.owner: Final = owner_of(self._actor, tables.tokens) if level >= feature_levels.QUOTAS else ""
         self._ledger = tables.ledger
@@ -98,6 +113,27 @@ class ApplyContext:
         self._published_brakes: set[tuple[str, str]] = set()
         self._touches_dns = False
         self._touches_mirrors = False  # DNS serves them, but they are not in the zone, so its serial stays
+
+    # Audit trail
+
+    @property
+    def client(self) -> str:
+        """The name of the token behind the command, or else the client's address."""
+        return actors.client_of(self._actor)
+
+    def audit(self, kind: AuditKind, action: str, name: str, detail: str = "") -> None:
+        """Record a change in the audit trail. Changes of keys, settings, statuses and tokens record themselves."""
+        if self._audit_actor is not None:
+            self.tables.audit.add(self.wall_ms, self._audit_actor, kind, action, name, detail)
+
+    def _audit_status(self, spec: Instance) -> None:
+        old = self._catalog.instance(spec.namespace, spec.service, spec.id)
+        if old is not None and (entry := audit.status(old.spec, spec, by_operator=self.by_operator)):
+            self.audit(*entry)
+
+    def _audit_settings(self, namespace: str, service: str, new: Service | None) -> None:
+        state = self._catalog.find(namespace, service)
+        self.audit(*audit.service(None if state is None or state.record is None else state.record.spec, new))
 
     # Instances and services
 
@@ -115,6 +151,8 @@ class ApplyContext:
                 self.tables.brakes.record_return((spec.namespace, spec.service))
         if self.owner and self._catalog.find(spec.namespace, spec.service) is None:
             self._ledger.add(("services", spec.namespace, ""), spec.service, self.owner)
+        if kind == "updated":
+            self._audit_status(spec)
         before, after = self._catalog.put_instance(record)
         self.tables.departures.on_registration(spec)
         if self.owner or self._ledger.owners:
@@ -161,7 +199,7 @@ class ApplyContext:
                 spec.service,
                 spec.id,
                 self.revision,
-                self.time_ms,
+                self.wall_ms,
                 self._actor,
                 last_heartbeat_ms,
                 detail[: limits.EVENT_DETAIL_CHARS_MAX],
@@ -173,6 +211,7 @@ class ApplyContext:
         spec = record.spec
         before = self._catalog.service_size(spec.namespace, spec.name)
         self._ledger.put(("services", spec.namespace, ""), spec.name, self.owner, before, settings_size(spec))
+        self._audit_settings(spec.namespace, spec.name, spec)
         self._catalog.put_service(record)
         self._changes.append(Change("put", "service", spec.namespace, spec.name, "", record))
         self._touches_dns = True
@@ -180,6 +219,7 @@ class ApplyContext:
     def remove_service(self, namespace: str, service: str) -> None:
         """Remove the settings of a service."""
         self._ledger.remove(("services", namespace, ""), service, self._catalog.service_size(namespace, service) or 0)
+        self._audit_settings(namespace, service, None)
         self._catalog.remove_service(namespace, service, self.revision)
         self.tables.brakes.forget((namespace, service))
         self._changes.append(Change("delete", "service", namespace, service, "", None, "deleted"))
@@ -197,6 +237,11 @@ class ApplyContext:
         if self.owner or self._ledger.owners:
             self._ledger.put(key_scope(key), key, self.owner, self.tables.keys.size(key), len(key) + len(value))
         self.tables.keys.put(key, record)
+        if not audit.is_client_key(key):
+            if entry := audit.internal_key(key, old, value):
+                self.audit(*entry)
+        elif old is None or old.value != value or old.lease != lease:
+            self.audit("key", "created" if old is None else "changed", key)
         if lease:
             self._leases.attach(lease, key)
         self._changes.append(Change("put", "key", "", "", key, record))
@@ -209,6 +254,10 @@ class ApplyContext:
         self._drop_key(key, reason)
 
     def _drop_key(self, key: str, reason: str) -> None:
+        if audit.is_client_key(key):
+            self._deleted_keys.setdefault(reason, []).append(key)
+        elif entry := audit.internal_key(key, self.tables.keys.records[key], None):
+            self.audit(*entry)
         self._ledger.remove(key_scope(key), key, self.tables.keys.size(key) or 0)
         self.tables.keys.remove(key, self.revision)
         self._changes.append(Change("delete", "key", "", "", key, None, reason))
@@ -331,7 +380,10 @@ class ApplyContext:
         return Written(revision, changed, created, dns, deleted, **fields)  # type: ignore[arg-type]
 
     def finish(self) -> Group | None:
-        """Advance the revision if anything changed, and append to the change log and the event log."""
+        """Advance the revision if anything changed, and append to the change log, the event log and the audit trail."""
+        for reason, keys in self._deleted_keys.items():
+            for entry in audit.deleted_keys(keys, reason):
+                self.audit(*entry)
         if self._detached:
             self._drop_unused_leases()
         if not self._changes:

@@ -25,7 +25,7 @@ from discovery.store.apply.context import ApplyContext, invalid
 from discovery.store.apply.leases import check_history_id
 from discovery.store.snapshot.reader import Loader, frame_decoder, frames
 from discovery.store.snapshot.writer import CONTENT, KeyRow, LeaseRow, NamespaceRow, ServiceRow
-from discovery.store.tables import agent_records
+from discovery.store.tables import agent_records, audit
 from discovery.store.tables.catalog import ServiceState
 from discovery.store.tables.changelog import ChangeLog
 from discovery.store.tables.state import StagedRestore, Tables
@@ -67,7 +67,7 @@ class ValidatingLoader(Loader):
         """Load a part, which must consist of complete frames."""
         for frame in frames([part]):
             section, raw = frame_decoder.decode(frame)
-            if section not in CONTENT[self._section :]:
+            if section not in CONTENT[self._section :] or (section == "audit" and self.level < feature_levels.AUDIT):
                 raise CorruptData(f"the backup has a section {section!r} out of place")
             self._section = CONTENT.index(section)
             self.load_rows(section, raw)
@@ -159,6 +159,10 @@ class ValidatingLoader(Loader):
         super()._tokens(rows)
         _check_unique("token", len(self.tables.tokens), count)
 
+    def _audit(self, rows: list[audit.AuditRecord]) -> None:
+        for row in rows:
+            self.tables.audit.adopt(row)
+
     def _track_revision(self, revision: int) -> None:
         self.max_revision = max(self.max_revision, revision)
 
@@ -244,7 +248,7 @@ def switch(ctx: ApplyContext, command: Switch) -> Result:
     """Replace the state with the staged backup, under a new history whose revision exceeds all earlier ones.
 
     All earlier revisions count as compacted, and leases restart with their full TTL. Events and idempotency results
-    belong to the old history and are not restored.
+    belong to the old history and are not restored. The audit trail gains the records of the backup and loses none.
     """
     tables, staged = ctx.tables, ctx.tables.staged
     refusal = (None if command.force else occupied(tables, ctx.level)) or _validate_switch(tables, command)
@@ -266,7 +270,11 @@ def switch(ctx: ApplyContext, command: Switch) -> Result:
     if ctx.level >= feature_levels.AGENTS:
         _keep_agents(tables, fresh)
     _keep_tokens(tables, fresh, ctx.level)
+    fresh.audit = audit.combine(fresh.audit, tables.audit)
     ctx.tables = fresh
+    ctx.audit(
+        "cluster", "restored", fresh.history, f"backup of revision {command.revision}{', forced' * command.force}"
+    )
     return Written(fresh.revision, True, True, fresh.revision)
 
 

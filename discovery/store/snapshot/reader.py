@@ -31,6 +31,7 @@ from discovery.store.snapshot.writer import (
     SnapshotHeader,
     StagedRow,
 )
+from discovery.store.tables.audit import AuditRecord
 from discovery.store.tables.catalog import ServiceState, instance_size, settings_size
 from discovery.store.tables.changelog import ChangeLog
 from discovery.store.tables.departures import Departure
@@ -109,6 +110,7 @@ class Loader:
             "drains": self._drains,
             "owners": self._owners,
             "departures": self._departures,
+            "audit": self._audit,
         }
 
     def load_rows(self, section: str, raw: msgspec.Raw) -> None:
@@ -259,6 +261,10 @@ class Loader:
     def _departures(self, rows: list[Departure]) -> None:
         for departure in rows:
             self.tables.departures.put(departure)
+
+    def _audit(self, rows: list[AuditRecord]) -> None:
+        for row in rows:
+            self.tables.audit.load(row)
 
     def _drains(self, rows: list[Drain]) -> None:
         for drain in rows:

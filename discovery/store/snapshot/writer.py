@@ -28,6 +28,7 @@ from discovery.model import (
     canonical_settings,
 )
 from discovery.store.tables.agent_records import is_own_key
+from discovery.store.tables.audit import AuditRecord, by_id
 from discovery.store.tables.departures import Departure
 from discovery.store.tables.drains import Drain
 from discovery.store.tables.idempotency import StoredResult
@@ -108,10 +109,11 @@ SECTIONS: Final[dict[str, Any]] = {
     "drains": Drain,  # draining and maintenance statuses set by operators
     "owners": OwnerRow,  # the token that each record is charged to
     "departures": Departure,  # the removals that agents must not undo
+    "audit": AuditRecord,
 }
-CONTENT: Final = ("namespaces", "services", "leases", "instances", "keys", "tokens", "drains")
-"""The sections in a backup: the current data, without changes and events."""
-NODE_ONLY: Final = frozenset({"dedup", "departures", "drains", "staged", "owners"})
+CONTENT: Final = ("namespaces", "services", "leases", "instances", "keys", "tokens", "drains", "audit")
+"""The sections in a backup: the current data and the audit trail, without changes and events."""
+NODE_ONLY: Final = frozenset({"audit", "dedup", "departures", "drains", "staged", "owners"})
 """The sections that are not sent to edges (read-only replicas)."""
 
 
@@ -119,6 +121,7 @@ class Snapshot:
     """An immutable copy of a state. Create it on the event loop (a few ms); its methods may run in any thread."""
 
     __slots__ = (
+        "_audit",
         "_brakes",
         "_departures",
         "_drains",
@@ -161,6 +164,7 @@ class Snapshot:
         self._idempotency: dict[str, StoredResult] = tables.idempotency.results.copy()
         self._owners = tables.ledger.copy_owners()
         self._staged: list[StagedRow] = _staged_rows(tables.staged)
+        self._audit = tables.audit.rows()
         self._drains = tables.drains.rows()
         self._departures = tables.departures.rows()
         self._tokens = [tables.tokens[name] for name in sorted(tables.tokens)]
@@ -212,16 +216,17 @@ class Snapshot:
     def counts(self) -> dict[str, int]:
         """Return the row count of each section of :meth:`content`.
 
-        The ``tokens`` and ``drains`` counts are omitted if 0, so that older versions can read the backup.
+        The counts from ``tokens`` on are omitted if 0, so that older versions can read the backup.
         """
         instances = sum(len(service[4]) for service in self._services)
         counts = (len(self._namespaces), len(self._services), len(self._leases), instances, len(self._keys))
-        tokens = {"tokens": len(self._tokens)} if self._tokens else {}
-        drains = {"drains": len(self._drains)} if self._drains else {}
-        return dict(zip(CONTENT, counts, strict=False)) | tokens | drains
+        later = {"tokens": self._tokens, "drains": self._drains, "audit": self._audit}
+        return dict(zip(CONTENT, counts, strict=False)) | {name: len(rows) for name, rows in later.items() if rows}
 
     def level(self) -> int:
         """Return the feature level required to restore the content, or 0."""
+        if self._audit:
+            return feature_levels.AUDIT
         if self._has_site_data():
             return feature_levels.SITES
         if self._has_routing_data():
@@ -302,6 +307,7 @@ class Snapshot:
             "drains": self._drains,
             "owners": owner_rows(self._owners, ordered),
             "departures": self._departures,
+            "audit": _in_order(self._audit),
         }
 
 
@@ -312,6 +318,11 @@ def _service_row(service: tuple[Any, ...], convert: Converter | None) -> Service
 
 def _staged_rows(staged: StagedRestore | None) -> list[StagedRow]:
     return [] if staged is None else [(staged.id, staged.time_ms, part) for part in staged.parts]
+
+
+def _in_order(records: list[AuditRecord]) -> Iterator[AuditRecord]:
+    """Sort the records only if their section is written."""
+    yield from sorted(records, key=by_id)
 
 
 def _first(row: tuple[Any, ...]) -> Any:

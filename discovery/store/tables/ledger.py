@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Final, Literal
 
+from discovery.core.actors import TSIG_PREFIX
 from discovery.model import Token
 
 Kind = Literal["instances", "services", "leases", "keys", "consul_records", "idempotency_keys"]
@@ -31,14 +32,13 @@ BYTES_RESOURCE: Final[Mapping[Kind, str]] = {
     "consul_records": "consul_record_bytes",
     "idempotency_keys": "idempotency_bytes",
 }
-TSIG_PREFIX: Final = "dns:"
 
 
 def owner_of(actor: str, tokens: Mapping[str, Token]) -> str:
     """Return the owner that a command is charged to, or an empty string.
 
-    The actor is ``ADDRESS TOKEN`` for an HTTP request with a token, and ``dns:KEY`` for a DNS update. A TSIG key counts
-    as a token in a cluster that has tokens. A node's own operator token is not in ``tokens`` and owns nothing.
+    The actor (:mod:`discovery.core.actors`) must not name an edge. A TSIG key counts as a token in a cluster that has
+    tokens. A node's own operator token is not in ``tokens`` and owns nothing.
     """
     if not tokens:
         return ""

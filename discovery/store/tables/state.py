@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from discovery.model import Group, Token
+from discovery.store.tables.audit import AuditTrail
 from discovery.store.tables.brakes import Brakes
 from discovery.store.tables.catalog import Catalog
 from discovery.store.tables.changelog import ChangeLog, EventLog
@@ -64,6 +65,7 @@ class Tables:
     """
 
     __slots__ = (
+        "audit",
         "base",
         "brakes",
         "catalog",
@@ -98,6 +100,7 @@ class Tables:
         self.departures = Departures()
         self.log = ChangeLog()
         self.events = EventLog()
+        self.audit = AuditTrail()
         self.ledger = Ledger()
         self.idempotency = IdempotencyTable(self.ledger)
         self.interner = Interner()

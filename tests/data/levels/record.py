@@ -55,6 +55,7 @@ SMALL_AGENT_LIMITS = {
     "CONSUL_RECORDS_BYTES_MAX": 1_500,
     "CONSUL_RECORDS_MAX": 16,
 }
+SMALL_AUDIT_LIMITS = {"AUDIT_KEY_RECORDS_MAX": 32, "AUDIT_RECORDS_MAX": 16}
 SMALL_POLICY_LIMITS = {"ALIASES_MAX": 2, "RELOCATIONS_PER_COMMAND_MAX": 2}
 ALIASES = ("db.example", "*.example", "x.db.example", "my_db.example", "a.*.example")
 POLICIES = (
@@ -98,7 +99,8 @@ class Recorder:
 
     def apply(self, data):
         self.time_ms += self.pick(0, 10, 1_000, 15_000)
-        meta = c.Meta(len(self.entries) + 1, 1, self.time_ms, self.level)
+        wall_ms = self.pick(0, 0, self.time_ms + 86_400_000) if self.level >= feature_levels.AUDIT else 0
+        meta = c.Meta(len(self.entries) + 1, 1, self.time_ms, self.level, wall_ms)
         self.entries.append(level_log.Entry(data, meta, level_log.fingerprint(self.store.apply(data, meta))))
         for record in self.store.all_instances():
             self.last_lease[record.spec.namespace, record.spec.service, record.spec.id] = record.lease
@@ -338,6 +340,8 @@ def record(level, overrides):
             log.apply(c.encode(c.Put(SETTINGS_KEY, b"{}")))
             log.apply(c.encode(log.agent("n1")))
             log.apply(c.encode(log.agent("e1")))
+        if level >= feature_levels.AUDIT:
+            log.apply(c.encode(c.Note("member", "added", "n2", "learner at 10.0.0.2:8300"), None, "::1 a via e1"))
         log.restore(source.store, "restored")
         log.run(STEPS)
         log.restore(source.store, "refused")
@@ -355,4 +359,5 @@ if __name__ == "__main__":
     small = SMALL_LIMITS | (SMALL_QUOTAS if level >= feature_levels.QUOTAS else {})
     small |= SMALL_AGENT_LIMITS if level >= feature_levels.AGENTS else {}
     small |= SMALL_POLICY_LIMITS if level >= feature_levels.POLICIES else {}
+    small |= SMALL_AUDIT_LIMITS if level >= feature_levels.AUDIT else {}
     level_log.write(Path(__file__).with_name(f"{level}.msgpack.xz"), [record(level, {}), record(level, small)])

@@ -20,7 +20,7 @@ import msgspec
 import uvloop
 
 from discovery import limits
-from discovery.command import Meta
+from discovery.command import Meta, Note, decode
 from discovery.errors import CorruptData, RegistryError
 from discovery.raft import Raft, RaftConfig
 from discovery.raft.protocol.types import Role, Settings
@@ -38,9 +38,10 @@ class ItemsMachine:
         self.roles: list[tuple[Role, int, str | None, bool]] = []
 
     def apply(self, command: bytes, meta: Meta) -> int:
-        """Append the command."""
+        """Append the command, unless it is the audit record of a membership change."""
         self.time_ms = max(self.time_ms, meta.time_ms)
-        self.items.append(command)
+        if not isinstance(getattr(decode(command), "command", None), Note):
+            self.items.append(command)
         return len(self.items)
 
     def snapshot(self) -> Callable[[], Iterator[bytes]]:

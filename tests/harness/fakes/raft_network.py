@@ -8,7 +8,8 @@ from typing import Any
 
 import msgspec
 
-from discovery.command import Meta
+from discovery.command import Envelope, Meta, Note
+from discovery.command import decode as decode_command
 from discovery.core import feature_levels
 from discovery.errors import DiskFull
 from discovery.raft.core.engine import Engine
@@ -24,10 +25,11 @@ SMALL = Settings(snapshot_bytes=1 << 40, batch_bytes=2048, window_bytes=8192, ch
 
 
 class ListMachine:
-    """A state machine that records its commands. The command ``boom`` raises."""
+    """A state machine that records its commands, and apart from them the audit records of members. ``boom`` raises."""
 
     def __init__(self) -> None:
         self.applied: list[bytes] = []
+        self.notes: list[tuple[Note, str]] = []
         self.metas: list[Meta] = []
         self.roles: list[tuple[Role, int, str | None, bool]] = []
         self.time_ms = 0
@@ -36,6 +38,9 @@ class ListMachine:
         """Record the command and return the number of commands so far."""
         if command == b"boom":
             raise ValueError(command)
+        if isinstance(envelope := decode_command(command), Envelope) and isinstance(envelope.command, Note):
+            self.notes.append((envelope.command, envelope.actor))
+            return None
         self.applied.append(command)
         self.metas.append(meta)
         self.time_ms = meta.time_ms

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from discovery.command import Command, Deregister, Failure, Idempotency, Meta, Register, Result, Written, encode
+from discovery.core import feature_levels
 from discovery.model import Group
 from discovery.store import Outcome, Store
 from harness.commands import leased
@@ -21,7 +22,8 @@ START_MS = 1_700_000_000_000
 class Log:
     """A store with a fake log that applies commands in order."""
 
-    def __init__(self, store: Store | None = None) -> None:
+    def __init__(self, store: Store | None = None, level: int = feature_levels.LEVEL) -> None:
+        self.level = level
         self.store = Store() if store is None else store
         self.term = 1
         self.time_ms = START_MS
@@ -33,7 +35,7 @@ class Log:
         request = None if key is None else Idempotency(key, digest)
         data = command if isinstance(command, bytes) else encode(command, request, "tester")
         self._index += 1
-        outcome = self.store.apply(data, Meta(self._index, self.term, self.time_ms))
+        outcome = self.store.apply(data, Meta(self._index, self.term, self.time_ms, self.level))
         if outcome.group is not None:
             self.groups.append(outcome.group)
         return outcome

@@ -182,8 +182,10 @@ def test_restore_prefers_the_agents_of_the_backup(hosts, new_log, force):
     assert statuses(log.store)["e1"] == "not_ready"
 
 
-def test_backup_with_agents_requires_their_level(hosts, new_log):
-    assert cluster(new_log, "h2").store.snapshot().level() == hosts.store.snapshot().level() == feature_levels.AGENTS
+def test_backup_with_agents_requires_their_level(new_log):
+    for agents in ({}, {"e1": 1}):
+        log = cluster(lambda: new_log(level=feature_levels.SITES), "h2", **agents)
+        assert log.store.snapshot().level() == feature_levels.AGENTS
 
 
 def test_external_node_with_a_check_named_like_an_agents_is_client_data(log):

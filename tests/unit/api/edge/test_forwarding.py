@@ -361,8 +361,8 @@ async def test_events_and_audit_log_name_the_client(registry, agent_scope, clien
     with caplog.at_level(logging.INFO, "discovery.audit"):
         for sender in (client.via("e1"), client.via("e1", "10.0.0.9", "remote")):
             await sender.request("PUT", "/api/v1/namespaces/default/services/web", {})
-    assert registry.actors[-2:] == ["10.0.0.4", "10.0.0.9"]
-    assert "operator request: 10.0.0.9 PUT" in caplog.text
+    assert registry.actors[-2:] == ["10.0.0.4 via e1", "10.0.0.9 via e1"]
+    assert "operator request: 10.0.0.9 via e1 PUT" in caplog.text
 
 
 async def test_node_believes_the_description_only_with_the_permission(registry, agent_scope, client) -> None:
@@ -376,7 +376,7 @@ async def test_node_believes_the_description_only_with_the_permission(registry, 
             assert registry.actors[-1] == "127.0.0.1 app"
         assert (await closed.via("e1").request("PUT", "/api/v1/kv/a", b"", permitted)).status == 401
         assert (await closed.via("e1").request("PUT", "/api/v1/kv/a", b"", app | permitted)).status == 200
-        assert registry.actors[-1] == "10.0.0.4 app"
+        assert registry.actors[-1] == "10.0.0.4 app via e1"
 
 
 @pytest.mark.parametrize(
@@ -403,7 +403,7 @@ async def test_client_of_an_edge_cannot_pose_as_another_agent(registry, agent_sc
     await client.add_edge("e2", "10.0.0.5")
     async with edge(url(client), registration=AGENT) as local:
         assert (await local.via("e2").request("PUT", "/api/v1/kv/a", b"1")).status == 200
-    assert registry.actors[-1] == "10.0.0.4"
+    assert registry.actors[-1] == "10.0.0.4 via e1"
     async with edge(url(client), registration=AGENT, anonymous="none", token="a.b") as local:
         headers = {"X-Registry-Hops": "1", **bearer(await create_token(registry, "app", "register:key:*"))}
         assert (await local.via("e2").request("PUT", "/api/v1/kv/a", b"1", headers)).status == 403

@@ -25,11 +25,11 @@ class Admin:
         if self.failure is not None:
             raise self.failure
 
-    async def add(self, node: str, raft: str, http: str) -> None:
-        await self._record("add", node, raft, http)
+    async def add(self, node: str, raft: str, http: str, actor: str) -> None:
+        await self._record("add", node, raft, http, actor)
 
-    async def remove(self, node: str) -> None:
-        await self._record("remove", node)
+    async def remove(self, node: str, actor: str) -> None:
+        await self._record("remove", node, actor)
 
     async def transfer_leadership(self, node: str) -> None:
         await self._record("lead", node)
@@ -46,13 +46,16 @@ async def test_add_member_returns_the_cluster(client: Any, admin: Admin) -> None
     response = await client.request("POST", MEMBERS, N4)
     assert (response.status, response.json["leader"], response.headers["X-Registry-Visible"]) == (200, "n1", "true")
     assert (await client.request("POST", MEMBERS, {"id": "N5", "raft": "[fd00::5]:1"})).status == 200
-    assert admin.calls == [("add", "n4", N4["raft"], N4["http"]), ("add", "n5", "[fd00::5]:1", "")]
+    assert admin.calls == [
+        ("add", "n4", N4["raft"], N4["http"], "127.0.0.1"),
+        ("add", "n5", "[fd00::5]:1", "", "127.0.0.1"),
+    ]
 
 
 async def test_remove_member(client: Any, admin: Admin) -> None:
     response = await client.request("DELETE", f"{MEMBERS}/n4")
     assert (response.status, response.body, response.headers["X-Registry-Visible"]) == (204, b"", "true")
-    assert admin.calls == [("remove", "n4")]
+    assert admin.calls == [("remove", "n4", "127.0.0.1")]
 
 
 async def test_leadership_transfer(client: Any, admin: Admin) -> None:

@@ -134,7 +134,7 @@ def test_inspect_prints_the_header_without_a_request(cli: Cli, server: Any, data
     for text in ("history     h1", "zone        cluster.local", "keys        10", "taken       2023-11-14T22:13:20Z"):
         assert text in result.output
     body = json.loads(cli("snapshot", "inspect", str(file), "--json").output)
-    assert (body["format"], body["bytes"], body["revision"], body["counts"]["keys"]) == (1, len(data), 10, 10)
+    assert (body["format"], body["bytes"], body["revision"], body["counts"]["keys"]) == (2, len(data), 10, 10)
     assert server.requests == []
 
 
@@ -145,7 +145,7 @@ def test_inspect_prints_the_header_without_a_request(cli: Cli, server: Any, data
         (lambda data: data[:-40], "ends after"),
         (lambda data: data[:1000] + b"?" + data[1001:], "is damaged"),
         (lambda data: b"\x7fELF" + data, "not a discovery snapshot"),
-        (lambda data: data.replace(b"snapshot 1", b"snapshot 3", 1), "format 3, this version reads 1 and 2"),
+        (lambda data: data.replace(b"snapshot 2", b"snapshot 3", 1), "format 3, this version reads 1 and 2"),
     ],
 )
 @pytest.mark.parametrize("command", ["inspect", "restore"])

@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery import limits
+from discovery.command import Note
 from discovery.errors import Conflict, CorruptData, InvalidInput, NotApplied, NotFound, OutcomeUnknown
 from discovery.raft.core import engine
 from discovery.raft.core.conf_change import ConfChanges
@@ -22,6 +23,7 @@ from discovery.raft.protocol.configuration import (
     FormerMember,
     Member,
     Remove,
+    Update,
     decode_change,
     decode_entry,
     encode_entry,
@@ -641,3 +643,27 @@ def test_learner_is_promoted_after_a_slow_round_and_a_quick_one():
     net.stopped.discard("d")
     net.run(0.5)
     assert voters(net, "a") == "abcd"
+
+
+# -- audit records
+
+
+@pytest.mark.parametrize("level", [11, 12])
+def test_each_committed_change_applies_its_audit_record_from_level_12(level):
+    net = led_by_a(level=level, levels={"c": level})
+    for change in [msgspec.structs.replace(D, actor="10.0.0.9 ops")] * 2 + [Update("d", "d:1", ""), Remove("d", "::1")]:
+        net.change("a", change)
+        net.run(0.3)
+    net.isolate("a")
+    net.change("a", Update("b", "lost:1", ""))
+    net.run(5)
+    net.join("a")
+    net.run(1)
+    expected = [
+        (Note("member", "added", "d", "learner at 10.0.0.4:8300"), "10.0.0.9 ops"),
+        (Note("member", "promoted", "d", "learner -> voter"), "a"),
+        (Note("member", "updated", "d", "raft 10.0.0.4:8300 -> d:1"), "a"),
+        (Note("member", "removed", "d", "voter at d:1"), "::1"),
+    ]
+    for name in "abc":
+        assert net[name].machine.notes == (expected if level == 12 else [])

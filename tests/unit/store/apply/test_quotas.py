@@ -38,6 +38,7 @@ from discovery.model import Check, Checks, Instance, InstanceRecord, KeyRecord, 
 from discovery.store import Store
 from discovery.store.apply import batch, kv, restore
 from discovery.store.snapshot.writer import CONTENT, NODE_ONLY
+from discovery.store.tables.audit import KINDS, AuditRecord
 from discovery.store.tables.drains import Drain
 from harness.commands import registration
 from harness.scale import scaled
@@ -356,6 +357,8 @@ def test_largest_state_within_the_limits_fits_a_restore():
         + reserve * limits.CONSUL_RECORDS_BYTES_MAX,
         "tokens": limits.TOKENS_MAX * size(Token(label, bytes(32), rules, big, big)),
         "drains": (limits.INSTANCES_MAX + limits.DRAINS_RETAINED_MAX) * size(drain),
+        "audit": (limits.AUDIT_KEY_RECORDS_MAX + (len(KINDS) - 1) * limits.AUDIT_RECORDS_MAX)
+        * (limits.AUDIT_RECORD_BYTES + size(AuditRecord(big, big, "", "setting"))),
     }
     assert set(sections) == set(CONTENT)
     framing = 1.01  # less than 32 bytes per 64 KiB

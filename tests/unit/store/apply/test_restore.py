@@ -352,9 +352,10 @@ def test_backup_reader_accepts_any_chunk_size(saved, size):
 
 def test_backup_header_describes_content(saved):
     first, second = file_of(saved).split(b"\n")[:2]
-    assert first == b"discovery-snapshot 1"
+    assert first == b"discovery-snapshot 2"
     head = msgspec.json.decode(second)
     assert (head["history"], head["revision"], head["zone"]) == ("h1", saved.revision, "cluster.local")
+    assert (head["level"], head["counts"].pop("audit")) == (feature_levels.AUDIT, len(saved.audit.records()))
     assert head["counts"] == {"namespaces": 2, "services": 3, "leases": 1_502, "instances": 1_503, "keys": 50}
 
 

@@ -73,7 +73,7 @@ def head_of(store):
 @pytest.mark.parametrize(("level", "both"), [(feature_levels.EXACT, "read"), (feature_levels.CHECKS, "operate")])
 def test_restore_merges_tokens_and_level_decides_name_clash(new_log, level, both):
     """The backup's token wins because many clients may hold it. Older versions kept the restoring cluster's."""
-    saved, fresh = new_log(), new_log()
+    saved, fresh = new_log(level=level), new_log(level=level)
     for log, names in ((saved, ("web", "both")), (fresh, ("operator", "both"))):
         log(StartHistory(f"h{len(names[0])}"))
         assert "tokens" not in head_of(log.store).counts, "older versions read a backup without tokens"

@@ -103,7 +103,8 @@ def test_drains_of_absent_instances_are_bounded_in_number_and_time(log, monkeypa
     assert [registered_status(log, id, holder=leases[id]) for id in ("a", "present")] == ["ready", "maintenance"]
 
 
-def test_drains_are_in_backups_but_not_sent_to_edges(log, new_log):
+def test_drains_are_in_backups_but_not_sent_to_edges(new_log):
+    log = new_log(level=feature_levels.SITES)
     drained(log)
     snapshot = log.store.snapshot()
     assert b"drains" not in b"".join(snapshot.chunks(without=NODE_ONLY)), "an older edge rejects unknown sections"

@@ -1,0 +1,99 @@
+"""``discovery audit``: show who changed what, from the cluster's audit trail."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
+from http import HTTPStatus
+from typing import Any, Final, get_args
+
+import click
+
+from discovery import limits
+from discovery.cli.common import options, output
+from discovery.cli.common.command import Command
+from discovery.client import http
+from discovery.command import AuditKind
+
+HEADINGS: Final = ("ID", "TIME", "ACTOR", "FROM", "KIND", "ACTION", "NAME", "DETAIL")
+UPGRADE_HINT: Final = "the audit trail starts once all nodes run version 0.8.0 or later; see `discovery members`"
+
+
+@click.command(
+    cls=Command,
+    epilog="""\b
+Examples:
+  discovery audit --since 1h
+  discovery audit config/ --kind key
+  discovery audit --kind token --kind member --actor operator-n1 --limit 0 --json""",
+)
+@click.argument("name", metavar="[NAME]", required=False)
+@click.option(
+    "--kind", "kinds", multiple=True, type=options.Choice(get_args(AuditKind)), help="Show only this kind (repeatable)"
+)
+@click.option("--actor", metavar="WHO", help="Show only changes by this token, from this address or through this edge")
+@click.option(
+    "--since", type=options.Moment(), metavar="WHEN",
+    help="Show only changes within a duration (10m), or since a time (2030-01-31T12:00Z)",
+)  # fmt: skip
+@click.option("--until", type=options.Moment(), metavar="WHEN", help="Show only changes up to then")
+@click.option(
+    "--limit", type=click.IntRange(min=0), default=100, show_default=True, metavar="N",
+    help="Show only the newest N records; 0 shows all",
+)  # fmt: skip
+@click.option("--before", type=click.IntRange(min=1), metavar="ID", help="Show only the records before this one")
+@options.client
+def audit(
+    name: str | None, kinds: Sequence[str], actor: str | None, since: float | None, until: float | None, limit: int,
+    before: int | None, as_json: bool, **connection: Any,
+) -> None:  # fmt: skip
+    """Show who changed keys, tokens, members, settings and statuses.
+
+    NAME is the start of a key, a token, a member, NAMESPACE/SERVICE or NAMESPACE/SERVICE/ID. The table ends with the
+    newest record, and JSON starts with it. Needs the operate permission.
+    """
+    query = {"name": name, "kind": ",".join(kinds) or None, "actor": actor, "from": _time(since), "to": _time(until)}
+    body = _read(query | {"after": before}, limit, connection)
+    if as_json:
+        output.print_json(body)
+    else:
+        click.echo(output.table(HEADINGS, map(_row, reversed(body["records"]))))
+        _print_notes(body, kinds, since)
+
+
+def _time(unix_s: float | None) -> str | None:
+    return None if unix_s is None else datetime.fromtimestamp(unix_s, UTC).isoformat().replace("+00:00", "Z")
+
+
+def _read(query: Mapping[str, Any], limit: int, connection: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the last page that was read, with the records of all pages."""
+    records: list[Any] = []
+    while True:
+        size = min(limit - len(records), limits.LIST_LIMIT_MAX) if limit else limits.LIST_LIMIT_MAX
+        path = http.with_query(http.API + "audit", {**query, "limit": size})
+        response = options.request("GET", path, allow_status=HTTPStatus.NOT_FOUND, **connection)
+        body: dict[str, Any] = output.require_success(response, UPGRADE_HINT).json()
+        records += body["records"]
+        if "next" not in body or len(records) == limit:
+            return body | {"records": records}
+        query = {**query, "after": body["next"]}
+
+
+def _row(record: Mapping[str, Any]) -> tuple[object, ...]:
+    source = f"{record['address']} via {record['edge']}" if record["edge"] else record["address"]
+    what = (record[field] for field in ("kind", "action", "name", "detail"))
+    return record["id"], record["time"], record["actor"], source, *what
+
+
+def _print_notes(body: Mapping[str, Any], kinds: Sequence[str], since: float | None) -> None:
+    """Say why the table may lack changes that the filters match."""
+    if not body["recording"]:
+        output.warn(UPGRADE_HINT)
+    if "next" in body:
+        output.note(f"note: there are older records; add --before {body['next']}, or --limit 0 for all")
+        return
+    for row in body["retention"]:
+        complete = row["complete_since"]
+        is_relevant = not kinds or row["kind"] in kinds
+        if complete and is_relevant and (since is None or since <= datetime.fromisoformat(complete).timestamp()):
+            output.note(f"note: at most {row['limit']} {row['kind']} records are kept; some up to {complete} are gone")
