@@ -110,7 +110,7 @@ def find(
         token_file, ca_file = token_file or account / "token", ca_file or account / "ca.crt"
     else:
         return _from_files([kubeconfig] if kubeconfig else _default_files(env), context, token_file, ca_file)
-    return ApiConfig(url, StoredCredentials(token_file or ""), _load_ca(url, ca_file or ""))
+    return ApiConfig(url, StoredCredentials(token_file or ""), _load_ca(url, ca_file or ""), ca_file=ca_file)
 
 
 def _default_files(env: Mapping[str, str]) -> list[Path]:
@@ -146,7 +146,8 @@ def _from_files(
         )
         ca = _load_ca(url, ca_source)
         credentials = StoredCredentials(token_file) if token_file else _credentials(user, user_dir, cluster, ca)
-        return ApiConfig(url, credentials, ca, cluster.server_name, _proxy_url(cluster), _impersonation_headers(user))
+        headers, file = _impersonation_headers(user), ca_source if isinstance(ca_source, Path) else None
+        return ApiConfig(url, credentials, ca, cluster.server_name, _proxy_url(cluster), headers, file)
     except (KubeconfigError, CredentialError) as error:
         raise KubeconfigError(f"cannot use kubeconfig {', '.join(map(str, files))}: {error}") from None
 

@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from http import HTTPStatus
+from pathlib import Path
 from typing import Final
 
 import httpx2
@@ -22,6 +23,7 @@ import msgspec
 from discovery import __version__, limits
 from discovery.security import pem_files
 from discovery.sync.kubernetes.credentials import Credential, CredentialError, CredentialSource, StoredCredentials
+from discovery.system import user_files
 
 CONNECT_S_MAX: Final = 5.0
 WATCH_GRACE_S: Final = 15.0  # a server that has not ended a watch this long after its timeoutSeconds is hung
@@ -61,6 +63,7 @@ class ApiConfig:
         ca: the trusted certificates in PEM format, or ``None`` for those of the system.
         server_name: the name that the server's certificate must have, if not the host of the URL.
         headers: further request headers, for impersonation.
+        ca_file: the file that ``ca`` came from. It is read again for each connection.
     """
 
     url: str
@@ -69,6 +72,7 @@ class ApiConfig:
     server_name: str = ""
     proxy_url: str = field(default="", repr=False)
     headers: tuple[tuple[str, str], ...] = ()
+    ca_file: Path | None = None
 
 
 @functools.lru_cache(maxsize=2)
@@ -110,6 +114,7 @@ class Transport(httpx2.BaseTransport):
         on_watch: Callable[[], None] = lambda: None,
     ) -> None:
         self._config = config
+        self._ca = config.ca
         self._params = params
         self._page_s_max = page_s_max
         self._on_watch = on_watch
@@ -130,12 +135,20 @@ class Transport(httpx2.BaseTransport):
                 raise
         return self._send(request, renewed)
 
+    def _current_ca(self) -> str | None:
+        """Return the last valid content of the CA file."""
+        with contextlib.suppress(ssl.SSLError, ValueError):
+            if self._ca and self._config.ca_file and (ca := user_files.read_pem(self._config.ca_file)):
+                tls_context(ca)
+                self._ca = ca
+        return self._ca
+
     def _send(self, request: httpx2.Request, credential: Credential) -> httpx2.Response:
         is_watch = "watch" in request.url.params
         timeout_s = float(request.url.params["timeoutSeconds"]) + WATCH_GRACE_S if is_watch else self._page_s_max
         with contextlib.ExitStack() as cleanup:
             connection = httpx2.HTTPTransport(
-                verify=tls_context(self._config.ca, credential.certificate, credential.key),
+                verify=tls_context(self._current_ca(), credential.certificate, credential.key),
                 proxy=self._config.proxy_url or None,
                 socket_options=_SOCKET_OPTIONS,
             )

@@ -5,12 +5,17 @@ from __future__ import annotations
 import itertools
 import json
 import random
+import ssl
 import subprocess
 import sys
 
+import httpx2
 import pytest
 
-from discovery.sync.kubernetes.transport import InvalidResponse, split_events
+from discovery.sync.kubernetes import kubeconfig
+from discovery.sync.kubernetes.transport import InvalidResponse, Transport, split_events
+from harness.cluster.certificates import Authority
+from harness.fakes import http_server
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -29,6 +34,19 @@ def test_long_event_is_rejected(chunks: list[bytes]) -> None:
     assert list(split_events([b"1234\n"], 4)) == [b"1234\n"]
     with pytest.raises(InvalidResponse, match="exceeds 4 bytes"):
         list(split_events(chunks, 4))
+
+
+def test_replaced_ca_file_applies_to_the_next_request(tmp_path) -> None:
+    authority, file = Authority(tmp_path / "new"), Authority(tmp_path / "old").ca
+    files, context = authority.files("api", "127.0.0.1"), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(files.cert, files.key)
+    with http_server.server(context) as server:
+        client = httpx2.Client(transport=Transport(kubeconfig.find(server.url, None, None, file, {}), {}, 60))
+        with pytest.raises(httpx2.ConnectError, match="certificate"):
+            client.get(server.url)
+        for content in (authority.pair.cert, b"", b"half a file"):
+            file.write_bytes(content)
+            assert client.get(server.url).status_code == 200
 
 
 def test_command_line_does_not_load_the_kubernetes_client() -> None:
