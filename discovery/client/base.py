@@ -126,6 +126,7 @@ class RegistrationPlan:
 
     key: tuple[str, str, str]
     body: Mapping[str, object]
+    ports: Sequence[int]
     ttl_s: float | None
     status: Status | None
     drain_s: float | None
@@ -178,6 +179,7 @@ def plan_registration(service: str, namespace: str, options: RegisterOptions) ->
     return RegistrationPlan(
         key=(options.get("namespace") or namespace, valid_name("service", service), id),
         body=body,
+        ports=numbers,
         ttl_s=None if ttl is None else seconds("ttl", ttl),
         status=None if status is None else valid_status(status),
         drain_s=None if drain is None else seconds("drain", drain),
@@ -254,7 +256,7 @@ class BaseClient:
             raise errors.ClientClosed("the client is closed")
 
     def _registration_state(self, plan: RegistrationPlan) -> WorkerState:
-        workers = WorkerFile([self._cluster_name, plan.key, plan.body.get("addresses"), plan.body["ports"]])
+        workers = WorkerFile([self._cluster_name, plan.key, plan.body.get("addresses"), plan.ports], plan.ports)
         return WorkerState(plan.path, plan.body, plan.ttl_s, plan.log, workers)
 
     def _group_state(self, specs: Iterable[InstanceSpec], ttl: Duration) -> GroupState:

@@ -11,10 +11,11 @@ import hashlib
 import json
 import logging
 import os
-import sys
 import tempfile
+from collections.abc import Collection
 from typing import Final
 
+from discovery.client import worker_server
 from discovery.client.forks import PerProcess
 from discovery.client.worker_state import Record
 
@@ -33,23 +34,17 @@ _RECORD_BYTES: Final = 256
 _users: Final[PerProcess[dict[str, WorkerFile]]] = PerProcess(dict)
 
 
-def server_name() -> str:
-    """Return a name for the server that manages this process and replaces its workers, or an empty string."""
-    spawner = sys.modules.get("multiprocessing.process")
-    is_worker = "gunicorn.arbiter" in sys.modules or (spawner is not None and spawner.parent_process() is not None)
-    return f"{os.getppid()}/{os.getpgrp()}" if is_worker else ""
-
-
 class WorkerFile:
     """An implementation of :class:`discovery.client.worker_state.Workers`. No method blocks or raises OSError.
 
     Args:
         identity: a JSON value that is equal for the workers of one instance.
+        ports: the ports of the instance.
     """
 
-    def __init__(self, identity: object) -> None:
+    def __init__(self, identity: object, ports: Collection[int] = ()) -> None:
         self.server = ""
-        self._identity = identity
+        self._identity, self._ports = identity, ports
         self._path = ""
         self._fd: int | None = None
         self._is_alone = not _HAS_LOCKS
@@ -76,7 +71,7 @@ class WorkerFile:
         return False
 
     def _open(self) -> None:
-        self.server = server_name()
+        self.server = worker_server.name()
         digest = hashlib.sha256(json.dumps([os.geteuid(), self._identity]).encode()).hexdigest()
         self._path = os.path.join(tempfile.gettempdir(), f"discovery-workers-{digest[:32]}")
         if _users.get().setdefault(self._path, self) is not self:
@@ -167,6 +162,10 @@ class WorkerFile:
         self._is_present = False
         self._unlock(_TURN, _READY, _PRESENT)  # of several that leave at once, the last finds no lock
         return self._is_alone if self._fd is None else self._lock(_PRESENT, fcntl.LOCK_EX)
+
+    def expects_successor(self) -> bool:
+        """Return whether the server is known to replace this worker."""
+        return self._fd is not None and worker_server.will_replace_worker(self._ports)
 
     def admit(self) -> None:
         """Let workers join again."""

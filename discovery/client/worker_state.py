@@ -1,7 +1,8 @@
 """The logic of a registration that the worker processes of one server share. Free of I/O.
 
 All workers renew the same lease, so the loss of one changes nothing in the registry. They take turns to register and
-to report a status, and only the last one to leave deregisters. The instance is ready while any worker is.
+to report a status, and only the last one to leave deregisters, unless it is known to be replaced. The instance is ready
+while any worker is.
 """
 
 from __future__ import annotations
@@ -11,10 +12,11 @@ from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple, Protocol
 
 from discovery.client import errors
-from discovery.client.protocol import Clock, Operation, Request, Response, Unreachable, path
+from discovery.client.protocol import Clock, Operation, Request, Response, Sleep, Unreachable, path
 from discovery.client.registration_state import CHECK_STATUSES, DRAINING, LEAVE_TIMEOUT_S, RegistrationState, with_lease
 
 TURN_RETRY_S: Final = 0.02
+STOP_DELAY_S: Final = 0.3  # a signal to all processes of a server may reach a worker before it reaches the master
 _SERVING: Final = (None, "ready")
 
 
@@ -47,6 +49,7 @@ class Workers(Protocol):
     def set_ready(self, is_ready: bool) -> None: ...
     def any_ready(self) -> bool: ...
     def leave(self) -> bool: ...
+    def expects_successor(self) -> bool: ...
     def admit(self) -> None: ...
     def close(self, *, remove: bool = False) -> None: ...
 
@@ -145,15 +148,19 @@ class WorkerState(RegistrationState):
         finally:
             self.workers.end_turn()
 
-    def _is_last(self) -> bool:
-        """Leave the workers. The last one takes over their lease, and the others forget it."""
+    def _is_last(self) -> Operation[bool]:
+        """Leave the workers, and return whether none is left or expected. If so, take over their lease."""
         is_last = self.workers.leave()
+        if is_last and self.workers.expects_successor():
+            yield Sleep(0)  # uses up the wake-up of leave()
+            yield Sleep(STOP_DELAY_S)
+            is_last = not self.workers.expects_successor()
         self.lease = (self.workers.read().lease or self.lease) if is_last else None
         return is_last
 
     def start_drain(self) -> Operation[None]:
         """Drain the instance if this is the last worker. One that starts meanwhile ends that drain."""
-        if self._is_last():
+        if (yield from self._is_last()):
             self.workers.write(Record(self.lease, DRAINING))
             yield from super().start_drain()
             self.workers.admit()
@@ -163,7 +170,7 @@ class WorkerState(RegistrationState):
 
     def remove(self, reason: str = "", detail: str = "") -> Operation[bool]:
         """Deregister the instance if this is the last worker."""
-        if not self._is_last():
+        if not (yield from self._is_last()):
             return False
         if self.workers.server and self.lease is not None and (yield from self._revoke_if_drained(self.lease)):
             return True

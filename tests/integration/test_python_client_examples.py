@@ -86,6 +86,7 @@ class Application:
         environment |= dict.fromkeys(("TMPDIR", "HOME", "XDG_RUNTIME_DIR"), str(folder))
         argv = [python, "-B", "-m", *(argument.replace("{port}", str(port)) for argument in SERVERS[server])]
         self.url, self.log, self._folder = f"http://127.0.0.1:{port}", folder / "log", folder
+        self._is_preloaded = server == "gunicorn-preload"  # only the master registers
         with self.log.open("w") as log:
             self.process = subprocess.Popen(argv, env=environment, stdout=log, stderr=log, start_new_session=True)
 
@@ -96,12 +97,13 @@ class Application:
         pids = {int(lock[4]) for lock in locks if lock[5].rpartition(":")[2] in inodes and lock[3] == "READ"}
         return sorted(pids & set(children(self.process.pid)))
 
-    def replace_worker(self, how: signal.Signals, is_preloaded: bool) -> None:
-        """End the oldest worker, and wait for its successor."""
-        workers = functools.partial(children, self.process.pid) if is_preloaded else self.registered_workers
-        before = eventually(lambda: len(pids := workers()) == 2 and pids, 90)
-        os.kill(before[0], how)
-        eventually(lambda: len(set(workers()) - {before[0]}) == 2, 90)
+    def replace_workers(self, how: signal.Signals, count: int = 1) -> None:
+        """End the oldest workers at once, and wait for their successors. SIGHUP is sent to the master instead."""
+        workers = functools.partial(children, self.process.pid) if self._is_preloaded else self.registered_workers
+        ended = eventually(lambda: len(pids := workers()) == 2 and pids, 90)[:count]
+        for pid in [self.process.pid] if how == signal.SIGHUP else ended:
+            os.kill(pid, how)
+        eventually(lambda: len(set(workers()) - set(ended)) == 2, 90)
 
     def close(self) -> None:
         with contextlib.suppress(ProcessLookupError):
@@ -118,15 +120,15 @@ class Application:
     ],
 )
 def test_service_stays_in_dns_while_workers_are_replaced(node: Node, server: str, role: str, request, tmp_path) -> None:
-    agent, is_preloaded = request.getfixturevalue(role), server == "gunicorn-preload"
+    agent = request.getfixturevalue(role)
     with Client(node.url) as client, contextlib.closing(Application(server, agent, tmp_path)) as application:
         [instance] = eventually(lambda: client.instances("web"), 90)
         eventually(lambda: agent.query("web.default").addresses)
         with querying(agent, "web.default") as answers:
             for how in (signal.SIGTERM, signal.SIGKILL):
-                application.replace_worker(how, is_preloaded)
-            if is_preloaded:
-                application.process.send_signal(signal.SIGHUP)
+                application.replace_workers(how)
+            if server != "uvicorn":  # a reload stops all workers before the new ones have started
+                application.replace_workers(signal.SIGHUP, 2)
             assert b"10.0.0.7:5432" in http_request(application.url, "GET", "/").body
             node.request("DELETE", "namespaces/default/services/db/instances/a")
             eventually(lambda: http_request(application.url, "GET", "/").status == 503)
@@ -135,11 +137,9 @@ def test_service_stays_in_dns_while_workers_are_replaced(node: Node, server: str
 
         run_cli("drain", "web", instance.id, "--server", node.url)
         with querying(node, "web.default") as answers:
-            application.replace_worker(signal.SIGKILL, is_preloaded)
-            if server == "gunicorn":  # a reload stops all workers before the new ones have started
-                before = set(application.registered_workers())
-                application.process.send_signal(signal.SIGHUP)
-                eventually(lambda: len(set(application.registered_workers()) - before) == 2, 90)
+            application.replace_workers(signal.SIGKILL)
+            if server in ("gunicorn", "uvicorn"):
+                application.replace_workers(signal.SIGTERM, 2)
         assert set(answers) <= {""}
         assert [item.status for item in eventually(lambda: client.instances("web", status=None))] == ["draining"]
 

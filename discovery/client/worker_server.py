@@ -1,0 +1,54 @@
+"""What a worker process can find out about the server that manages it, such as gunicorn or ``uvicorn --workers``."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import sys
+import threading
+from collections.abc import Collection
+from typing import Final
+
+_GUNICORN: Final = "gunicorn.arbiter"
+_LISTEN: Final = "0A"  # the state in /proc/net/tcp
+
+
+def name() -> str:
+    """Return a name for the server that manages this process and replaces its workers, or an empty string."""
+    spawner = sys.modules.get("multiprocessing.process")
+    is_worker = _GUNICORN in sys.modules or (spawner is not None and spawner.parent_process() is not None)
+    return f"{os.getppid()}/{os.getpgrp()}" if is_worker else ""
+
+
+def will_replace_worker(ports: Collection[int]) -> bool:
+    """Return whether this worker is exiting while its server is known to keep accepting connections on a port.
+
+    A gunicorn master that stops closes its listeners before it signals its workers. Uvicorn's does not, and only Linux
+    shows the sockets of another process.
+    """
+    parent = str(os.getppid())
+    with contextlib.suppress(OSError):
+        if _GUNICORN in sys.modules and os.path.samefile(f"/proc/{parent}/exe", "/proc/self/exe"):
+            listeners = _listeners(ports) & _open_files(parent)
+            is_exiting = not threading.main_thread().is_alive() or not listeners & _open_files("self")
+            return bool(listeners) and is_exiting
+    return False
+
+
+def _listeners(ports: Collection[int]) -> set[str]:
+    """Return the sockets that listen on the ports. The kernel lists all listeners before the first connection."""
+    found = set()
+    for table in ("tcp", "tcp6"):
+        with contextlib.suppress(OSError), open(f"/proc/net/{table}", encoding="ascii") as lines:
+            rows = itertools.takewhile(lambda row: row[3] == _LISTEN, map(str.split, itertools.islice(lines, 1, None)))
+            found |= {f"socket:[{row[9]}]" for row in rows if int(row[1].partition(":")[2], 16) in ports}
+    return found
+
+
+def _open_files(pid: str) -> set[str]:
+    links = set()
+    for fd in os.listdir(f"/proc/{pid}/fd"):
+        with contextlib.suppress(OSError):
+            links.add(os.readlink(f"/proc/{pid}/fd/{fd}"))
+    return links
