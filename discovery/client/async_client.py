@@ -6,7 +6,7 @@ import abc
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
-from typing import Any, NamedTuple, Self, Unpack
+from typing import Any, Self, Unpack
 
 from discovery.client import async_http, base
 from discovery.client.async_runner import AsyncRunner
@@ -21,11 +21,15 @@ from discovery.client.protocol import Operation, T
 from discovery.client.service_state import Selection
 
 
-class _Work(NamedTuple):
-    """The connections and the background work of a client in one process."""
+class _Requests:
+    """The runner of a client's own calls. Each process has its own connections."""
 
-    requests: AsyncRunner
-    closers: list[Callable[[], Awaitable[None]]]
+    def __init__(self, create: Callable[[], AsyncRunner]) -> None:
+        self.runner = PerProcess(create).get
+
+    async def run(self, operation: Operation[T]) -> T:
+        """Run an operation and return its result."""
+        return await self.runner().run(operation)
 
 
 class AsyncClient(base.BaseClient):
@@ -38,8 +42,9 @@ class AsyncClient(base.BaseClient):
     """
 
     def _setup(self) -> None:
-        self._work = PerProcess(lambda: _Work(self._runner(), [])).get
-        self.kv = AsyncKV(self._operations, self)
+        self._requests = _Requests(self._runner)
+        self._closers: PerProcess[list[Callable[[], Awaitable[None]]]] = PerProcess(list)
+        self.kv = AsyncKV(self._operations, self._requests)
 
     def register(self, service: str, **options: Unpack[RegisterOptions]) -> AsyncServiceRegistration:
         """Return a registration, which starts with ``async with`` or ``await``."""
@@ -57,7 +62,7 @@ class AsyncClient(base.BaseClient):
     ) -> list[Instance]:  # fmt: skip
         """Return this site's instances that have the status (any if ``None``), the tags and the metadata."""
         operation = self._operations.service(namespace or self.namespace, base.valid_name("service", service), strong)
-        return base.matching((await self._run(operation)).instances, status, tags, meta)
+        return base.matching((await self._requests.run(operation)).instances, status, tags, meta)
 
     async def pick(
         self, service: str, *, namespace: str | None = None, tags: str | Iterable[str] = (),
@@ -66,7 +71,7 @@ class AsyncClient(base.BaseClient):
         """Choose a ready instance by the service's policy, priority and weight. Raises :class:`NoInstances`."""
         name, tags = base.valid_name("service", service), tag_set(tags)
         operation = self._operations.service_with_failover(namespace or self.namespace, name, tags, meta)
-        return base.pick(await self._run(operation), tags, meta)
+        return base.pick(await self._requests.run(operation), tags, meta)
 
     async def select(
         self, service: str, *, namespace: str | None = None, tags: str | Iterable[str] = (),
@@ -75,7 +80,7 @@ class AsyncClient(base.BaseClient):
         """Return the groups that :meth:`pick` chooses from, and the effect of each rule of the policy."""
         name, tags = base.valid_name("service", service), tag_set(tags)
         operation = self._operations.service_with_failover(namespace or self.namespace, name, tags, meta, strong)
-        return (await self._run(operation)).select(tags, meta)
+        return (await self._requests.run(operation)).select(tags, meta)
 
     def watch(self, service: str, *, namespace: str | None = None, wait: bool = True) -> AsyncInstanceCache:
         """Return a cache of the instances of a service, which starts with ``async with`` or ``await``."""
@@ -92,7 +97,7 @@ class AsyncClient(base.BaseClient):
         """Deregister, release all locks and end all tasks. Calls in other tasks raise :class:`ClientClosed`."""
         self._closed = True
         async with contextlib.AsyncExitStack() as stack:
-            for closer in (*self._work().closers, self._work().requests.stop):
+            for closer in (*self._closers.get(), self._requests.runner().stop):
                 stack.push_async_callback(closer)
 
     async def __aenter__(self) -> Self:
@@ -106,25 +111,21 @@ class AsyncClient(base.BaseClient):
         transport = async_http.AsyncClient(self._servers, self._token, token_file, self._tls_context)
         return AsyncRunner(transport)
 
-    async def _run(self, operation: Operation[T]) -> T:
-        self._require_open()
-        return await self._work().requests.run(operation)
-
     def _adopt(self, closer: Callable[[], Awaitable[None]]) -> None:
         self._require_open()
-        self._work().closers.append(closer)
+        self._closers.get().append(closer)
 
     def _forget(self, closer: Callable[[], Awaitable[None]]) -> None:
-        closers = self._work().closers
+        closers = self._closers.get()
         closers[:] = [other for other in closers if other != closer]
 
 
 class AsyncKV:
     """The key-value store, as in :class:`discovery.client.KV`."""
 
-    def __init__(self, operations: Operations, client: AsyncClient) -> None:
+    def __init__(self, operations: Operations, runner: _Requests) -> None:
         self._operations = operations
-        self._run = client._run
+        self._run = runner.run
 
     async def get(self, key: str, *, strong: bool = True) -> KeyValue | None:
         """Return a key, or ``None`` if it does not exist."""

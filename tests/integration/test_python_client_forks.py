@@ -43,6 +43,7 @@ closed.close()
 lock = client.lock(NAME, ttl=600, timeout=0).acquire()
 connections = sockets()
 if os.fork() == 0:
+    assert connections and not connections & sockets()
     assert (lock.held, lock.lost.is_set()) == (False, True)
     assert raises(LockLost, lock.check) and raises(LockLost, lambda: client.kv.put(NAME, "1", lock=lock))
     assert registration.state == "closed" and raises(ClientClosed, lambda: registration.set_status("draining"))
