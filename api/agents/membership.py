@@ -16,7 +16,7 @@ from discovery.api.request.context import JSON, VISIBLE, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import TEXT, Body, Field, Kind, choice, integer_range, map_of
-from discovery.core import placement, validation
+from discovery.core import placement, trust, validation
 from discovery.core.agents import LOCALITY_RULE, PERMISSION_TARGET, AgentInfo, Registration, is_locality
 from discovery.errors import Conflict, NotFound
 from discovery.registry.agent_contacts import AgentContacts, Lag
@@ -61,6 +61,20 @@ class NodeRegistry(Protocol):
     """The part of the registry that only a node has."""
 
     agents: AgentContacts
+
+
+class Authority(Protocol):
+    """The part of :class:`discovery.api.join.authority.Authority` that a heartbeat reports."""
+
+    @property
+    def digest(self) -> str:
+        """The digest of the trusted CAs, or empty."""
+
+
+class NodeApp(Protocol):
+    """The part of the application that only a node with the CA key has."""
+
+    authority: Authority | None
 
 
 def _name(call: Call) -> str:
@@ -121,7 +135,9 @@ async def heartbeat(call: Call) -> web.StreamResponse:
         raise NotFound(f"the lease of agent {name} has expired: register it again")
     if "revision" in fields:
         contacts.report(name, fields["revision"])
-    return call.app.respond_json(call.request, 204, None, _VISIBLE)
+    authority = cast(NodeApp, call.app).authority
+    headers = {**_VISIBLE, trust.HEADER: authority.digest} if authority and authority.digest else _VISIBLE
+    return call.app.respond_json(call.request, 204, None, headers)
 
 
 async def remove(call: Call) -> web.StreamResponse:

@@ -7,17 +7,15 @@ which token file root sends to the cluster.
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import json
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from discovery.client.servers import InvalidServer, server_url
-from discovery.core import trust
+from discovery.core import server_list, trust
 from discovery.system import user_files
 
 DEPARTED_MAX: Final = 256
@@ -37,9 +35,10 @@ class KnownCluster:
     departed: tuple[str, ...] = ()
     authorities: tuple[str, ...] = ()
 
-    def servers(self, configured: Iterable[str]) -> tuple[str, ...]:
+    def servers(self, configured: Sequence[str]) -> tuple[str, ...]:
         """Return the configured servers, except members that have left, and then the other members."""
-        return tuple(dict.fromkeys((*(url for url in configured if url not in self.departed), *self.members)))
+        remaining = [url for url in configured if url not in self.departed]
+        return tuple(dict.fromkeys((*remaining, *server_list.usable(configured, self.members))))
 
     def with_members(self, urls: Iterable[str]) -> KnownCluster:
         """Return the record for the current members. Only HTTPS URLs count, and a list without any changes nothing."""
@@ -51,11 +50,7 @@ class KnownCluster:
 
 
 def _secure_urls(texts: Iterable[str]) -> tuple[str, ...]:
-    urls = []
-    for text in texts:
-        with contextlib.suppress(InvalidServer):
-            urls.append(server_url(text))
-    return tuple(dict.fromkeys(url for url in urls if url.startswith("https://")))
+    return tuple(dict.fromkeys(url for url in server_list.complete_urls(texts) if url.startswith("https://")))
 
 
 def target(ca_file: Path) -> Path:

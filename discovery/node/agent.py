@@ -12,6 +12,7 @@ from discovery.errors import Conflict, NotApplied
 from discovery.lease.leadership import BackgroundTasks
 from discovery.model import Group
 from discovery.node.agent_loop import AgentLoop, Host
+from discovery.node.client_files import ClientFiles
 from discovery.raft.protocol.types import RaftStatus
 from discovery.registry.readiness import Problem
 from discovery.registry.service import Registry
@@ -32,9 +33,17 @@ class NodeAgent:
 
     Args:
         fatal: called with the name and exception of a failed task.
+        files: the host's client files, whose state is part of the registration.
     """
 
-    def __init__(self, registry: Registry, agent: AgentInfo, fatal: Callable[[str, BaseException], object]) -> None:
+    def __init__(
+        self,
+        registry: Registry,
+        agent: AgentInfo,
+        fatal: Callable[[str, BaseException], object],
+        files: ClientFiles | None = None,
+    ) -> None:
+        self._files = files or ClientFiles(None)
         self._registry = registry
         self._agent = agent
         self._tasks = BackgroundTasks(fatal)
@@ -47,6 +56,10 @@ class NodeAgent:
         """Register as soon as the feature level allows it, and keep renewing."""
         self._loop.host = host
         self._tasks.spawn("agent", self._loop.run())
+
+    def wake(self) -> None:
+        """Register a changed description at once."""
+        self._loop.wake()
 
     async def stop(self) -> None:
         """Renew for the last time. The agent stays registered."""
@@ -61,7 +74,8 @@ class NodeAgent:
 
     def _describe(self) -> AgentInfo | None:
         registry = self._registry
-        return self._agent if registry.store.history and registry.status().level >= feature_levels.AGENTS else None
+        is_possible = registry.store.history and registry.status().level >= feature_levels.AGENTS
+        return self._files.describe(self._agent) if is_possible else None
 
     # Transport
 

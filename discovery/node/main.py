@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
 import gc
 import logging
 import secrets
@@ -27,12 +28,13 @@ import discovery
 from discovery.api import auth
 from discovery.api.consul.backend.check_reaper import CheckReaper
 from discovery.config.schema import Config
+from discovery.core import trust
 from discovery.core.feature_levels import UnsupportedFeatureLevel, supported
 from discovery.definitions import record_file
 from discovery.definitions.host import Host
 from discovery.definitions.service import LocalServices
 from discovery.dns.zone.settings import Settings as DnsSettings
-from discovery.errors import ConfigError, CorruptData, DiskFull
+from discovery.errors import ConfigError, CorruptData, DiskFull, RegistryError
 from discovery.feed.connection import reject_update
 from discovery.feed.server import FeedHub
 from discovery.lease.leadership import BackgroundTasks
@@ -41,6 +43,7 @@ from discovery.node.agent import REGISTERING, NodeAgent
 from discovery.node.backups import BackupScheduler
 from discovery.node.bootstrap import Bootstrap
 from discovery.node.certificates import Certificates
+from discovery.node.client_files import ClientFiles, find_ca_file
 from discovery.node.control import Control, WorkerList
 from discovery.node.dns_updates import UpdateHandler
 from discovery.node.frontend import Frontend, report_liveness
@@ -97,7 +100,8 @@ class Node:
         file = record_file.RecordFile(Path(settings.config.data_dir), settings.config.id, record_file.boot_id())
         self._host = Host(file, self._registry, self._hub.override)
         self._frontend.set_agent(self._host.identify(self._frontend.agent))
-        self._agent = NodeAgent(self._registry, self._frontend.agent, abort_process)
+        self._client_files = ClientFiles(find_ca_file(settings.config, settings.config_file))
+        self._agent = NodeAgent(self._registry, self._frontend.agent, abort_process, self._client_files)
         self._checks = checks.create(
             self._registry, settings.config, lambda: self._frontend.agent.address, abort_process
         )
@@ -154,11 +158,19 @@ class Node:
         if self._self_registration is not None:
             self._spawn("self-registration", self._self_registration.run())
         self._services.start(self._tasks)
+        self._spawn("client files", self._client_files.run(self._registry.status, self._bundle, self._agent.wake))
         self._spawn("consul", CheckReaper(self._registry).run())
         self._spawn("locality", Relocator(self._registry).run())
         self._spawn("sync settings", SyncReaper(self._registry).run())
         await self._stop.wait()
         await self._drain()
+
+    async def _bundle(self) -> trust.Bundle | None:
+        with contextlib.suppress(RegistryError):
+            if self._certificates.authority is not None:
+                certificates = self._certificates.authority.certificates()
+                return trust.Bundle(certificates.trusted, certificates.former)
+        return None
 
     def _spawn(self, name: str, coroutine: Coroutine[Any, Any, None]) -> None:
         self._tasks.spawn(name, coroutine)

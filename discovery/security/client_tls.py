@@ -21,6 +21,7 @@ CA_VARIABLE: Final = "DISCOVERY_CA_FILE"
 CERT_VARIABLE: Final = "DISCOVERY_CERT_FILE"
 KEY_VARIABLE: Final = "DISCOVERY_KEY_FILE"
 _CONTEXTS_MAX: Final = 32
+_NOT_YET_VALID: Final = 9  # X509_V_ERR_CERT_NOT_YET_VALID
 _EXPIRED: Final = 10  # X509_V_ERR_CERT_HAS_EXPIRED
 _UNTRUSTED: Final = frozenset({2, 7, 18, 19, 20, 21})  # X509_V_ERR_*: the issuer is unknown or did not sign it
 
@@ -52,6 +53,8 @@ def speaks_tls(host: str, port: int, timeout_s: float) -> bool:
 def describe_error(error: Exception) -> str:
     """Describe a connection error for the user, with a remedy for the common certificate errors."""
     if isinstance(error, ssl.SSLCertVerificationError):
+        if error.verify_code == _NOT_YET_VALID:
+            return "the server's certificate is not yet valid: its clock is ahead, or this host's clock is behind"
         if error.verify_code == _EXPIRED:
             return "the server's certificate has expired; run `discovery certs renew NODE` and replace its files"
         if error.verify_code in _UNTRUSTED:

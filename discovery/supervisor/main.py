@@ -71,7 +71,8 @@ def serve(config: Config, sources: Sources | None = None) -> int:
             process.PrivateDirectory() if handover is None else process.PrivateDirectory.adopt(*handover.directory)
         )
         try:
-            launcher = launch.Launcher(effective_config(sockets.addresses(), config), sockets, directory.path)
+            effective = effective_config(sockets.addresses(), config)
+            launcher = launch.Launcher(effective, sockets, directory.path, sources.file if sources else None)
             try:
                 launcher.save_static_records(launch.load_static_records(config))
             except ConfigError as error:

@@ -66,6 +66,10 @@ def test_guide_secures_three_nodes_and_an_edge_with_four_commands(
         assert not [file for file in worker.files() if file.is_file() and b"PRIVATE KEY" in file.read_bytes()]
         edge_config = (worker.folder / "etc/discovery/discovery.toml").read_text()
         assert all(f"https://{node.address}:8500" in edge_config for node in nodes)
+        for host in hosts:
+            record = host.folder / "etc/discovery/ca.cluster.json"
+            eventually(lambda file=record: len(json.loads(file.read_text())["members"]) == 3, what=str(record))
+            host.output("discovery members --server localhost")
         assert worker.shell("discovery tokens join").returncode == 1
 
 
@@ -102,6 +106,8 @@ def test_systemd_runs_a_node_and_an_edge_as_the_service_user(tmp_path: Path) -> 
         ]  # fmt: skip
         assert systemd.show("UnitFileState") == "enabled"
         assert "healthy" in systemd.run(*discovery, "status")
+        eventually(lambda: "https://127.0.0.1:8500" in systemd.run("cat", "/etc/discovery/managed/ca.cluster.json"))
+        assert "CERTIFICATE" in systemd.run("setpriv", "--reuid=65534", "cat", "/etc/discovery/ca.pem")
         systemd.run(*init)
         assert systemd.show("MainPID") == pid
 
@@ -114,3 +120,4 @@ def test_systemd_runs_a_node_and_an_edge_as_the_service_user(tmp_path: Path) -> 
         directories = ("--config-dir", "/etc/an edge", "--data-dir", "/var/lib/100% edge")
         assert "ready as an edge" in systemd.run(*discovery, *edge, "--id", "worker", *directories, "--systemd")
         eventually(lambda: systemd.show("ActiveState") == "active", what="an active unit")
+        eventually(lambda: "https://127.0.0.2:8500" in systemd.run("cat", "/etc/an edge/managed/ca.cluster.json"))

@@ -15,6 +15,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from discovery.core import trust
 from discovery.security import rotation
 
 LAG_ENTRIES_MAX: Final = 1_000  # a smaller lag is normal under load
@@ -26,6 +27,7 @@ SYNCS_MIN: Final = 50  # one slow fsync among the first few does not indicate a 
 CERTIFICATE_S_SOON: Final = 30 * 24 * 3600.0
 CERTIFICATE_S_URGENT: Final = 7 * 24 * 3600.0
 CERTIFICATE_EXPIRED: Final = "certificate has expired"  # OpenSSL's message
+CERTIFICATE_TOO_NEW: Final = "certificate is not yet valid"
 CERTIFICATE_USES: Final = {"peers": "Raft", "clients": "HTTPS"}
 RENEW_REMEDY: Final = (
     "run `discovery certs renew NODE` and replace the files; no restart is needed. If the CA is expiring, create a new "
@@ -199,6 +201,13 @@ def _check_reachability(view: ClusterView) -> Iterator[Finding]:
         if CERTIFICATE_EXPIRED in node.error:
             pause = "While the leader's HTTPS certificate is invalid, leases do not expire, for at most 24 hours"
             yield Finding("problem", node.id, "has a certificate that has expired (HTTPS)", f"{RENEW_REMEDY}. {pause}")
+        elif CERTIFICATE_TOO_NEW in node.error:
+            what = "has a certificate that is not yet valid, so its clock is ahead or this host's clock is behind"
+            remedy = (
+                "compare `date -u` on both hosts, and set up NTP. Clients reject the node until then; "
+                "a node that has the CA key then renews its certificate by itself"
+            )
+            yield Finding("problem", node.id, what, remedy)
         elif alive.get(node.id):
             what = f"is connected to the cluster, but its HTTP API is not reachable from this host: {node.error}"
             remedy = "run `discovery status` on its host, or make its API reachable with --http and --http-advertise"
@@ -471,6 +480,14 @@ def _check_edges(view: ClusterView) -> Iterator[Finding]:
             yield Finding("advice", name, f"is {lag} revisions behind", "check the load and the network of its host")
 
 
+def _check_client_files(view: ClusterView) -> Iterator[Finding]:
+    for agent in view.agents:
+        if agent.get("ca") == trust.UNWRITABLE and agent["status"] == "alive":
+            what = "cannot update its clients' CA file, so they would keep trusting a CA after its rotation"
+            remedy = "under systemd, run `discovery upgrade` as root on its host; otherwise its log has the cause"
+            yield Finding("advice", agent["name"], what, remedy)
+
+
 RULES: Final[tuple[Callable[[ClusterView], Iterator[Finding]], ...]] = (
     _check_addresses,
     _check_leader,
@@ -486,6 +503,7 @@ RULES: Final[tuple[Callable[[ClusterView], Iterator[Finding]], ...]] = (
     _check_cluster_size,
     _check_replication_lag,
     _check_edges,
+    _check_client_files,
     _check_backups,
     _check_clocks,
     _check_quotas,

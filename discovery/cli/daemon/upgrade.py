@@ -19,6 +19,8 @@ import click
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
 from discovery.cli.daemon import member_sessions
+from discovery.cli.setup import runners
+from discovery.cli.setup.errors import SetupError
 from discovery.config.loader import load
 from discovery.errors import ConfigError, NotFound, RegistryError, Unavailable
 from discovery.supervisor import upgrade_status
@@ -84,7 +86,13 @@ def _upgrade(directory: Path, deadline: float, report: Callable[[str], None]) ->
     with contextlib.ExitStack() as stack:
         if before.version == member_sessions.RELEASE and not daemon.is_edge:
             stack.enter_context(member_sessions.kept(daemon, directory, output.warn))
-        return before, _replace(daemon, before, deadline, report)
+        after = _replace(daemon, before, deadline, report)
+    try:
+        runners.complete_upgrade(daemon.supervisor)
+    except (SetupError, ConfigError, OSError) as error:
+        hint = error.hint if isinstance(error, SetupError) else "fix the cause, then run this command again"
+        output.warn(f"the daemon cannot update the clients' CA file: {error}; {hint}")
+    return before, after
 
 
 def _replace(daemon: Daemon, before: Progress, deadline: float, report: Callable[[str], None]) -> Progress:

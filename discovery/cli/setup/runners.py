@@ -18,12 +18,18 @@ from typing import Final, Protocol
 import discovery
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import PRIVATE, PUBLIC, SYSTEM_DATA_DIR, Layout, set_aside, write
+from discovery.client import known_cluster
 from discovery.client.problem import printable
+from discovery.config.loader import load
 from discovery.errors import NotFound
+from discovery.node import client_files
 from discovery.supervisor import upgrade_status
+from discovery.system import user_files
 
 UNIT: Final = Path("/etc/systemd/system/discovery.service")
 UNIT_TEMPLATE: Final = Path(__file__).with_name(UNIT.name)
+DROP_IN: Final = Path(f"{UNIT}.d/client-files.conf")
+MANAGED_DIR: Final = "managed"
 USER: Final = "discovery"
 HIDDEN_FROM_UNIT: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108 -- ProtectHome, PrivateTmp
 STOP_TIMEOUT_S: Final = 45.0
@@ -138,6 +144,7 @@ class Systemd:
         if active and str(layout.config) not in _systemctl("show", "--value", "--property=ExecStart"):
             raise SetupError(f"{UNIT.name} is running with another configuration", "stop it first")
         if active and running_pid(layout):
+            _share_ca_file(layout.client_ca, is_running=True)
             return
         if active:  # it may be failing over and over, or be the unit of another role
             _systemctl("stop")
@@ -148,7 +155,7 @@ class Systemd:
         self._previous_unit = set_aside(UNIT, text)
         write(UNIT, text, PUBLIC)
         self._installed = True
-        _run("systemctl", "daemon-reload")
+        _share_ca_file(layout.client_ca, is_running=False)
         _systemctl("enable")
         with contextlib.suppress(SetupError):  # fails if the unit is not loaded
             _systemctl("reset-failed")  # resets NRestarts
@@ -175,6 +182,8 @@ class Systemd:
             with contextlib.suppress(SetupError):
                 _systemctl("disable", "--now")
             self._previous_unit.replace(UNIT) if self._previous_unit else UNIT.unlink(missing_ok=True)
+            DROP_IN.unlink(missing_ok=True)
+            shutil.rmtree(self._layout.config_dir / MANAGED_DIR, ignore_errors=True)
             with contextlib.suppress(SetupError):
                 _run("systemctl", "daemon-reload")
 
@@ -183,6 +192,54 @@ class Systemd:
 
     def instructions(self) -> list[tuple[str, str]]:
         return [("log", self.log_hint()), ("stop", "systemctl stop discovery"), ("start", "systemctl start discovery")]
+
+
+def _share_ca_file(ca_file: Path, is_running: bool) -> None:
+    """Let the unit update the clients' CA file and their list of members, but nothing else in ``/etc``. Reload systemd.
+
+    The two files move to a directory that the daemon owns, and a relative link takes the place of the CA file.
+    """
+    directory, user = ca_file.parent / MANAGED_DIR, _service_user()
+    directory.mkdir(exist_ok=True)
+    directory.chmod(0o755)
+    os.chown(directory, user.pw_uid, user.pw_gid)
+    if not ca_file.is_symlink():
+        shared, record = directory / ca_file.name, known_cluster.record_path(ca_file)
+        user_files.replace(shared, ca_file.read_bytes(), PUBLIC)
+        with contextlib.suppress(FileNotFoundError):
+            record.replace(directory / record.name)
+        link = ca_file.with_name(f".{ca_file.name}.link")
+        link.unlink(missing_ok=True)
+        link.symlink_to(shared.relative_to(ca_file.parent))
+        link.replace(ca_file)
+    DROP_IN.parent.mkdir(exist_ok=True)
+    write(DROP_IN, f"[Service]\nReadWritePaths={_quote(f'-{directory}')}\n", PUBLIC)
+    _run("systemctl", "daemon-reload")
+    if is_running and not _can_write(_systemctl("show", "--value", "--property=MainPID"), directory):
+        try:
+            _run("systemctl", "bind", UNIT.name, str(directory))  # a running unit keeps the mounts of its start
+        except SetupError as error:
+            raise SetupError(str(error), "run `systemctl restart discovery`, which has the same effect") from error
+
+
+def _can_write(pid: str, directory: Path) -> bool:
+    return not os.statvfs(f"/proc/{pid}/root{directory.resolve()}").f_flag & os.ST_RDONLY
+
+
+def complete_upgrade(supervisor: int) -> None:
+    """As root, give a unit that an earlier ``init`` or ``join`` installed what a new one has.
+
+    Raises:
+        SetupError, ConfigError, OSError: the unit keeps running as it is.
+    """
+    if os.geteuid() != 0 or not UNIT.exists() or shutil.which("systemctl") is None:
+        return
+    found = re.search(r'(?m)^ExecStart=.* --config (".*"|\S+)$', UNIT.read_text("utf-8"))
+    if found is None or f"/{UNIT.name}" not in Path(f"/proc/{supervisor}/cgroup").read_text():
+        return
+    config = Path(shlex.split(found[1])[0].replace("%%", "%").replace("$$", "$"))
+    if ca_file := client_files.find_ca_file(load(config, {}, {}), bytes(config)):
+        _share_ca_file(ca_file, is_running=True)
 
 
 def check_systemd(layout: Layout) -> None:

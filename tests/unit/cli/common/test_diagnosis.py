@@ -189,6 +189,12 @@ def test_each_certificate_is_reported_once(https_days: int, expected: list[str])
     assert [finding.what for finding in findings] == [f"has a certificate that expires in {text}" for text in expected]
 
 
+def test_certificate_that_is_not_yet_valid_is_a_problem_of_a_clock() -> None:
+    error = "cannot verify the server's certificate: certificate is not yet valid"
+    [finding] = diagnose(view_with(n3=node("n3", error=error)))
+    assert (finding.kind, "its clock is ahead" in finding.what, "NTP" in finding.remedy) == ("problem", True, True)
+
+
 def test_address_mismatch_suggests_renewing_the_certificate() -> None:
     error = "certificate verify failed: IP address mismatch, certificate is not valid for '10.0.0.5'. (_ssl.c:1016)"
     [finding] = diagnose(view_with(n3=node("n3", error=error)))
