@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from datetime import datetime
 from typing import Final, NotRequired, TypedDict
+from urllib.parse import unquote
 
 import msgspec
 from aiohttp import web
 
-from discovery.api.consul.protocol import names
 from discovery.api.handlers import topics
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, in_slices, page_of, take_page
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, views
 from discovery.command import AuditKind
-from discovery.core import actors, feature_levels
+from discovery.core import actors, consul_names, feature_levels
 from discovery.store.tables.audit import KINDS, AuditRecord, AuditTrail, by_id, capacity, size_of
 
 QUERY: Final = PAGE_QUERY | {"kind", "actor", "name", "from", "to"}
@@ -76,7 +76,9 @@ class _Filter(msgspec.Struct, frozen=True):
 
 def _has_name(record: AuditRecord, prefix: str) -> bool:
     """Return whether a record is about a name with the prefix. A Consul key also goes by its own name."""
-    own_names = [record.name, names.kv_name(record.name)] if record.name.startswith(names.KV) else [record.name]
+    own_names = [record.name]
+    if record.name.startswith(consul_names.KV):
+        own_names.append(unquote(record.name.removeprefix(consul_names.KV)))
     if record.kind == "key" and record.detail and record.name.endswith("*"):  # the deletion of many keys
         return any(name.startswith(prefix) or prefix.startswith(name[:-1]) for name in own_names)
     return any(name.startswith(prefix) for name in own_names)

@@ -11,6 +11,7 @@ any other word        a node, or one of its components
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 TSIG_PREFIX: Final = "dns:"
@@ -41,6 +42,7 @@ def without_edge(actor: str) -> str:
     return actor.rpartition(_VIA)[0] if _VIA in actor else actor
 
 
+@lru_cache(maxsize=1024)
 def client_of(actor: str) -> str:
     """Return the token name of an actor, or else its address or name."""
     return without_edge(actor).rpartition(" ")[2]

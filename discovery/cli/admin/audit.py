@@ -47,10 +47,11 @@ def audit(
     name: str | None, kinds: Sequence[str], actor: str | None, since: float | None, until: float | None, limit: int,
     before: int | None, as_json: bool, **connection: Any,
 ) -> None:  # fmt: skip
-    """Show who changed keys, tokens, members, settings and statuses.
+    """Show who changed what in the cluster.
 
-    NAME is the start of a key, a token, a member, NAMESPACE/SERVICE or NAMESPACE/SERVICE/ID. The table ends with the
-    newest record, and JSON starts with it. Needs the operate permission.
+    Lists changes of keys, tokens, members, settings and statuses. NAME is the start of a key, a token, a member,
+    NAMESPACE/SERVICE or NAMESPACE/SERVICE/ID. The table ends with the newest record, and JSON starts with it. Needs the
+    operate permission.
     """
     query = {"name": name, "kind": ",".join(kinds) or None, "actor": actor, "from": _time(since), "to": _time(until)}
     body = _read(query | {"after": before}, limit, connection)

@@ -14,11 +14,12 @@ import msgspec
 from discovery import limits
 from discovery.command import Failure
 from discovery.core import feature_levels
+from discovery.core.actors import TSIG_PREFIX
 from discovery.model import Instance, InstanceRecord, Service
 from discovery.store.apply.context import ApplyContext, limit_reached
 from discovery.store.tables.catalog import instance_size, settings_size
 from discovery.store.tables.keyspace import key_scope
-from discovery.store.tables.ledger import BYTES_RESOURCE, TSIG_PREFIX, Kind, share
+from discovery.store.tables.ledger import BYTES_RESOURCE, Kind, share
 from discovery.store.tables.state import Tables
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Iterable
-from heapq import merge
+from heapq import heappop, heapreplace, merge
 from operator import attrgetter
 from typing import Final, get_args
 
@@ -53,7 +53,7 @@ def capacity(kind: AuditKind) -> int:
 
 def size_of(record: AuditRecord) -> int:
     """Return the bytes that a record counts for. The minimum makes one budget bound both records and bytes."""
-    size = len((record.actor + record.action + record.name + record.detail).encode())
+    size = len(f"{record.actor}{record.action}{record.name}{record.detail}".encode())
     return size if size > limits.AUDIT_RECORD_BYTES else limits.AUDIT_RECORD_BYTES
 
 
@@ -88,26 +88,30 @@ class _Records:
         while self.size > budget:
             largest, client = max(zip(self.sizes.values(), self.sizes, strict=True))
             is_heavy = largest >= _HEAVY_PARTS * part and self.by_client[client][0] is not newest
-            candidates = self.by_client[client] if is_heavy else merge(*self.by_client.values(), key=by_id)
-            victims, excess = [], self.size - budget + part
-            for record in candidates:
-                if excess <= 0 or record is newest:
-                    break
-                victims.append(record)
-                excess -= size_of(record)
-            if not victims:
+            clients = [client] if is_heavy else list(self.by_client)
+            if not self._drop_oldest(clients, self.size - budget + part, newest):
                 return
-            self._drop(victims)
 
-    def _drop(self, victims: list[AuditRecord]) -> None:
-        for record in victims:
-            client, size = actors.client_of(record.actor), size_of(record)
-            self.by_client[client].popleft()
-            self.sizes[client] -= size
+    def _drop_oldest(self, clients: list[str], excess: int, newest: AuditRecord) -> bool:
+        """Drop ``excess`` bytes of some clients' records, but not ``newest``. Return whether any was dropped."""
+        heads = sorted((self.by_client[client][0].id, client) for client in clients)  # a heap
+        times = []
+        while excess > 0 and heads and heads[0][0] != newest.id:
+            client = heads[0][1]
+            records = self.by_client[client]
+            size = size_of(record := records.popleft())
+            times.append(record.time_ms)
+            excess -= size
             self.size -= size
-            if not self.sizes[client]:
+            if records:
+                self.sizes[client] -= size
+                heapreplace(heads, (records[0].id, client))
+            else:
                 del self.by_client[client], self.sizes[client]
-        self.mark_dropped(max(record.time_ms for record in victims))
+                heappop(heads)
+        if times:
+            self.mark_dropped(max(times))
+        return bool(times)
 
     def mark_dropped(self, time_ms: int) -> None:
         self.dropped_ms = max(self.dropped_ms or 0, time_ms)
