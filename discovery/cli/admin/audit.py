@@ -16,6 +16,7 @@ from discovery.client import http
 from discovery.command import AuditKind
 
 HEADINGS: Final = ("ID", "TIME", "ACTOR", "FROM", "KIND", "ACTION", "NAME", "DETAIL")
+OLD_SERVER_HINT: Final = "this node or edge is older than 0.8.0; upgrade it, or pass another with --server"
 UPGRADE_HINT: Final = "the audit trail starts once all nodes run version 0.8.0 or later; see `discovery members`"
 
 
@@ -73,7 +74,7 @@ def _read(query: Mapping[str, Any], limit: int, connection: Mapping[str, Any]) -
         size = min(limit - len(records), limits.LIST_LIMIT_MAX) if limit else limits.LIST_LIMIT_MAX
         path = http.with_query(http.API + "audit", {**query, "limit": size})
         response = options.request("GET", path, allow_status=HTTPStatus.NOT_FOUND, **connection)
-        body: dict[str, Any] = output.require_success(response, UPGRADE_HINT).json()
+        body: dict[str, Any] = output.require_success(response, OLD_SERVER_HINT).json()
         records += body["records"]
         if "next" not in body or len(records) == limit:
             return body | {"records": records}
