@@ -79,6 +79,7 @@ COMMANDS: Final = {
         "drill": "discovery.cli.admin.drill:drill",
     },
     "Security": {
+        "login": "discovery.cli.setup.login:login",
         "certs": "discovery.cli.admin.certs:certs",
         "tokens": "discovery.cli.admin.tokens:tokens",
         "audit": "discovery.cli.admin.audit:audit",
