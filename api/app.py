@@ -52,6 +52,7 @@ from discovery.api.routes import ROUTES
 from discovery.api.schema.codec import parse_query, reject
 from discovery.api.schema.views import ConsulView
 from discovery.api.startup import require_state
+from discovery.api.token_index import TokenIndex
 from discovery.api.watch.manager import WatchManager
 from discovery.checks.allowlist import Allowlist
 from discovery.core import acl
@@ -155,9 +156,10 @@ class App:
         self._guard: Final = RequestGuard(
             frozenset(host.lower() for host in settings.hosts), settings.names, settings.certificate_names
         )
-        self.authorizer: Final = make_authorizer(registry, settings.anonymous, settings.own)
+        self.tokens: Final = TokenIndex(lambda: registry.store.token_table, settings.own)
+        self.authorizer: Final = make_authorizer(registry, settings.anonymous, settings.own, self.tokens)
         self._stricter_authorizers: Final = {
-            anonymous: make_authorizer(registry, anonymous, settings.own)
+            anonymous: make_authorizer(registry, anonymous, settings.own, self.tokens)
             for anonymous in ("none", "read", "register")
             if acl.LEVEL.get(anonymous, 0) < acl.LEVEL.get(settings.anonymous, 0)
         }
@@ -419,6 +421,8 @@ class App:
     def attach(self, server: Server, streams: XdsStats | None) -> None:
         """Include the connections of ``server`` and the xDS streams, if any, in ``/metrics``."""
         self._exposition = Exposition(self.registry, self.counters, server, self, streams)
+        if self._is_member:  # an edge cannot tell an old secret from a token
+            self._exposition.add(lambda: self.tokens.samples(time.time() * 1000))
 
     @property
     def waiting_count(self) -> int:

@@ -26,11 +26,11 @@ from discovery.api.http.problem import BadRequest
 from discovery.api.request.context import Call, Registry, permission_error
 from discovery.api.request.router import Endpoint, Route, Scope
 from discovery.api.schema import codec
-from discovery.core import acl
+from discovery.api.token_index import TokenIndex
+from discovery.core import acl, token_lifecycle
 from discovery.core.acl import EVERYTHING, Access, AccessTarget
 from discovery.errors import RegistryError, Unauthorized, Unavailable
 from discovery.model import Token
-from discovery.security import tokens
 
 log: Final = logging.getLogger("discovery.audit")
 DENIAL_LOG_LINES_MAX: Final = 20  # per interval
@@ -85,12 +85,13 @@ _RESOURCES_BY_SCOPE: Final[Mapping[Scope, Callable[[Call], Sequence[AccessTarget
 
 
 class TokenAccess(Access):
-    """The permissions of a token: its own rules plus those of anonymous requests."""
+    """The permissions of a token: its own rules plus those of anonymous requests. ``token`` is the secret in use."""
 
     __slots__ = ("token",)
 
     def __init__(self, token: Token, anonymous: Access) -> None:
-        super().__init__((*anonymous.rules, *filter(None, map(acl.parse_rule, token.rules))), token.name)
+        rules = (*anonymous.rules, *filter(None, map(acl.parse_rule, token.rules)))
+        super().__init__(rules, token_lifecycle.name_of(token.name))
         self.token: Final = token
 
 
@@ -102,6 +103,7 @@ class Authorizer:
         anonymous: the permissions of requests without a token.
         local_token: the node's local token, which is not in the replicated state.
         wall_clock: returns Unix time in seconds.
+        index: the index of those tokens, if other authorizers share it.
     """
 
     def __init__(
@@ -110,14 +112,13 @@ class Authorizer:
         anonymous: Access,
         local_token: Token | None,
         wall_clock: Callable[[], float] = time.time,
+        index: TokenIndex | None = None,
     ) -> None:
         self._registry: Final = registry
         self._anonymous: Final = anonymous
-        self._local_token: Final = local_token
+        self._index: Final = index or TokenIndex(lambda: registry.store.token_table, local_token)
         self._wall_clock: Final = wall_clock
         self._access_by_name: Final[dict[str, TokenAccess]] = {}
-        self._indexed_table: object = None
-        self._by_digest: dict[bytes, Token] = {}
         self._streams: Final[dict[object, tuple[Access, Callable[[], object]]]] = {}
         self._recheck_timer: asyncio.TimerHandle | None = None
         self._pending_catch_up: asyncio.Task[bool] | None = None
@@ -159,10 +160,14 @@ class Authorizer:
         """
         if not text:
             return self._anonymous
-        token = self._verify(text) or await self._verify_after_catch_up(text)
-        name = token.name
-        if self._is_expired(token):
-            raise Unauthorized(f"token {name} has expired; create a new one with `discovery tokens create`")
+        token = self._index.verify(text) or await self._verify_after_catch_up(text)
+        name, now_ms = token.name, self._wall_clock() * 1000
+        if token_lifecycle.is_expired(token, now_ms):
+            raise Unauthorized(
+                f"token {token_lifecycle.name_of(name)} has expired, or this secret was replaced: use its newest "
+                "secret, or ask an operator to run `discovery tokens rotate` or `discovery tokens extend`"
+            )
+        self._index.note_use(token, now_ms)
         access = self._access_by_name.get(name)
         if access is None or access.token is not token:
             if len(self._access_by_name) > limits.TOKENS_MAX:
@@ -176,10 +181,11 @@ class Authorizer:
             raise Unauthorized("this token has expired or was revoked")
 
     def _is_valid(self, token: Token) -> bool:
-        return self._find(token.name) == token and not self._is_expired(token)
-
-    def _is_expired(self, token: Token) -> bool:
-        return bool(token.expires_ms) and token.expires_ms <= self._wall_clock() * 1000
+        current, now_ms = self._index.find(token.name), self._wall_clock() * 1000
+        if current is None or (current.digest, current.rules) != (token.digest, token.rules):
+            return False
+        self._index.note_use(current, now_ms)
+        return not token_lifecycle.is_expired(current, now_ms)
 
     @contextlib.contextmanager
     def on_token_invalid(self, access: Access, end: Callable[[], object]) -> Iterator[None]:
@@ -209,23 +215,6 @@ class Authorizer:
         if self._streams:
             self._schedule_recheck()
 
-    def _find(self, name: str) -> Token | None:
-        local = self._local_token
-        return local if local is not None and name == local.name else self._registry.store.token(name)
-
-    def _find_imported(self, secret: str) -> Token | None:
-        table = self._registry.store.token_table
-        if table is not self._indexed_table:  # every change replaces the table
-            self._indexed_table, self._by_digest = table, {table[name].digest: table[name] for name in sorted(table)}
-        return self._by_digest.get(tokens.imported_digest(secret))
-
-    def _verify(self, text: str) -> Token | None:
-        name, dot, secret = text.partition(".")
-        if not dot:
-            return self._find_imported(text)
-        token = self._find(name)
-        return token if tokens.matches(token or _DUMMY_TOKEN, secret) else None
-
     async def _verify_after_catch_up(self, text: str) -> Token:
         """Verify a token that another node may have just created or replaced.
 
@@ -238,7 +227,7 @@ class Authorizer:
         # a node's local token (NAME@NODE) is never created elsewhere
         if "@" not in text.partition(".")[0] and not await self._wait_for_catch_up():
             raise Unavailable("cannot verify the token: this node is not in sync with a leader; try another node")
-        if (token := self._verify(text)) is None:
+        if (token := self._index.verify(text)) is None:
             raise Unauthorized("invalid token: it is unknown to this node or was revoked")
         return token
 
@@ -274,8 +263,8 @@ class EdgeAuthorizer(Authorizer):
     A node authorizes every other request when the edge forwards it, so reading is the only permission to inherit.
     """
 
-    def __init__(self, registry: Registry, local_token: Token | None) -> None:
-        super().__init__(registry, acl.global_access("none"), local_token)
+    def __init__(self, registry: Registry, local_token: Token | None, index: TokenIndex | None = None) -> None:
+        super().__init__(registry, acl.global_access("none"), local_token, index=index)
         assert isinstance(registry, EdgeRegistry)
         self._edge: Final[EdgeRegistry] = registry
 
@@ -291,14 +280,15 @@ class EdgeAuthorizer(Authorizer):
         super().recheck(access)
 
 
-def make_authorizer(registry: Registry, anonymous: str, local_token: Token | None) -> Authorizer | None:
+def make_authorizer(
+    registry: Registry, anonymous: str, local_token: Token | None, index: TokenIndex | None = None
+) -> Authorizer | None:
     """Return the authorizer for an anonymous permission, or ``None`` if anonymous requests may do everything."""
     if anonymous == acl.INHERIT:
-        return EdgeAuthorizer(registry, local_token)
-    return None if anonymous == "operate" else Authorizer(registry, acl.global_access(anonymous), local_token)
-
-
-_DUMMY_TOKEN: Final = Token("", bytes(32), ())
+        return EdgeAuthorizer(registry, local_token, index)
+    if anonymous == "operate":
+        return None
+    return Authorizer(registry, acl.global_access(anonymous), local_token, index=index)
 
 
 def request_token(call: Call) -> str:

@@ -284,6 +284,13 @@ class PutToken(msgspec.Struct, frozen=True, array_like=True, tag="put_token"):
     token: Token
 
 
+class ReplaceToken(msgspec.Struct, frozen=True, array_like=True, tag="replace_token"):
+    """Command that replaces a token with a later version of it. It fails unless the stored token equals ``old``."""
+
+    old: Token
+    new: Token
+
+
 class DropToken(msgspec.Struct, frozen=True, array_like=True, tag="drop_token"):
     """Command that revokes a token. A missing token is not an error."""
 
@@ -379,7 +386,8 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, tag="batch"):
 _InstanceCommand = Register | Deregister | SetStatus | ReportChecks | Relocate
 _CatalogCommand = _InstanceCommand | Guarded | Batch | SetService | DeleteService
 _LeaseCommand = Grant | Revoke | Evict | Unbrake | Checkpoint
-_OtherCommand = Put | Delete | Txn | StartHistory | Stage | Switch | Unstage | PutToken | DropToken
+_TokenCommand = PutToken | ReplaceToken | DropToken
+_OtherCommand = Put | Delete | Txn | StartHistory | Stage | Switch | Unstage | _TokenCommand
 Command = _CatalogCommand | _LeaseCommand | _OtherCommand | Note
 
 Judge = ReportChecks
@@ -391,6 +399,7 @@ Found = StartHistory
 SINCE: Final[dict[type, int]] = {
     PutToken: feature_levels.TOKENS,
     DropToken: feature_levels.TOKENS,
+    ReplaceToken: feature_levels.CONVERGENCE,
     ReportChecks: feature_levels.CHECKS,
     Guarded: feature_levels.EXACT,
     Batch: feature_levels.ATOMIC,

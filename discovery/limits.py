@@ -240,6 +240,7 @@ TOKENS_MAX: Final = 10_000
 TOKEN_SECRET_CHARS_MIN: Final = 32
 TOKEN_SECRET_CHARS_MAX: Final = 256
 TOKEN_RULES_MAX: Final = 32
+TOKEN_OLD_SECRETS_MAX: Final = 16
 TOKEN_TTL_MS_MAX: Final = 100 * 365 * 24 * 3_600_000
 TOKEN_RULE_CHARS_MAX: Final = 640  # a key plus the rule's prefix
 TOKEN_CATCH_UP_S_MAX: Final = 2.0  # wait for a token that may just have been created on another node

@@ -360,15 +360,27 @@ class Lease(msgspec.Struct, gc=False, array_like=True):
     keys: tuple[str, ...] = ()
 
 
+class OldSecret(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """A secret that a rotation has replaced. It works until ``expires_ms``, or as long as its token if that is 0."""
+
+    serial: int
+    digest: bytes
+    expires_ms: int
+
+
 class Token(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A bearer token, without its secret.
+    """A bearer token, without its secret. The fields from ``creator`` on need feature level 12, and stay on the nodes.
 
     Args:
-        name: a label. The token that clients send is ``NAME.SECRET``.
+        name: a label. Clients send ``NAME.SECRET``, or ``NAME~SERIAL.SECRET`` after a rotation.
         digest: SHA-256 of the secret. The secret has 256 random bits, so a salt or a slow hash would add nothing.
         rules: its permissions, in the syntax of :func:`discovery.core.acl.parse_rule`.
-        created_ms: log time in Unix ms; 0 in a command.
+        created_ms: Unix ms; 0 in the command that creates it.
         expires_ms: Unix ms, or 0 if it never expires.
+        creator: the name of the token that created it, or else the client's address.
+        serial: the number of its rotations (:mod:`discovery.core.token_lifecycle`).
+        renewed_ms: when a rotation or an extension last set ``expires_ms``, or 0.
+        voucher_key: signs the vouchers with which edges restore its clients' services; empty until one needs it.
     """
 
     name: str
@@ -376,6 +388,18 @@ class Token(msgspec.Struct, frozen=True, gc=False, array_like=True):
     rules: tuple[str, ...]
     created_ms: int = 0
     expires_ms: int = 0
+    creator: str = ""
+    serial: int = 0
+    renewed_ms: int = 0
+    old_secrets: tuple[OldSecret, ...] = ()
+    voucher_key: bytes = b""
+
+    def basic(self) -> Token:
+        """Return the token without the fields of feature level 12."""
+        return Token(*astuple(self)[:_BASIC_TOKEN_FIELDS])
+
+
+_BASIC_TOKEN_FIELDS: Final = Token.__struct_fields__.index("creator")
 
 
 class Change(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -482,6 +506,11 @@ def canonical_settings(record: ServiceRecord) -> Any:
     if spec.has_routing:
         fields += (spec.policy and astuple(spec.policy)[:_BASIC_POLICY_FIELDS], spec.aliases)
     return fields, *astuple(record)[1:]
+
+
+def canonical_token(token: Token) -> Any:
+    """Return a value that encodes a token as :func:`canonical_record` encodes an instance."""
+    return astuple(token)[:_BASIC_TOKEN_FIELDS] if token == token.basic() else token
 
 
 def lease_text(lease_id: int) -> str:

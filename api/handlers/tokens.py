@@ -1,9 +1,10 @@
-"""Handlers for tokens: create, list and revoke. A secret appears only in the response that creates it."""
+"""Handlers for tokens: create, list, rotate, extend and revoke. A secret appears only in the response that makes it."""
 
 from __future__ import annotations
 
 import time
-from typing import Final
+from collections.abc import Callable, Mapping
+from typing import Any, Final
 
 from aiohttp import web
 from msgspec.structs import replace
@@ -15,14 +16,17 @@ from discovery.api.request.pagination import PAGE_QUERY, names_after, page_of, t
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, views
 from discovery.api.schema.requests import LABEL
-from discovery.api.schema.responses import NewToken, Tokens, TokenView
+from discovery.api.schema.responses import NewToken, OldSecretView, RotatedToken, Tokens, TokenView
 from discovery.api.schema.types import DURATION, Body, Field, Kind, described, list_of, nullable
-from discovery.command import DropToken, PutToken
-from discovery.core import acl, feature_levels, validation
-from discovery.errors import Conflict, NotFound
+from discovery.command import DropToken, PutToken, ReplaceToken, Written
+from discovery.core import acl, feature_levels, token_lifecycle, validation
+from discovery.errors import Conflict, NotApplied, NotFound, PreconditionFailed
 from discovery.lease.leadership import require_level
 from discovery.model import Token
 from discovery.security import tokens
+
+ATTEMPTS_MAX: Final = 8
+OVERLAP_MS_DEFAULT: Final = 3_600_000
 
 
 def _rule(field: str, value: object) -> str:
@@ -55,6 +59,39 @@ CREATE: Final = Body(
         ),
     }
 )
+ROTATE: Final = Body(
+    {
+        "overlap": Field(nullable(DURATION), "How long the old secrets still work; 1h by default, null until retired"),
+        "ttl": Field(nullable(DURATION), "Time until the token expires; by default as long as before, null for never"),
+    }
+)
+RETIRE: Final = Body({"overlap": Field(DURATION, "The longest time that the old secrets still work", required=True)})
+EXTEND: Final = Body(
+    {
+        "ttl": Field(nullable(DURATION), "The shortest time until the token expires; null means never"),
+        "overlap": Field(DURATION, "How long the old secrets still work"),
+    }
+)
+
+
+def _now_ms() -> int:
+    return round(time.time() * 1000)
+
+
+def _read(call: Call, body: Body) -> Mapping[str, Any]:
+    """Read a body, and check the range of its durations. Raises InvalidInput."""
+    fields = body.read(call.body or b"{}")
+    ttl_ms, overlap_ms = fields.get("ttl"), fields.get("overlap")
+    if ttl_ms is not None and not limits.LEASE_TTL_MS_MIN <= ttl_ms <= limits.TOKEN_TTL_MS_MAX:
+        codec.reject("ttl", "must be 1s..876000h (100 years), or null for no expiry", codec.seconds(ttl_ms))
+    if overlap_ms is not None and not 0 <= overlap_ms <= limits.TOKEN_TTL_MS_MAX:
+        codec.reject("overlap", "must be 0s..876000h (100 years)", codec.seconds(overlap_ms))
+    return fields
+
+
+def _reject_idempotency_key(call: Call) -> None:
+    if call.has_idempotency_key:
+        codec.reject(IDEMPOTENCY_KEY, "is not supported here, because a response with a secret is not stored", None)
 
 
 async def create(call: Call) -> web.StreamResponse:
@@ -62,13 +99,9 @@ async def create(call: Call) -> web.StreamResponse:
 
     An ``Idempotency-Key`` is rejected, because the secret of the first response is not stored.
     """
-    if call.has_idempotency_key:
-        codec.reject(IDEMPOTENCY_KEY, "is not supported here, because a response with a secret is not stored", None)
-    fields = CREATE.read(call.body)
-    ttl_ms = fields.get("ttl")
-    if ttl_ms is not None and not limits.LEASE_TTL_MS_MIN <= ttl_ms <= limits.TOKEN_TTL_MS_MAX:
-        codec.reject("ttl", "must be 1s..876000h (100 years), or null for no expiry", codec.seconds(ttl_ms))
-    expires_ms = 0 if ttl_ms is None else round(time.time() * 1000) + ttl_ms
+    _reject_idempotency_key(call)
+    fields = _read(call, CREATE)
+    expires_ms = 0 if fields.get("ttl") is None else _now_ms() + fields["ttl"]
     text, token = tokens.generate(fields["name"], tuple(fields["allow"]), expires_ms)
     codec.reject_all(codec.field_error(error.field, error.rule, error.value) for error in validation.token(token))
     if "secret" in fields:
@@ -83,10 +116,79 @@ async def _check_importable(call: Call, token: Token) -> None:
     """Raise Conflict if a node would not accept the secret, or if revoking this token would leave it valid."""
     require_level(call.registry.status(), feature_levels.SITES)
     await call.registry.tokens()
-    now_ms = time.time() * 1000
-    for other in call.store.tokens():
-        if other.digest == token.digest and not 0 < other.expires_ms <= now_ms:
-            raise Conflict(f"this secret is already imported as the token {other.name}; revoke that first")
+    for other in token_lifecycle.secrets_of(call.store.tokens()):
+        if other.digest == token.digest and not token_lifecycle.is_expired(other, _now_ms()):
+            name = token_lifecycle.name_of(other.name)
+            raise Conflict(f"this secret is already imported as the token {name}; revoke that first")
+
+
+async def rotate(call: Call) -> web.StreamResponse:
+    """Give a token a new secret, which only this response contains. The old secrets work during the overlap."""
+    _reject_idempotency_key(call)
+    fields, secret = _read(call, ROTATE), tokens.new_secret()
+    overlap_ms = fields.get("overlap", OVERLAP_MS_DEFAULT)
+
+    def rotated(token: Token, now_ms: int) -> Token:
+        if token_lifecycle.is_for_joining(token):
+            raise Conflict(f"{token.name} is a join token: revoke it, and create another with `discovery tokens join`")
+        ttl_ms = fields.get("ttl", token_lifecycle.lifetime_ms(token))
+        token = token_lifecycle.rotate(token, tokens.digest(secret), ttl_ms, now_ms)
+        return token if overlap_ms is None else token_lifecycle.retire(token, overlap_ms, now_ms)
+
+    token, result = await change(call, _name(call), rotated)
+    text = f"{token_lifecycle.prefix(token.name, token.serial)}.{secret}"
+    body: RotatedToken = {"token": text, **_token_view(call, token), "is_own": call.access.name == token.name}
+    return await call.write_response(result, 200, body)
+
+
+async def retire(call: Call) -> web.StreamResponse:
+    """End the old secrets of a token within an overlap. Send this once the new secret is stored."""
+    overlap_ms = _read(call, RETIRE)["overlap"]
+    token, result = await change(call, _name(call), lambda old, now_ms: token_lifecycle.retire(old, overlap_ms, now_ms))
+    return await call.write_response(result, 200, _token_view(call, token))
+
+
+async def extend(call: Call) -> web.StreamResponse:
+    """Postpone the expiry of a token, or change the overlap of its old secrets."""
+    if not (fields := _read(call, EXTEND)):
+        codec.reject("body", "must have ttl or overlap")
+
+    def extended(token: Token, now_ms: int) -> Token:
+        if "ttl" in fields:
+            token = token_lifecycle.extend(token, fields["ttl"], now_ms)
+        return token_lifecycle.set_overlap(token, fields["overlap"], now_ms) if "overlap" in fields else token
+
+    token, result = await change(call, _name(call), extended)
+    return await call.write_response(result, 200, _token_view(call, token))
+
+
+async def change(call: Call, name: str, changed: Callable[[Token, int], Token]) -> tuple[Token, Written]:
+    """Replace a token with a function of it and the time, and return the result. Raises RegistryError."""
+    for _ in range(ATTEMPTS_MAX):
+        await call.registry.barrier()
+        require_level(call.registry.status(), feature_levels.CONVERGENCE)
+        if (old := call.store.token(name)) is None:
+            raise _not_found(name)
+        new = changed(old, _now_ms())
+        try:  # without the idempotency key, because a stored result would outlive a failed attempt
+            result = await call.registry.write(ReplaceToken(old, new), actor=call.actor)
+        except PreconditionFailed:
+            continue
+        assert isinstance(result, Written)
+        return new, result
+    raise NotApplied(f"cannot change the token {name} because of concurrent changes; try again")
+
+
+def _name(call: Call) -> str:
+    """Return the name in the path. If that is a whole token, the error does not repeat its secret."""
+    text = call.parameters["name"]
+    if token_lifecycle.name_of(text) != text:
+        codec.reject("name", "must be the name of a token, which is the text before its first ~ or dot")
+    return codec.ascii_lower(text)
+
+
+def _not_found(name: str) -> NotFound:
+    return NotFound(f"no token {codec.excerpt(name)}; see `discovery tokens list`")
 
 
 async def revoke(call: Call) -> web.StreamResponse:
@@ -94,7 +196,7 @@ async def revoke(call: Call) -> web.StreamResponse:
     name = codec.ascii_lower(call.parameters["name"])
     result = await call.write(DropToken(name))
     if not result.deleted:
-        raise NotFound(f"no token {codec.excerpt(name)}; see `discovery tokens list`")
+        raise _not_found(name)
     return await call.write_response(result, 204)
 
 
@@ -104,17 +206,40 @@ async def list_tokens(call: Call) -> web.StreamResponse:
     page = page_of(call)
     by_name = {token.name: token for token in store.tokens()}
     names, next_after = await take_page(names_after(list(by_name), page.after), page.limit, str)
-    items = [_token_view(by_name[name]) for name in names]
+    items = [_token_view(call, by_name[name]) for name in names]
     return call.read_response(views.page("tokens", items, next_after, store.revision), store.revision, store.revision)
 
 
-def _token_view(token: Token) -> TokenView:
-    created = views.timestamp(token.created_ms)
-    return {"name": token.name, "allow": list(token.rules), "created": created, "expires": _expires(token)}
+def _token_view(call: Call, token: Token) -> TokenView:
+    now_ms = _now_ms()
+    old_secrets: list[OldSecretView] = [
+        {
+            "expires": views.timestamp(old.expires_ms or None),
+            "last_used": views.timestamp(call.app.tokens.last_use_ms(old.digest, now_ms)),
+        }
+        for old in token_lifecycle.old_secrets(token, now_ms)
+    ]
+    return {
+        "name": token.name,
+        "allow": list(token.rules),
+        "created": views.timestamp(token.created_ms),
+        "creator": token.creator or None,
+        "expires": _expires(token),
+        "state": token_lifecycle.state(token, now_ms),
+        "old_secrets": old_secrets,
+    }
 
 
 def _expires(token: Token) -> str | None:
     return views.timestamp(token.expires_ms) if token.expires_ms else None
+
+
+def _action(handler: Callable[[Call], object], body: Body, response: type) -> Route:
+    endpoint = Endpoint(
+        handler, "write", body_max=limits.HTTP_BODY_BYTES_MAX, body=body, responses={200: response},
+        permission="operate", scope="all",
+    )  # fmt: skip
+    return Route(f"token_{handler.__name__}", f"/api/v1/tokens/{{name}}/{handler.__name__}", {"POST": endpoint})
 
 
 ROUTES: Final = (
@@ -147,4 +272,7 @@ ROUTES: Final = (
         "/api/v1/tokens/{name}",
         {"DELETE": Endpoint(revoke, "write", responses={204: None}, permission="operate", scope="all")},
     ),
+    _action(rotate, ROTATE, RotatedToken),
+    _action(retire, RETIRE, TokenView),
+    _action(extend, EXTEND, TokenView),
 )

@@ -27,6 +27,7 @@ from discovery.api.request.member_news import MemberNews
 from discovery.api.request.quorum import QuorumMonitor
 from discovery.api.schema import codec
 from discovery.api.schema.views import ConsulView
+from discovery.api.token_index import TokenIndex
 from discovery.api.watch.manager import WatchManager
 from discovery.checks.allowlist import Allowlist
 from discovery.command import (
@@ -186,6 +187,10 @@ class Application(Protocol):
     @property
     def watches(self) -> WatchManager:
         """The open watches."""
+
+    @property
+    def tokens(self) -> TokenIndex:
+        """The secrets of the tokens, and their recent use."""
 
     def consul_view(self, spec: Instance) -> ConsulView | None:
         """Return the names of an instance that was registered through the Consul API."""

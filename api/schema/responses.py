@@ -125,13 +125,30 @@ class Granted(TypedDict):
     ttl: float | int | None
 
 
+class OldSecretView(TypedDict):
+    """A secret that a rotation has replaced. ``last_used`` is known only for recent requests to this node."""
+
+    expires: str | None
+    last_used: str | None
+
+
 class TokenView(TypedDict):
     """A token without its secret."""
 
     name: str
     allow: list[str]
     created: str | None
+    creator: str | None
     expires: str | None
+    state: Literal["valid", "expiring", "expired"]
+    old_secrets: list[OldSecretView]
+
+
+class RotatedToken(TokenView):
+    """A token with its new secret. ``is_own`` is whether the request was made with this token."""
+
+    token: str
+    is_own: bool
 
 
 class NewToken(TypedDict):

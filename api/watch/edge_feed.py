@@ -15,6 +15,7 @@ from discovery import limits
 from discovery.api.watch import encoding
 from discovery.api.watch.encoding import Chunk, Format
 from discovery.checks.redaction import public_value
+from discovery.core.token_lifecycle import secrets_of
 from discovery.errors import Compacted, Overloaded
 from discovery.feed import edge_compat, edge_frames, frames
 from discovery.model import Group, Token
@@ -26,7 +27,8 @@ STEP: Final = 100  # changes encoded before yielding to the event loop: about a 
 REUSE_S: Final = 5.0  # how long a state file is reused for other edges
 _OVERSIZED: Final = "revision {} is too large to be sent as changes; read the state again"
 # An edge of release 0.1.0 runs no checks, and would show their secrets to its readers.
-_DOWNGRADE: Final = Converter(edge_compat.downgrade, public_value)
+_DOWNGRADE: Final = Converter(edge_compat.downgrade, public_value, tokens=secrets_of)
+_FOR_EDGES: Final = Converter(lambda record: record, tokens=secrets_of)
 
 
 class ClusterView(Protocol):
@@ -80,7 +82,7 @@ class GroupEncoder:
 def state_chunk(node: ClusterView, tokens: Mapping[str, Token] | None, format: Format) -> Chunk:
     """Encode the node's status. This frame has no revision and may be sent between any two others."""
     status = node.status()
-    token_list = None if tokens is None else tuple(tokens.values())
+    token_list = None if tokens is None else tuple(secrets_of(tokens.values()))
     frame = edge_frames.State(
         status.leader, status.term, node.staleness_ms(), status.level, tuple(status.members), token_list
     )
@@ -108,7 +110,8 @@ class StateFile:
         self.revision: Final = store.revision
         self.created_at: Final = now
         self.readers = 0
-        self._source: Iterator[bytes] | None = edge_frames.pack(store.snapshot(), _DOWNGRADE if downgraded else None)
+        convert = _DOWNGRADE if downgraded else _FOR_EDGES
+        self._source: Iterator[bytes] | None = edge_frames.pack(store.snapshot(), convert)
         self._chunks: Final[list[bytes]] = []
         self._lock: Final = asyncio.Lock()
 

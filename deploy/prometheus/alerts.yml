@@ -118,6 +118,25 @@ groups:
           action: Check the node's log, or run `discovery certs verify`.
           page: docs/security.md#making-certificates
 
+      # Tokens
+
+      - alert: DiscoveryTokenExpiresSoon
+        expr: max by (job) (discovery_tokens_expiring) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} API tokens of {{ $labels.job }} are in the last part of their lifetime"
+          action: Find them with `discovery tokens list`, then run `discovery tokens rotate` or `discovery tokens extend`.
+          page: docs/security.md#rotating-and-extending-tokens
+
+      - alert: DiscoveryOldSecretInUse
+        expr: max by (job) (discovery_token_old_secrets_in_use) > 0
+        for: 25m
+        labels: { severity: warning }
+        annotations:
+          summary: "Clients of {{ $labels.job }} still use the old secret of a rotated token"
+          action: Run `discovery status` for its name, and give them the new secret before the overlap ends.
+          page: docs/security.md#rotating-and-extending-tokens
+
       # Quotas
 
       - alert: DiscoveryQuotaNearlyFull

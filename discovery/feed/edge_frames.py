@@ -51,7 +51,7 @@ class State(msgspec.Struct, frozen=True, array_like=True, tag="state"):
 
     Args:
         stale_ms: how far the node's state may be out of date.
-        tokens: all tokens, if they may have changed since the previous frame.
+        tokens: one for each secret of each token, if they may have changed since the previous frame.
     """
 
     leader: str | None

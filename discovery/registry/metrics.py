@@ -195,9 +195,23 @@ class Exposition:
         ProcessCollector(registry=self._prometheus)
         PlatformCollector(registry=self._prometheus)
 
+    def add(self, source: Callable[[], Iterable[Sample]]) -> None:
+        """Include further samples."""
+        self._prometheus.register(_SampleCollector(source))
+
     def text(self) -> bytes:
         """Render all metrics in the Prometheus text format, version 0.0.4."""
         return generate_latest(self._prometheus)
+
+
+class _SampleCollector(Collector):
+    """Collector of the samples that a function returns."""
+
+    def __init__(self, source: Callable[[], Iterable[Sample]]) -> None:
+        self._source: Final = source
+
+    def collect(self) -> Iterable[Metric]:
+        return _families(({}, sample) for sample in self._source())
 
 
 class _HttpCollector(Collector):

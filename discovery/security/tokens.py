@@ -29,8 +29,13 @@ IMPORTED_SECRET: Final = re.compile(
 
 def generate(name: str, rules: tuple[str, ...], expires_ms: int = 0) -> tuple[str, Token]:
     """Create a token. Return the text for the client and the record to store."""
-    secret = secrets.token_urlsafe(_SECRET_BYTES)
+    secret = new_secret()
     return f"{name}.{secret}", Token(name, digest(secret), rules, expires_ms=expires_ms)
+
+
+def new_secret() -> str:
+    """Return a random secret."""
+    return secrets.token_urlsafe(_SECRET_BYTES)
 
 
 def digest(secret: str) -> bytes:

@@ -69,6 +69,7 @@ _HANDLERS: Final[dict[type, Callable[[ApplyContext, Any], Result]]] = {
     commands.Switch: restore.switch,
     commands.Unstage: restore.unstage,
     commands.PutToken: tokens.put,
+    commands.ReplaceToken: tokens.replace,
     commands.DropToken: tokens.drop,
     commands.Note: _note,
 }

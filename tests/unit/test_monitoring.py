@@ -93,6 +93,8 @@ CASES: Final[dict[str, tuple[dict[str, Mapping[str, str]], set[str]]]] = {
         {"n1": {'discovery_tls_certificate_unfit{shown_to="clients"}': "1x30"}},
         {"CertificateUnfit"},
     ),
+    "token expires": (on(NODES, {"discovery_tokens_expiring": "1x30"}), {"TokenExpiresSoon"}),
+    "old secret": ({"n2": {"discovery_token_old_secrets_in_use": "1x30"}}, {"OldSecretInUse"}),
     "quota": (on(NODES, {QUOTA_USED: "80x30"}), {"QuotaNearlyFull"}),
     "token quota": (on(NODES, {SHARE_USED: "0.8x30"}), {"TokenQuotaNearlyFull"}),
     "many expired": ({"n1": {"discovery_lease_evictions_total": "0+10x30"}}, {"ManyExpired"}),

@@ -23,9 +23,9 @@ from discovery.client.http import API, Client, Response, Unreachable
 PATH: Final = f"{API}cluster"
 NODE_TIMEOUT_S: Final = 3.0  # per request, so that a hung node does not delay the report
 EPILOG: Final = """\
-Checks reachability, readiness, leadership, fault tolerance, disks, certificates, backups, quotas, versions, clocks, DNS
-workers, edges and eviction brakes. A problem needs action now; advice can wait. A certificate is reported as advice
-30 days before it expires, and as a problem 7 days before.
+Checks reachability, readiness, leadership, fault tolerance, disks, certificates, tokens, backups, quotas, versions,
+clocks, DNS workers, edges and eviction brakes. A problem needs action now; advice can wait. A certificate is advice
+30 days before it expires, and a problem 7 days before.
 
 Exit codes: 0 healthy, with or without advice; 1 there is a problem, or no server is reachable.
 
@@ -33,6 +33,7 @@ Exit codes: 0 healthy, with or without advice; 1 there is a problem, or no serve
 During a rolling upgrade:
   discovery upgrade && discovery status && echo "continue with the next node\""""
 SAMPLE: Final = re.compile(r"^(\w+)(?:\{(.*)\})? (\S+)$", re.M)
+TOKENS_DUE: Final = re.compile(rb"^discovery_(?:tokens_expiring|token_old_secrets) [1-9]", re.M)
 LABEL: Final = re.compile(r'(\w+)="((?:[^"\\]|\\.)*)"')
 
 
@@ -85,7 +86,8 @@ def _probe_node(id: str, url: str, token: str, timeout_s: float) -> NodeReport:
             now = time.time()
             response, metrics = node.get(PATH), node.get("/metrics")
             cluster = response.json() if response.ok else {}
-            quotas = _fetch_quotas(node) if b"discovery_quota_limit" in metrics.body else ()  # 0.1.0 has none
+            quotas = _fetch_list(node, "quotas") if b"discovery_quota_limit" in metrics.body else ()  # 0.1.0 has none
+            tokens = _fetch_list(node, "tokens", "?limit=10000") if TOKENS_DUE.search(metrics.body) else ()
     except (Unreachable, ValueError) as error:  # ValueError: the server is not a discovery node
         return NodeReport(id, url, str(error).rpartition("\n")[2].strip())
     if cluster.get("node", id) != id and "//127." in url:
@@ -99,15 +101,16 @@ def _probe_node(id: str, url: str, token: str, timeout_s: float) -> NodeReport:
         clock_offset_s=_clock_offset_s(ready, now),
         now=now,
         quotas=quotas,
+        tokens=tokens,
     )  # fmt: skip
 
 
-def _fetch_quotas(node: Client) -> Sequence[Mapping[str, Any]]:
+def _fetch_list(node: Client, name: str, query: str = "") -> Sequence[Mapping[str, Any]]:
     try:
-        response = node.get(f"{API}quotas")
+        response = node.get(f"{API}{name}{query}")
     except Unreachable:  # an edge forwards to a node, which may be down
         return ()
-    return response.json()["quotas"] if response.ok else ()
+    return response.json()[name] if response.ok else ()
 
 
 def _readiness_failures(ready: Response) -> tuple[tuple[str, str], ...]:

@@ -1,4 +1,4 @@
-"""``discovery tokens``: manage API tokens. A token's secret is printed once, when it is created."""
+"""``discovery tokens``: manage API tokens. A token's secret is printed once, when it is created or rotated."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import json
 import os
 import stat
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final, TextIO
@@ -14,13 +14,15 @@ from typing import Any, Final, TextIO
 import click
 from click.core import ParameterSource
 
+from discovery import limits
+from discovery.cli.admin import token_files
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Group
 from discovery.cli.setup import join_tokens
 from discovery.cli.setup.layout import default_layout
 from discovery.client import http
 from discovery.client.http import Client, Response, Unreachable
-from discovery.core import join_token
+from discovery.core import join_token, token_lifecycle
 from discovery.errors import InvalidInput, RegistryError
 from discovery.supervisor import upgrade_status
 from discovery.system import user_files
@@ -56,11 +58,13 @@ Examples:
   export DISCOVERY_TOKEN_FILE=$PWD/operator.token
   discovery tokens create web --allow register:default/web > web.token
   discovery tokens create prometheus --allow read --ttl 365d > prometheus.token
+  discovery tokens rotate web > web.token.new   # the old secret works for another hour
+  discovery tokens extend prometheus --ttl 365d
   discovery tokens join --edge --ttl 1h         # prints the command that adds a host
   discovery tokens revoke web""",
 )
 def tokens() -> None:
-    """Create, list and revoke API tokens and join tokens."""
+    """Create, list, rotate and revoke API tokens and join tokens."""
 
 
 @tokens.command()
@@ -205,21 +209,97 @@ def join(edge: bool, ttl: float | None, as_json: bool, **connection: Any) -> Non
     _warn_if_world_readable()
 
 
-def _post(node: Client, body: object, failover_on: frozenset[int]) -> Response:
+@tokens.command()
+@click.argument("name")
+@click.option(
+    "--overlap", type=options.Duration(), default="1h", show_default=True, metavar="TIME",
+    help="How long the old secret keeps working",
+)  # fmt: skip
+@click.option(
+    "--ttl", type=options.Duration(none=True), metavar="TIME",
+    help="New lifetime of the token, or none  [default: as long as before]",
+)  # fmt: skip
+@options.client
+def rotate(name: str, overlap: float, ttl: float | str | None, as_json: bool, **connection: Any) -> None:
+    """Give a token a new secret and print it.
+
+    The overlap starts once the new secret has been printed. If that output is lost, repeat the command; the secret
+    that clients have keeps working until its own overlap ends. If this command or the client profile uses the token,
+    its token file is updated.
+    """
+    if overlap * 1000 > limits.TOKEN_TTL_MS_MAX:
+        raise click.BadParameter("must be at most 100 years", param_hint="--overlap")
+    with Client(**connection) as node:
+        response = _post(node, {"overlap": None, **_ttl(ttl)}, NOT_APPLIED, _action_path(name, "rotate"))
+        token = output.require_success(response).json()
+        _print_token(response, as_json)
+        token_files.update(token, connection["servers"], options.token_file_in_use())
+        if token["is_own"]:
+            node.token = token["token"]
+        response = options.send(node, "POST", _action_path(name, "retire"), {"overlap": overlap})
+    hint = f"the new secret works, but so does the old one; run `discovery tokens extend {name} --overlap TIME`"
+    output.note(_describe(output.require_success(response, hint).json()))
+
+
+@tokens.command()
+@click.argument("name")
+@click.option(
+    "--ttl", type=options.Duration(none=True), metavar="TIME", help="Time from now until the token expires, or none"
+)
+@click.option(
+    "--overlap", type=options.Duration(), metavar="TIME",
+    help="Time from now until the old secrets of a rotation expire; 0 ends them at once",
+)  # fmt: skip
+@options.client
+def extend(name: str, ttl: float | str | None, overlap: float | None, as_json: bool, **connection: Any) -> None:
+    """Postpone the expiry of a token, and keep its secret.
+
+    A token that expires later than --ttl, or never, stays as it is.
+    """
+    if not (body := _ttl(ttl) | ({} if overlap is None else {"overlap": overlap})):
+        raise click.UsageError("--ttl or --overlap is required, such as --ttl 30d")
+    token = options.request("POST", _action_path(name, "extend"), body, **connection).json()
+    output.print_json(token) if as_json else click.echo(_describe(token))
+
+
+def _action_path(name: str, action: str) -> str:
+    """Return the path of an action on a token. A whole token must not get into a path, which is logged."""
+    if token_lifecycle.name_of(name) != name:
+        raise click.BadParameter("must be the token's name, the text before its first ~ or dot", param_hint="NAME")
+    return http.path("tokens", name, action)
+
+
+def _ttl(ttl: float | str | None) -> dict[str, object]:
+    return {} if ttl is None else {"ttl": None if ttl == "none" else ttl}
+
+
+def _describe(token: Mapping[str, Any]) -> str:
+    expiry = f"expires at {token['expires']}" if token["expires"] else "never expires"
+    overlap = _overlap(token)
+    return f"token {token['name']} {expiry}" + (f"; old secrets work {overlap}" if overlap else "")
+
+
+def _overlap(token: Mapping[str, Any]) -> str | None:
+    ends = dict.fromkeys(old["expires"] or "the rotation is finished" for old in token.get("old_secrets", ()))
+    return f"until {' and '.join(ends)}" if ends else None
+
+
+def _post(node: Client, body: object, failover_on: frozenset[int], path: str = PATH) -> Response:
     """Request a new token.
 
     ``failover_on`` may contain only statuses that guarantee that no token was created, because a repeated request would
     not return the secret.
     """
     try:
-        return node.send("POST", PATH, json.dumps(body).encode(), failover_on=failover_on)
+        return node.send("POST", path, json.dumps(body).encode(), failover_on=failover_on)
     except Unreachable as error:
         output.fail(str(error))
 
 
 def _print_token(response: Response, as_json: bool) -> None:
     body = output.require_success(response).json()
-    output.print_json(body) if as_json else click.echo(body["token"])
+    shown = {name: value for name, value in body.items() if name in ("token", "name", "allow", "expires")}
+    output.print_json(shown) if as_json else click.echo(body["token"])
     _warn_if_world_readable()
 
 
@@ -244,11 +324,13 @@ def show(as_json: bool, **connection: Any) -> None:
     if as_json:
         output.print_json(body)
         return
-    rows = [
-        (token["name"], ", ".join(token["allow"]), token["created"], token["expires"] or "never")
-        for token in body["tokens"]
-    ]
-    click.echo(output.table(("NAME", "ALLOW", "CREATED", "EXPIRES"), rows))
+    click.echo(output.table(("NAME", "ALLOW", "CREATED", "EXPIRES", "OVERLAP", "CREATOR"), map(_row, body["tokens"])))
+
+
+def _row(token: Mapping[str, Any]) -> tuple[object, ...]:
+    state = token.get("state", "valid")  # nodes before release 0.8.0 report none
+    expires = (token["expires"] or "never") + ("" if state == "valid" else f" ({state})")
+    return token["name"], ", ".join(token["allow"]), token["created"], expires, _overlap(token), token.get("creator")
 
 
 @tokens.command()

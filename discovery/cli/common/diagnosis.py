@@ -15,6 +15,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from discovery.cli.common import token_findings
 from discovery.core import trust
 from discovery.security import rotation
 
@@ -65,6 +66,7 @@ class NodeReport(msgspec.Struct, frozen=True):
         clock_offset_s: the node's clock minus the local clock.
         now: the local Unix time.
         quotas: usage of each resource (``/api/v1/quotas``).
+        tokens: ``/api/v1/tokens``, if one needs attention and the client may list them.
     """
 
     id: str
@@ -77,6 +79,7 @@ class NodeReport(msgspec.Struct, frozen=True):
     clock_offset_s: float | None = None
     now: float = 0.0
     quotas: Sequence[Mapping[str, Any]] = ()
+    tokens: Sequence[Mapping[str, Any]] = ()
 
     def values(self, name: str) -> list[float]:
         """Return the values of a metric, or an empty list if the node does not export it."""
@@ -450,6 +453,15 @@ def _check_quotas(view: ClusterView) -> Iterator[Finding]:
             yield Finding("advice", "", what, remedy)
 
 
+def _check_tokens(view: ClusterView) -> Iterator[Finding]:
+    nodes = sorted(view.reachable, key=lambda node: -node.cluster.get("revision", 0))
+    expiring = max((count for node in nodes for count in node.values("tokens_expiring")), default=0)
+    lists, now = [node.tokens for node in nodes if node.tokens], max((node.now for node in nodes), default=0.0)
+    return (
+        Finding(kind, "", what, remedy) for kind, what, remedy in token_findings.warnings(lists, int(expiring), now)
+    )
+
+
 def _check_brakes(view: ClusterView) -> Iterator[Finding]:
     if braked := view.cluster.get("braked"):
         what = f"is holding back {_plural(braked, 'expired lease')} because of eviction brakes (min_healthy)"
@@ -499,6 +511,7 @@ RULES: Final[tuple[Callable[[ClusterView], Iterator[Finding]], ...]] = (
     _check_access,
     _check_certificates,
     _check_rotations,
+    _check_tokens,
     _check_processes,
     _check_cluster_size,
     _check_replication_lag,

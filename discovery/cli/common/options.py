@@ -162,6 +162,11 @@ def fixed_token() -> str:
     return str(click.get_current_context().meta[_SETTINGS].token)
 
 
+def token_file_in_use() -> Path | None:
+    """Return the file from which the current command has read its token, if any."""
+    return cast(profile.Settings, click.get_current_context().meta[_SETTINGS]).token_file
+
+
 def _connection_options(command: Callback, token_parameter: str) -> Callback:
     @functools.wraps(command)
     def with_settings(*args: Any, **values: Any) -> Any:

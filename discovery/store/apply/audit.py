@@ -176,15 +176,20 @@ def _token(old: Token | None, new: Token) -> Entry | None:
     terms = _terms(new)
     if old is None or old.created_ms != new.created_ms:
         return Entry("token", "created", new.name, _join(*(f"{name} {_text(terms[name])}" for name in terms)))
-    changes = _differences(_terms(old), terms)
+    changes = _differences(_terms(old) | _overlap(old), terms | _overlap(new))
     if old.digest != new.digest:
         return Entry("token", "rotated", new.name, changes)
-    action = "extended" if old.rules == new.rules else "changed"
+    action = "extended" if old.expires_ms != new.expires_ms else "changed"
     return Entry("token", action, new.name, changes) if changes else None
 
 
 def _terms(token: Token) -> dict[str, Any]:
     return {"allow": token.rules, "expires": _time(token.expires_ms) if token.expires_ms else "never"}
+
+
+def _overlap(token: Token) -> dict[str, Any]:
+    ends = tuple(_time(old.expires_ms) if old.expires_ms else "open" for old in token.old_secrets)
+    return {"overlap": ends or "none"}
 
 
 def _time(unix_ms: int) -> str:

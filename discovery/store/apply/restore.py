@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from discovery import limits
 from discovery.command import Failure, Result, Stage, Switch, Unstage, Written
 from discovery.core import consul_names, feature_levels, validation
+from discovery.core.token_lifecycle import supersedes
 from discovery.errors import CorruptData, FieldError, InvalidInput
 from discovery.model import OWN_SERVICE, InstanceRecord, KeyRecord, Token
 from discovery.store.apply.context import ApplyContext, invalid
@@ -156,7 +157,7 @@ class ValidatingLoader(Loader):
         count = len(self.tables.tokens) + len(rows)
         for token in rows:
             _raise_if_invalid(validation.token(token, self.level))
-        super()._tokens(rows)
+        super()._tokens(rows if self.level >= feature_levels.CONVERGENCE else [token.basic() for token in rows])
         _check_unique("token", len(self.tables.tokens), count)
 
     def _audit(self, rows: list[audit.AuditRecord]) -> None:
@@ -366,7 +367,10 @@ def _live_agents(tables: Tables) -> dict[int, str]:
 
 def _keep_tokens(old: Tables, fresh: Tables, level: int) -> None:
     """Keep the restoring cluster's tokens. On a name clash the backup's token wins, since many clients may hold it."""
-    if level >= feature_levels.EXACT:
+    if level >= feature_levels.CONVERGENCE:
+        kept = {name: token for name, token in old.tokens.items() if supersedes(token, fresh.tokens.get(name, token))}
+        fresh.tokens = {**old.tokens, **fresh.tokens, **kept}
+    elif level >= feature_levels.EXACT:
         fresh.tokens = {**old.tokens, **fresh.tokens}
     else:  # as older versions do
         fresh.tokens.update(old.tokens)

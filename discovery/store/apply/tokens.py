@@ -8,25 +8,41 @@ from __future__ import annotations
 import msgspec
 
 from discovery import limits
-from discovery.command import DropToken, Failure, PutToken, Result
-from discovery.core import validation
+from discovery.command import DropToken, Failure, PutToken, ReplaceToken, Result
+from discovery.core import feature_levels, validation
+from discovery.core.token_lifecycle import is_expired
 from discovery.store.apply.context import ApplyContext, invalid, limit_reached
 
 
 def put(ctx: ApplyContext, command: PutToken) -> Result:
     """Add a token. Expired tokens are removed at the same time, which frees their names."""
-    token = command.token
+    token = command.token if ctx.level >= feature_levels.CONVERGENCE else command.token.basic()
     if errors := validation.token(token, ctx.level):
         return invalid(errors)
     tokens = ctx.tables.tokens
-    valid = {name: other for name, other in tokens.items() if not other.expires_ms or other.expires_ms > ctx.time_ms}
+    valid = {name: other for name, other in tokens.items() if not is_expired(other, ctx.wall_ms)}
     if token.name in valid:
         text = f"there is a token {token.name} already: revoke it first, or take another name"
         return Failure("conflict", text, "name", "must be new")
     if len(valid) >= limits.TOKENS_MAX:
         return limit_reached("tokens", limits.TOKENS_MAX)
-    ctx.tables.tokens = {**valid, token.name: msgspec.structs.replace(token, created_ms=ctx.time_ms)}
+    # One leader with a wrong clock must not remove tokens that are still valid.
+    kept = {name: other for name, other in tokens.items() if not is_expired(other, min(ctx.time_ms, ctx.wall_ms))}
+    creator = ctx.client if ctx.level >= feature_levels.CONVERGENCE else ""
+    token = msgspec.structs.replace(token, created_ms=ctx.wall_ms, creator=creator)
+    ctx.tables.tokens = {**(kept if len(kept) < limits.TOKENS_MAX else valid), token.name: token}
     return ctx.written(created=True)
+
+
+def replace(ctx: ApplyContext, command: ReplaceToken) -> Result:
+    """Replace a token, unless it has changed since the proposer read it."""
+    old, new = command.old, command.new
+    if errors := validation.token(new, ctx.level):
+        return invalid(errors)
+    if new.name != old.name or ctx.tables.tokens.get(old.name) != old:
+        return Failure("precondition_failed", "the token changed after it was read: read it again and retry")
+    ctx.tables.tokens = {**ctx.tables.tokens, new.name: new}
+    return ctx.written()
 
 
 def drop(ctx: ApplyContext, command: DropToken) -> Result:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import hashlib
 import struct
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
@@ -26,6 +27,7 @@ from discovery.model import (
     Token,
     canonical_record,
     canonical_settings,
+    canonical_token,
 )
 from discovery.store.tables.agent_records import is_own_key
 from discovery.store.tables.audit import AuditRecord, by_id
@@ -82,11 +84,12 @@ StagedRow = tuple[int, int, bytes]  # id of the restore, log time in ms, a part 
 
 
 class Converter(NamedTuple):
-    """The functions that are applied to each instance, key value and service settings before they are written."""
+    """The functions that are applied to the instances, key values, service settings and tokens that are written."""
 
     instance: Callable[[InstanceRecord], Any]
     value: Callable[[str, bytes], bytes] = lambda key, value: value
     settings: Callable[[ServiceRecord], Any] = lambda record: record
+    tokens: Callable[[list[Token]], Iterable[Any]] = lambda tokens: tokens
 
     def key(self, key: str, record: KeyRecord) -> KeyRecord:
         """Return a key's record with the converted value."""
@@ -94,6 +97,7 @@ class Converter(NamedTuple):
         return record if value is record.value else msgspec.structs.replace(record, value=value)
 
 
+_CANONICAL: Final = Converter(canonical_record, settings=canonical_settings, tokens=partial(map, canonical_token))
 SECTIONS: Final[dict[str, Any]] = {
     "namespaces": NamespaceRow,
     "services": ServiceRow,
@@ -192,7 +196,7 @@ class Snapshot:
     def digest(self) -> str:
         """Return the SHA-256 of the content in canonical order, so that equal states have equal digests."""
         checksum = hashlib.sha256()
-        for frame in self._frames(ordered=True, convert=Converter(canonical_record, settings=canonical_settings)):
+        for frame in self._frames(ordered=True, convert=_CANONICAL):
             checksum.update(frame)
         return checksum.hexdigest()
 
@@ -220,13 +224,15 @@ class Snapshot:
         """
         instances = sum(len(service[4]) for service in self._services)
         counts = (len(self._namespaces), len(self._services), len(self._leases), instances, len(self._keys))
-        later = {"tokens": self._tokens, "drains": self._drains, "audit": self._audit}
+        later: dict[str, list[Any]] = {"tokens": self._tokens, "drains": self._drains, "audit": self._audit}
         return dict(zip(CONTENT, counts, strict=False)) | {name: len(rows) for name, rows in later.items() if rows}
 
     def level(self) -> int:
         """Return the feature level required to restore the content, or 0."""
         if self._audit:
             return feature_levels.AUDIT
+        if any(token.serial for token in self._tokens):  # other fields of level 12 can be dropped
+            return feature_levels.CONVERGENCE
         if self._has_site_data():
             return feature_levels.SITES
         if self._has_routing_data():
@@ -303,7 +309,7 @@ class Snapshot:
             "dedup": self._idempotency.items(),
             "staged": self._staged,
             "brakes": self._brakes,
-            "tokens": self._tokens,
+            "tokens": self._tokens if convert is None else convert.tokens(self._tokens),
             "drains": self._drains,
             "owners": owner_rows(self._owners, ordered),
             "departures": self._departures,

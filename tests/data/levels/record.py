@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from discovery import command as c
 from discovery import limits
-from discovery.core import feature_levels
+from discovery.core import feature_levels, token_lifecycle
 from discovery.core.agents import SETTINGS_KEY
 from discovery.model import (
     STATUSES,
@@ -336,6 +336,11 @@ def record(level, overrides):
         log.apply(c.encode(c.DeleteService("default", "unused")))
         for command in (c.StartHistory("first"), c.PutToken(token), c.Stage(6, 0, b""), c.Unstage(6)):
             log.apply(c.encode(command))
+        if level >= feature_levels.CONVERGENCE:
+            stored = log.store.token("a")
+            rotated = c.ReplaceToken(stored, token_lifecycle.rotate(stored, bytes(range(32)), None, log.time_ms))
+            for _ in range(2):
+                log.apply(c.encode(rotated))
         if level >= feature_levels.AGENTS:
             log.apply(c.encode(c.Put(SETTINGS_KEY, b"{}")))
             log.apply(c.encode(log.agent("n1")))

@@ -70,6 +70,7 @@ REQUESTS = [
     ("DELETE", "/api/v1/cluster/members/n1", None),
     ("POST", "/api/v1/cluster/leader", {"to": "n2"}),
     ("POST", "/api/v1/tokens", {"name": "spare", "allow": ["read"]}),
+    *(("POST", f"/api/v1/tokens/spare/{action}", {"overlap": "1h"}) for action in ("rotate", "retire", "extend")),
     ("DELETE", "/api/v1/tokens/spare", None),
     ("PUT", "/api/v1/snapshot", "not a backup"),
     ("PUT", "/v1/agent/service/deregister/w1", None),

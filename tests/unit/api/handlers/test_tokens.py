@@ -382,8 +382,8 @@ async def test_short_watches_share_one_recheck_timer(monkeypatch: pytest.MonkeyP
         lookups += 1
         return token
 
-    registry: Any = SimpleNamespace(store=SimpleNamespace(token=find))
-    authorizer = auth.Authorizer(registry, acl.global_access("none"), None)
+    index: Any = SimpleNamespace(find=find, note_use=lambda *_: None)
+    authorizer = auth.Authorizer(SimpleNamespace(), acl.global_access("none"), None, index=index)
     for _ in range(50):
         with authorizer.on_token_invalid(auth.TokenAccess(token, acl.global_access("none")), lambda: None):
             pass
