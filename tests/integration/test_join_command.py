@@ -20,7 +20,8 @@ from click.testing import Result
 
 from discovery.cli.setup import runners
 from discovery.cli.setup.layout import Layout
-from discovery.core import join_token
+from discovery.client import known_cluster, profile
+from discovery.core import join_token, trust
 from discovery.security import ca
 from harness.cluster.cli import run_cli
 from harness.cluster.nodes import free_port
@@ -213,3 +214,54 @@ def test_ca_can_be_replaced_as_documented(new: Host, tmp_path: Path) -> None:
 
     eventually(has_new_ca, what="a join token for the new CA")
     assert join_token.decode(new.token()).fingerprint == expected
+
+
+def log_in(folder: Path, *arguments: str, code: int = 0, stdin: str | None = None, **variables: str) -> Result:
+    return on_laptop(folder, "login", *arguments, code=code, stdin=stdin, **variables)
+
+
+def on_laptop(folder: Path, *arguments: str, code: int = 0, stdin: str | None = None, **variables: str) -> Result:
+    return run_cli(*arguments, code=code, input=stdin, env={"DISCOVERY_PROFILE": str(folder / "p.toml"), **variables})
+
+
+def test_login_writes_a_profile_that_follows_the_cluster_and_keeps_edits(first: Host, tmp_path: Path) -> None:
+    command = first.output("tokens", "create", "ci", "--allow", "register:default/web", "--ttl", "1h", "--login")
+    assert "logged in as ci" in log_in(tmp_path, "-", stdin=f"\ufeff{command}\r\n").stdout
+    file, ca_file, url = tmp_path / "p.toml", tmp_path / "p.ca.pem", f"https://127.0.0.1:{first.http_port}"
+    assert (tmp_path / "p.token").stat().st_mode & 0o777 == 0o600
+    on_laptop(tmp_path, "instances", "web", "--server", f"https://localhost:{first.http_port}")
+    assert "403" in on_laptop(tmp_path, "tokens", "list", "--json", code=1).stderr
+
+    own, former = (ca.new_authority(name, 1, time.time()).cert.decode() for name in ("own", "former"))
+    ca_file.write_text(own + ca_file.read_text())
+    known_cluster.update(ca_file, [url, "https://127.0.0.1:1"], trust.Bundle(first.layout.ca.read_text() + former))
+    file.write_text(edited := file.read_text() + "# mine\n")
+    on_laptop(tmp_path, "instances", "web")
+    assert (profile.read(file).servers, ca_file.read_text()) == ((url,), own + first.layout.ca.read_text())
+
+    command = first.output("tokens", "create", "alice", "--allow", "operate", "--login")
+    log_in(tmp_path, DISCOVERY_LOGIN_TOKEN=command.split()[2])
+    on_laptop(tmp_path, "tokens", "revoke", "ci")
+    assert (file.read_text(), own in ca_file.read_text(), [*tmp_path.glob("*.old.*")]) == (edited, True, [])
+
+    ca_file.write_text(own)
+    assert "run `discovery login`" in on_laptop(tmp_path, "members", code=1).stderr
+    command = json.loads(first.output("tokens", "rotate", "alice", "--overlap", "0", "--login", "--json"))["command"]
+    assert "renamed" in log_in(tmp_path, command).stdout
+    assert (tmp_path / "p.toml.old.1").read_text() == edited
+    on_laptop(tmp_path, "members")
+
+
+def test_bad_login_tokens_are_refused_and_leave_no_files(first: Host, new: Host, tmp_path: Path) -> None:
+    token = first.output("tokens", "create", "gone", "--allow", "read", "--login").split()[2]
+    first.output("tokens", "revoke", token)
+    for text, code, message in (
+        (token, 1, "the login token gone was revoked"),
+        (altered(token, fingerprint="0" * 64), 1, "CA is not the one in the login token"),
+        (token[:-9], 2, "login token is incomplete"),
+        (first.token(), 2, "not a login token"),
+        ("", 2, "a login token is required"),
+    ):
+        assert message in log_in(tmp_path, text, code=code).stderr
+    assert_refused(new, "use this one with `discovery login`", token)
+    assert not [*tmp_path.iterdir()]

@@ -47,6 +47,9 @@ allow_option = click.option(
 ttl_option = click.option(
     "--ttl", type=options.Duration(), metavar="TIME", help="Lifetime of the token  [default: no expiry]"
 )
+login_option = click.option(
+    "--login", is_flag=True, help="Print the `discovery login` command that gives a laptop or a CI host this token"
+)
 
 
 @click.group(
@@ -154,16 +157,20 @@ def _no_leader_reason(node: Client) -> str:
     "--secret-file", type=options.UserPath(allow_dash=True), metavar="FILE",
     help="Import the secret in this file, or - for stdin, instead of generating one",
 )  # fmt: skip
+@login_option
 @options.client
 def create(
-    name: str, allow: Sequence[str], ttl: float | None, secret_file: str | None, as_json: bool, **connection: Any
-) -> None:
+    name: str, allow: Sequence[str], ttl: float | None, secret_file: str | None, login: bool, as_json: bool,
+    **connection: Any,
+) -> None:  # fmt: skip
     """Create a token and print it.
 
     The token cannot be displayed again.
     """
     if not allow:
         raise click.UsageError("at least one --allow is required, such as --allow read or --allow register:default/web")
+    if login and secret_file is not None:
+        raise click.UsageError("pass either --login or --secret-file, not both")
     body: dict[str, object] = {"name": name, "allow": list(allow), "ttl": ttl}
     if secret_file is not None:
         try:
@@ -171,9 +178,10 @@ def create(
         except user_files.InvalidFile as error:
             raise click.BadParameter(str(error), param_hint="--secret-file") from error
     with Client(**connection) as node:
+        cluster = _invitation(node) if login else None
         response = _post(node, body, NOT_APPLIED)
     if secret_file is None:
-        _print_token(response, as_json)
+        _print_token(response, as_json, cluster)
         return
     token = output.require_success(response).json()
     del token["token"]  # the caller has the secret, and the output may go to a log
@@ -219,8 +227,9 @@ def join(edge: bool, ttl: float | None, as_json: bool, **connection: Any) -> Non
     "--ttl", type=options.Duration(none=True), metavar="TIME",
     help="New lifetime of the token, or none  [default: as long as before]",
 )  # fmt: skip
+@login_option
 @options.client
-def rotate(name: str, overlap: float, ttl: float | str | None, as_json: bool, **connection: Any) -> None:
+def rotate(name: str, overlap: float, ttl: float | str | None, login: bool, as_json: bool, **connection: Any) -> None:
     """Give a token a new secret and print it.
 
     The overlap starts once the new secret has been printed. If that output is lost, repeat the command; the secret
@@ -230,9 +239,10 @@ def rotate(name: str, overlap: float, ttl: float | str | None, as_json: bool, **
     if overlap * 1000 > limits.TOKEN_TTL_MS_MAX:
         raise click.BadParameter("must be at most 100 years", param_hint="--overlap")
     with Client(**connection) as node:
+        cluster = _invitation(node) if login else None
         response = _post(node, {"overlap": None, **_ttl(ttl)}, NOT_APPLIED, _action_path(name, "rotate"))
         token = output.require_success(response).json()
-        _print_token(response, as_json)
+        _print_token(response, as_json, cluster)
         token_files.update(token, connection["servers"], options.token_file_in_use())
         if token["is_own"]:
             node.token = token["token"]
@@ -296,10 +306,20 @@ def _post(node: Client, body: object, failover_on: frozenset[int], path: str = P
         output.fail(str(error))
 
 
-def _print_token(response: Response, as_json: bool) -> None:
+def _invitation(node: Client) -> join_token.JoinToken:
+    try:
+        return join_tokens.invitation(node)
+    except Unreachable as error:
+        output.fail(str(error))
+
+
+def _print_token(response: Response, as_json: bool, cluster: join_token.JoinToken | None = None) -> None:
+    """Print a new token. With ``cluster``, print the command that logs in with it."""
     body = output.require_success(response).json()
     shown = {name: value for name, value in body.items() if name in ("token", "name", "allow", "expires")}
-    output.print_json(shown) if as_json else click.echo(body["token"])
+    if cluster is not None:
+        shown["command"] = join_tokens.login_command(cluster, body["token"], body["expires"])
+    output.print_json(shown) if as_json else click.echo(shown.get("command", body["token"]))
     _warn_if_world_readable()
 
 
@@ -339,9 +359,10 @@ def _row(token: Mapping[str, Any]) -> tuple[object, ...]:
 def revoke(name: str, as_json: bool, **connection: Any) -> None:
     """Revoke a token.
 
-    NAME is a name from `discovery tokens list`, or a join token. Hosts that have already joined are not affected.
+    NAME is a name from `discovery tokens list`, a join token or a login token. Hosts that have joined are not affected.
     """
-    if name.strip().startswith(("discovery-node-", "discovery-edge-", "discovery join")) and len(name) > NAME_CHARS_MAX:
+    prefixes = ("discovery-node-", "discovery-edge-", "discovery-login-", "discovery join", "discovery login")
+    if name.strip().startswith(prefixes) and len(name) > NAME_CHARS_MAX:
         try:
             name = join_tokens.parse(name).name
         except InvalidInput as error:

@@ -6,7 +6,7 @@ import contextlib
 import functools
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final, TypeVar, cast
@@ -15,6 +15,7 @@ import click
 
 from discovery.cli.common import output
 from discovery.client import profile
+from discovery.client.follower import Follower
 from discovery.client.http import API, DEFAULT_SERVER, TIMEOUT_S, Client, InvalidServer, Response, Unreachable
 from discovery.core import inputs
 from discovery.security import client_tls
@@ -203,9 +204,26 @@ def _resolve_settings(context: click.Context, urls: tuple[str, ...], token_file:
         raise click.UsageError(str(error), context) from error
     if settings.ca_file is not None:
         os.environ[client_tls.CA_VARIABLE] = str(settings.ca_file)
+    if settings.login_profile is not None:
+        context.with_resource(_following(settings.login_profile))
     context.meta[_SETTINGS] = settings
     context.meta[output.TOKEN_NOTE] = settings.token_note
     return settings
+
+
+@contextlib.contextmanager
+def _following(path: Path) -> Iterator[None]:
+    """Keep a profile that ``discovery login`` wrote current while a command runs."""
+    follower = Follower(path)
+    try:
+        with follower.running():
+            yield
+    finally:
+        if follower.is_lost and not click.get_current_context().params.get("as_json"):
+            output.warn(
+                f"no server of the profile {path} can be used. If the nodes or the CA have been replaced, run "
+                "`discovery login` with a new token from `discovery tokens create NAME --allow RULE --login`"
+            )
 
 
 def _read_token(context: click.Context, settings: profile.Settings) -> str:
