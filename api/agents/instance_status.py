@@ -1,7 +1,7 @@
 """Set the status of an instance, whichever API registered it.
 
 The status of a Consul service follows from its checks. An operator can only put a hold on it, or take the hold off.
-At the end of a hold, the checks of a native instance decide too.
+The checks of a native instance decide too: an operator cannot make it ready while they fail.
 """
 
 from __future__ import annotations
@@ -37,24 +37,34 @@ async def put(call: Call) -> web.StreamResponse:
     command = SetStatus(*location, requests.status_body(call.body), holder=call.lease_option())
     record = await _consul_service(call, command)
     if record is not None:
-        return await status_response(call, await _set_hold(call, command, record))
+        return await _response(call, command, await _set_hold(call, command, record))
     write = partial(_resume, call) if await _is_resumed(call, command) else call.write
-    return await status_response(call, await write(command))
+    return await _response(call, command, await write(command))
+
+
+async def _response(call: Call, command: SetStatus, result: Written) -> web.StreamResponse:
+    """Return the instance, with a note if an operator has asked for ``ready`` in vain."""
+    assert result.instance is not None
+    status = result.instance.spec.status
+    if command.holder or command.status != "ready" or status == "ready":
+        return await status_response(call, result)
+    note = f"the status is {status}, because of its checks or its own client; see `discovery explain`"
+    return await status_response(call, result, (note,))
 
 
 async def _is_resumed(call: Call, command: SetStatus) -> bool:
-    """Return whether an operator ends the hold of a native instance whose checks then decide its status."""
+    """Return whether an operator asks for ``ready`` for an unready native instance, whose checks then decide."""
     record = call.store.instance(command.namespace, command.service, command.id)
     if command.holder or command.status != "ready" or record is None or record.spec.checks is None:
         return False
     await call.registry.barrier()
     spec = (call.store.instance(command.namespace, command.service, command.id) or record).spec
     drain = call.store.drain(spec)
-    return health.hold_of(spec.status) is not None and (drain is None or not health.hold_of(drain.reported))
+    return spec.status != "ready" and (drain is None or not health.hold_of(drain.reported))
 
 
 async def _resume(call: Call, command: SetStatus) -> Written:
-    """End a hold with ``not_ready``, and wait briefly for the agent to report that the checks pass."""
+    """End any hold with ``not_ready``, and wait briefly for the agent to report that the checks pass."""
     result = await call.write(replace(command, status="not_ready"))
     for _ in range(round(VERDICT_WAIT_S / VERDICT_POLL_S)):
         record = call.store.instance(command.namespace, command.service, command.id)

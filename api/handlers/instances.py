@@ -157,11 +157,12 @@ async def _remaining_ms(call: Call, result: Written, renewed: bool) -> int | Non
     return lease.ttl_ms if renewed else (await call.registry.remaining([lease.id])).get(lease.id)
 
 
-async def status_response(call: Call, result: Written) -> web.StreamResponse:
+async def status_response(call: Call, result: Written, notes: tuple[str, ...] = ()) -> web.StreamResponse:
     """Return the instance after a change of its status."""
     assert result.instance is not None
     remaining_ms = await _remaining_ms(call, result, renewed=False)
     view = views.instance(result.instance, result.lease, remaining_ms, call.app.zone)
+    view.notes = notes or msgspec.UNSET
     return await call.write_response(result, 200, view)
 
 

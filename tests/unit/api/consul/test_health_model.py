@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from discovery import limits
+from discovery.api.agents import instance_status
 from discovery.api.consul.backend.catalog_plan import CatalogPlan
 from discovery.api.consul.backend.check_reaper import CheckReaper
 from discovery.api.consul.protocol import parsing
@@ -115,6 +116,20 @@ async def test_end_of_a_hold_never_publishes_a_failing_service(host, hold):
     await host.set_status(hold)
     await host.agent("check/fail/service:m")
     assert await host.set_status("ready") == "not_ready"
+
+
+@pytest.mark.parametrize("api", ["consul", "native"])
+async def test_operator_cannot_publish_a_failing_instance(host, api, monkeypatch):
+    monkeypatch.setattr(instance_status, "VERDICT_WAIT_S", 0)
+    path = INSTANCE if api == "consul" else "/api/v1/namespaces/default/services/n/instances/n"
+    await host.agent("check/fail/service:m")
+    if api == "native":
+        body = {"address": "10.0.0.7", "ports": {"db": 80}, "checks": [{"type": "tcp"}], "status": "not_ready"}
+        assert (await host.local.request("PUT", path, body)).status == 201
+    revision = host.registry.store.revision
+    response = await host.client.request("PUT", f"{path}/status", {"status": "ready"})
+    assert (response.json["status"], host.registry.store.revision) == ("not_ready", revision)
+    assert "because of its checks" in response.json["notes"][0]
 
 
 async def test_not_ready_reaches_consul_clients(host):
