@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Mapping
+from itertools import islice
 from typing import Any, Final
 
 from aiohttp import web
@@ -19,7 +20,7 @@ from discovery.api.consul.protocol import kv_entry, names, paths
 from discovery.api.consul.protocol.kv_entry import KVEntry
 from discovery.api.consul.protocol.request import TEXT, ConsulRequest, reject
 from discovery.api.request.context import BYTES
-from discovery.api.request.pagination import in_slices
+from discovery.api.request.pagination import in_slices, one_key_per_folder
 from discovery.api.schema import codec
 from discovery.command import Command, Delete, Txn
 from discovery.core import feature_levels, validation
@@ -34,8 +35,6 @@ KEY_BYTES_MAX: Final = 4_096
 _HEADER_BYTES: Final = 512  # flags and lock are stored with the value
 _PATH: Final = paths.PREFIX + "kv/"
 _KEY_LIST_BYTES_MAX: Final = limits.CONSUL_KEYS_MAX * limits.KEY_BYTES_MAX
-_BATCH: Final = 256
-_MAX_CHAR: Final = "\U0010ffff"
 
 
 def key_in_path(request: ConsulRequest) -> str:
@@ -214,16 +213,9 @@ async def _list_keys(request: ConsulRequest, prefix: str, watched: list[Topic]) 
 
 def _collect_keys(store: Store, stored_prefix: str, *, folders: bool) -> list[str]:
     """Return the stored keys under a prefix, or with ``folders`` one key per subfolder. Stop above the limit."""
-    keys: list[str] = []
-    after, size = None, 1
-    while len(keys) <= limits.CONSUL_KEYS_MAX and (batch := store.keys(stored_prefix, after, size)):
-        after, size = batch[-1][0], min(2 * size, _BATCH)
-        for stored, _ in batch:
-            keys.append(stored)
-            if folders and (cut := stored.find("/", len(stored_prefix))) >= 0:
-                after, size = max(stored, stored[: cut + 1] + _MAX_CHAR), 1
-                break
-    return keys
+    limit = limits.CONSUL_KEYS_MAX + 1
+    found = one_key_per_folder(store.keys, stored_prefix) if folders else store.keys(stored_prefix, None, limit)
+    return [stored for stored, _ in islice(found, limit)]
 
 
 # Writing

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import Any, Final, cast
 
 from aiohttp import web
 
 from discovery import limits
 from discovery.api.request.context import BYTES, Call
-from discovery.api.request.pagination import in_slices, page_of, take_page
+from discovery.api.request.pagination import folder_of, in_slices, one_key_per_folder, page_of, take_page
 from discovery.api.schema import codec, views
 from discovery.api.schema.responses import Deleted, Transacted
 from discovery.api.schema.types import (
@@ -29,10 +30,11 @@ from discovery.command import Compare, Delete, Get, Put, Txn, TxnOp
 from discovery.core import sync_keys, validation
 from discovery.core.acl import EVERYTHING, AccessTarget, Permission
 from discovery.errors import NotFound, TooLarge
-from discovery.model import lease_text
+from discovery.model import KeyRecord, lease_text
 from discovery.store.tables.agent_records import hides_own_records
 
-GET_QUERY: Final = frozenset({"prefix", "limit", "after"})
+_LIST_QUERY: Final = ("limit", "after", "folders", "value_bytes")
+GET_QUERY: Final = frozenset({"prefix", *_LIST_QUERY})
 PUT_QUERY: Final = frozenset({"lease", "if_revision"})
 BODY_BYTES_MAX: Final = limits.CONSUL_STORED_VALUE_BYTES_MAX  # the largest value of any key
 DELETE_QUERY: Final = frozenset({"prefix", "if_revision", "limit"})
@@ -100,7 +102,7 @@ async def get(call: Call) -> web.StreamResponse:
     """Get the value of a key or, with ``?prefix=true``, list keys."""
     if is_prefix(call):
         return await _list(call)
-    for name in ("limit", "after"):
+    for name in _LIST_QUERY:
         if name in call.query:
             codec.reject(name, "is only for ?prefix=true", call.query[name])
     key = key_of(call, prefix=False)
@@ -124,10 +126,24 @@ async def _list(call: Call) -> web.StreamResponse:
     page = page_of(call)
     index, revision = store.index_of_prefix(prefix), store.revision
     list_keys = store.client_keys if hides_own_records(prefix) else store.keys
-    candidates = list_keys(prefix, page.after, page.limit + 1)
-    items, next_after = await take_page(candidates, page.limit, lambda item: item[0], lambda item: len(item[1].value))
-    key_views = [views.key(name, record) async for name, record in in_slices(items)]
-    return call.read_response(views.page("items", key_views, next_after, revision), index, revision)
+    has_folders, value_bytes = call.flag("folders"), call.number("value_bytes")
+    if has_folders:
+        candidates = list(islice(one_key_per_folder(list_keys, prefix, page.after), page.limit + 1))
+    else:
+        candidates = list_keys(prefix, page.after, page.limit + 1)
+
+    def folder(item: tuple[str, KeyRecord]) -> str:
+        return folder_of(item[0], prefix) if has_folders else ""
+
+    def size(item: tuple[str, KeyRecord]) -> int:
+        return 0 if folder(item) else len(memoryview(item[1].value)[:value_bytes])
+
+    items, next_after = await take_page(candidates, page.limit, lambda item: folder(item) or item[0], size)
+    key_views = [views.key(*item, value_bytes) async for item in in_slices(items) if not folder(item)]
+    body = dict(views.page("items", key_views, next_after, revision))
+    if has_folders:
+        body["folders"] = list(filter(None, map(folder, items)))
+    return call.read_response(body, index, revision)
 
 
 # Transactions

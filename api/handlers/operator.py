@@ -74,6 +74,7 @@ async def cluster(call: Call) -> web.StreamResponse:
     status, store = call.registry.status(), call.store
     body: Cluster = {
         "node": call.registry.node_id,
+        "token": call.access.name or None,
         "datacenter": call.app.agent.datacenter,
         "leader": status.leader,
         "term": status.term,

@@ -12,12 +12,18 @@ from discovery import limits
 from discovery.api.http import read_budget
 from discovery.api.request.context import Call
 from discovery.api.schema.codec import decimal
+from discovery.model import KeyRecord
 
 _Item = TypeVar("_Item")
 SLICE: Final = 200  # native list items that take about a millisecond to format
 SCAN_STEP: Final = 1_000  # skipped items that take about as long to scan
 CHECKPOINT_ITEMS: Final = 32  # items between budget checks: about a millisecond of Consul health entries
 PAGE_QUERY: Final = frozenset({"limit", "after"})
+_KEY_BATCH_MAX: Final = 256
+_LAST_CHAR: Final = "\U0010ffff"
+
+ListKeys = Callable[[str, str | None, int], list[tuple[str, KeyRecord]]]
+"""Returns the keys with a prefix, after a key, up to a limit."""
 
 
 class Page(msgspec.Struct, frozen=True):
@@ -38,6 +44,28 @@ def names_after(names: Sequence[str], after: str | None) -> Iterator[str]:
     """Yield the names greater than ``after`` from a sorted sequence."""
     start = 0 if after is None else bisect_right(names, after)
     return (names[position] for position in range(start, len(names)))
+
+
+def folder_of(key: str, prefix: str) -> str:
+    """Return a key up to the first slash after ``prefix``, or an empty string if it is in no such subfolder."""
+    return key[: key.find("/", len(prefix)) + 1]
+
+
+def one_key_per_folder(list_keys: ListKeys, prefix: str, after: str | None = None) -> Iterator[tuple[str, KeyRecord]]:
+    """Yield the keys with a prefix, but only the first of each subfolder. The others are skipped unread.
+
+    A subfolder that contains ``after`` is left out.
+    """
+    folder = folder_of(after, prefix) if after and after.startswith(prefix) else ""
+    size = 1
+    while batch := list_keys(prefix, max(after or "", folder + _LAST_CHAR) if folder else after, size):
+        size = min(2 * size, _KEY_BATCH_MAX)
+        for after, record in batch:
+            if not (folder and after.startswith(folder)):
+                yield after, record
+            if folder := folder_of(after, prefix):
+                size = 1
+                break
 
 
 def filter_names(names: Iterable[str], matches: Callable[[str], bool]) -> Iterator[str | None]:

@@ -33,6 +33,7 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
         {"type": "string", "enum": ["ipv4", "ipv6", "all"]},
         "The address family at which a dual-stack instance is scraped (default ipv4)",
     ),
+    "folders": (_FLAG, "List the keys that have a slash after the prefix as `folders`, each folder once"),
     "for": ({"type": "string", "enum": ["dns", "reads", "writes"]}, "Check readiness only for this kind of request"),
     "id": (
         {"type": "string", "pattern": f"^{INSTANCE_ID.pattern}(,{INSTANCE_ID.pattern})*$"},
@@ -70,6 +71,7 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
     "tag": ({"type": "array", "items": {"type": "string"}}, "Only instances with all of these tags"),
     "to": (_TIME, "Only changes at or before this time"),
     "type": ({"type": "string", "pattern": "^[A-Za-z][A-Za-z0-9]{0,9}$"}, "The DNS record type (default A)"),
+    "value_bytes": (_number(0), "List only this many bytes of each value, and add its `size`"),
     "visible": ({"type": "string", "enum": ["cluster"]}, "Wait until DNS serves the change on every live node"),
     "wait": ({"type": "string", "pattern": DURATION_PATTERN}, "How long `index` blocks (default 60s, up to 10m)"),
 }

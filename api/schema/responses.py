@@ -201,9 +201,10 @@ class Revision(TypedDict):
 
 
 class Keys(TypedDict):
-    """A page of keys with their values."""
+    """A page of keys with their values. ``folders`` is present with ``?folders=true``."""
 
     items: list[KeyView]
+    folders: NotRequired[list[str]]
     revision: int
     next: NotRequired[str]
 
@@ -270,9 +271,11 @@ class Cluster(TypedDict):
 
     ``history`` identifies the sequence of revisions, ``level`` is the feature level, and ``braked`` counts the expired
     leases that ``min_healthy`` keeps. ``datacenter`` is the name by which other sites know this one.
+    ``token`` is the name of the request's token, if it has one and it was checked.
     """
 
     node: str
+    token: str | None
     datacenter: str
     leader: str | None
     term: int

@@ -9,7 +9,7 @@ import datetime
 import hashlib
 import ipaddress
 from collections.abc import Iterable, Mapping
-from typing import Any, Final, TypedDict
+from typing import Any, Final, NotRequired, TypedDict
 
 import msgspec
 
@@ -299,7 +299,7 @@ def _percent(share: int) -> float | int:
 
 
 class KeyView(TypedDict):
-    """A key with its value."""
+    """A key with its value. With ``?value_bytes=``, it has the start of the value and its full ``size`` in bytes."""
 
     key: str
     value_base64: str
@@ -307,18 +307,23 @@ class KeyView(TypedDict):
     create_revision: int
     version: int
     lease: str | None
+    size: NotRequired[int]
 
 
-def key(name: str, record: KeyRecord) -> KeyView:
-    """Return the view of a key in a list."""
-    return {
+def key(name: str, record: KeyRecord, value_bytes: int | None = None) -> KeyView:
+    """Return the view of a key in a list, with at most ``value_bytes`` of its value."""
+    value = public_value(name, record.value)
+    view: KeyView = {
         "key": name,
-        "value_base64": encode_base64(public_value(name, record.value)),
+        "value_base64": encode_base64(value[:value_bytes]),
         "revision": record.mod_revision,
         "create_revision": record.create_revision,
         "version": record.version,
         "lease": lease_text(record.lease) if record.lease else None,
     }
+    if value_bytes is not None:
+        view["size"] = len(value)
+    return view
 
 
 def operation(result: OpResult, revision: int) -> dict[str, Any]:

@@ -176,6 +176,51 @@ async def test_key_can_be_attached_to_a_lease(client: Any) -> None:
     assert (await client.request("PUT", f"{KV}/b?lease=ff", b"1")).status == 404
 
 
+@pytest.mark.parametrize("limit", [1, 2, 100])
+@pytest.mark.parametrize("prefix", ["", "a", "a/", "a/b", "a/b/", "x/"])
+async def test_folders_are_listed_once_across_pages(client: Any, prefix: str, limit: int) -> None:
+    last = "\U0010ffff"
+    keys = [
+        "a",
+        "a-",
+        "a/",
+        "a//",
+        "a/b",
+        "a/b/c",
+        "a/b/d",
+        f"a/b/{last}1",
+        f"a/b/{last}2",
+        "a/b0",
+        "a/c/d/e",
+        "a0",
+        "b",
+    ]
+    await client.request("POST", TXN, {"then": [{"put": {"key": key, "value_base64": ""}} for key in keys]})
+    items, folders, after = [], [], ""
+    while after is not None:
+        page = (await client.request("GET", f"{KV}/{prefix}?prefix=true&folders=true&limit={limit}{after}")).json
+        assert len(page["items"]) + len(page["folders"]) <= limit
+        items += [item["key"] for item in page["items"]]
+        folders += page["folders"]
+        after = f"&after={quote(page['next'])}" if "next" in page else None
+    rests = [key.removeprefix(prefix) for key in keys if key.startswith(prefix)]
+    assert items == [prefix + rest for rest in rests if "/" not in rest]
+    assert folders == sorted({f"{prefix}{rest.partition('/')[0]}/" for rest in rests if "/" in rest})
+
+
+async def test_list_cuts_values_after_it_hides_secrets(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "LIST_BYTES_MAX", 10)
+    for key in ("a", "b"):
+        await client.request("PUT", f"{KV}/{key}", b"0123456789")
+    items = (await client.request("GET", f"{KV}/?prefix=true&value_bytes=3")).json["items"]
+    assert [(item["value_base64"], item["size"]) for item in items] == [(b64(b"012"), 10)] * 2
+    await client.request("PUT", f"{KV}/consul/check/x", b'{"definition":{"body":"secret"},"notes":"long enough"}')
+    [item] = (await client.request("GET", f"{KV}/consul/check/x?prefix=true&value_bytes=31")).json["items"]
+    assert item["value_base64"] == b64(b'{"definition":{"body":"<hidden>')
+    for query in ("value_bytes=3", "folders=true"):
+        assert (await client.request("GET", f"{KV}/a?{query}")).status == 400
+
+
 async def test_prefix_is_listed_in_pages_and_deleted_atomically(client: Any) -> None:
     for number in range(5):
         await client.request("PUT", f"{KV}/p/{number}", b"%d" % number)

@@ -75,6 +75,7 @@ async def test_cluster_status_is_this_nodes_view(client: Any) -> None:
     response = await client.request("GET", "/api/v1/cluster")
     assert response.json == {
         "node": "n1",
+        "token": None,
         "datacenter": "dc1",
         "leader": "n1",
         "term": 1,
