@@ -1,12 +1,10 @@
-// Check results and original Consul names. The watch carries neither, so they are loaded for what is displayed.
+// Check results. The watch does not carry them, so they are loaded for what is displayed.
 
 import { ApiError, fetchJson, now, servicePathOf } from "./api.js";
 import { redraw } from "./controls.js";
 import { element, printable, printableLines, span } from "./text.js";
 
 const OUTPUT_CHARS = 4096;
-const NAMES_PER_ROUND = 20;
-const HASHED_LABEL = /-[0-9a-f]{8}$/; // a Consul name that is not a DNS label gets a digest
 const SEVERITY = ["critical", "warning", "unknown", "passing"];
 
 const bySeverity = (checks) => checks.toSorted((first, second) => SEVERITY.indexOf(first.status) - SEVERITY.indexOf(second.status));
@@ -24,26 +22,10 @@ export async function loadResults(instance, maxAgeMs) {
   instance.results = { checks: [], ...results, at: performance.now() };
 }
 
-/** Load `consulName` for some of the services whose label differs from it. Return whether there were any. */
-export async function loadConsulNames(services) {
-  const unnamed = services.filter((service) => service.consulName === undefined && service.size && HASHED_LABEL.test(service.name));
-  for (const service of unnamed.slice(0, NAMES_PER_ROUND)) {
-    try {
-      const { instances } = await fetchJson(`${servicePathOf(service.namespace, service.name)}/checks?limit=1`);
-      const name = instances[0]?.consul?.service ?? "";
-      service.consulName = name === service.name ? "" : name;
-    } catch (error) {
-      if (!(error instanceof ApiError) || error.status >= 500) throw error;
-      service.consulName = "";
-    }
-  }
-  return unnamed.length > 0;
-}
-
 /** Describe in one line the worst check of an instance, or return "" if none fails. */
 export function problemOf(instance) {
   const [worst, ...others] = bySeverity(instance.results?.checks ?? []).filter((check) => check.status === "critical" || check.status === "warning");
-  if (!worst) return "";
+  if (!worst) return instance.status === "not_ready" && !(instance.checks || instance.consul || instance.mirror) ? "reported as not ready" : "";
   const output = (worst.output || worst.notes || worst.status).trim().split("\n")[0];
   // The output of a native check starts with its target, which would push the cause out of a narrow column.
   const cause = instance.results.consul ? `${worst.name || worst.id}: ${output}` : output.replace(/^(\w+) \S+: /, "$1 check: ");

@@ -15,6 +15,8 @@ export function button(label, run, danger = false) {
   return control;
 }
 
+export const link = (text, href) => Object.assign(element("a", text), { href });
+
 /** Replace the children of `target` with `make()` only if `data` has changed, which keeps the focus and selected text. */
 export function redraw(target, data, make) {
   const stamp = JSON.stringify(data);
@@ -23,16 +25,31 @@ export function redraw(target, data, make) {
   target.replaceChildren(...make());
 }
 
-/** Fill a description list with `[name, values]` pairs. Names without values are omitted. */
+/** Fill a description list with `[name, values]` pairs. A value is a text or a link. Names without values are omitted. */
 export function drawFacts(list, facts) {
-  redraw(list, facts, () => facts.filter(([, values]) => values.length).flatMap(([name, values]) =>
-    [element("dt", printable(name)), ...values.map((value) => element("dd", printableLines(value, 4000)))]));
+  redraw(list, facts.map((fact) => fact.flat().map(String)), () => facts.filter(([, values]) => values.length).flatMap(([name, values]) =>
+    [element("dt", printable(name)), ...values.map((value) => element("dd", value instanceof Node ? value : printableLines(value, 4000)))]));
+}
+
+/**
+ * Fill and return the dialog that lists the facts of a row.
+ *
+ * `action`: the label and function of a destructive button. `pending`: the name of one more fact and a promise of its values.
+ */
+export function drawDetails(title, facts, { action, pending } = {}) {
+  const list = $("details-facts");
+  setText($("details-name"), printable(title));
+  drawFacts(list, pending ? [...facts, [pending[0], ["Loading …"]]] : facts);
+  const { stamp } = list;
+  pending?.[1].then((values) => list.stamp === stamp && drawFacts(list, [...facts, [pending[0], values]]));
+  $("details-actions").replaceChildren(...(action ? [button(...action, true)] : []));
+  return $("details-dialog");
 }
 
 /** Display the error of a request, with a way to enter another token if that may help. */
-export function showError(target, error) {
+export function showError(target, error, noResponse = NO_RESPONSE) {
   const hasResponse = error instanceof ApiError;
-  target.replaceChildren(hasResponse ? printable(error.message, 600) : NO_RESPONSE);
+  target.replaceChildren(hasResponse ? printable(error.message, 600) : noResponse);
   if (hasResponse && error.isAuthError) {
     target.append(" ", button(token.get() ? "Use another token…" : "Enter a token…", () => askForToken(error.message)));
   }
@@ -84,6 +101,14 @@ export function showToast(text) {
   setText($("toast"), text);
   clearTimeout(showToast.timer);
   showToast.timer = setTimeout(() => setText($("toast"), ""), TOAST_MS);
+}
+
+/** Show who is signed in. `name` comes from the node, which knows none if it does not check tokens. */
+export function drawSignIn(name) {
+  const label = token.get() ? name ?? token.get().match(/^([a-z0-9@-]+)[~.]/)?.[1] ?? "Signed in" : "Sign in";
+  setText($("token"), printable(label));
+  $("token").title = token.get() ? "The token in use. Click to change it or to sign out." : "";
+  $("token").classList.toggle("signed-in", Boolean(token.get()));
 }
 
 /** Open the token dialog. `reason`: the error of the last request, or "". */

@@ -1,9 +1,37 @@
 // The dialog of a key: view, create, edit and delete. Every write compares the revision that the user has seen.
 
-import { fetchJson } from "./api.js";
-import { $, confirmAction, protect, showToast, submit } from "./controls.js";
+import { fetchJson, open } from "./api.js";
+import { $, confirmAction, link, protect, redraw, showError, showToast, submit } from "./controls.js";
+import { hashOf } from "./route.js";
 import { count, printable, setText } from "./text.js";
 import * as values from "./values.js";
+
+const READ_TIMEOUT_MS = 60_000;
+
+/** Return the URL of a key or prefix, or `null` if it has a dot segment, which no key has and a browser would resolve. */
+function pathOf(key) {
+  const parts = key.toWellFormed().split("/");
+  return parts.some((part) => part === "." || part === "..") ? null : `api/v1/kv/${parts.map(encodeURIComponent).join("/")}`;
+}
+
+/** Return a page of the stored keys with a prefix, and its `etag`. Return `null` if that equals the given one. */
+export async function listKeys(prefix, query, etag) {
+  if (!pathOf(prefix)) return { items: [] };
+  const parameters = Object.entries(query).map(([name, value]) => `&${name}=${encodeURIComponent(value)}`).join("");
+  const response = await open(`${pathOf(prefix)}?prefix=true${parameters}`, { etag, signal: AbortSignal.timeout(READ_TIMEOUT_MS) });
+  return response.status === 304 ? null : { ...(await response.json()), etag: response.headers.get("ETag") };
+}
+
+/** Return a stored key, decoded, or `null` if it does not exist. */
+export async function loadKey(key) {
+  const response = pathOf(key) && await open(pathOf(key), { signal: AbortSignal.timeout(READ_TIMEOUT_MS) }).catch((error) => {
+    if (error.status !== 404) throw error;
+  });
+  if (!response) return null;
+  const [revision, created, version] = ["Revision", "Create-Revision", "Version"].map((name) => Number(response.headers.get(`X-Key-${name}`)));
+  const value = values.toBase64(new Uint8Array(await response.arrayBuffer()));
+  return values.decode({ key, value_base64: value, revision, create_revision: created, version, lease: response.headers.get("X-Key-Lease") });
+}
 
 /** Apply `operation` if the key has `revision`, where 0 means absent. Otherwise return the key's `current` state. */
 async function compareAndSwap(key, revision, operation) {
@@ -20,12 +48,13 @@ function factsOf(entry) {
     `created at ${entry.create_revision}`,
     `version ${count(entry.version)}`,
     entry.lease && `lease ${entry.lease}`,
-    entry.header && `Consul flags ${entry.header.flags}`,
-    entry.header?.session && `locked by session ${printable(entry.header.session)}`,
+    entry.key.startsWith(values.CONSUL_KV) && `Consul flags ${entry.header?.flags ?? 0}`,
     entry.format.crlf && "CRLF line ends",
     entry.format.bom && "byte order mark",
   ].filter(Boolean).join(" · ");
 }
+
+const titleOf = (key) => printable(values.nameOf(key), 600);
 
 export class KeyEditor {
   #entry = null; // the state that the next write must find; null: no such key
@@ -42,7 +71,7 @@ export class KeyEditor {
     $("key-discard").addEventListener("click", () => $("key-save").ariaDisabled || this.#close());
     // The second half of a double click must not overwrite a value that the user has had no time to see.
     $("key-save").addEventListener("click", (event) => event.detail > 1 && event.preventDefault());
-    $("key-field").addEventListener("input", () => this.#show(null)); // a conflict was about the previous name
+    $("key-naming").addEventListener("input", () => this.#show(null)); // a conflict was about the previous name
     $("key-form").addEventListener("submit", (event) => {
       event.preventDefault();
       submit($("key-save"), $("key-error"), () => this.#save());
@@ -53,18 +82,41 @@ export class KeyEditor {
     return this.#editing && ($("key-text").value !== this.#initialText || Boolean($("key-save").ariaDisabled));
   }
 
-  /** Display a listed key. */
-  open(item) {
+  /** Load a stored key and return the dialog. Unsaved text stays instead. */
+  open(key) {
+    if (this.#unsaved) return $("key-dialog");
     this.#editing = this.#creating = false;
-    this.#show(values.decode(item));
-    $("key-dialog").showModal();
+    this.#key = key;
+    this.#show(null);
+    this.#load();
+    return $("key-dialog");
+  }
+
+  /** Load the key again if that has failed. */
+  retry() {
+    if ($("key-dialog").open && $("key-status").querySelector("button")) this.#load();
+  }
+
+  async #load() {
+    const key = this.#key;
+    const isWanted = () => key === this.#key && !this.#editing;
+    setText($("key-status"), "Loading …");
+    try {
+      const entry = await loadKey(key);
+      if (!isWanted()) return;
+      this.#show(entry);
+      if (!entry) setText($("key-status"), "There is no such key.");
+    } catch (error) {
+      if (isWanted()) showError($("key-status"), error, "The node is not responding.");
+    }
   }
 
   /** Start a new key whose name begins with `prefix`. */
-  create(prefix) {
+  create(prefix, isConsul) {
     this.#creating = true;
     this.#entry = null;
     $("key-field").value = prefix;
+    $("key-api").value = isConsul ? "consul" : "native";
     this.#edit();
     $("key-dialog").showModal();
     $("key-field").focus();
@@ -87,7 +139,11 @@ export class KeyEditor {
   /** Make `entry` the state that the user has seen. `conflict` explains why it differs from the previous one. */
   #show(entry, conflict = "") {
     this.#entry = entry;
-    if (this.#creating || entry) setText($("key-name"), this.#creating ? "New key" : printable(entry.key, 600));
+    if (entry) this.#key = entry.key;
+    setText($("key-name"), this.#creating ? "New key" : titleOf(this.#key));
+    setText($("key-status"), "");
+    const session = entry?.header?.session;
+    redraw($("key-lock"), session ?? "", () => (session ? ["Locked by the session ", link(printable(session), hashOf("/sessions", { open: session }))] : []));
     setText($("key-facts"), entry ? factsOf(entry) : "");
     setText($("key-note"), this.#editing ? "" : entry?.readOnly ?? "");
     setText($("key-conflict"), conflict);
@@ -96,16 +152,16 @@ export class KeyEditor {
     setText($("key-save"), !conflict ? "Save" : entry ? "Overwrite" : "Create again");
     $("key-value").hidden = !entry || (this.#editing && !conflict);
     $("key-form").hidden = !this.#editing;
-    $("key-field").parentElement.hidden = !this.#creating;
+    $("key-naming").hidden = !this.#creating;
     $("key-field").disabled = !this.#creating;
     $("key-actions").hidden = this.#editing || !entry || values.isInternal(entry.key);
     $("key-edit").hidden = Boolean(entry?.readOnly);
-    if (entry) this.#key = entry.key;
   }
 
   async #save() {
     const entry = this.#entry;
-    const key = this.#creating ? values.storedName($("key-field").value) : this.#key;
+    const storedName = $("key-api").value === "consul" ? values.consulKey : values.nativeKey;
+    const key = this.#creating ? storedName($("key-field").value) : this.#key;
     const text = $("key-text").value;
     const bytes = values.encode(text, this.#format);
     const refusal = refusalOf(key, bytes);
@@ -117,7 +173,7 @@ export class KeyEditor {
       // An equal value is usually an earlier attempt whose response was lost.
       if (succeeded || current?.value_base64 === put.value_base64) {
         this.#close();
-        return showToast(`${printable(key)} is saved.`);
+        return showToast(`${titleOf(key)} is saved.`);
       }
       this.#show(current, conflictOf(entry, current));
       $("key-text").focus();
@@ -129,7 +185,7 @@ export class KeyEditor {
   #confirmDeletion() {
     const { key, revision, header } = this.#entry;
     confirmAction({
-      title: `Delete ${printable(key)}?`,
+      title: `Delete ${titleOf(key)}?`,
       text: `The key and its value are deleted${header?.session ? ", and its session loses the lock" : ""}. This cannot be undone.`,
       label: "Delete",
       danger: true,
@@ -137,14 +193,14 @@ export class KeyEditor {
         const { current } = await compareAndSwap(key, revision, { delete: { key } });
         if (current) return this.#show(current, "The key has changed in the meantime, so it was not deleted. Its current value is:");
         this.#close();
-        showToast(`${printable(key)} is deleted.`);
+        showToast(`${titleOf(key)} is deleted.`);
       },
     });
   }
 }
 
 function refusalOf(key, bytes) {
-  if (values.isInternal(key)) return "Keys under consul/ belong to the daemon. Use consul/kv/ for a Consul key, or another prefix.";
+  if (values.isInternal(key)) return "Keys under consul/ belong to the daemon. Use another prefix, or the Consul API.";
   if (bytes.length <= values.VALUE_BYTES_MAX) return "";
   return `The value has ${count(bytes.length)} bytes. The limit is ${count(values.VALUE_BYTES_MAX)}.`;
 }

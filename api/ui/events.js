@@ -1,7 +1,7 @@
 // The event log, newest first. Events of one revision, kind and service are merged into one line.
 
 import { clock, element, many, setText, printable, span } from "./text.js";
-import { FAILURES } from "./registry.js";
+import { isFailure, isRemovedNode } from "./registry.js";
 
 const EVENTS_MAX = 10_000; // as many as a node stores
 const LINES = 200;
@@ -20,6 +20,7 @@ const LABELS = {
 
 /** Describe why an instance failed, or what changed. */
 export function reasonOf(event) {
+  if (isRemovedNode(event)) return "";
   const silence = event.last_heartbeat && (Date.parse(event.time) - Date.parse(event.last_heartbeat)) / 1000;
   if (event.kind === "expired") return silence ? `no heartbeat for ${span(silence)}` : "no heartbeat received";
   if (event.kind === "braked") return "too many instances of its service missed their heartbeats";
@@ -27,7 +28,7 @@ export function reasonOf(event) {
   return event.detail.replace(/^status (\S+) -> (\S+)$/, "$1 → $2").replace("not_ready", "not ready");
 }
 
-export const labelOf = (event) => LABELS[event.kind] ?? event.kind;
+export const labelOf = (event) => (isRemovedNode(event) ? "left the cluster" : LABELS[event.kind] ?? event.kind);
 
 /** The received events, oldest first, and the element that displays them. */
 export class Events {
@@ -94,7 +95,6 @@ function lineOf(event) {
   const link = element("a.subject");
   link.href = `#${event.namespace}/${event.service}`;
   const line = element("li.event", element("time"), element("p", link, " ", element("span.kind")), element("p.reason"));
-  line.classList.toggle("failure", FAILURES.has(event.kind));
   line.classList.toggle("registration", event.kind === "registered");
   return line;
 }
@@ -103,6 +103,7 @@ function fill(line, events, now, services) {
   const [event] = events;
   const time = Date.parse(event.time);
   const [when, what, reason] = line.children;
+  line.classList.toggle("failure", isFailure(event));
   when.dateTime = event.time;
   setText(when, clock(time, now));
   setText(what.firstChild, events.length > 1 ? many(events.length, "instance") : printable(event.id));

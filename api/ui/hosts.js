@@ -1,26 +1,36 @@
-// The page of hosts: one row for each node and edge, and a dialog with its checks and instances.
+// The page of hosts: one row for each agent and each other node of the Consul catalog, and a dialog with its checks and instances.
 
 import { ApiError, fetchJson } from "./api.js";
 import { drawChecks } from "./checks.js";
 import { $, button, confirmAction, drawFacts, redraw, showToast } from "./controls.js";
+import { openInstance } from "./instance.js";
 import { nameOf } from "./list.js";
-import { siteOf } from "./syncs.js";
-import { matching, Table } from "./table.js";
+import { ORDER, stateOf as healthOf } from "./registry.js";
+import { Table } from "./table.js";
 import { count, element, many, printable, setText, span } from "./text.js";
 
 const LAG_REVISIONS_MAX = 100; // a smaller lag is normal under load
 const INSTANCES_MAX = 100;
-const COLUMNS = { name: "Host", role: "Role", address: "Address", locality: "Locality", state: "State", version: "Version", meta: "Metadata" };
+const COLUMNS = { name: "Host", role: "Role", address: "Address", locality: "Locality", state: "State", instances: "Instances", version: "Version", meta: "Metadata" };
 
-/** Return an agent's state (good, late or bad) and its label. */
-function stateOf({ status, lag_revisions: lag, last_contact_ms: contactMs }) {
+const CATALOG = "catalog"; // the role of a host without an agent
+
+/** Return a host's state (good, late, bad or none) and its label. */
+function stateOf({ role, status, lag_revisions: lag, last_contact_ms: contactMs }) {
+  if (role === CATALOG) return ["none", "no agent"];
   if (status !== "alive") return ["bad", contactMs === null ? "failed" : `failed, no contact for ${span(contactMs / 1000)}`];
   if (lag === null) return ["good", "alive"];
   return [lag > LAG_REVISIONS_MAX ? "late" : "good", lag ? `${many(lag, "change")} behind` : "in sync"];
 }
 
 const metaOf = (agent) => Object.entries(agent.meta).map(([name, value]) => `${name}=${value}`).join(" · ");
-const cellsOf = (agent) => [agent.name, agent.role, agent.address, agent.locality ?? "", stateOf(agent)[1], agent.version, metaOf(agent)];
+const criticalOf = (host) => host.instances.filter(({ instance }) => healthOf(instance) === "critical").length;
+const urgencyOf = (host) => (stateOf(host)[0] === "bad" ? 0 : host.role !== CATALOG ? 1 : host.critical ? 2 : 3);
+
+function cellsOf(host) {
+  const instances = `${count(host.instances.length)}${host.critical ? ` (${count(host.critical)} critical)` : ""}`;
+  return [host.name, host.role, host.address, host.locality ?? "", stateOf(host)[1], instances, host.version ?? "", metaOf(host)];
+}
 
 function factsOf(agent) {
   return [
@@ -28,57 +38,79 @@ function factsOf(agent) {
     ["Locality", agent.locality ? [agent.locality] : []],
     ["URL", agent.url ? [agent.url] : []],
     ["Version", agent.version ? [agent.version] : []],
-    ["Lag", [agent.lag_revisions === null ? "unknown" : many(agent.lag_revisions, "change")]],
-    ["Last contact", [agent.last_contact_ms === null ? "unknown" : `${span(agent.last_contact_ms / 1000)} ago`]],
+    ...(agent.role === CATALOG ? [] : [
+      ["Lag", [agent.lag_revisions === null ? "unknown" : many(agent.lag_revisions, "change")]],
+      ["Last contact", [agent.last_contact_ms === null ? "unknown" : `${span(agent.last_contact_ms / 1000)} ago`]],
+    ]),
     ...Object.entries(agent.meta).map(([name, value]) => [name, [value]]),
   ];
 }
 
-/** An instance that names no host is on the host that has its address. Several nodes may share one address. */
-function isOnHost(instance, agent) {
-  if (siteOf(instance.namespace)) return false; // another site may use the same names and addresses
-  if (instance.namespace === "system" && instance.service === "discovery") return instance.id === agent.name;
-  return instance.host ? instance.host === agent.name : instance.addresses.includes(agent.address);
+/** Return the agents and the other nodes of the catalog. */
+async function fetchHosts() {
+  const [{ agents }, nodes] = await Promise.all([fetchJson("api/v1/agents"), fetchJson("v1/catalog/nodes?stale")]);
+  const names = new Set(agents.map((agent) => agent.name));
+  return [...agents, ...nodes.filter((node) => !names.has(node.Node)).map(({ Node: name, Address: address, Meta: meta, Locality: where }) =>
+    ({ name, address, meta: meta ?? {}, role: CATALOG, locality: [where?.Region, where?.Zone].filter(Boolean).join("/") }))];
+}
+
+/** Give each host its `instances`. One that names no host is on every agent's host that has its address. */
+function assignInstances(hosts, services) {
+  for (const host of hosts) host.instances = [];
+  const byName = Map.groupBy(hosts, (host) => host.name);
+  const byAddress = Map.groupBy(hosts.filter((host) => host.role !== CATALOG), (host) => host.address);
+  for (const service of services.filter((each) => !each.site)) { // another site may use the same names and addresses
+    for (const instance of service.sorted) {
+      const name = service.key === "system/discovery" ? instance.id : instance.mirror?.node ?? instance.host ?? instance.consul?.node;
+      const found = byName.get(name) ?? (instance.host ? [] : instance.addresses.flatMap((address) => byAddress.get(address) ?? []));
+      for (const host of found) host.instances.push({ service, instance });
+    }
+  }
+  for (const host of hosts) host.critical = criticalOf(host);
 }
 
 export class Hosts {
+  pollMs = 5000;
+  placeholder = "Search hosts …";
   table = new Table($("hosts"), {
-    kind: "host", columns: COLUMNS, cellsOf, stateOf: (agent) => stateOf(agent)[0], open: (agent) => this.#open(agent),
+    kind: "host", columns: COLUMNS, cellsOf, keyOf: (host) => host.name,
+    stateOf: (host) => `${stateOf(host)[0]}${host.critical ? " critical" : ""}`,
   });
   #agent = null;
   #services;
-  #openInstance;
 
   /** `services()` returns all services of the registry. */
-  constructor(services, openInstance) {
+  constructor(services) {
     this.#services = services;
-    this.#openInstance = openInstance;
     $("host-remove").addEventListener("click", () => this.#confirmRemoval(this.#agent));
   }
 
-  /** Load the agents and display those that match every word of `search`, failed ones first. */
-  async read(search) {
-    let agents;
+  /** Load the hosts and display them, failed ones first. */
+  async read() {
+    let hosts;
     try {
-      ({ agents } = await fetchJson("api/v1/agents"));
+      hosts = await fetchHosts();
     } catch (error) {
       return this.table.fail(error);
     }
-    const matches = matching(agents, search, cellsOf).sort((first, second) => (first.status === "alive") - (second.status === "alive"));
-    const alive = agents.filter((agent) => agent.status === "alive").length;
-    const summary = `${alive} of ${many(agents.length, "host")} alive.${matches.length ? "" : " None matches the search."}`;
-    this.table.set(matches, agents.length ? summary : "Hosts are listed once every node has been upgraded.");
+    assignInstances(hosts, this.#services());
+    const agents = hosts.filter((host) => host.role !== CATALOG);
+    const alive = `${count(agents.filter((agent) => agent.status === "alive").length)} of ${many(agents.length, "agent")} alive`;
+    const others = hosts.length > agents.length ? `, and ${many(hosts.length - agents.length, "catalog node")} without an agent` : "";
+    this.table.search(hosts.sort((first, second) => urgencyOf(first) - urgencyOf(second) || ORDER.compare(first.name, second.name)), "host", `${alive}${others}.`);
     if (!$("host-dialog").open) return;
-    this.#draw(agents.find((agent) => agent.name === this.#agent.name));
+    this.#draw(this.table.find(this.#agent.name));
     await this.#loadChecks();
   }
 
-  #open(agent) {
-    this.#draw(agent);
+  fill(name) {
+    const host = this.table.find(name);
+    if (!host) return undefined;
+    this.#draw(host);
     drawChecks($("host-checks"), []);
     setText($("host-checks-note"), "Loading …");
-    $("host-dialog").showModal();
     this.#loadChecks().catch(() => {}); // the next poll tries again
+    return $("host-dialog");
   }
 
   /** `current` is undefined if the displayed agent was removed. */
@@ -95,15 +127,14 @@ export class Hosts {
   }
 
   #drawInstances(agent) {
-    const all = this.#services().flatMap((service) =>
-      service.sorted.filter((instance) => isOnHost(instance, agent)).map((instance) => ({ service, instance })));
+    const all = agent.instances.toSorted((first, second) => (first.instance.status === "ready") - (second.instance.status === "ready"));
     const listed = all.slice(0, INSTANCES_MAX).map(({ service, instance }) =>
       ({ instance, name: service.consulName || service.key.replace(/^default\//, "") }));
     redraw($("host-instances"), listed.map(({ instance, name }) => [name, instance.id, instance.revision]), () => listed.map(({ instance, name }) => {
-      const control = button(printable(name), () => this.#openInstance(instance));
-      control.append(" ", element("span", printable(instance.id)));
-      const item = element("li", control, element("span.status", nameOf(instance.status)));
-      item.dataset.status = instance.status;
+      const control = button(printable(name), () => openInstance(instance));
+      control.append(" ", element("span", printable(instance.consul?.id ?? instance.id)));
+      const item = element("li", control, element("span.status", nameOf(instance)));
+      item.dataset.status = healthOf(instance);
       return item;
     }));
     setText($("host-instances-note"), all.length > INSTANCES_MAX ? `And ${count(all.length - INSTANCES_MAX)} more.` : all.length ? "" : "None.");
@@ -114,7 +145,7 @@ export class Hosts {
     let checks = [];
     let note = "None.";
     try {
-      checks = await fetchJson(`v1/health/node/${encodeURIComponent(name)}?filter=${encodeURIComponent('ServiceID == ""')}`);
+      checks = await fetchJson(`v1/health/node/${encodeURIComponent(name)}?stale&filter=${encodeURIComponent('ServiceID == ""')}`);
     } catch (error) {
       if (!(error instanceof ApiError)) throw error;
       note = `Cannot read the checks: ${printable(error.message, 600)}`;
@@ -128,7 +159,7 @@ export class Hosts {
   #confirmRemoval({ name }) {
     confirmAction({
       title: `Remove ${printable(name)}?`,
-      text: "The host is removed with its node checks and the Consul services of its local clients. If the edge starts again, it registers again without them.",
+      text: "The edge is removed with its node checks and the Consul services of its local clients. The token that it got from “discovery join” is revoked.",
       label: "Remove",
       danger: true,
       run: async () => {

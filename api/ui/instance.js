@@ -4,12 +4,15 @@ import { ApiError, fetchJson, now, pathOf } from "./api.js";
 import { drawChecks } from "./checks.js";
 import { $, button, confirmAction, drawFacts, redraw, showToast } from "./controls.js";
 import { labelOf, reasonOf } from "./events.js";
-import { nameOf, remaining } from "./list.js";
+import { remaining, titleOf } from "./list.js";
+import { stateOf } from "./registry.js";
+import { openDialog } from "./route.js";
 import { outcomeOf } from "./selection.js";
 import { isMirrored, originOf } from "./syncs.js";
 import { clock, element, setText, printable, span } from "./text.js";
 
 const EVENTS = 8;
+const STYLES = { ready: "good", critical: "bad" };
 
 const CHANGED = "The instance has changed in the meantime, so nothing was done. Review it and try again.";
 
@@ -17,16 +20,16 @@ const CHANGED = "The instance has changed in the meantime, so nothing was done. 
 const ACTIONS = {
   drain: {
     label: "Drain",
-    when: (item) => item.status === "ready",
+    when: (item) => stateOf(item) !== "drained",
     text: "The instance is removed from DNS immediately. It stays registered, and open connections are not affected.",
-    done: "is draining and no longer in DNS",
+    done: () => "is draining and no longer in DNS",
     send: (item) => ["PUT", `${pathOf(item)}/status`, { status: "draining" }],
   },
   restore: {
     label: "Return to service",
-    when: (item) => item.status !== "ready",
-    text: "The instance is added to DNS again. A failing check can take it out again.",
-    done: "is back in service",
+    when: canReturn,
+    text: "The instance is added to DNS again, unless a check is critical.",
+    done: ({ status }) => (status === "ready" ? "is back in service" : `is no longer drained, but is still ${status.replace("_", " ")}`),
     send: (item) => ["PUT", `${pathOf(item)}/status`, { status: "ready" }],
   },
   remove: {
@@ -34,21 +37,31 @@ const ACTIONS = {
     danger: true,
     when: () => true,
     text: "The instance is removed from the registry and DNS immediately. If its process is still running, it will register again; drain it instead, or stop it first.",
-    done: "is deregistered",
+    done: () => "is deregistered",
     send: (item) => ["DELETE", pathOf(item)],
   },
 };
 
+/** Return whether an operator can end what keeps an instance out of DNS. That is not so for a check or Consul's maintenance mode. */
+function canReturn(item) {
+  const lacks = (isBlocking) => Boolean(item.results?.checks.every((check) => !isBlocking(check)));
+  if (item.status === "not_ready") return item.consul ? lacks((check) => check.status === "critical") : !item.checks;
+  return item.status === "maintenance" && item.consul ? lacks((check) => check.type === "maintenance") : item.status !== "ready";
+}
+
 /** Apply the action to the displayed instance, identified by its lease or, if it has none, by its revision. */
 async function applyAction(action, item) {
   const [method, path, body] = action.send(item);
-  if (item.lease) return fetchJson(`${path}?lease=${item.lease.id}`, { method, body });
-  if (method === "DELETE") return fetchJson(`${path}?if_revision=${item.revision}`, { method });
-  // A status change has no if_revision. A wrong one in this short window can be undone with another click.
-  const { revision } = await fetchJson(pathOf(item));
-  if (revision !== item.revision) throw new ApiError(412, {});
+  if (method === "DELETE") return fetchJson(`${path}?${item.lease ? `lease=${item.lease.id}` : `if_revision=${item.revision}`}`, { method });
+  // With ?lease=, a status would count as the instance's own and not as an operator's, and there is no if_revision.
+  // A wrong change in this short window can be undone with another click.
+  const current = await fetchJson(pathOf(item));
+  if (item.lease ? current.lease?.id !== item.lease.id : current.revision !== item.revision) throw new ApiError(412, {});
   return fetchJson(path, { method, body });
 }
+
+/** Open the dialog of an instance, or of the one that an event is about. */
+export const openInstance = ({ namespace, service, id }) => openDialog("instance", `${namespace}/${service}/${id}`);
 
 /** The live details of an instance. For a removed instance, its last known details and its events. */
 export class InstanceDialog {
@@ -73,11 +86,12 @@ export class InstanceDialog {
     return this.#dialog.open ? this.#find(this.#item) : undefined;
   }
 
-  /** `item`: an instance, or the event of its failure. */
-  open(item) {
-    this.#item = item;
-    this.#draw(this.#find(item));
-    this.#dialog.showModal();
+  /** Fill and return the dialog. `name` is NAMESPACE/SERVICE/ID. */
+  fill(name) {
+    const [namespace, service = "", id = ""] = name.split("/");
+    this.#item = { namespace, service, id };
+    this.#draw(this.#find(this.#item));
+    return this.#dialog;
   }
 
   /** Redraw after a change. */
@@ -88,10 +102,10 @@ export class InstanceDialog {
   #draw(instance) {
     const item = (this.#item = instance ?? this.#item);
     const gone = !instance;
-    setText($("instance-name"), printable(item.id));
-    setText($("instance-where"), `${item.service} in ${item.namespace}`);
-    setText($("instance-state"), gone ? "is not registered" : stateOf(item));
-    $("instance-state").dataset.state = gone ? "bad" : item.status === "ready" ? "good" : "late";
+    setText($("instance-name"), printable(titleOf(item)));
+    setText($("instance-where"), printable(`${item.service} in ${item.namespace}`));
+    setText($("instance-state"), gone ? "is not registered" : headlineOf(item));
+    $("instance-state").dataset.state = gone ? "bad" : STYLES[stateOf(item)] ?? "late";
     const { checks = [], error = "" } = instance?.results ?? {};
     $("instance-results").hidden = !checks.length && !error;
     drawChecks($("instance-checks"), checks);
@@ -109,21 +123,22 @@ export class InstanceDialog {
     const item = this.#item;
     const { label, text, danger } = action;
     const run = async () => {
-      await applyAction(action, item).catch((error) => {
+      const result = await applyAction(action, item).catch((error) => {
         throw error.status === 412 ? new ApiError(412, { detail: CHANGED }) : error;
       });
       if (action === ACTIONS.remove) this.#dialog.close();
-      showToast(`${printable(item.id)} ${action.done}.`);
+      showToast(`${printable(titleOf(item))} ${action.done(result)}.`);
     };
-    confirmAction({ title: `${label} ${printable(item.id)}?`, text, label, danger, run });
+    confirmAction({ title: `${label} ${printable(titleOf(item))}?`, text, label, danger, run });
   }
 }
 
-function stateOf(item) {
+function headlineOf(item) {
+  const state = { critical: "critical, not ready", warning: "ready with a warning" }[stateOf(item)] ?? item.status;
   const seconds = remaining(item);
-  if (!item.lease) return `${nameOf(item.status)}, no expiry`;
+  if (!item.lease) return `${state}, no expiry`;
   const left = seconds === null ? "" : `; ${span(Math.ceil(seconds))} left`;
-  return `${nameOf(item.status)}, lease TTL ${span(item.lease.ttl)}${left}`;
+  return `${state}, lease TTL ${span(item.lease.ttl)}${left}`;
 }
 
 function checkOf({ type, address, port, path, service, instance, interval }) {
@@ -135,13 +150,14 @@ function factsOf(item, outcome) {
   if (!item.addresses) return [];
   const port = (each) => `${each.port}/${each.protocol}${each.name ? ` ${each.name}` : ""}`;
   const network = (place) => (item.networks?.[place] ? ` on ${item.networks[place]}` : "");
-  const consul = item.results?.consul;
+  const { consul } = item;
   return [
     ["Origin", isMirrored(item) ? [`It is ${originOf(item)}, and can be changed only at its source.`] : []],
     ["Source node", item.mirror?.node ? [item.mirror.node] : []],
     ["Source checks", (item.mirror?.checks ?? []).map((check) => `${check.status}: ${check.name || check.id}`)],
-    ["Consul name", consul ? [consul.service] : []],
+    ["Consul name", consul ? [consul.name] : []],
     ["Consul ID", consul ? [consul.id] : []],
+    ["Instance ID", consul && consul.id !== item.id ? [item.id] : []],
     ["DNS", item.dns],
     ["Address", item.addresses.map((address, place) => address + network(place))],
     ["Host", item.host ? [item.host] : []],

@@ -3,6 +3,7 @@
 import { now } from "./api.js";
 import { problemOf } from "./checks.js";
 import { labelOf, reasonOf } from "./events.js";
+import { stateOf } from "./registry.js";
 import { outcomeOf } from "./selection.js";
 import { originOf } from "./syncs.js";
 import { count, element, setText, printable, span } from "./text.js";
@@ -37,7 +38,11 @@ export function fill(target, row) {
   else fillService(target, row.service);
 }
 
-export const nameOf = (status) => (status === "not_ready" ? "not ready" : status);
+/** Name the state of an instance. */
+export const nameOf = (instance) => (stateOf(instance) === "drained" ? instance.status : stateOf(instance));
+
+/** Return the ID that its users know. The registry derives another one for a Consul ID that is not unique or valid. */
+export const titleOf = ({ id, consul }) => (consul && consul.id !== id ? `${consul.id} · ${consul.node}` : id);
 
 /** Format the first address and port, followed by the number of other ports. */
 export function formatEndpoint(instance) {
@@ -56,10 +61,11 @@ export function remaining(instance) {
 
 function fillInstance(target, instance, service) {
   const [name, address, status, lease, share, location, about] = target.children;
-  setText(name, printable(instance.id));
+  setText(name, printable(titleOf(instance)));
+  name.title = name.textContent;
   setText(address, formatEndpoint(instance));
-  const state = instance.warning && instance.status === "ready" ? "warning" : instance.status;
-  setText(status, nameOf(state));
+  const state = stateOf(instance);
+  setText(status, nameOf(instance));
   const problem = state === "ready" ? "" : printable(problemOf(instance));
   setText(about, problem || printable([originOf(instance), ...instance.tags].filter(Boolean).join(" · "), 120));
   about.title = problem;
@@ -97,10 +103,10 @@ function fillDead(target, event) {
 function fillService(target, service) {
   const [name, address, status] = target.children;
   setText(name.firstChild, service.title);
-  setText(name.lastChild, service.consulName ? service.name : service.namespace === "default" ? "" : service.namespace);
+  setText(name.lastChild, service.namespace === "default" ? "" : service.namespace);
   setText(address, dnsOf(service));
   setText(status, health(service));
-  target.dataset.health = service.ready < service.size || (!service.size && service.missing) ? "some" : "all";
+  target.dataset.health = service.down || service.critical ? "bad" : service.ready < service.size ? "some" : "all";
 }
 
 function dnsOf(service) {
@@ -110,7 +116,7 @@ function dnsOf(service) {
 }
 
 /** Summarize the health of a service. */
-export function health(service) {
+function health(service) {
   const size = service.size;
   if (!size) return service.missing ? "all failed" : service.settings?.type === "external" ? "external" : "no instances";
   return service.ready === size ? `${count(size)} ready` : `${service.ready} of ${size} ready`;

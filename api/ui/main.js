@@ -1,35 +1,38 @@
 // The entry point: state, requests and rendering. Changes are rendered at most once per animation frame.
 
 import { ApiError, fetchJson, node, now, open } from "./api.js";
-import { loadConsulNames, loadResults } from "./checks.js";
+import { Audit } from "./audit.js";
+import { loadResults } from "./checks.js";
 import { Cluster } from "./cluster.js";
-import { $, askForToken, listenToDialogs } from "./controls.js";
-import { InstanceDialog } from "./instance.js";
+import { $, askForToken, drawSignIn, listenToDialogs, showToast } from "./controls.js";
+import { InstanceDialog, openInstance } from "./instance.js";
 import { Events } from "./events.js";
 import { Watch } from "./watch.js";
 import { Hosts } from "./hosts.js";
 import { Keys } from "./keys.js";
 import * as list from "./list.js";
-import { Registry, rowsOf } from "./registry.js";
+import { members, Registry, rowsOf } from "./registry.js";
+import { go, listenToRoute, pageOf, route, syncDialog } from "./route.js";
 import { Rows } from "./rows.js";
 import { drawPolicy, loadSelection } from "./selection.js";
 import * as services from "./services.js";
+import { Sessions } from "./sessions.js";
 import * as status from "./status.js";
 import { loadSites, loadSyncs } from "./syncs.js";
-import { element } from "./text.js";
+import { element, printable } from "./text.js";
 import { Tokens } from "./tokens.js";
 
 const TICK_MS = 1000;
 const SILENT_MS = 40_000; // the node sends a line at least every 15 s, so a connection this quiet is dead
-const PAGES = new Map([["#/hosts", "hosts"], ["#/keys", "keys"], ["#/tokens", "tokens"]]); // any other URL is the page of services
-const PLACEHOLDERS = { services: "Search by name, address, tag …", hosts: "Search hosts …", keys: "Key prefix …", tokens: "Search tokens …" };
+const CLUSTER_MS = 5000;
+const PLACEHOLDER = "Search by name, address, status:critical …";
 const DIALOG_RESULTS_MS = 1500; // how long check results are reused
 const ROW_RESULTS_MS = 5000;
 const SELECTION_PAUSE_MS = 200;
 const SELECTION_PAUSE_FACTOR = 4; // times the duration of the request, to limit the load from a large service
 const LEASES_MAX = 30; // per request, because the names go in the URL
 
-const view = { selected: "", find: "", show: "all" };
+const view = { selected: "", find: "", show: "all", scope: "" };
 // The connection to the node. `at` is the time of its last cluster status.
 const link = { live: false, error: null, lastLineAt: performance.now(), at: 0, unreachable: false };
 
@@ -37,12 +40,15 @@ let registry = new Registry();
 let reloading = null; // the state being reloaded, while the old one is still displayed
 let since = null; // events are loaded up to this revision
 let drawing = false;
+let pageReadAt = 0;
+let pageIsStale = true; // the next read of the page is not merely a poll
+let searching = false; // the current URL comes from typing in the search field
 
 const cluster = new Cluster($("cluster"));
 const events = new Events($("events").querySelector("ol"));
 const serviceOf = (item) => registry.services.get(`${item.namespace}/${item.service}`);
 const dialog = new InstanceDialog(events, serviceOf);
-const pages = { hosts: new Hosts(() => registry.sorted, openInstance), keys: new Keys(), tokens: new Tokens() };
+const pages = { hosts: new Hosts(() => registry.sorted), keys: new Keys(), sessions: new Sessions(), tokens: new Tokens(), audit: new Audit() };
 
 const table = new Rows($("table").querySelector(".scroll"), $("table").querySelector(".space"), {
   make: list.make,
@@ -57,9 +63,10 @@ const index = new Rows($("services").querySelector(".scroll"), $("services").que
 
 // State
 
-let watch = watchOf({});
+let scope = {}; // the namespace or service that is watched, if the token cannot read everything
+let watch = newWatch();
 
-function watchOf(scope) {
+function newWatch() {
   return new Watch(scope, {
     reset: () => {
       reloading = new Registry();
@@ -68,21 +75,26 @@ function watchOf(scope) {
     changed: (lines) => {
       link.lastLineAt = performance.now();
       for (const line of lines) (reloading ?? registry).applyLine(line);
-      if (reloading?.synced) [registry, reloading, since] = [reloading, null, null];
+      if (reloading?.synced) {
+        [registry, reloading, since] = [reloading, null, null];
+        if (route.page === "hosts") reloadPage();
+        syncDialogs();
+      }
       if (registry.synced && lines.some((line) => line.kind !== "progress")) loadEvents();
       draw();
     },
     live: (live, error) => {
       link.lastLineAt = performance.now();
       [link.live, link.error] = [live, error ?? null];
-      if (error instanceof ApiError && error.status === 403 && !scope.service) narrow(scope, error).catch(() => {});
+      if (live && link.unreachable) loadCluster();
+      if (error instanceof ApiError && error.status === 403 && !scope.service) narrow(error).catch(() => {});
       draw();
     },
   });
 }
 
 /** The token cannot read the entire scope, so switch to a namespace or service that it can read. */
-async function narrow(scope, error) {
+async function narrow(error) {
   const { namespace } = scope;
   const found = namespace
     ? (await fetchJson(`api/v1/namespaces/${namespace}/services`)).services.map((service) => `${namespace}/${service.name}`)
@@ -91,27 +103,33 @@ async function narrow(scope, error) {
   const options = found.map((name) => element("option", name));
   if (namespace) [...$("scope").options].find((option) => option.value === namespace).replaceWith(...options);
   else $("scope").replaceChildren(...options);
-  [$("scope").value, $("scope").hidden, $("scope").title] = [found[0], false, error.message];
-  restart(scopeOf(found[0]));
+  $("scope").title = error.message;
+  restart(scopeInUrl(found) ?? found[0]);
 }
 
-function scopeOf(name) {
+/** Return the namespace or service among `names` that contains what the URL refers to. */
+function scopeInUrl(names) {
+  const wanted = route.query.instance || (atServices() && route.path) || route.query.scope;
+  return names.find((name) => `${wanted}/`.startsWith(`${name}/`));
+}
+
+/** Start again with another token, or with the scope NAMESPACE or NAMESPACE/SERVICE. */
+function restart(name = "") {
   const [namespace, service] = name.split("/");
-  return service ? { namespace, service } : { namespace };
-}
-
-/** Start again with another token or scope. */
-function restart(scope = {}) {
   watch.stop();
-  if (!scope.namespace) $("scope").hidden = true;
+  scope = service ? { namespace, service } : namespace ? { namespace } : {};
+  view.scope = $("scope").value = name;
+  if (!name) $("scope").replaceChildren();
+  $("scope").hidden = !name;
   registry = new Registry();
   events.all = [];
   link.error = null;
-  watch = watchOf(scope);
+  watch = newWatch();
   watch.start();
   draw();
+  drawSignIn();
   loadCluster();
-  readPage();
+  reloadPage();
 }
 
 /** Wrap `run` so that calls never overlap. Calls made meanwhile result in one more run. */
@@ -131,7 +149,7 @@ function serialized(run) {
 const loadEvents = serialized(async () => {
   const current = registry;
   try {
-    const response = await open(since === null ? "api/v1/events" : `api/v1/events?since=${since}`);
+    const response = await open(`api/v1/events?${new URLSearchParams(since === null ? scope : { ...scope, since })}`);
     const newEvents = (await response.json()).events;
     if (current !== registry) return loadEvents(); // the state was reloaded and needs all failure events
     if (since === null) events.all = [];
@@ -147,17 +165,34 @@ const loadEvents = serialized(async () => {
 
 const loadCluster = serialized(async () => {
   try {
-    cluster.draw(await fetchJson("api/v1/cluster"));
+    const current = await fetchJson("api/v1/cluster");
+    cluster.draw(current);
+    drawSignIn(current.token);
+    members.ids = new Set(current.members.map((member) => member.id));
     [link.unreachable, link.at] = [false, now()];
     if (since !== null && node.revision > since) loadEvents();
     await loadSyncs();
   } catch (error) {
     link.unreachable = !(error instanceof ApiError);
+    if (error.status === 401) drawSignIn("Invalid token");
   }
   draw();
 });
 
-const readPage = serialized(async () => pages[currentPage()]?.read($("find").value));
+const readPage = serialized(async () => {
+  const [page, { query }, isPoll] = [pages[route.page], route, !pageIsStale];
+  if (!page) return;
+  pageIsStale = false;
+  await page.read(isPoll).finally(() => (pageReadAt = performance.now()));
+  if (query !== route.query || syncDialogs() || page.table.failed) return;
+  showToast(`${printable(query.open)} was not found.`);
+  go({ open: "" }, { replace: true });
+});
+
+function reloadPage() {
+  pageIsStale = true;
+  readPage();
+}
 
 /** Refresh the check results of the instance in the dialog, and of the visible instances that have a problem. */
 const loadChecks = serialized(async () => {
@@ -189,10 +224,6 @@ const loadSelections = serialized(async () => {
   await new Promise((resolve) => setTimeout(resolve, pauseMs));
 });
 
-const loadNames = serialized(async () => {
-  while (await loadConsulNames(registry.sorted)) draw();
-});
-
 /** Refresh the remaining lease times of the visible instances. */
 const loadLeases = serialized(async () => {
   const seen = table.seen.filter((row) => row.instance?.lease).map((row) => row.instance);
@@ -212,15 +243,24 @@ const loadLeases = serialized(async () => {
 
 // User input
 
-function openInstance(item) {
-  dialog.open(item);
-  loadSelections();
-  loadChecks();
+function select(key) {
+  go({}, { path: key });
+  showView("instances");
 }
 
-function select(key) {
-  location.hash = key;
-  showView("instances");
+/** One search is one entry in the browser's history, however many characters it has. */
+function search() {
+  go({ q: $("find").value, after: "" }, { replace: searching });
+  searching = true;
+}
+
+/** Open and close the dialogs as the URL says. Return whether that of the page has its data. */
+function syncDialogs() {
+  const isFound = syncDialog("open", (key) => pages[route.page]?.fill(key));
+  syncDialog("instance", (name) => registry.synced && dialog.fill(name));
+  loadSelections();
+  loadChecks();
+  return isFound;
 }
 
 function showView(name) {
@@ -228,21 +268,29 @@ function showView(name) {
   for (const each of $("views").children) each.ariaPressed = String(each.dataset.view === name);
 }
 
-const pageOf = (hash) => PAGES.get(hash) ?? "services";
-const currentPage = () => pageOf(location.hash);
-const atServices = () => currentPage() === "services";
+const atServices = () => route.page === "services";
 
-function selectedNow() {
-  const page = currentPage();
-  if (document.body.dataset.page !== page) $("find").value = view.find = "";
+/** Return what selects the rows of a route's list. */
+const listOf = ({ path, query }) => JSON.stringify([path, { ...query, open: undefined, instance: undefined }]);
+
+/** Display what the URL says. */
+function navigated(before) {
+  const { page, path, query } = route;
+  searching = false;
   document.body.dataset.page = page;
-  for (const section of document.querySelectorAll("main > section")) section.hidden = pageOf(`#/${section.id}`) !== page;
-  for (const each of $("pages").children) each.ariaCurrent = pageOf(each.hash) === page ? "page" : null;
-  $("find").placeholder = PLACEHOLDERS[page];
-  if (!atServices()) return readPage();
-  view.selected = location.hash.slice(1);
-  showView("instances");
-  table.toTop();
+  for (const section of document.querySelectorAll("main > section")) section.hidden = pageOf(`/${section.id}`) !== page;
+  for (const each of $("pages").children) each.ariaCurrent = pageOf(each.hash.slice(1)) === page ? "page" : null;
+  $("find").placeholder = pages[page]?.placeholder ?? PLACEHOLDER;
+  if ($("find").value !== (query.q ?? "")) $("find").value = query.q ?? "";
+  if (atServices()) Object.assign(view, { selected: path, find: (query.q ?? "").toLowerCase(), show: status.filterOf(query.show) });
+  const wanted = scopeInUrl([...$("scope").options].map((option) => option.value));
+  if (wanted && wanted !== view.scope) restart(wanted);
+  if (path !== before.path) showView("instances");
+  if (listOf(route) !== listOf(before)) (pages[page]?.table ?? table).toTop();
+  if (cluster.status) cluster.draw(cluster.status); // its links include the URL
+  pages[page]?.navigated?.();
+  syncDialogs();
+  reloadPage();
   draw();
 }
 
@@ -265,7 +313,7 @@ function drawNow() {
   $("table").ariaRowCount = String(rows.length + 1);
   const state = status.stateOf(link, registry, cluster);
   status.drawSummary(state, registry, view, state === "lost" ? link.at : null);
-  status.drawNotice(state, { link, registry, cluster });
+  status.drawNotice(state, { error: link.error, registry, cluster });
   status.drawEmpty(rows.length, registry, view);
   events.draw(view.selected, now(), registry.services);
   dialog.update();
@@ -283,11 +331,11 @@ function tick() {
   }
   if (registry.forget(now())) draw();
   // These pages do not depend on the watch, which a token for keys alone cannot open.
-  if (!atServices() && !link.unreachable && !pages[currentPage()].table.denied) readPage();
+  const page = pages[route.page];
+  if (page && !link.unreachable && !page.table.denied && performance.now() - pageReadAt >= page.pollMs) readPage();
   if (!link.live) return;
   loadChecks();
   loadSelections();
-  loadNames();
   if (!atServices()) return;
   table.refresh();
   loadLeases();
@@ -295,25 +343,13 @@ function tick() {
 
 function listen() {
   listenToDialogs(restart);
-  document.addEventListener("close", readPage, true); // a dialog may have changed the list
-  addEventListener("hashchange", selectedNow);
+  document.addEventListener("close", reloadPage, true); // a dialog may have changed the list
   document.addEventListener("visibilitychange", () => (document.hidden ? watch.stop() : (watch.start(), loadCluster())));
-  $("find").addEventListener("input", () => {
-    if (!atServices()) return readPage();
-    view.find = $("find").value.toLowerCase();
-    table.toTop();
-    draw();
-  });
-  $("show").addEventListener("click", ({ target }) => {
-    if (!target.dataset.show) return;
-    view.show = target.dataset.show;
-    for (const each of $("show").children) each.ariaPressed = String(each === target);
-    table.toTop();
-    draw();
-  });
+  $("find").addEventListener("input", search);
+  $("show").addEventListener("click", ({ target }) => target.dataset.show && go({ show: target.dataset.show.replace("all", "") }));
   $("table").querySelector(".scroll").addEventListener("scrollend", loadSelections);
   $("views").addEventListener("click", ({ target }) => target.dataset.view && showView(target.dataset.view));
-  $("scope").addEventListener("change", () => restart(scopeOf($("scope").value)));
+  $("scope").addEventListener("change", () => go({ scope: $("scope").value }, { path: atServices() ? "" : route.path }));
   $("token").addEventListener("click", () => askForToken());
   document.addEventListener("keydown", (event) => {
     if (event.key !== "/" || event.target.matches("input, select") || document.querySelector("dialog[open]")) return;
@@ -323,8 +359,9 @@ function listen() {
 }
 
 listen();
-selectedNow();
+listenToRoute(navigated);
+drawSignIn();
 watch.start();
 loadCluster();
 setInterval(tick, TICK_MS);
-setInterval(() => document.hidden || document.body.dataset.link === "refused" || loadCluster(), 2 * TICK_MS);
+setInterval(() => document.hidden || document.body.dataset.link === "refused" || loadCluster(), CLUSTER_MS);

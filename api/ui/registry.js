@@ -3,25 +3,57 @@
 import { siteOf } from "./syncs.js";
 import { printable } from "./text.js";
 
-export const FAILURES = new Set(["expired", "container_died", "check_failed"]);
+const FAILURES = new Set(["expired", "container_died", "check_failed"]);
 const RETURNS = new Set(["registered", "deregistered", "drained", "revoked"]); // these events show that a failed instance had come back
 const REMEMBERED_MS = 15 * 60_000;
 const VALUE_CHARS = 200; // searchable characters of a metadata value
 
+const STATES = { ready: "ready", not_ready: "critical", draining: "drained", maintenance: "drained" };
+
+/** The IDs of the cluster's nodes; `null` until they are known. */
+export const members = { ids: null };
+
+/** Return whether an event is the end of a node that an operator has removed. */
+export const isRemovedNode = ({ kind, namespace, service, id }) =>
+  kind === "expired" && namespace === "system" && service === "discovery" && members.ids?.has(id) === false;
+
+export const isFailure = (event) => FAILURES.has(event.kind) && !isRemovedNode(event);
+
+/** Return the state of an instance: ready, warning (and still in DNS), critical or drained. */
+export const stateOf = (instance) => (instance.status === "ready" && instance.warning ? "warning" : STATES[instance.status]);
+
+/** The number of instances, in all and by state. `ready` includes those with a warning. */
+class Counts {
+  size = 0;
+  ready = 0;
+  warning = 0;
+  critical = 0;
+  drained = 0;
+
+  /** Count an instance, if there is one, as added (`step` 1) or removed (-1). */
+  count(instance, step) {
+    if (!instance) return;
+    const state = stateOf(instance);
+    this.size += step;
+    this[state] += step;
+    if (state === "warning") this.ready += step;
+  }
+}
+
 /** A service, with its `live` and `dead` (recently failed) instances by ID. */
-class Service {
+class Service extends Counts {
   live = new Map();
   dead = new Map();
   settings = null;
-  ready = 0;
   changes = 0; // counts the lines of the watch
   selection = null; // the last result of its policy
   sites = []; // its instance counts at other sites
   sitesAt = -Infinity;
-  consulName; // the original name if it differs from the label, or ""; undefined until it is loaded
+  consulName = ""; // the original name, if it differs from the label
   #order = null;
 
   constructor(namespace, name) {
+    super();
     this.namespace = namespace;
     this.name = name;
     this.key = `${namespace}/${name}`;
@@ -31,7 +63,7 @@ class Service {
   put(instance) {
     const before = this.live.get(instance.id);
     if (!before) this.#order = null;
-    this.ready += (instance.status === "ready") - (before?.status === "ready");
+    if (instance.consul) this.consulName = instance.consul.name === this.name ? "" : instance.consul.name;
     if (before?.lease?.id === instance.lease?.id) instance.left = before?.left;
     if (before?.status === instance.status && before.results) instance.results = { ...before.results, at: -Infinity };
     this.live.set(instance.id, instance);
@@ -40,7 +72,6 @@ class Service {
 
   remove(id) {
     this.#order = null;
-    this.ready -= this.live.get(id)?.status === "ready";
     this.live.delete(id);
   }
 
@@ -51,7 +82,7 @@ class Service {
 
   /** The events of recently failed instances that have not come back, newest first. */
   get missed() {
-    return [...this.dead.values()].filter((event) => !this.live.has(event.id)).reverse();
+    return [...this.dead.values()].filter((event) => !this.live.has(event.id) && isFailure(event)).reverse();
   }
 
   /** The name that its users know. */
@@ -63,8 +94,14 @@ class Service {
     return this.dead.size && this.missed.length;
   }
 
-  get size() {
-    return this.live.size;
+  /** Whether it should have a ready instance, but has none. */
+  get down() {
+    return !this.ready && Boolean(this.size || this.missing);
+  }
+
+  /** How much attention it needs, from 0 for the most. */
+  get urgency() {
+    return this.down ? 0 : this.critical || this.missing ? 1 : this.warning ? 2 : 3;
   }
 
   get empty() {
@@ -75,10 +112,8 @@ class Service {
 export const ORDER = new Intl.Collator("en", { numeric: true });
 
 /** All services in the watched scope. */
-export class Registry {
+export class Registry extends Counts {
   services = new Map();
-  size = 0;
-  ready = 0;
   synced = false;
   #order = null;
 
@@ -98,13 +133,15 @@ export class Registry {
     if (line.kind === "synced") this.synced = true;
     if (!line.service) return;
     const service = this.service(line.namespace, line.service);
-    const [size, ready] = [service.live.size, service.ready];
+    const before = service.live.get(line.id);
     service.changes += 1;
     if (line.resource === "service") service.settings = line.settings ?? null;
     else if (line.kind === "put") service.put(line.instance);
     else service.remove(line.id);
-    this.size += service.live.size - size;
-    this.ready += service.ready - ready;
+    for (const counts of [service, this]) {
+      counts.count(before, -1);
+      counts.count(line.instance, 1);
+    }
     this.#removeIfEmpty(service);
   }
 
@@ -142,10 +179,11 @@ export class Registry {
       .sort((a, b) => (a.site === b.site ? ORDER.compare(a.key, b.key) : a.site < b.site ? -1 : 1)));
   }
 
-  /** The services by name, with those that have recent failures first. */
+  /** The services by urgency, and then by name. */
   get urgent() {
-    const failing = this.sorted.filter((service) => service.missing);
-    return failing.length ? [...failing, ...this.sorted.filter((service) => !service.missing)] : this.sorted;
+    const groups = [[], [], [], []];
+    for (const service of this.sorted) groups[service.urgency].push(service);
+    return groups.flat();
   }
 
   /** The number of recently failed instances that have not come back. */
@@ -157,34 +195,36 @@ export class Registry {
 }
 
 /** Return the searchable text of an instance or event in lower case. It is built on first use. */
-export function words(item) {
+function words(item) {
   return (item.words ??= [
-    item.namespace, item.service, item.id, item.status ?? "", item.hostname ?? "", item.detail ?? "", item.node ?? "",
-    item.host ?? "", item.locality ?? "", item.mirror?.sync ?? "",
+    item.namespace, item.service, item.id, item.status ?? "", stateOf(item) ?? "", item.hostname ?? "", item.detail ?? "", item.node ?? "",
+    item.host ?? "", item.locality ?? "", item.mirror?.sync ?? "", item.consul?.id ?? "",
     ...(item.addresses ?? []), ...(item.ports ?? []).map((port) => `${port.name ?? ""}:${port.port}`), ...(item.tags ?? []),
     ...Object.entries(item.meta ?? {}).map(([name, value]) => `${name}=${value.slice(0, VALUE_CHARS)}`),
   ].join(" ").toLowerCase());
 }
 
-const FILTERS = {
-  all: { live: () => true, dead: true },
-  unready: { live: (item) => item.status !== "ready", dead: false },
-  dead: { live: () => false, dead: true },
-};
+/** Return whether an instance or event matches a word of the search. `status:` takes the start of a state, or Consul's name for it. */
+function hasTerm(item, term) {
+  if (!term.startsWith("status:")) return words(item).includes(term);
+  const states = item.status ? [item.status, stateOf(item).replace("ready", "passing")] : ["failed"];
+  return states.some((state) => `status:${state}`.startsWith(term));
+}
 
 /**
  * Return the table rows: each service followed by its matching instances.
  *
- * `selected`: the key of one service, or ""; `find`: text in lower case; `show`: a key of FILTERS.
+ * `selected`: the key of one service, or ""; `find`: text in lower case; `show`: all, failed or a state.
  */
 export function rowsOf(registry, { selected, find, show }) {
   const terms = find.split(/\s+/).filter(Boolean);
   const rows = [];
   for (const service of selected ? [registry.services.get(selected)].filter(Boolean) : registry.urgent) {
-    const names = terms.length ? [service.consulName?.toLowerCase(), ...(service.settings?.aliases ?? [])].join(" ") : "";
-    const fits = (item) => terms.every((word) => names.includes(word) || words(item).includes(word));
-    const live = service.sorted.filter((item) => FILTERS[show].live(item) && fits(item));
-    const dead = FILTERS[show].dead && service.dead.size ? service.missed.filter(fits) : [];
+    const names = terms.length ? [service.consulName.toLowerCase(), ...(service.settings?.aliases ?? [])].join(" ") : "";
+    const fits = (item) => terms.every((word) => names.includes(word) || hasTerm(item, word));
+    const live = service.sorted.filter((item) => (show === "all" || show === stateOf(item)) && fits(item));
+    if (service.critical) live.sort((first, second) => (stateOf(second) === "critical") - (stateOf(first) === "critical"));
+    const dead = (show === "all" || show === "failed") && service.dead.size ? service.missed.filter(fits) : [];
     const bare = !service.live.size && !service.dead.size && show === "all" && terms.every((word) => `${service.key} ${names}`.includes(word));
     if (!live.length && !dead.length && !bare) continue;
     rows.push({ key: service.key, service });

@@ -1,6 +1,6 @@
 // The sidebar: each service with its health, for navigating a large registry.
 
-import { element, setText } from "./text.js";
+import { count, element, setText } from "./text.js";
 
 /** Return the rows for all services, or for those that match the search. */
 export function rowsOf(registry, view, found) {
@@ -17,13 +17,13 @@ export function make() {
 export function fill(target, row, selected) {
   const [name, place, died, size] = target.children;
   const { service, registry } = row;
-  const [ready, all] = service ? [service.ready, service.live.size] : [registry.ready, registry.size];
-  const missing = (service ?? registry).missing;
+  const { ready, size: all, critical, warning, missing, down } = service ?? registry;
   target.ariaSelected = String(row.key === selected);
-  target.dataset.state = missing ? "bad" : ready < all ? "late" : all ? "good" : "none";
+  target.dataset.state = missing || critical || down ? "bad" : ready < all || warning ? "late" : all ? "good" : "none";
+  size.classList.toggle("critical", Boolean(service && (critical || down)));
   setText(name, service?.title ?? "All services");
   setText(place, service && service.namespace !== "default" ? service.namespace : "");
-  setText(died, service && missing ? `${missing} failed` : "");
-  setText(size, ready === all ? `${all}` : `${ready}/${all}`);
-  target.title = service ? `${row.key}: ${ready} of ${all} ready` : "";
+  setText(died, service && missing ? `${count(missing)} failed` : "");
+  setText(size, ready === all || !service ? count(all) : `${count(ready)}/${count(all)}`);
+  target.title = service ? `${row.key}: ${ready} of ${all} ready, ${critical} critical` : "";
 }

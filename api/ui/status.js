@@ -1,18 +1,28 @@
 // Status texts: the summary line, the alert, and the explanation of an empty table.
 
 import { ApiError, node } from "./api.js";
-import { $, askForToken, button } from "./controls.js";
-import { clock, count, element, setText, printable } from "./text.js";
+import { $, askForToken, button, link, redraw } from "./controls.js";
+import { clock, count, element, many, setText, printable } from "./text.js";
 
-const EMPTY = { size: 0, ready: 0, missing: 0 };
+const DOWN_NAMED = 3;
+const FILTERS = {
+  all: { label: "All", counter: "size", none: "Nothing" },
+  critical: { label: "Critical", counter: "critical", none: "No instance is critical: nothing" },
+  warning: { label: "Warning", counter: "warning", none: "No check warns: nothing" },
+  drained: { label: "Drained", counter: "drained", none: "No instance is drained: nothing" },
+  failed: { label: "Failed", counter: "missing", none: "No instance failed in the last 15 minutes: nothing" },
+};
 const STATE_LABELS = { refused: "access denied", lost: "disconnected", wait: "connecting", stale: "stale", live: "live" };
 
 const UNAVAILABLE = { refused: "A token is required to view this registry", lost: "The registry cannot be read" };
 
+/** Return the filter with this name, or "all" if there is none. */
+export const filterOf = (name) => (Object.hasOwn(FILTERS, name) ? name : "all");
+
 /** A key of STATE_LABELS. */
-export function stateOf(link, registry, cluster) {
-  if (link.error instanceof ApiError && link.error.isAuthError) return "refused";
-  if (!link.live || link.unreachable) return registry.synced || link.error ? "lost" : "wait";
+export function stateOf({ error, live, unreachable }, registry, cluster) {
+  if (error instanceof ApiError && error.isAuthError) return "refused";
+  if (!live || unreachable) return registry.synced || error ? "lost" : "wait";
   return cluster.leaderless ? "stale" : "live";
 }
 
@@ -21,39 +31,49 @@ const onlyNodes = (registry) => registry.synced && registry.sorted.every((servic
 
 /** `asOf`: the time of the last contact, if the node is unreachable. */
 export function drawSummary(state, registry, view, asOf) {
-  const text = registry.synced ? summary(registry) : UNAVAILABLE[state] ?? "Loading the registry …";
-  setText($("summary"), asOf && registry.synced ? `At ${clock(asOf, asOf)}: ${text}` : text);
-  const { size, ready, missing } = view.selected ? registry.services.get(view.selected) ?? EMPTY : registry;
-  const [all, unready, dead] = $("show").children;
-  setText(all, `All ${count(size)}`);
-  setText(unready, `Not ready ${count(size - ready)}`);
-  setText(dead, `Failed ${count(missing)}`);
-  dead.dataset.some = String(missing > 0);
+  const parts = registry.synced ? summary(registry) : [["", UNAVAILABLE[state] ?? "Loading the registry …"]];
+  if (view.scope && registry.synced) parts[0][1] = `${view.scope}: ${parts[0][1]}`;
+  if (asOf && registry.synced) parts[0][1] = `At ${clock(asOf, asOf)}: ${parts[0][1]}`;
+  redraw($("summary"), parts, () => parts.flatMap(([style, text], place) => [place ? ", " : "", style ? element(`span.${style}`, text) : text]));
+  drawDown(registry.synced ? registry.sorted.filter((service) => service.down) : []);
+  const counts = view.selected ? registry.services.get(view.selected) : registry;
+  for (const control of $("show").children) {
+    const { label, counter } = FILTERS[control.dataset.show];
+    const number = counts?.[counter] ?? 0;
+    setText(control, `${label} ${count(number)}`);
+    [control.dataset.some, control.ariaPressed] = [String(number > 0), String(control.dataset.show === view.show)];
+  }
   const consulName = registry.services.get(view.selected)?.consulName;
   const title = view.selected.replace(/^default\//, "") || "All services";
   setText($("instances-title"), consulName ? `${printable(consulName)} (${title})` : title);
 }
 
+/** Return the parts of the headline, each with its style. */
 function summary(registry) {
-  const { size, ready, missing } = registry;
-  if (onlyNodes(registry) && !missing) return size ? "Only the nodes themselves are registered" : "No instances are registered";
+  const { size, ready, critical, warning, missing } = registry;
+  if (onlyNodes(registry) && !missing) return [["", size ? "Only the nodes themselves are registered" : "No instances are registered"]];
   const all = size === 1 ? "1 instance is ready" : `All ${count(size)} instances are ready`;
-  const text = !size ? "No instance is left" : ready === size ? all : `${count(ready)} of ${count(size)} instances are ready`;
-  return missing ? `${text}, ${count(missing)} failed in the last 15 minutes${emptiedServices(registry)}` : text;
+  return [
+    ["", !size ? "No instance is left" : ready === size ? all : `${count(ready)} of ${many(size, "instance is", "instances are")} ready`],
+    critical && ["bad", `${count(critical)} critical`],
+    warning && ["late", many(warning, "warning")],
+    missing && ["bad", `${count(missing)} failed in the last 15 minutes`],
+  ].filter(Boolean);
 }
 
-/** Name the services that have lost all their instances, which is the most urgent problem. */
-function emptiedServices(registry) {
-  const names = registry.sorted.filter((service) => !service.size && service.missing).map((service) => service.title);
-  const more = names.length > 3 ? ` and ${count(names.length - 3)} more services` : "";
-  return names.length ? `: no instances left in ${names.slice(0, 3).join(", ")}${more}` : "";
+/** Name the services without a ready instance, which is the most urgent problem. */
+function drawDown(services) {
+  const named = services.slice(0, DOWN_NAMED).map(({ key, title, namespace }) => [namespace === "default" ? title : key, `#${key}`]);
+  const more = services.length > DOWN_NAMED ? ` and ${many(services.length - DOWN_NAMED, "more service")}` : "";
+  redraw($("down"), [named, more], () =>
+    (named.length ? [...named.flatMap((each, place) => [place ? ", " : "No ready instance in ", link(...each)]), more] : []));
 }
 
-export function drawNotice(state, { link, registry, cluster }) {
+export function drawNotice(state, { error, registry, cluster }) {
   setText($("live"), STATE_LABELS[state]);
   $("live").dataset.state = document.body.dataset.link = state;
   const parts =
-    state === "refused" ? deniedNotice(link.error) : state === "lost" ? disconnectedNotice(registry, cluster) : [cluster.warning];
+    state === "refused" ? deniedNotice(error) : state === "lost" ? disconnectedNotice(error, registry, cluster) : [cluster.warning];
   const text = parts.map((part) => part.textContent ?? part).join("");
   if ($("notice").textContent !== text) $("notice").replaceChildren(...parts);
   $("notice").hidden = !text;
@@ -63,14 +83,11 @@ function deniedNotice(error) {
   return [`${printable(error.message, 600)} `, button("Enter a token…", () => askForToken(error.message))];
 }
 
-function disconnectedNotice(registry, cluster) {
-  const others = cluster.others.flatMap((member) => {
-    const other = element("a", member.id);
-    other.href = `${member.http}/ui${location.hash}`;
-    return [" ", other];
-  });
+function disconnectedNotice(error, registry, cluster) {
+  const others = cluster.others.flatMap((member) => [" ", link(member.id, `${member.http}/ui${location.hash}`)]);
+  const problem = error instanceof ApiError ? `reports: ${printable(error.message, 600).replace(/\.?$/, ".")}` : "is not responding.";
   const hint = registry.synced ? " Showing the last known state and retrying." : "";
-  return [`${node.id || "The node"} is not responding.${hint}`, ...(others.length ? [" Other nodes:", ...others] : [])];
+  return [`${node.id || "The node"} ${problem}${hint}`, ...(others.length ? [" Other nodes:", ...others] : [])];
 }
 
 /** Explain why there are no rows, or how to register the first service. */
@@ -80,8 +97,7 @@ export function drawEmpty(rows, registry, view) {
   $("table").hidden = registry.synced && !rows;
   if ($("empty").hidden) return;
   if (first) return drawFirstSteps();
-  const none = { all: "Nothing", unready: "All instances are ready: nothing", dead: "No instance failed in the last 15 minutes: nothing" };
-  setText($("empty"), `${none[view.show]} to show${view.find ? ` for “${printable(view.find)}”` : " here"}.`);
+  setText($("empty"), `${FILTERS[view.show].none} to show${view.find ? ` for “${printable(view.find)}”` : " here"}.`);
 }
 
 function drawFirstSteps() {

@@ -1,32 +1,30 @@
-// The table of a page that is loaded by polling: hosts, keys or tokens.
+// The table of a page that is loaded by polling: hosts, keys, sessions, tokens or the audit trail.
 
 import { ApiError } from "./api.js";
-import { redraw, showError } from "./controls.js";
+import { button, redraw, showError } from "./controls.js";
+import { go, openDialog, route } from "./route.js";
 import { Rows } from "./rows.js";
-import { element, printable, setText } from "./text.js";
-
-/** Return the items whose cells contain every word of `search`. */
-export function matching(items, search, cellsOf) {
-  const words = search.toLowerCase().split(/\s+/);
-  return items.filter((item) => {
-    const text = cellsOf(item).join(" ").toLowerCase();
-    return words.every((word) => text.includes(word));
-  });
-}
+import { element, many, printable, setText } from "./text.js";
 
 export class Table {
   #rows;
   #grid;
   #summary;
+  #cellsOf;
   #keyOf;
-  /** Whether the last read lacked a permission. Polling pauses until the token or the search changes. */
+  #all = [];
+  #pager;
+  #next = "";
+  #previous = new Map(); // the start of a page of the list -> the start of the one before it
+  /** Whether the last read lacked a permission. Polling pauses until the token or the URL changes. */
   denied = false;
+  failed = false;
 
   /**
    * `kind` is the class of a row, and `columns` maps the class of each cell to its heading. `cellsOf(item)` returns the
-   * texts of a row, the first of which is unique. `stateOf(item)` is good, late or bad.
+   * texts of a row, and `keyOf(item)` its name in the URL. `stateOf(item)` is good, late, bad or another style.
    */
-  constructor(section, { kind, columns, cellsOf, stateOf = () => "", open }) {
+  constructor(section, { kind, columns, cellsOf, keyOf, stateOf = () => "", open = (item) => openDialog("open", keyOf(item)) }) {
     const withRole = (role, node) => Object.assign(node, { role });
     const cells = Object.entries(columns);
     const head = withRole("row", element("div.head", ...cells.map(([name, text]) => withRole("columnheader", element(`span.${name}`, text)))));
@@ -34,10 +32,11 @@ export class Table {
     const scroller = element("div.scroll", space);
     this.#grid = withRole("grid", element("div.table", head, scroller));
     this.#grid.setAttribute("aria-labelledby", `${section.id}-title`);
-    this.#grid.hidden = true;
-    section.append(this.#grid);
+    this.#pager = element("div.pager", button("Previous", () => this.#turnBack()), button("Next", () => this.#turn()));
+    this.#grid.hidden = this.#pager.hidden = true;
+    section.append(this.#grid, this.#pager);
     this.#summary = section.querySelector(".summary");
-    this.#keyOf = (item) => cellsOf(item)[0];
+    [this.#cellsOf, this.#keyOf] = [cellsOf, keyOf];
     this.#rows = new Rows(scroller, space, {
       make: () => withRole("row", element(`div.line.${kind}`, ...cells.map(([name], place) =>
         withRole(place ? "gridcell" : "rowheader", element(`span.${name}`))))),
@@ -49,18 +48,38 @@ export class Table {
     });
   }
 
-  /** Display the items, and a line of text above them. */
-  set(items, summary) {
-    this.denied = false;
-    this.#draw(items);
-    redraw(this.#summary, summary, () => (summary ? [summary] : []));
+  /** Display the items below a summary of texts and links. `next` is the start of the following page, if there is one. */
+  set(items, summary, next = "") {
+    this.denied = this.failed = false;
+    this.#draw(items, next);
+    redraw(this.#summary, summary.map((part) => part.textContent ?? part), () => summary.filter(Boolean));
+  }
+
+  /** Display the items whose cells contain every word of the search. `noun` names one of them. */
+  search(all, noun, summary = `${many(all.length, noun)}.`) {
+    const words = (route.query.q ?? "").toLowerCase().split(/\s+/);
+    const matches = all.filter((item) => {
+      const text = this.#cellsOf(item).join(" ").toLowerCase();
+      return words.every((word) => text.includes(word));
+    });
+    this.set(matches, all.length ? [summary, matches.length ? "" : " None matches the search."] : [`There are no ${noun}s.`]);
+    this.#all = all;
+  }
+
+  /** Return the item with this key from the last read, even if the search hides it. */
+  find(key) {
+    return this.#all.find((item) => this.#keyOf(item) === key);
+  }
+
+  toTop() {
+    this.#rows.toTop();
   }
 
   /** Display the error of a read in place of the items. Without a response, the last known items stay. */
   fail(error, advice = "") {
     if (!(error instanceof ApiError)) throw error;
-    this.denied = error.isAuthError;
-    this.#draw([]);
+    [this.denied, this.failed] = [error.isAuthError, true];
+    this.#draw([], "");
     redraw(this.#summary, [error.message], () => {
       const text = element("span.error");
       showError(text, error);
@@ -68,9 +87,26 @@ export class Table {
     });
   }
 
-  #draw(items) {
+  #draw(items, next) {
+    [this.#all, this.#next] = [items, next];
     this.#grid.hidden = !items.length;
     this.#grid.ariaRowCount = String(items.length + 1);
     this.#rows.set(items.map((item) => ({ key: this.#keyOf(item), item })));
+    const { after } = route.query;
+    const [back, forward] = this.#pager.children;
+    this.#pager.hidden = !after && !next;
+    setText(back, !after || this.#previous.has(after) ? "Previous" : "First page");
+    [back.ariaDisabled, forward.ariaDisabled] = [after ? null : "true", next ? null : "true"];
+  }
+
+  #turn() {
+    const { after = "" } = route.query;
+    if (!this.#next || this.#next === after) return;
+    this.#previous.set(this.#next, after);
+    go({ after: this.#next });
+  }
+
+  #turnBack() {
+    go({ after: this.#previous.get(route.query.after) });
   }
 }

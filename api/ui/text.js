@@ -40,6 +40,9 @@ export function span(seconds) {
   return rounded < 172_800 ? `${Math.round(rounded / 3600)} h` : `${Math.round(rounded / 86_400)} d`;
 }
 
+/** Format an RFC 3339 time in UTC, to the minute or the second. */
+export const dateOf = (time, withSeconds = false) => `${time.slice(0, 10)} ${time.slice(11, withSeconds ? 19 : 16)} UTC`;
+
 const TIME = new Intl.DateTimeFormat("en-GB", { hour: "2-digit", minute: "2-digit", second: "2-digit" });
 const DAY = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short", hour: "2-digit", minute: "2-digit" });
 

@@ -1,18 +1,22 @@
 // The page of tokens: list, create and revoke. A new secret exists only in its dialog, until that is closed.
 
 import { fetchJson, now } from "./api.js";
-import { $, confirmAction, drawFacts, protect, showToast, submit } from "./controls.js";
-import { matching, Table } from "./table.js";
-import { many, printable, setText, span } from "./text.js";
+import { $, confirmAction, drawDetails, protect, showToast, submit } from "./controls.js";
+import { Table } from "./table.js";
+import { dateOf, many, printable, setText, span } from "./text.js";
 
-const COLUMNS = { name: "Token", rules: "Rules", created: "Created", state: "Expires" };
-const SOON_S = 7 * 86_400;
+const COLUMNS = { name: "Token", rules: "Rules", creator: "Created by", created: "Created", state: "Expires" };
 
-const secondsLeft = (item) => (item.expires ? (Date.parse(item.expires) - now()) / 1000 : Infinity);
-const stateOf = (item) => (secondsLeft(item) <= 0 ? "bad" : secondsLeft(item) < SOON_S ? "late" : "good");
-const expiryOf = (item) => (!item.expires ? "never" : secondsLeft(item) <= 0 ? "expired" : `in ${span(secondsLeft(item))}`);
-const dateOf = (time) => `${time.slice(0, 10)} ${time.slice(11, 16)} UTC`;
-const cellsOf = (item) => [item.name, item.allow.join(" · "), dateOf(item.created), expiryOf(item)];
+const secondsTo = (time) => (Date.parse(time) - now()) / 1000;
+const inTime = (time) => (!time ? "never" : secondsTo(time) <= 0 ? "expired" : `in ${span(secondsTo(time))}`);
+const oldSecretsOf = (item) => (item.old_secrets ?? []).filter((secret) => secondsTo(secret.expires) > 0);
+const stateOf = (item) => (inTime(item.expires) === "expired" ? "bad" : item.state === "expiring" || oldSecretsOf(item).length ? "late" : "good");
+
+function cellsOf(item) {
+  const overlaps = oldSecretsOf(item).map((secret) => `old secret ${inTime(secret.expires)}`);
+  const expiry = [item.state === "expiring" ? `soon, ${inTime(item.expires)}` : inTime(item.expires), ...overlaps].join(" · ");
+  return [item.name, item.allow.join(" · "), item.creator ?? "", dateOf(item.created), expiry];
+}
 
 async function fetchTokens() {
   const all = [];
@@ -25,11 +29,11 @@ async function fetchTokens() {
 }
 
 export class Tokens {
-  table = new Table($("tokens"), { kind: "token", columns: COLUMNS, cellsOf, stateOf, open: (item) => this.#open(item) });
-  #item = null;
+  pollMs = 30_000;
+  placeholder = "Search tokens …";
+  table = new Table($("tokens"), { kind: "token", columns: COLUMNS, cellsOf, stateOf, keyOf: (item) => item.name });
 
   constructor() {
-    $("token-revoke").addEventListener("click", () => this.#confirmRevocation(this.#item));
     $("tokens-new").addEventListener("click", () => {
       $("create-form").reset();
       setText($("create-error"), "");
@@ -47,12 +51,12 @@ export class Tokens {
     });
   }
 
-  /** Load the tokens and display those that match every word of `search`. */
-  async read(search) {
+  /** Load the tokens and display them, those that need attention first. */
+  async read() {
     try {
-      const all = await fetchTokens();
-      const matches = matching(all, search, cellsOf);
-      this.table.set(matches, all.length ? `${many(all.length, "token")}.${matches.length ? "" : " None matches the search."}` : "There are no tokens.");
+      const all = (await fetchTokens()).sort((first, second) => (stateOf(first) === "good") - (stateOf(second) === "good"));
+      const expiring = all.filter((item) => item.state === "expiring").length;
+      this.table.search(all, "token", `${many(all.length, "token")}.${expiring ? ` ${many(expiring, "expires", "expire")} soon.` : ""}`);
     } catch (error) {
       this.table.fail(error, "Managing tokens needs a token with the rule “operate”.");
     } finally {
@@ -60,15 +64,15 @@ export class Tokens {
     }
   }
 
-  #open(item) {
-    this.#item = item;
-    setText($("details-name"), printable(item.name));
-    drawFacts($("details-facts"), [
+  fill(name) {
+    const item = this.table.find(name);
+    const when = (time) => (time ? `${dateOf(time)} (${inTime(time)})` : "never");
+    return item && drawDetails(name, [
       ["Rules", item.allow],
-      ["Created", [dateOf(item.created)]],
-      ["Expires", [item.expires ? `${dateOf(item.expires)} (${expiryOf(item)})` : "never"]],
-    ]);
-    $("details-dialog").showModal();
+      ["Created", [`${dateOf(item.created)}${item.creator ? ` by ${item.creator}` : ""}`]],
+      ["Expires", [when(item.expires)]],
+      ["Old secrets", oldSecretsOf(item).map((secret) => `Valid until ${when(secret.expires)}`)],
+    ], { action: ["Revoke…", () => this.#confirmRevocation(item)] });
   }
 
   #confirmRevocation({ name }) {

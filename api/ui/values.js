@@ -7,7 +7,7 @@ import { count, printableLines } from "./text.js";
 
 export const VALUE_BYTES_MAX = 512 * 1024;
 const CONSUL = "consul/";
-const CONSUL_KV = "consul/kv/";
+export const CONSUL_KV = "consul/kv/";
 const PREVIEW_CHARS = 20_000;
 const HEX_BYTES = 2048; // displayed of a binary value
 const BOM = "\ufeff";
@@ -20,8 +20,20 @@ const DEFAULT_HEADER = '{"flags":0,"lock_index":0,"session":""}\n';
 /** Whether a key is one of the daemon's own records. */
 export const isInternal = (key) => key.startsWith(CONSUL) && !key.startsWith(CONSUL_KV);
 
-/** Return the stored name of a new key. The Consul API escapes percent signs. */
-export const storedName = (key) => (key.startsWith(CONSUL_KV) ? key.replace(/%(?!25|2F|00|2E)/g, "%25") : key);
+const escape = (text) => text.replace(/[%\0]/g, encodeURIComponent);
+const escapeSegment = (text) => (text === "." || text === ".." ? `%2E${text.slice(1)}` : escape(text));
+
+/** Return the stored name of a Consul key, by the rules of `names.py`. */
+export const consulKey = (name) => CONSUL_KV + name.split("/").map(escapeSegment).join("/");
+
+/** Return the stored form of a prefix of Consul keys. Its last segment is incomplete, so dots in it stay. */
+export const consulPrefix = (prefix) => consulKey(`${prefix}x`).slice(0, -1);
+
+/** Return the name by which the clients of a stored key know it. */
+export const nameOf = (key) => (key.startsWith(CONSUL_KV) ? key.slice(CONSUL_KV.length).replace(/%(25|2F|00|2E)/g, decodeURIComponent) : key);
+
+/** Return the stored name of a new native key. Under the prefix of the Consul API, percent signs are escaped. */
+export const nativeKey = (key) => (key.startsWith(CONSUL_KV) ? key.replace(/%(?!25|2F|00|2E)/g, "%25") : key);
 
 export const formatSize = (bytes) => (bytes === 1 ? "1 byte" : bytes < 2048 ? `${count(bytes)} bytes` : `${count(Math.round(bytes / 1024))} KiB`);
 
@@ -49,10 +61,10 @@ function headerOf(binary) {
   return { line, flags, session: fields.session };
 }
 
-/** Return the size of a listed key's value in bytes, without a Consul header. */
-export function sizeOf({ key, value_base64: base64 }) {
-  const stored = (base64.length * 3) / 4 - (base64.endsWith("==") ? 2 : base64.endsWith("=") ? 1 : 0);
-  return stored - (key.startsWith(CONSUL_KV) ? headerOf(atob(base64.slice(0, 400)))?.line.length ?? 0 : 0);
+/** Return the `size` without a Consul header, and the `session` with the lock, of a key that is listed with the start of its value. */
+export function summaryOf(item) {
+  const header = item.key.startsWith(CONSUL_KV) ? headerOf(atob(item.value_base64)) : null;
+  return { size: item.size - (header?.line.length ?? 0), session: header?.session };
 }
 
 /**
@@ -82,10 +94,12 @@ const formatted = (text, { bom, crlf }) => (bom ? BOM : "") + (crlf ? text.repla
 /** Return the bytes of an edited value. */
 export const encode = (text, format) => encoder.encode(formatted(text, format));
 
+export const toBase64 = (bytes, start = "") => btoa(start + Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""));
+
 /** Return the stored form in base64. A Consul key always gets a header, so that its first line is never taken for one. */
 export function storedValue(key, bytes, header) {
   const line = key.startsWith(CONSUL_KV) ? header?.line ?? DEFAULT_HEADER : "";
-  return btoa(line + Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""));
+  return toBase64(bytes, line);
 }
 
 /** Return the start of a decoded value for display: text with invisible characters escaped, or hexadecimal. */

@@ -66,7 +66,7 @@ export class Watch {
         error = thrown;
       }
       if (signal.aborted) return;
-      if (error instanceof ApiError && error.status === 410) {
+      if (error instanceof ApiError && error.status === 410 && this.#since !== null) {
         this.#since = null;
         continue;
       }
@@ -78,7 +78,7 @@ export class Watch {
   }
 
   async #once(signal) {
-    const query = new URLSearchParams(this.#scope);
+    const query = new URLSearchParams({ ...this.#scope, consul: true });
     if (this.#since !== null) {
       query.set("since", this.#since);
       query.set("history", this.#history);

@@ -20,7 +20,7 @@ from discovery.model import Instance, Port
 from discovery.store import Store
 from discovery.store.snapshot import backup
 from harness.cluster.measuring import also_measured
-from harness.cluster.nodes import Node, running_node
+from harness.cluster.nodes import Cluster, Node, running_node
 from harness.cluster.processes import freeze
 from harness.cluster.requirements import require_npm
 from harness.waiting import eventually
@@ -121,10 +121,12 @@ def test_drain_and_deregister_require_confirmation(page: Any, node: Node) -> Non
     page.get_by_role("button", name="Drain…").click()
     page.get_by_role("button", name="Drain", exact=True).click()
     page.locator("#toast", has_text="web-0 is draining").wait_for()
+    lease = response.json()["lease"]["id"]  # the instance's own client cannot end an operator's drain
+    node.request("PUT", f"namespaces/default/services/web/instances/web-0/status?lease={lease}", {"status": "ready"})
     assert node.query("web.default").addresses == []
     page.get_by_role("button", name="Return to service…").click()
     page.get_by_role("button", name="Return to service", exact=True).click()
-    page.get_by_role("button", name="Drain…").wait_for()
+    page.locator("#instance-state[data-state=good]").wait_for()
     assert node.query("web.default").addresses == ["127.0.0.1"]
     page.get_by_role("button", name="Deregister…").click()
     page.get_by_role("button", name="Deregister", exact=True).click()
@@ -180,6 +182,47 @@ def ui_status(page: Any, cluster: dict[str, Any], stale_ms: int) -> list[str]:
         [status, stale_ms],
     )
     return result
+
+
+def test_services_are_sorted_and_counted_by_health(page: Any) -> None:
+    result = page.evaluate("""async () => {
+        const { members, Registry, rowsOf } = await import("/ui/registry.js");
+        const registry = new Registry();
+        const put = (service, id, status, warning) =>
+            registry.applyLine({ kind: "put", namespace: "n", service, id, instance: { id, status, warning } });
+        for (const service of "abcd") put(service, "0", "not_ready");
+        for (const service of "abcd") put(service, "0", "ready", service === "b");
+        put("a", "1", "draining");
+        put("c", "1", "not_ready");
+        put("e", "0", "not_ready");
+        put("d", "1", "not_ready");
+        registry.applyLine({ kind: "delete", namespace: "n", service: "d", id: "1" });
+        members.ids = new Set(["n2"]);
+        const expiry = { kind: "expired", namespace: "system", service: "discovery", time: "2000-01-01" };
+        for (const id of ["n2", "removed"]) registry.applyEvent({ ...expiry, id }, 0);
+        const { size, ready, warning, critical, drained, missing } = registry;
+        const found = (find) => rowsOf(registry, { find, show: "all" }).filter((row) => row.instance).length;
+        return {
+            order: registry.urgent.map((service) => service.name),
+            counts: [size, ready, warning, critical, drained, missing],
+            found: ["status:critical", "status:passing", "status:ready", "us"].map(found),
+        };
+    }""")
+    assert result["order"] == ["e", "discovery", "c", "b", "a", "d"]
+    assert (result["counts"], result["found"]) == ([7, 4, 1, 2, 1, 1], [2, 3, 4, 0])
+
+
+@pytest.mark.long
+def test_removed_node_is_no_failure(blank_page: Any, cluster: Cluster) -> None:
+    page, leader, lost = blank_page, cluster.leader(), cluster.followers()[0]
+    page.goto(f"{leader.url}/ui")
+    row(page, lost.id).wait_for()
+    lost.kill()
+    page.locator("#summary", has_text="1 failed").wait_for(timeout=2 * WAIT_MS)
+    assert leader.request("DELETE", f"cluster/members/{lost.id}").status == 204
+    page.locator("#summary", has_text="failed").wait_for(state="detached")
+    assert page.locator("#table .dead, #events .failure").count() == 0
+    page.goto("about:blank")
 
 
 def test_active_brake_is_reported_but_not_as_stale(page: Any) -> None:
@@ -261,7 +304,7 @@ def test_hostile_keys_and_values_are_rendered_as_text(page: Any, node: Node) -> 
     page.locator("#key-value", has_text="00 01 02 03").wait_for()
     page.keyboard.press("Escape")
     page.locator("#find").fill("../../healthz")
-    page.locator("#keys-none", has_text="No key starts with").wait_for()
+    page.locator("#keys-summary", has_text="No key starts with").wait_for()
     assert page.evaluate("document.querySelectorAll('main img, dialog img').length") == 0
     page.get_by_role("link", name="Services").click()
     page.locator("#table .row").first.wait_for()
@@ -454,5 +497,10 @@ def test_token_prompt_names_the_missing_permission(blank_page: Any, tmp_path: Pa
         page.keyboard.press("Escape")
         row(page, "db-0").wait_for(state="detached")
         assert page.evaluate("localStorage.length + document.cookie.length") == 0
+        page.locator("#token", has_text="owner").click()
+        use(node.create_token("two", "read:shop/db", "read:shop/web"))
+        page.locator("#summary", has_text="shop/db: 1 instance is ready").wait_for()
+        page.goto(f"{node.url}/ui#shop/web")  # a link selects the scope
+        page.locator("#down", has_text="No ready instance in shop/web").wait_for()
         page.goto("about:blank")
     page.expected_errors.append("Failed to load resource: the server responded")

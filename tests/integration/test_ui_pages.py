@@ -1,4 +1,4 @@
-"""Hosts, tokens, check results and the key editor of the web UI, in a real Chromium."""
+"""Hosts, keys, sessions, tokens, the audit trail and check results of the web UI, in a real Chromium."""
 
 from __future__ import annotations
 
@@ -53,7 +53,12 @@ def forgive(page: Any, *statuses: int) -> None:
 def open_key(page: Any, server: Node, key: str) -> None:
     page.goto(f"{server.url}/ui#/keys")
     page.locator("#find").fill(key)
-    page.locator("#keys .key").get_by_text(key, exact=True).click()
+    page.locator("#keys .key").get_by_text(key.rpartition("/")[2], exact=True).click()
+    page.locator("#key-facts", has_text="revision").wait_for()
+
+
+def wait_for_texts(locator: Any, *expected: str) -> None:
+    eventually(lambda: locator.all_inner_texts() == list(expected), 30, f"the texts {expected}")
 
 
 def edit_key(page: Any, server: Node, key: str, text: str) -> None:
@@ -79,8 +84,7 @@ def value(node: Node, key: str) -> bytes:
 
 
 def shares(page: Any, *expected: str) -> None:
-    cells = page.locator("#table .instance .share")
-    eventually(lambda: cells.all_inner_texts() == list(expected), 30, f"the shares {expected}")
+    wait_for_texts(page.locator("#table .instance .share"), *expected)
 
 
 def test_selection_is_displayed_and_follows_changes(page: Any, node: Node, audit: Audit) -> None:
@@ -148,7 +152,7 @@ def test_failover_syncs_and_mirrored_instances_are_displayed(page: Any, node: No
 def test_key_is_created_edited_and_deleted_through_an_edge(page: Any, node: Node, edge: Edge, audit: Audit) -> None:
     node.request("PUT", "kv/app/limits", b"{}")
     key, path = f"app/{MARKUP} 100%?#", "app/%3Cimg%20src=x%20onerror=alert(1)%3E%20100%25%3F%23"
-    page.goto(f"{edge.url}/ui#/keys")
+    page.goto(f"{edge.url}/ui#/keys?q=app/")
     click(page, "New key…")
     page.get_by_label("Name").first.fill(key)
     page.locator("#key-text").fill(f"Zürich\n{HOSTILE}")
@@ -158,7 +162,7 @@ def test_key_is_created_edited_and_deleted_through_an_edge(page: Any, node: Node
     page.locator("#keys .key", has_text=MARKUP).wait_for()
     audit("keys")
     page.locator("#keys .key", has_text=MARKUP).click()
-    assert page.locator("#key-value").inner_text() == f"Zürich\n{ESCAPED}"
+    wait_for_texts(page.locator("#key-value"), f"Zürich\n{ESCAPED}")
     audit("key")
     click(page, "Edit")
     page.locator("#key-text").fill("")
@@ -250,23 +254,86 @@ def test_edit_keeps_the_lease_and_reports_its_end(page: Any, node: Node) -> None
 def test_edit_keeps_the_flags_and_lock_of_a_consul_key(page: Any, node: Node) -> None:
     session, flags = node.request("PUT", "/v1/session/create", {}).json()["ID"], 2**64 - 1
     assert node.request("PUT", f"/v1/kv/leader?acquire={session}&flags={flags}", b"a").json() is True
-    edit_key(page, node, "consul/kv/leader", "b")
+    edit_key(page, node, "leader", "b")
     assert page.locator("#key-text").input_value() == "ab"
-    assert f"Consul flags {flags} · locked by session {session}" in page.locator("#key-facts").inner_text()
+    assert f"Consul flags {flags}" in page.locator("#key-facts").inner_text()
     save(page)
     [entry] = node.request("GET", "/v1/kv/leader").json()
     assert (entry["Flags"], entry["Session"], entry["LockIndex"]) == (flags, session, 1)
     assert base64.b64decode(entry["Value"]) == b"ab"
+    page.locator("#keys .key", has_text="locked").click()
+    page.locator("#key-lock").get_by_role("link", name=session).click()
+    page.locator("#details-facts").get_by_role("link", name="leader").wait_for()
+    click(page, "Destroy…")
+    click(page, "Destroy")
+    page.locator("#sessions-summary", has_text="There are no sessions").wait_for()
+    assert "Session" not in node.request("GET", "/v1/kv/leader").json()[0]
 
 
 def test_new_consul_key_is_read_back_exactly(page: Any, node: Node) -> None:
     text = '{"flags":7,"lock_index":0,"session":""}\nrest'
     page.goto(f"{node.url}/ui#/keys")
     click(page, "New key…")
-    page.locator("#key-field").fill("consul/kv/50%off")
+    page.locator("#key-field").fill("50%25off")
+    page.locator("#key-api").select_option("Consul")
     page.locator("#key-text").fill(text)
     save(page)
-    assert node.request("GET", "/v1/kv/50%25off?raw").body == text.encode()
+    assert node.request("GET", "/v1/kv/50%2525off?raw").body == text.encode()
+
+
+def test_folders_of_both_apis_are_paged_and_in_the_url(page: Any, node: Node) -> None:
+    stored = [f"{'consul/kv/' * (number % 2)}tree/many/{number:03}" for number in range(410)]
+    stored += ["tree/same", "consul/kv/tree/same", "consul/kv/tree/50%25 &+/#?", "consul/check/web/x"]
+    for start in range(0, len(stored), 100):
+        puts = [{"put": {"key": key, "value_base64": "eA=="}} for key in stored[start : start + 100]]
+        assert node.request("POST", "txn", {"then": puts}).status == 200
+    names = page.locator("#keys .key .name")
+    page.goto(f"{node.url}/ui#/keys")
+    page.locator("#keys-summary", has_text="Internal records: consul/").wait_for()
+    assert "consul/" not in names.all_inner_texts()
+    names.get_by_text("tree/").click()
+    wait_for_texts(names, "50% &+/", "many/", "same", "same")
+    assert page.locator("#keys .key .api").all_inner_texts() == ["Consul", "native, Consul", "native", "Consul"]
+    names.get_by_text("many/").click()
+    names.get_by_text("000").click()
+    page.locator("#key-name", has_text="tree/many/000").wait_for()
+    page.go_back()
+    page.locator("#key-dialog").wait_for(state="hidden")
+    page.locator("#keys [tabindex='0']").press("End")
+    names.get_by_text("398").wait_for()
+    click(page, "Next")
+    wait_for_texts(names, *map(str, range(399, 410)))
+    page.go_back()
+    page.go_back()
+    names.get_by_text("50%").click()
+    names.get_by_text("#?").click()
+    page.reload()
+    wait_for_texts(page.locator("#key-name, #key-value"), "tree/50% &+/#?", "x")
+    assert page.locator("#find").input_value() == "tree/50% &+/"
+
+
+@pytest.mark.long
+def test_back_keeps_unsaved_text_and_dead_links_say_so(page: Any, node: Node) -> None:
+    node.request("PUT", "kv/draft", b"a")
+    edit_key(page, node, "draft", "b")
+    page.go_back()
+    page.locator("#key-error", has_text="unsaved changes").wait_for()
+    save(page)
+    assert value(node, "draft") == b"ab"
+    page.goto(f"{node.url}/ui#/keys?open=gone")
+    page.locator("#key-status", has_text="no such key").wait_for()
+    page.goto(f"{node.url}/ui#/sessions?open=gone")
+    page.locator("#toast", has_text="gone was not found").wait_for()
+    forgive(page, 404)
+
+
+@pytest.mark.long
+def test_holder_of_a_native_lock_is_marked(page: Any, node: Node) -> None:
+    leases = sorted((node.request("POST", "leases", {"ttl": 3600}).json()["id"] for _ in range(2)), reverse=True)
+    for lease in leases:
+        node.request("PUT", f"kv/locks/job/{lease}?lease={lease}", b"")
+    page.goto(f"{node.url}/ui#/keys?q=locks/job/")
+    wait_for_texts(page.locator("#keys .key .note"), "waits for the lock · on a lease", "holds the lock · on a lease")
 
 
 def test_conflict_keeps_the_text_and_shows_the_current_value(page: Any, node: Node, audit: Audit) -> None:
@@ -350,6 +417,29 @@ def test_token_is_created_shown_once_and_revoked_through_an_edge(
     forgive(page, 400)
 
 
+def test_audit_trail_is_filtered_and_paged_through_an_edge(page: Any, node: Node, edge: Edge) -> None:
+    puts = [{"put": {"key": f"trail/{number:03}", "value_base64": ""}} for number in range(101)]
+    node.request("POST", "txn", {"then": puts})
+    node.request("PUT", "/v1/kv/trail/%3Cimg%20src=x%20onerror=alert(1)%3E", b"secret")
+    names = page.locator("#audit .record .name")
+    page.goto(f"{edge.url}/ui#/audit?q=trail/")
+    names.first.click()
+    page.locator("#details-facts", has_text=f"trail/{MARKUP}").wait_for()
+    page.keyboard.press("Escape")
+    assert "10,000" in page.locator("#audit-summary").inner_text()
+    click(page, "Next")
+    wait_for_texts(names, "trail/001", "trail/000")
+    for label, text in (("Who", "nobody"), ("Since", "2999-01-01T00:00"), ("Until", "2000-01-01T00:00")):
+        page.get_by_label(label).fill(text)
+        page.get_by_label(label).blur()
+        page.locator("#audit-summary", has_text="No record matches").wait_for()
+        page.go_back()
+        wait_for_texts(names, "trail/001", "trail/000")
+        assert page.get_by_label(label).input_value() == ""
+    page.get_by_label("Kind").select_option("token")
+    page.locator("#audit-summary", has_text="No record matches").wait_for()
+
+
 def test_pages_name_the_missing_permission(page: Any, tmp_path: Path, audit: Audit) -> None:
 
     def use(token: str) -> None:
@@ -367,14 +457,16 @@ def test_pages_name_the_missing_permission(page: Any, tmp_path: Path, audit: Aud
         audit("tokens-denied")
         page.locator("#tokens-summary").get_by_role("button").click()
         use(reader["token"])
+        wait_for_texts(page.locator("#token"), "app")
         edit_key(page, node, "app/a", "2")
         node.request("PUT", "kv/app/ab", b"", headers=headers)
-        page.locator("#keys .key", has_text="app/ab").wait_for()  # the list is live although the watch is refused
+        page.locator("#keys .key", has_text="ab").wait_for()  # the list is live although the watch is refused
         click(page, "Save")
         page.locator("#key-error", has_text="does not have permission").get_by_role("button").click()
         use(operator)
         save(page)
         assert node.request("GET", "kv/app/a", headers=headers).body == b"12"
+        assert page.locator("#token").inner_text() == operator.partition(".")[0]
         page.get_by_role("link", name="Tokens").click()
         page.locator("#tokens .token", has_text="read:key:app/*").wait_for()
         click(page, "New token…")
@@ -408,7 +500,17 @@ def test_consul_name_and_check_output_are_shown_through_an_edge(
     page.locator("#find").fill("my_service")
     page.locator("#table .service", has_text="My_Service").wait_for()
     assert page.locator("#table .instance .about", has_text="queue: full").inner_text() == f"queue: full {ESCAPED}"
-    page.locator("#table .instance").click()
+    page.locator("#summary .bad", has_text="critical").wait_for()
+    assert "My_Service" in page.locator("#down").inner_text()
+    page.locator("#find").fill("status:critical my_")
+    page.locator("#show [data-show=warning]").click()
+    page.locator("#empty", has_text="No check warns").wait_for()
+    page.go_back()
+    page.locator("#table .instance[data-status=critical]").click()
+    assert page.url.endswith("#?q=status%3Acritical+my_&instance=default/my-service-b7067a67/my-1")
+    page.reload()
+    wait_for_texts(page.locator("#instance-actions button"), "Drain…", "Deregister…")
+    page.locator("#instance-checks .check").first.wait_for()
     first = page.locator("#instance-checks .check").first
     assert first.locator("b, .status, pre").all_inner_texts() == ["queue", "critical", f"full {ESCAPED}\nline 2"]
     audit("instance")
@@ -438,10 +540,13 @@ def test_native_check_and_failure_are_under_their_headings(page: Any, node: Node
 
 
 def test_failed_host_is_removed_through_an_edge(page: Any, node: Node, edge: Edge, audit: Audit) -> None:
+    external = {"Node": "rds", "Address": "10.0.9.1", "Service": {"Service": "pg"}}
+    assert node.request("PUT", "/v1/catalog/register", external).status == 200
     page.goto(f"{edge.url}/ui#/hosts")
+    wait_for_texts(page.locator("#hosts .host[data-key=rds] :is(.role, .instances)"), "catalog", "1")
     page.locator("#hosts .host[data-state=bad]", has_text="web-7").wait_for()
     headings = page.locator("#hosts").get_by_role("columnheader").all_inner_texts()
-    assert headings == ["Host", "Role", "Address", "Locality", "State", "Version", "Metadata"]
+    assert headings == ["Host", "Role", "Address", "Locality", "State", "Instances", "Version", "Metadata"]
     assert page.locator("#hosts .host[data-key=n1] .locality").inner_text() == "eu/a"
     audit("hosts")
     page.locator("#hosts .host[data-key=e1]").click()
@@ -472,5 +577,5 @@ def test_instance_of_a_failed_host_names_the_host(page: Any, node: Node, tmp_pat
     page.locator("#host-checks [data-status=critical]").wait_for()
     assert "system/discovery" not in page.locator("#host-instances").inner_text()
     audit("host")
-    page.locator("#host-instances li", has_text="not ready").get_by_role("button", name="mail").click()
+    page.locator("#host-instances li", has_text="critical").get_by_role("button", name="mail").click()
     page.locator("#instance-checks [data-status=critical]", has_text="check of the host").wait_for()
