@@ -9,7 +9,7 @@ const COLUMNS = { name: "Token", rules: "Rules", creator: "Created by", created:
 
 const secondsTo = (time) => (Date.parse(time) - now()) / 1000;
 const inTime = (time) => (!time ? "never" : secondsTo(time) <= 0 ? "expired" : `in ${span(secondsTo(time))}`);
-const oldSecretsOf = (item) => (item.old_secrets ?? []).filter((secret) => secondsTo(secret.expires) > 0);
+const oldSecretsOf = (item) => (item.old_secrets ?? []).filter((secret) => inTime(secret.expires) !== "expired");
 const stateOf = (item) => (inTime(item.expires) === "expired" ? "bad" : item.state === "expiring" || oldSecretsOf(item).length ? "late" : "good");
 
 function cellsOf(item) {
