@@ -13,7 +13,7 @@ const oldSecretsOf = (item) => (item.old_secrets ?? []).filter((secret) => inTim
 const stateOf = (item) => (inTime(item.expires) === "expired" ? "bad" : item.state === "expiring" || oldSecretsOf(item).length ? "late" : "good");
 
 function cellsOf(item) {
-  const overlaps = oldSecretsOf(item).map((secret) => `old secret ${inTime(secret.expires)}`);
+  const overlaps = oldSecretsOf(item).map((secret) => (secret.expires ? `old secret ends ${inTime(secret.expires)}` : "old secret still valid"));
   const expiry = [item.state === "expiring" ? `soon, ${inTime(item.expires)}` : inTime(item.expires), ...overlaps].join(" · ");
   return [item.name, item.allow.join(" · "), item.creator ?? "", dateOf(item.created), expiry];
 }
@@ -71,7 +71,7 @@ export class Tokens {
       ["Rules", item.allow],
       ["Created", [`${dateOf(item.created)}${item.creator ? ` by ${item.creator}` : ""}`]],
       ["Expires", [when(item.expires)]],
-      ["Old secrets", oldSecretsOf(item).map((secret) => `Valid until ${when(secret.expires)}`)],
+      ["Old secrets", oldSecretsOf(item).map((secret) => `Valid until ${secret.expires ? when(secret.expires) : "it is retired"}`)],
     ], { action: ["Revoke…", () => this.#confirmRevocation(item)] });
   }
 

@@ -408,7 +408,9 @@ def test_token_is_created_shown_once_and_revoked_through_an_edge(
     row = page.locator("#tokens .token", has_text=f"register:default/web · read:key:{MARKUP}")
     row.get_by_text("in 30 d").wait_for()
     audit("tokens")
+    assert node.request("POST", "tokens/deploy/rotate", {"overlap": "1h"}).status == 200
     row.press("Enter")
+    row.get_by_text("old secret ends in").wait_for()
     audit("token")
     click(page, "Revoke…")
     click(page, "Revoke")
@@ -468,7 +470,7 @@ def test_pages_name_the_missing_permission(page: Any, tmp_path: Path, audit: Aud
         assert node.request("GET", "kv/app/a", headers=headers).body == b"12"
         assert page.locator("#token").inner_text() == operator.partition(".")[0]
         page.get_by_role("link", name="Tokens").click()
-        page.locator("#tokens .token", has_text="read:key:app/*").wait_for()
+        page.locator("#tokens .token", has_text="read:key:app/*").get_by_text("operator@n1").wait_for()
         click(page, "New token…")
         page.locator("#create-name").fill("viewer")
         page.locator("#create-rules").fill("read")
