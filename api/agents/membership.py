@@ -17,9 +17,10 @@ from discovery.api.request.pagination import in_slices
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import TEXT, Body, Field, Kind, choice, integer_range, map_of
 from discovery.core import placement, trust, validation
-from discovery.core.agents import LOCALITY_RULE, PERMISSION_TARGET, AgentInfo, Registration, is_locality
+from discovery.core.agents import LOCALITY_RULE, PERMISSION_TARGET, AgentInfo, Registration, is_locality, learns_members
 from discovery.errors import Conflict, NotFound
 from discovery.registry.agent_contacts import AgentContacts, Lag
+from discovery.store import Store
 
 TEXT_CHARS_MAX: Final = 512
 _VISIBLE: Final[dict[str, str]] = {VISIBLE: "true"}
@@ -33,6 +34,9 @@ class AgentView(msgspec.Struct):
         locality: ``REGION/ZONE``, ``REGION`` or empty.
         lag_revisions: how many revisions it was behind at its last contact; null if unknown.
         last_contact_ms: the time since that contact; null if unknown.
+        contacted_nodes: the members that have received a heartbeat of this edge since they started.
+        earlier_nodes: the members that had joined when this edge last learned the members. An edge before release
+            0.8.0 does so only when it joins.
         ca: a digest of the CAs in its host's CA file, ``unwritable``, or empty if it does not update that file.
     """
 
@@ -47,13 +51,20 @@ class AgentView(msgspec.Struct):
     status: Literal["alive", "failed"]
     lag_revisions: int | None
     last_contact_ms: int | None
+    contacted_nodes: list[str]
+    earlier_nodes: list[str]
     ca: str
 
 
 class Agents(msgspec.Struct):
-    """All agents, in name order."""
+    """All agents, in name order.
+
+    Args:
+        unregistered_edges: the addresses of the edges of release 0.1.0 that follow the responding node.
+    """
 
     agents: list[AgentView]
+    unregistered_edges: list[str]
 
 
 @runtime_checkable
@@ -88,11 +99,14 @@ async def list_all(call: Call) -> web.StreamResponse:
     lags = await registry.agents.lags() if readable and isinstance(registry, NodeRegistry) else {}
     revision = call.store.revision
     agents = agent_membership.all_agents(call.store) if readable else ()
-    views = [_view(call, agent, lags.get(agent.name, Lag())) async for agent in in_slices(agents)]
-    return call.read_response(Agents(views), revision, revision)
+    members = [node for member in registry.status().members if (node := agent_membership.find(call.store, member.id))]
+    views = [_view(call, agent, lags.get(agent.name, Lag()), members) async for agent in in_slices(agents)]
+    unregistered = sorted(call.app.member_news.oldest_edges) if readable else []
+    return call.read_response(Agents(views, unregistered), revision, revision)
 
 
-def _view(call: Call, agent: NodeRecord, lag: Lag) -> AgentView:
+def _view(call: Call, agent: NodeRecord, lag: Lag, members: list[NodeRecord]) -> AgentView:
+    learned_at = _learned_at(call.store, agent)
     return AgentView(
         name=agent.name,
         role=agent.role,
@@ -105,8 +119,20 @@ def _view(call: Call, agent: NodeRecord, lag: Lag) -> AgentView:
         status="alive" if agent_membership.is_alive(call.store, agent.name) else "failed",
         lag_revisions=lag.revisions,
         last_contact_ms=lag.contact_ms,
+        contacted_nodes=sorted(lag.nodes),
+        earlier_nodes=[member.name for member in members if member.create <= learned_at],
         ca=agent.ca,
     )
+
+
+def _learned_at(store: Store, agent: NodeRecord) -> int:
+    """Return the last revision at which an edge can have learned the members; 0 for a node."""
+    if agent.role != "edge":
+        return 0
+    if not learns_members(agent.version):
+        return agent.create
+    check = store.key(agent_membership.check_key(agent.name))  # it last changed when the edge failed
+    return store.revision if check is None or agent_membership.is_alive(store, agent.name) else check.mod_revision
 
 
 async def register(call: Call) -> web.StreamResponse:

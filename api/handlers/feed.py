@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Final
 
 from aiohttp import HttpVersion11, hdrs, web
@@ -33,9 +34,13 @@ async def get(call: Call) -> web.StreamResponse:
     call.app.watches.feed_encoder.check_resumable(call.store, since)
     chunked = call.request.version >= HttpVersion11
     format = Format(sse=False, chunked=chunked, feed=True, downgraded=_is_old_edge(call))
-    return await watch.stream_changes(
-        call, topics.ANYTHING, format, since, {hdrs.CONTENT_TYPE: edge_frames.CONTENT_TYPE}
-    )
+    oldest = Counter([call.request.remote or ""] if format.downgraded else [])
+    call.app.member_news.oldest_edges += oldest
+    try:
+        headers: dict[str, str] = {hdrs.CONTENT_TYPE: edge_frames.CONTENT_TYPE}
+        return await watch.stream_changes(call, topics.ANYTHING, format, since, headers)
+    finally:
+        call.app.member_news.oldest_edges -= oldest
 
 
 def _is_old_edge(call: Call) -> bool:

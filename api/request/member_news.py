@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import math
 import random
+from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
@@ -32,10 +33,14 @@ class MemberNews:
 
     Args:
         local_token: is valid only here, so its holder has no use for the members.
+
+    Attributes:
+        oldest_edges: the feeds to edges of release 0.1.0, by address. Those edges neither learn nor register.
     """
 
     def __init__(self, registry: Registry, now: Callable[[], float], local_token: Token | None) -> None:
         self._local_name: Final = local_token and local_token.name
+        self.oldest_edges: Counter[str] = Counter()
         self._registry: Final = registry
         self._now: Final = now
         self._urls: list[str] = []

@@ -37,6 +37,11 @@ def is_locality(text: str) -> bool:
     return all(map(is_label, text.split("/", 1)))
 
 
+def learns_members(version: str) -> bool:
+    """Return whether an edge of this release learns the members. Earlier ones follow only their configured nodes."""
+    return not version.startswith("0.7.")  # the first release whose edges register
+
+
 def is_loopback(address: str) -> bool:
     """Return whether a canonical address or host name refers to the host that uses it."""
     return address.startswith("127.") or address in ("::1", "localhost")

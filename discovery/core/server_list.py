@@ -167,14 +167,12 @@ class ServerList:
 
     Attributes:
         keeps_position: return to the first server even if it is a member, because answers depend on who gives them.
-        on_learn: called after the members have changed.
     """
 
     def __init__(self, urls: Iterable[str], clock: Callable[[], float], *, learns: bool = False) -> None:
         self.configured: Final = tuple(dict.fromkeys(urls))
         self.known = Known()
         self.keeps_position = False
-        self.on_learn: Callable[[], object] = lambda: None
         self._clock: Final = clock
         self._learns: Final = learns
         self._failures: Mapping[str, tuple[float, float]] = {}  # the first and the last in a row, least recent first
@@ -350,8 +348,6 @@ class ServerList:
         former = tuple(url for url in absent if url in old.members or url in old.former)
         is_direct = old.is_direct or len(absent) < len(self.configured)
         self.known = Known(history, members, fronts, former, is_direct, new_digest)
-        if members != old.members:
-            self.on_learn()
 
     def resume(self, known: Known) -> None:
         """Continue with what an earlier process has learned. The configured servers may have changed since."""

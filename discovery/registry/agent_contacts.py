@@ -25,10 +25,15 @@ EXCHANGE_TIMEOUT_S: Final = 0.5
 
 
 class Lag(msgspec.Struct, frozen=True, array_like=True):
-    """How far an agent was behind at its last contact, and how long ago that was. ``None`` means unknown."""
+    """How far an agent was behind at its last contact, and how long ago that was. ``None`` means unknown.
+
+    Args:
+        nodes: the members that have received a heartbeat of this edge since they started.
+    """
 
     revisions: int | None = None
     contact_ms: int | None = None
+    nodes: tuple[str, ...] = ()
 
 
 class View(msgspec.Struct, frozen=True, array_like=True):
@@ -46,10 +51,11 @@ def merge(views: Mapping[str, View], unreachable: Iterable[tuple[str, int | None
         unreachable: the other members, each with the milliseconds since its last contact.
     """
     lags: dict[str, Lag] = {}
-    for view in views.values():
+    for node, view in views.items():
         for name, lag in view.edges.items():
-            if name not in lags or (lag.contact_ms or 0) < (lags[name].contact_ms or 0):
-                lags[name] = lag
+            other = lags.get(name, lag)
+            latest = min(other, lag, key=lambda report: report.contact_ms or 0)
+            lags[name] = Lag(latest.revisions, latest.contact_ms, (*other.nodes, node))
     newest = max(view.revision for view in views.values())
     lags.update({node: Lag(newest - view.revision, 0) for node, view in views.items()})
     lags.update({node: Lag(None, contact_ms) for node, contact_ms in unreachable})

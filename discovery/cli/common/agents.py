@@ -1,13 +1,18 @@
-"""Fetch and format the list of agents, for ``discovery members`` and ``discovery status``."""
+"""Fetch, format and assess the list of agents, for ``discovery members`` and ``discovery status``."""
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
-from discovery.cli.common import output
+from discovery.cli.common import edge_diagnosis, output
 from discovery.client.http import API, Client, Unreachable
+from discovery.client.problem import printable
 from discovery.core import feature_levels
+from discovery.core.server_list import usable
+
+STRANDING_TIMEOUT_S: Final = 3.0  # the node that is removed may hang
 
 
 def fetch(cluster: Mapping[str, Any], server: str, token: str, timeout_s: float) -> Sequence[Mapping[str, Any]] | None:
@@ -20,6 +25,22 @@ def fetch(cluster: Mapping[str, Any], server: str, token: str, timeout_s: float)
     except Unreachable:
         return None
     return response.json()["agents"] if response.ok else None
+
+
+def stranding_warnings(id: str, *, servers: Sequence[str], token: str, timeout_s: float) -> list[str]:
+    """Return a warning for each older edge that the removal of a member may leave without a node to follow."""
+    warnings: list[str] = []
+    timeout_s = min(timeout_s, STRANDING_TIMEOUT_S)
+    with contextlib.suppress(Unreachable, ValueError, LookupError, TypeError):  # they must not prevent the removal
+        with Client(servers, token, timeout_s) as client:
+            url = {member["id"]: member["http"] for member in client.get(f"{API}cluster").json()["members"]}[id.lower()]
+            agents = client.get(f"{API}agents").json()["agents"]
+        warnings += [edge_diagnosis.stranding(id.lower(), agent) for agent in agents if agent["role"] == "edge"]
+        for node in usable(servers, [url]):
+            with Client([node], token, timeout_s) as client:
+                addresses = client.get(f"{API}agents").json()["unregistered_edges"]
+            warnings += [edge_diagnosis.warning(f"at {address}", "0.1.0", f"follows {id}") for address in addresses]
+    return [printable(warning) for warning in warnings if warning]
 
 
 def edge_table(agents: Sequence[Mapping[str, Any]] | None) -> list[str]:

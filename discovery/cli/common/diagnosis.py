@@ -15,7 +15,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from discovery.cli.common import token_findings
+from discovery.cli.common import edge_diagnosis, token_findings
 from discovery.core import trust
 from discovery.security import rotation
 
@@ -482,12 +482,12 @@ def _check_upstreams(view: ClusterView) -> Iterator[Finding]:
 
 
 def _check_edges(view: ClusterView) -> Iterator[Finding]:
-    """Report failed and lagging edges as advice, because the cluster does not depend on them."""
     for agent in view.agents:
         name, lag = agent["name"], agent["lag_revisions"] or 0
         if agent["role"] == "edge" and agent["status"] != "alive":
-            remedy = f"start the edge, or run `discovery members remove {name}` if its host is gone"
-            yield Finding("advice", name, "has failed, so the Consul services of its host are out of DNS", remedy)
+            cause, remedy = edge_diagnosis.failure(agent)
+            remedy += f". If its host is gone, run `discovery members remove {name}`"
+            yield Finding("problem", name, f"{cause}, so the Consul services of its host are out of DNS", remedy)
         elif agent["role"] == "edge" and lag > LAG_ENTRIES_MAX:
             yield Finding("advice", name, f"is {lag} revisions behind", "check the load and the network of its host")
 

@@ -47,14 +47,14 @@ async def test_oldest_report_is_dropped_at_the_limit(monkeypatch: pytest.MonkeyP
     for name, revision in (("a", 1), ("b", 2), ("a", 7), ("c", 11)):
         node.contacts.report(name, revision)
         node.now += 1
-    assert await node.contacts.lags() == {"a": Lag(3, 2000), "c": Lag(0, 1000), "n1": Lag(0, 0)}
+    assert await node.contacts.lags() == {"a": Lag(3, 2000, ("n1",)), "c": Lag(0, 1000, ("n1",)), "n1": Lag(0, 0)}
 
 
 def test_most_recent_report_of_an_edge_counts() -> None:
     views = {"n1": View(8, {"a": Lag(5, 9000), "b": Lag(1, 10)}), "n2": View(10, {"a": Lag(0, 20), "b": Lag(4, 7000)})}
     assert merge(views, [("n3", 4000)]) == {
-        "a": Lag(0, 20),
-        "b": Lag(1, 10),
+        "a": Lag(0, 20, ("n1", "n2")),
+        "b": Lag(1, 10, ("n1", "n2")),
         "n1": Lag(2, 0),
         "n2": Lag(0, 0),
         "n3": Lag(None, 4000),

@@ -6,6 +6,7 @@ import uuid
 from types import SimpleNamespace
 from typing import Any
 
+import aiohttp
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -19,6 +20,7 @@ from discovery.command import Evict
 from discovery.core.agents import AgentInfo, liveness_key
 from discovery.registry.agent_contacts import Lag
 from harness.scale import scaled
+from harness.waiting import until
 
 pytestmark = pytest.mark.usefixtures("agent_scope")
 
@@ -126,6 +128,8 @@ async def test_repeated_registration_and_heartbeats_write_nothing(client: Any, r
             "status": "alive",
             "lag_revisions": 7,
             "last_contact_ms": 5,
+            "contacted_nodes": [],
+            "earlier_nodes": [],
             "ca": "",
         }
     ]
@@ -373,3 +377,32 @@ async def test_refused_settings_change_nothing(
 ) -> None:
     registry.level, index = level, registry.index
     assert ((await client.request("PUT", "/api/v1/settings", body)).status, registry.index) == (status, index)
+
+
+async def test_list_shows_which_members_an_edge_can_know(registry: Any, client: Any, leader: Leader) -> None:
+    async def join(id: str) -> None:
+        registry.set_member(id)
+        await agent_membership.register(registry, AgentInfo(id, "10.0.1.1", "node"), "")
+
+    await join("n1")
+    for name, version in (("old", "0.7.0"), ("new", "0.8.0"), ("away", "0.8.0")):
+        assert (await put_agent(client, name, version=version)).status == 200
+    await join("n2")
+    await leader.fail("away")
+    await join("n3")
+    agents = (await client.request("GET", "/api/v1/agents")).json["agents"]
+    earlier = {agent["name"]: agent["earlier_nodes"] for agent in agents if agent["role"] == "edge"}
+    assert earlier == {"old": ["n1"], "away": ["n1", "n2"], "new": ["n1", "n2", "n3"]}
+
+
+async def test_list_shows_the_edges_of_the_first_release_while_they_follow(registry: Any, client: Any) -> None:
+    async def listed() -> list[str]:
+        return (await client.request("GET", "/api/v1/agents")).json["unregistered_edges"]
+
+    feed = f"http://127.0.0.1:{client.port}/api/v1/feed?since={registry.store.revision}"
+    async with aiohttp.ClientSession() as session:
+        async with session.get(feed, headers={"X-Registry-Level": "11"}):
+            assert await listed() == []
+        async with session.get(feed):
+            assert await listed() == ["127.0.0.1"]
+    await until(lambda: not client.server.app.member_news.oldest_edges)

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from discovery.cli.common import edge_diagnosis
 from discovery.cli.common.diagnosis import ClusterView, NodeReport, diagnose
 
 MEMBER = {"id": "n1", "role": "leader", "alive": True, "raft": "127.0.0.1:8300", "http": "", "applied": 9, "level": 11}
@@ -54,15 +55,48 @@ def test_status_lists_edges(cli, server):
     probe = (200, {}), (200, CLUSTER), (200, b"")
     server.respond_with((200, CLUSTER), *probe, (200, {"agents": AGENTS}))
     result = cli("status")
-    assert result.exit_code == 0, result.output
+    assert result.exit_code == 1, result.output
     assert "web-1  yes    10.0.0.4  3" in result.stdout
-    assert "-> start the edge, or run `discovery members remove web-2`" in result.stdout
+    assert "If its host is gone, run `discovery members remove web-2`" in result.stdout
 
 
-def test_failed_and_lagging_edges_are_advice():
+def test_failed_edge_is_a_problem_and_a_lagging_one_is_advice():
     view = ClusterView(CLUSTER, [NodeReport("n1", cluster=CLUSTER)], [*AGENTS, agent("web-3", lag=5_000)])
     findings = [(finding.kind, finding.node) for finding in diagnose(view) if finding.node.startswith("web")]
-    assert findings == [("advice", "web-2"), ("advice", "web-3")]
+    assert findings == [("problem", "web-2"), ("advice", "web-3")]
+
+
+@pytest.mark.parametrize(
+    ("version", "contacted", "earlier", "cause"),
+    [
+        ("0.7.0", [], [], "follows only nodes that are gone (release 0.7.0"),
+        ("0.8.0", [], [], "follows only nodes that are gone (all were replaced"),
+        ("0.7.0", ["n1"], [], "has stopped contacting"),
+        ("0.8.0", [], ["n1"], "has stopped contacting"),
+    ],
+)
+def test_cause_of_a_failed_edge(version, contacted, earlier, cause):
+    edge = agent("e", status="failed") | {"version": version, "contacted_nodes": contacted, "earlier_nodes": earlier}
+    view = ClusterView(CLUSTER, [NodeReport("n1", cluster=CLUSTER)], [edge])
+    assert [finding.what[: len(cause)] for finding in diagnose(view) if finding.node == "e"] == [cause]
+
+
+@pytest.mark.parametrize(
+    ("version", "contacted", "earlier", "expected"),
+    [
+        ("0.7.0", ["n1"], ["n1"], "will probably be cut off"),
+        ("0.7.0", [], ["n1"], "will probably be cut off"),
+        ("0.7.0", ["n1"], ["n1", "n2"], "has used only n1"),
+        ("0.7.0", [], ["n1", "n2"], ""),
+        ("0.7.0", ["n1", "n4"], ["n1"], ""),
+        ("0.7.0", [], [], ""),
+        ("0.8.0", ["n1"], ["n1"], ""),
+    ],
+)
+def test_warning_about_an_edge_that_a_removal_strands(version, contacted, earlier, expected):
+    edge = agent("e") | {"version": version, "contacted_nodes": contacted, "earlier_nodes": earlier}
+    warning = edge_diagnosis.stranding("n1", edge)
+    assert expected in warning if expected else not warning
 
 
 def test_settings_sends_only_the_given_options(cli, server):
