@@ -57,7 +57,7 @@ from discovery.api.watch.manager import WatchManager
 from discovery.checks.allowlist import Allowlist
 from discovery.core import acl
 from discovery.core.agents import AgentInfo, Caller
-from discovery.errors import Forbidden, MethodNotAllowed, NotApplied, NotFound, RegistryError, Unauthorized
+from discovery.errors import Forbidden, MethodNotAllowed, NotApplied, NotFound, RegistryError, Unauthorized, Unavailable
 from discovery.model import Instance, Token
 from discovery.registry import forwarded
 from discovery.registry.metrics import Exposition, HttpCounters, ReadCounts, XdsStats
@@ -70,6 +70,7 @@ _NODE: Final = istr("X-Registry-Node")
 _NOSNIFF: Final = istr("X-Content-Type-Options")
 _CSP: Final = istr("Content-Security-Policy")
 _ABSOLUTE: Final = re.compile(r"https?://([^/?#]*)(.*)", re.IGNORECASE)
+_API_PREFIXES: Final = ("/api/v1/", consul.PREFIX)
 _ELECTION_MS: Final = 500
 _CONSISTENCY: Final = frozenset({"consistency"})
 _READ: Final = _CONSISTENCY | blocking.QUERY
@@ -239,6 +240,8 @@ class App:
         endpoint = route.methods.get("GET" if method == "HEAD" else method)
         if endpoint is None or (endpoint.kind == "stream" and method == "HEAD"):
             return self._other_method(request, route)
+        if self.registry.removal and route.pattern.startswith(_API_PREFIXES):
+            raise Unavailable(self.registry.removal)
         if not self.registry.store.history and self._is_member:  # no history ID: the node has no state yet
             await require_state(self.registry, route, endpoint)
         call = Call(self, request, parameters, query)

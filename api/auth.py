@@ -29,8 +29,9 @@ from discovery.api.schema import codec
 from discovery.api.token_index import TokenIndex
 from discovery.core import acl, token_lifecycle
 from discovery.core.acl import EVERYTHING, Access, AccessTarget
-from discovery.errors import RegistryError, Unauthorized, Unavailable
+from discovery.errors import HostRemoved, RegistryError, Unauthorized, Unavailable
 from discovery.model import Token
+from discovery.registry import host_removal
 
 log: Final = logging.getLogger("discovery.audit")
 DENIAL_LOG_LINES_MAX: Final = 20  # per interval
@@ -228,6 +229,8 @@ class Authorizer:
         if "@" not in text.partition(".")[0] and not await self._wait_for_catch_up():
             raise Unavailable("cannot verify the token: this node is not in sync with a leader; try another node")
         if (token := self._index.verify(text)) is None:
+            if host_removal.is_revoked(self._registry.store, name := token_lifecycle.name_of(text)):
+                raise HostRemoved(f"the token {name} was revoked, because its host was removed from the cluster")
             raise Unauthorized("invalid token: it is unknown to this node or was revoked")
         return token
 

@@ -65,6 +65,12 @@ class Unauthorized(ClientError):
     rcode = 5
 
 
+class HostRemoved(Unauthorized):
+    """The token was revoked because its host was removed from the cluster."""
+
+    code, title = "host_removed", "Host removed"
+
+
 class Forbidden(ClientError):
     """The origin or host is not allowed, or the token lacks a permission."""
 

@@ -237,6 +237,7 @@ WAIT_S_MAX: Final = 600.0
 WRITE_TIMEOUT_S: Final = 10.0
 VISIBLE_TIMEOUT_S: Final = 1.0  # wait until the DNS workers serve a write
 TOKENS_MAX: Final = 10_000
+REMOVED_HOSTS_MAX: Final = 1_000  # whose revoked tokens the cluster remembers
 TOKEN_SECRET_CHARS_MIN: Final = 32
 TOKEN_SECRET_CHARS_MAX: Final = 256
 TOKEN_RULES_MAX: Final = 32

@@ -19,6 +19,7 @@ from discovery.api.schema.types import TEXT, Body, Field, Kind, choice, integer_
 from discovery.core import placement, trust, validation
 from discovery.core.agents import LOCALITY_RULE, PERMISSION_TARGET, AgentInfo, Registration, is_locality, learns_members
 from discovery.errors import Conflict, NotFound
+from discovery.registry import host_removal
 from discovery.registry.agent_contacts import AgentContacts, Lag
 from discovery.store import Store
 
@@ -167,9 +168,9 @@ async def heartbeat(call: Call) -> web.StreamResponse:
 
 
 async def remove(call: Call) -> web.StreamResponse:
-    """Remove a failed agent with the services of its local clients. 409 while it is alive."""
-    await agent_membership.remove(call.registry, _name(call), call.actor)
-    return call.app.respond(204, None, JSON, _VISIBLE)
+    """Remove an agent with its local services, and revoke its token. 409 while it is alive, unless it has joined."""
+    token = await agent_membership.remove(call.registry, _name(call), call.actor, even_if_alive=True)
+    return call.app.respond(204, None, JSON, _VISIBLE | ({host_removal.REVOKED: token} if token else {}))
 
 
 def _address(field: str, value: object) -> str:

@@ -13,7 +13,10 @@ from discovery.api.request.context import JSON, VISIBLE, Call
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import TEXT, Body, Field, Kind, described
 from discovery.config.validation import HOST_NAME, PEER_RULE, WILDCARDS, listen_address, split_address
-from discovery.errors import NotApplied
+from discovery.core import consul_names, host_tokens
+from discovery.errors import NotApplied, NotFound
+from discovery.registry import host_removal
+from discovery.store.tables import agent_records
 
 _VISIBLE: Final[dict[str, str]] = {VISIBLE: "true"}  # like any write that changes no DNS name
 _URL_RULE: Final = "must be a URL such as http://10.0.0.1:8500"
@@ -34,9 +37,25 @@ async def update(call: Call) -> web.StreamResponse:
 
 
 async def remove(call: Call) -> web.StreamResponse:
-    """Remove a member. A leader transfers its leadership first."""
-    await call.registry.consensus().admin.remove(requests.label("id", call.parameters["id"]), actor=call.actor)
-    return call.app.respond(204, None, JSON, _VISIBLE)
+    """Remove a member, and revoke the token of its host. A leader transfers its leadership first."""
+    registry, id = call.registry, requests.label("id", call.parameters["id"])
+    token = host_tokens.of_node(id)
+    has_joined = host_removal.has_joined(call.store, token)
+    try:
+        await registry.consensus().admin.remove(id, actor=call.actor)
+    except NotFound:
+        if not has_joined or _is_edge(call, id):
+            raise
+    if has_joined and id != registry.node_id:  # an older leader does not revoke it, nor does any on a repeat
+        await registry.barrier()
+        await host_removal.revoke(registry, token, call.actor)
+    return call.app.respond(204, None, JSON, _VISIBLE | ({host_removal.REVOKED: token} if has_joined else {}))
+
+
+def _is_edge(call: Call, id: str) -> bool:
+    """Return whether a former member's ID now belongs to an edge."""
+    role = agent_records.role(call.store.key(consul_names.NODES + id))
+    return role == "edge" or host_removal.is_granted(call.store, host_tokens.of_edge(id))
 
 
 async def transfer_leadership(call: Call) -> web.StreamResponse:

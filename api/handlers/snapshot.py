@@ -67,6 +67,7 @@ async def _send(call: Call, headers: dict[str, str], encode: Encoder) -> web.Str
         version=discovery.__version__,
         node=call.registry.node_id,
         zone=call.app.zone,
+        datacenter=call.app.agent.datacenter,
         time_ms=time.time_ns() // 1_000_000,
     )
     chunks = encode(snapshot, head)

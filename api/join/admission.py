@@ -1,31 +1,20 @@
-"""The rules for admitting a host: which IDs and addresses it may have, and which token it gets. No I/O."""
+"""The rules for admitting a host: which IDs and addresses it may have, and whether it may get a token. No I/O."""
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Sequence
 from typing import Final
 
 from discovery import limits
 from discovery.config.validation import is_loopback
+from discovery.core.host_tokens import EDGE_RULES
 from discovery.errors import Conflict
 from discovery.model import Token
 from discovery.raft.protocol.addresses import same_address
 from discovery.raft.protocol.status import MemberStatus
 
-EDGE_RULES: Final = ("read", "register:system/agents")
-"""The rules of the token that an edge receives."""
 UNREACHABLE_LEARNERS_MAX: Final = 2
 RESERVED_TOKENS: Final = 100  # joins leave room for operators to create tokens
-_LABEL_CHARS_MAX: Final = 63
-
-
-def token_name(id: str) -> str:
-    """Return the name of an edge's token. It depends only on the ID, so a repeated join replaces the token."""
-    name = f"joined-edge-{id}"
-    if len(name) <= _LABEL_CHARS_MAX:
-        return name
-    return f"{name[: _LABEL_CHARS_MAX - 16]}{hashlib.sha256(id.encode()).hexdigest()[:16]}"
 
 
 def check_token(name: str, tokens: Sequence[Token], now_ms: float) -> None:

@@ -22,6 +22,7 @@ from discovery.api.schema import codec, requests
 from discovery.api.schema.types import Body, Field
 from discovery.command import DropToken, PutToken
 from discovery.config.validation import split_address
+from discovery.core import host_tokens
 from discovery.errors import Conflict, NotFound, Unavailable
 from discovery.raft.protocol.addresses import same_address
 from discovery.raft.protocol.status import MemberStatus
@@ -122,9 +123,9 @@ async def join_edge(call: Call) -> web.StreamResponse:
     if any(member.id == id for member in call.registry.status().members):
         raise Conflict(f"{id} is the ID of a node: choose another --id")
     _refuse_live_edge(call, id)
-    ca, name = authority.certificates().ca, admission.token_name(id)
+    ca, name = authority.certificates().ca, host_tokens.of_edge(id)
     admission.check_token(name, list(call.store.tokens()), time.time() * 1000)
-    text, token = tokens.generate(name, admission.EDGE_RULES)
+    text, token = tokens.generate(name, host_tokens.EDGE_RULES)
     if call.store.token(name) is not None:
         await call.registry.write(DropToken(name), actor=call.actor)
     await call.registry.write(PutToken(token), actor=call.actor)

@@ -132,6 +132,10 @@ class Registry(NodeStats, Protocol):
     def is_member(self, node: str) -> bool:
         """Return whether ``node`` is a member of the cluster."""
 
+    @property
+    def removal(self) -> str:
+        """Why this host serves nothing, if it was removed from the cluster; otherwise empty."""
+
     def readiness(self) -> Sequence[Problem]:
         """Return the reasons why this node is not ready."""
 

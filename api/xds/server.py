@@ -56,6 +56,10 @@ CODES: Final[dict[type[RegistryError], Code]] = {
 class Registry(CatalogSource, Protocol):
     """The part of the registry that the server uses."""
 
+    @property
+    def removal(self) -> str:
+        """Why this host serves nothing, if it was removed from the cluster; otherwise empty."""
+
     def staleness_ms(self) -> int:
         """Return the milliseconds since this node last had contact with a leader."""
 
@@ -190,6 +194,8 @@ class Server:
             raise GrpcError(
                 Code.UNIMPLEMENTED, f"{path[:200]} is not implemented; supported methods: {_supported_methods()}"
             )
+        if self._registry.removal:
+            raise GrpcError(Code.UNAVAILABLE, self._registry.removal)
         peer_calls = sum(len(connection.calls) for connection in self._connections.get(call.peer, ()))
         if len(self._streams) >= limits.XDS_STREAMS_MAX or peer_calls > limits.XDS_STREAMS_PER_CLIENT_MAX:
             self.refused += 1
@@ -255,7 +261,9 @@ class Server:
             now = self.now()
             stale = self.stale_error()
             for call, stream in list(self._streams.items()):
-                if stale and now - stream.opened >= limits.XDS_STALE_S_MAX:
+                if self._registry.removal:
+                    call.end(GrpcError(Code.UNAVAILABLE, self._registry.removal, "shutdown"))
+                elif stale and now - stream.opened >= limits.XDS_STALE_S_MAX:
                     call.end(stale)
                 elif stream.ack_overdue(now):
                     text = f"no ACK or NACK received within {limits.XDS_ANSWER_S_MAX:.0f} s"

@@ -42,6 +42,7 @@ COMMANDS: Final = {
         "check-config": "discovery.cli.daemon.check_config:check_config",
         "health": "discovery.cli.daemon.health:health",
         "upgrade": "discovery.cli.daemon.upgrade:upgrade",
+        "set-address": "discovery.cli.setup.commands:set_address",
     },
     "Registration": {
         "run": "discovery.cli.services.run:run",

@@ -40,6 +40,7 @@ from discovery.definitions.service import LocalServices
 from discovery.edge import agent, checks
 from discovery.edge.feed_client import FeedClient
 from discovery.edge.local_services import EdgeTransport
+from discovery.edge.removal import Removal
 from discovery.edge.replica import Replica
 from discovery.errors import ConfigError, CorruptData, NotApplied
 from discovery.feed import edge_frames
@@ -265,6 +266,7 @@ class Edge:
         self._has_address = bool(config.agent.address)
         self._client_files = ClientFiles(find_ca_file(config, settings.config_file))
         self._agent_loop = AgentLoop(self._describe, self._cluster)
+        self._agent_loop.on_removal = Removal(Path(config.data_dir), self._replica).update
         self._checks = checks.create(self._replica, config, self._address, self._post_results, self._on_fatal)
         self._replica.samples += [self._samples, self._checks.samples]
         transport = EdgeTransport(

@@ -54,6 +54,7 @@ class Replica:
             Unavailable.
         token_required: whether the cluster rejects anonymous reads, as last observed.
         previous_histories: ids of the histories that this edge has left, oldest first.
+        removal: why this edge serves nothing, if it was removed from the cluster; otherwise empty.
     """
 
     def __init__(self, node_id: str, hub: FeedHub, clock: Callable[[], float] = time.monotonic) -> None:
@@ -67,6 +68,7 @@ class Replica:
         self.fetch_latest_revision: Callable[[], Awaitable[int]] = _no_node
         self.token_required = False
         self.previous_histories: deque[str] = deque(maxlen=limits.EDGE_HISTORIES_MAX)
+        self.removal = ""
         self._clock = clock
         self._fresh_at = clock()
         self._node_state = edge_frames.State(None, 0, 0, 0)
@@ -104,6 +106,12 @@ class Replica:
         self._node_state_received.set()
         self._node_state_received = asyncio.Event()
         self.publish_freshness()
+
+    def set_removal(self, reason: str) -> None:
+        """Stop serving for a reason, or resume if it is empty."""
+        self.removal = reason
+        self.hub.set_removed(bool(reason))
+        self.waiting.close() if reason else self.waiting.reopen()
 
     def publish_freshness(self) -> None:
         """Tell the workers how current the state is. Call this at least once a second."""
@@ -152,6 +160,8 @@ class Replica:
 
     def readiness(self) -> list[Problem]:
         """Return the reasons why this edge is not ready. During an outage, it remains ready for DNS."""
+        if self.removal:
+            return [Problem("member", self.removal, ALL)]
         problems = []
         if not self.store.history:
             problems.append(Problem("history", "this edge has not received the state from a node yet", ALL))

@@ -246,12 +246,14 @@ class State(msgspec.Struct, frozen=True, array_like=True, tag="state"):
         revision: the registry's revision; all DNS changes up to it have been sent. It is 0 while the node is behind the
             worker, which then keeps its own revision.
         counted: the node now waits for this worker before acknowledging writes, and all earlier writes have been sent.
+        removed: the host was removed from the cluster, so the worker must not serve its view.
     """
 
     leader: bool
     stale_ms: int
     revision: int = 0
     counted: bool = False
+    removed: bool = False
 
 
 class Updated(msgspec.Struct, frozen=True, array_like=True, tag="updated"):

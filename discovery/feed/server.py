@@ -69,6 +69,7 @@ class FeedHub:
         # By PID: the history ID and revision in the Hello of a worker that was already bound.
         self._initial_views: dict[int, tuple[str, int]] = {}
         self._state = (False, 0)  # whether a leader is known, and the ms without one
+        self._is_removed = False
         self._server: asyncio.Server | None = None
         self._path = ""
         self._timer: asyncio.TimerHandle | None = None
@@ -172,6 +173,12 @@ class FeedHub:
                 self._sync(connection)
             self._send_state(connection)
         self._schedule_check()
+
+    def set_removed(self, is_removed: bool) -> None:
+        """Make the workers respond with SERVFAIL while this host is removed from the cluster."""
+        self._is_removed = is_removed
+        for connection in self._connections:
+            self._send_state(connection)
 
     def on_serving(self, callback: Callable[[list[int]], None]) -> None:
         """Set a callback that receives the PIDs of the workers bound to the DNS port whenever they change."""
@@ -290,6 +297,8 @@ class FeedHub:
             self._initial_views[connection.pid] = (connection.history, connection.revision)
             self._on_port.setdefault(connection.pid, self._clock())
             self.update_serving()
+        if self._is_removed:  # before the view, which a new worker would serve at once
+            self._send_state(connection)
         if self._store is None:
             connection.send_overrides()
         else:
@@ -341,7 +350,7 @@ class FeedHub:
     def _send_state(self, connection: WorkerConnection) -> None:
         revision = self._store.revision if self._store is not None else 0
         counted = connection.pid in self._on_port and (connection.bound or self._all_have_view())
-        connection.send_state(*self._state, revision, counted)
+        connection.send_state(*self._state, revision, counted, self._is_removed)
 
     def _all_have_view(self) -> bool:
         """Return whether every worker on the port has a view.

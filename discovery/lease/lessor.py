@@ -22,7 +22,7 @@ comes up.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final, Protocol
 
 import msgspec
@@ -123,6 +123,8 @@ class Lessor:
         self._checkpoint_wheel = TimingWheel()
         self._promoted = 0.0
         self.active = False
+        self.awaits_clients: Callable[[], bool] = lambda: False
+        """While this returns true, a lease that was not renewed since the promotion does not expire."""
         self.held: set[int] = set()
         self.checkpointed: set[int] = set()
         self.braked: set[int] = set()
@@ -303,11 +305,14 @@ class Lessor:
         slot_now = _slot_now(now)
         expired: list[ExpiredLease] = []
         moved: dict[int, list[int]] = {}
+        awaits_clients = self.awaits_clients()
         while work_max > 0 and (ids := self._wheel.take(slot_now, work_max)):
             work_max -= len(ids)
             for id in ids:
                 clock = self._clocks[id]
                 slot = _slot(clock.deadline())
+                if slot <= slot_now and awaits_clients and clock.inherited:
+                    slot = slot_now + SLOTS_PER_S
                 if slot <= slot_now:
                     clock.slot = _NO_SLOT
                     expired.append(ExpiredLease(id, clock.version, self.last_heartbeat(id)))

@@ -17,6 +17,7 @@ from discovery.core.agents import HEARTBEAT_S, PERMISSION_TARGET, AgentInfo
 from discovery.errors import (
     ClientError,
     Forbidden,
+    HostRemoved,
     InvalidInput,
     MethodNotAllowed,
     NotFound,
@@ -65,6 +66,8 @@ class AgentLoop:
     Attributes:
         host: decides whether the agent may register and renew; ``None`` if it always may.
         refusal: why the cluster refuses this agent, with the remedy; empty if it does not.
+        on_removal: called with true when the cluster reports the removal of this host, and with false when it accepts
+            a registration.
     """
 
     def __init__(self, describe: Callable[[], AgentInfo | None], transport: Transport) -> None:
@@ -76,6 +79,7 @@ class AgentLoop:
         self._decided = asyncio.Event()
         self._wake = asyncio.Event()
         self.host: Host | None = None
+        self.on_removal: Callable[[bool], None] = lambda is_removed: None
         self.refusal = ""
 
     @property
@@ -139,6 +143,7 @@ class AgentLoop:
             await self.host.send_removals()
         self._registration, self._agent = await self._register(agent), agent
         self.refusal = ""
+        self.on_removal(False)
         self._decided.set()
         logger.info("registered as agent %s with the address %s", agent.name, agent.address)
         return HEARTBEAT_S
@@ -169,7 +174,10 @@ class AgentLoop:
         if error.status in (408, 429):  # the request was not refused, only not served
             return RETRY_S_MAX
         refusal, pause_s = error.detail, HEARTBEAT_S
-        if isinstance(error, Unauthorized | Forbidden):
+        if isinstance(error, HostRemoved):
+            pause_s = UNSUPPORTED_RETRY_S
+            self.on_removal(True)
+        elif isinstance(error, Unauthorized | Forbidden):
             rule = f"register:{PERMISSION_TARGET.namespace}/{PERMISSION_TARGET.service}"
             remedy = f"give it a token with the rule {rule} (--token-file)"
             refusal, pause_s = f"{error.detail}; {remedy}", UNSUPPORTED_RETRY_S

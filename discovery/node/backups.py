@@ -57,11 +57,18 @@ def own_backups(names: Iterable[str], node: str, history: str, now_s: float) -> 
 class BackupScheduler:
     """The scheduled backups of one node. ``clock`` returns Unix time in seconds."""
 
-    def __init__(self, registry: Registry, config: Backup, zone: str, clock: Callable[[], float] = time.time) -> None:
+    def __init__(
+        self,
+        registry: Registry,
+        config: Backup,
+        zone: str,
+        clock: Callable[[], float] = time.time,
+        datacenter: str = "",
+    ) -> None:
         self._registry = registry
         self._config = config
         self._directory = Path(config.dir)
-        self._zone = zone
+        self._zone, self._datacenter = zone, datacenter
         self._clock = clock
         self._started_s = clock()
         self._history = ""
@@ -115,7 +122,14 @@ class BackupScheduler:
 
     def _write(self, snapshot: Snapshot, time_s: int) -> None:
         node = self._registry.node_id
-        head = backup.header(snapshot, version=discovery.__version__, node=node, zone=self._zone, time_ms=time_s * 1000)
+        head = backup.header(
+            snapshot,
+            version=discovery.__version__,
+            node=node,
+            zone=self._zone,
+            time_ms=time_s * 1000,
+            datacenter=self._datacenter,
+        )
         file = self._directory / file_name(node, head.history, time_s)
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         temporary = self._directory / f".discovery-{node}-{head.history}.part"

@@ -43,6 +43,10 @@ RETRY_S: Final = 0.25
 BAD_FILE_RETRY_S: Final = 5.0
 PENDING_FILE: Final = "restore-pending"
 """File in the data directory with the backup's path, so that a restart without ``--restore`` resumes the restore."""
+REBUILT_FILE: Final = "rebuilt-from"
+"""File in the data directory in which ``discovery init --restore`` names its backup."""
+RECONNECT_S: Final = 300.0
+"""For this long after that file was written, restored leases wait for their clients, who may know only later nodes."""
 
 
 class Offer(msgspec.Struct, frozen=True):
@@ -135,6 +139,9 @@ class Bootstrap:
             raise ConfigError(f"cannot access {self._marker}: {error.strerror}; check the data directory") from error
         if self._file is not None:
             raft.announce_backup()
+        with contextlib.suppress(OSError):
+            rebuilt_at = (data_dir / REBUILT_FILE).stat().st_mtime
+            registry.lead.lessor.awaits_clients = lambda: abs(time.time() - rebuilt_at) < RECONNECT_S
         raft.on_request(REQUEST, self._offer)
         registry.before_founding = self._prepare_empty_history
 
@@ -178,7 +185,7 @@ class Bootstrap:
             if splitter.header != self._header:
                 raise CorruptData(f"{file} changed after it was verified")
             await registry.write(command, actor=registry.node_id)
-        logger.info("restored backup %s (%s)", file, _describe(splitter.header))
+        logger.info("restored backup %s (%s)", file, describe(splitter.header))
 
     async def _prepare_empty_history(self) -> None:
         """Require that no member has a backup, and write the settings of a new cluster.
@@ -208,8 +215,9 @@ class Bootstrap:
             raise NotApplied(f"{node} does not answer and may have a backup to restore; start that node") from error
 
     def _offer(self, peer: str, payload: bytes) -> bytes:
-        return msgspec.msgpack.encode(Offer(self._file is not None, _describe(self._header) if self._header else ""))
+        return msgspec.msgpack.encode(Offer(self._file is not None, describe(self._header) if self._header else ""))
 
 
-def _describe(header: backup.Header) -> str:
+def describe(header: backup.Header) -> str:
+    """Return a text that identifies a backup's state."""
     return f"revision {header.revision} of history {header.history!r}"

@@ -48,6 +48,7 @@ from discovery.node.control import Control, WorkerList
 from discovery.node.dns_updates import UpdateHandler
 from discovery.node.frontend import Frontend, report_liveness
 from discovery.node.local_services import NodeTransport
+from discovery.node.member_reaper import MemberReaper
 from discovery.node.relocation import Relocator
 from discovery.node.rotation import Rotator
 from discovery.node.sync_reaper import SyncReaper
@@ -94,6 +95,8 @@ class Node:
         self._raft = self._open_raft(_raft_config(settings, self._certificates))
         self._registry.attach(self._raft)
         self._bootstrap = Bootstrap(self._registry, self._raft, Path(settings.config.data_dir), settings.config.restore)
+        self._member_reaper = MemberReaper(self._registry)
+        self._raft.admin.after_removal = self._member_reaper.clean_up
         self._self_registration = _create_self_registration(settings, self._registry)
         self._frontend = Frontend(settings, self._registry, self._certificates.renewer)
         self._rotator = Rotator(self._raft, self._registry, self._certificates, self._cert_reloaders())
@@ -152,7 +155,7 @@ class Node:
         self._spawn("readiness", self._report_readiness())
         self._spawn("bootstrap", self._bootstrap.run())
         if (config := self._settings.config).backup.dir:
-            backups = BackupScheduler(self._registry, config.backup, config.zone)
+            backups = BackupScheduler(self._registry, config.backup, config.zone, datacenter=config.datacenter)
             self._registry.samples.append(backups.samples)
             self._spawn("backups", backups.run())
         if self._self_registration is not None:
@@ -160,6 +163,7 @@ class Node:
         self._services.start(self._tasks)
         self._spawn("client files", self._client_files.run(self._registry.status, self._bundle, self._agent.wake))
         self._spawn("consul", CheckReaper(self._registry).run())
+        self._spawn("former members", self._member_reaper.run())
         self._spawn("locality", Relocator(self._registry).run())
         self._spawn("sync settings", SyncReaper(self._registry).run())
         await self._stop.wait()

@@ -16,7 +16,7 @@ import msgspec
 
 from discovery import limits
 from discovery.core import feature_levels
-from discovery.errors import Conflict, InvalidInput, NotApplied, NotFound, OutcomeUnknown, Unavailable
+from discovery.errors import Conflict, InvalidInput, NotApplied, NotFound, OutcomeUnknown, RegistryError, Unavailable
 from discovery.raft.protocol.addresses import same_address
 from discovery.raft.protocol.bootstrap import MEMBERS_BYTES_MAX, members_bytes
 from discovery.raft.protocol.configuration import Add, Change, Remove, Update, decode_change
@@ -46,6 +46,9 @@ class RaftNode(Protocol):
     async def read_barrier(self, timeout_s: float) -> None:
         """Wait until this node has applied every acknowledged write."""
 
+    def dial_at(self, node: str, raft: str) -> None:
+        """Also dial a member at another address."""
+
     async def change(self, change: Change, timeout_s: float) -> Any:
         """Make a membership change and wait until it is applied here (leader only)."""
 
@@ -58,6 +61,8 @@ class Admin:
 
     def __init__(self, raft: RaftNode) -> None:
         self._raft = raft
+        self.after_removal: Callable[[str, str], Awaitable[None]] | None = None
+        """Awaited on the leader with the id of a removed member and the actor. Its RegistryError is ignored."""
         raft.on_request(_CHANGE_RPC, self._on_change_request)
         raft.on_request(_TRANSFER_RPC, self._on_transfer_request)
 
@@ -83,6 +88,7 @@ class Admin:
             Conflict: the feature level is too low, another member is running at the address, or it is too long.
             NotApplied, OutcomeUnknown: no leader made the change in time.
         """
+        self._raft.dial_at(node, raft)  # the quorum may depend on that member
         await self._raft.read_barrier(timeout_s)
         status = self._raft.status()
         if status.level < feature_levels.RECOVERY:
@@ -162,6 +168,9 @@ class Admin:
                 raise Conflict(f"cannot remove {change.node}: it is the leader, and no other voter can take over")
             raise Unavailable(f"{change.node} is transferring leadership; the next leader will remove it")
         await self._raft.change(change, limits.MEMBERSHIP_TIMEOUT_S)
+        if isinstance(change, Remove) and self.after_removal is not None:
+            with contextlib.suppress(RegistryError):
+                await self.after_removal(change.node, change.actor)
         return b""
 
     def _is_only_live_voter(self) -> bool:

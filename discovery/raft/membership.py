@@ -34,8 +34,8 @@ _log: Final = logging.getLogger(__name__)
 _INDEX_MAX: Final = 2**63 - 1  # a log index that no configuration reaches
 _COPIES_MAX: Final = 16
 _REMOVED_MESSAGE: Final = (
-    "was removed from the cluster. It does not vote or accept writes, and its DNS answers are out of date. Stop it. To "
-    "reuse the machine, move its data directory aside, start it, and add it with `discovery members add`"
+    "was removed from the cluster. It does not vote, and serves neither DNS nor the API. Stop it. To reuse the "
+    "machine, run `discovery join`, or move its data directory aside, start it, and add it with `discovery members add`"
 )
 
 
@@ -65,6 +65,8 @@ class Membership:
         self._directory = directory
         self.identity = identity
         self.configured = dict(configured)
+        self.moves: dict[str, tuple[str, str]] = {}
+        """The stored and the new Raft address of each member that an operator has tried to update through this node."""
         self._http, self.version, self.level = http, version, level
         self.announcements: dict[str, Announcement] = {}
         """The latest announcement of each connected peer."""
@@ -124,7 +126,7 @@ class Membership:
             return _REMOVED_MESSAGE
         return (
             f"is fenced off: `discovery recover` replaced its cluster with that of {self.identity.fenced_by}. "
-            f"It does not vote or accept writes, and its DNS answers are out of date. {REJOIN_HINT}. "
+            f"It does not vote, and serves neither DNS nor the API. {REJOIN_HINT}. "
             f"If the recovery was a mistake, keep the data and see `discovery recover --unfence` (docs/recovery.md)"
         )
 
@@ -199,6 +201,7 @@ class Membership:
         addresses |= {peer: member.raft for peer, member in self.active.members.items()}
         # This node's log may be behind: the leader may be a member that it does not know yet, or one that has moved.
         addresses |= {peer: raft for peer, _, raft in self._newer_members}
+        configured |= {peer: new for peer, (stored, new) in self.moves.items() if addresses.get(peer) == stored}
         return {peer: tuple(dict.fromkeys((raft, configured.get(peer, raft)))) for peer, raft in addresses.items()}
 
     def replaced_elsewhere(self) -> frozenset[tuple[str, str]]:

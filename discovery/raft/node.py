@@ -329,6 +329,13 @@ class Raft:
             return "" if self._engine.status().leader else f"a leader (connected: {format_ids(self._peers.accepted)})"
         return self._members.waiting_for()
 
+    def dial_at(self, node: str, raft: str) -> None:
+        """Also dial a member at another address, until its stored one changes."""
+        members = self._members
+        if node != self.node and node in members.active.members and node in members.addresses():
+            members.moves[node] = members.raft_address(node), raft
+            self._peers.transport.add_peer(node, members.addresses()[node])
+
     def is_member(self, node: str) -> bool:
         """Return whether ``node`` is in the newest configuration. This is much cheaper than :meth:`status`."""
         return node in self._members.active.members

@@ -12,6 +12,11 @@ from discovery.raft.protocol.types import RaftStatus
 CACHE_S: Final = 0.05
 
 ALL: Final = frozenset({"dns", "reads", "writes"})
+REMOVED: Final = (
+    "this node was removed from the cluster, or fenced off by a recovery: use another node, and stop this one. To use "
+    "it again, move its data directory aside and add it as a new member. If the recovery was a mistake, keep the data "
+    "and see `discovery recover --unfence` (docs/recovery.md, Undo a recovery)"
+)
 
 
 class Problem(msgspec.Struct, frozen=True):
@@ -34,8 +39,7 @@ def problems(
     """Return every reason why a node is not ready."""
     reasons = []
     if status.member_role == "removed":
-        remedy = "stop it; to use it again, move its data directory aside, start it and add it (discovery members add)"
-        reasons.append(Problem("member", f"this node was removed from the cluster: {remedy}", ALL))
+        reasons.append(Problem("member", REMOVED, ALL))
     if status.disk.stalled:
         reasons.append(Problem("disk", status.disk.stalled, frozenset({"reads", "writes"})))
     elif status.leader is None:
@@ -71,6 +75,7 @@ class Freshness:
         self._refreshed_at = float("-inf")
         self._stale_s = 0.0
         self._leaderless_s: float | None = None
+        self._is_removed = False
 
     def invalidate(self) -> None:
         """Discard the cached status after a leadership change."""
@@ -86,6 +91,11 @@ class Freshness:
         self._refresh()
         return self._leaderless_s is None
 
+    def is_removed(self) -> bool:
+        """Return whether this node knows that it is no longer a member."""
+        self._refresh()
+        return self._is_removed
+
     def leaderless_ms(self) -> int:
         """Return the ms since a leader was last known, or 0 if one is known."""
         now = self._refresh()
@@ -98,6 +108,7 @@ class Freshness:
             self._refreshed_at = now
             self._leaderless_s = status.leaderless_s if status.leader is None else None
             self._stale_s = _stale_s(status)
+            self._is_removed = status.member_role == "removed"
         return now
 
     def _elapsed_s(self, now: float) -> float:

@@ -45,7 +45,7 @@ from discovery.raft.protocol.types import RaftStatus, Role
 from discovery.registry import forwarded
 from discovery.registry.agent_contacts import AgentContacts
 from discovery.registry.disk_health import DiskHealth
-from discovery.registry.readiness import Freshness, Problem, problems
+from discovery.registry.readiness import REMOVED, Freshness, Problem, problems
 from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Outcome, Store
 
@@ -84,6 +84,7 @@ class Registry:
         before_founding: awaited before bootstrapping an empty history; raises RegistryError to postpone that.
         bootstrap_status: why the cluster has no history yet, if known.
         startup_problem: what keeps the node from being ready once nothing else does.
+        removal: why this node serves nothing, if it was removed; otherwise empty.
     """
 
     def __init__(
@@ -116,6 +117,7 @@ class Registry:
         self.before_founding: Callable[[], Awaitable[None]] | None = None
         self.bootstrap_status = ""
         self.startup_problem: Problem | None = None
+        self.removal = ""
 
     def attach(self, raft: Consensus) -> None:
         """Connect the registry to Raft. Call this before Raft starts."""
@@ -217,6 +219,7 @@ class Registry:
         self._catch_up_check = None
         if self._feeding or self._raft is None:
             return
+        self._check_removal()
         status = self._raft.status()
         caught_up = status.leader is not None and status.caught_up and (status.ready or status.leader != status.node)
         in_grace_period = self._clock() - self._started_at < limits.STALE_AFTER_S
@@ -244,7 +247,15 @@ class Registry:
             self._promote(term)
         self._freshness.invalidate()
         self._schedule_catch_up_check()
+        self._check_removal()
         self.hub.publish_state(leader is not None, self._freshness.leaderless_ms())
+
+    def _check_removal(self) -> None:
+        """Stop serving after a removal, and resume if it was never committed or the node is added again."""
+        if (is_removed := self._freshness.is_removed()) != bool(self.removal):
+            self.removal = REMOVED if is_removed else ""
+            self.hub.set_removed(is_removed)
+            self.waiting.close() if is_removed else self.waiting.reopen()
 
     def _promote(self, term: int) -> None:
         leadership = self.lead
@@ -289,6 +300,7 @@ class Registry:
         while True:
             self._schedule_catch_up_check()
             self._disk_health.broadcast()
+            self._check_removal()
             leaderless_ms = self._freshness.leaderless_ms()  # a stalled disk also hides leadership changes
             self.hub.publish_state(self.lead.leader is not None and not leaderless_ms, leaderless_ms)
             await asyncio.sleep(STATE_INTERVAL_S)

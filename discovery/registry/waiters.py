@@ -31,7 +31,7 @@ class ChangeListener(Protocol):
         """Handle a replacement of the state by a snapshot, a bootstrap or a restore."""
 
     def closed(self) -> None:
-        """Handle the shutdown of the node."""
+        """Handle the shutdown or the removal of the node."""
 
 
 class DerivedTopics(Protocol):
@@ -83,7 +83,7 @@ class ChangeNotifier:
     Attributes:
         listeners: notified synchronously of every revision.
         derived: the sources of further kinds of topic, by kind.
-        closed: set permanently at shutdown. After that, nothing waits.
+        closed: set at shutdown and after a removal. Nothing waits then.
     """
 
     def __init__(self, store: Callable[[], Store]) -> None:
@@ -143,13 +143,17 @@ class ChangeNotifier:
         await future
 
     def close(self) -> None:
-        """Release all waiters at shutdown. Later callers do not wait."""
+        """Release all waiters at shutdown or after a removal. Later callers do not wait."""
         self.closed = True
         for topic in list(self._topics.members):
             self._due.extend(self._topics.pop(topic))
         self._wake_soon()
         for listener in self.listeners:
             listener.closed()
+
+    def reopen(self) -> None:
+        """Let callers wait again, after a removed node or edge has returned."""
+        self.closed = False
 
     # Notifications
 

@@ -113,13 +113,15 @@ def read_pem(path: UserPath) -> str:
     return "".join(f"{line}\n" for line in lines if line).encode("ascii", "replace").decode()
 
 
-def replace(path: Path, content: bytes, mode: int) -> None:
+def replace(path: Path, content: bytes, mode: int, owner: tuple[int, int] | None = None) -> None:
     """Replace a file atomically and durably. No other user can read it before it has its mode. Raises OSError."""
     descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
     try:
         with open(descriptor, "wb") as file:
             file.write(content)
             file.flush()
+            if owner is not None:
+                os.fchown(descriptor, *owner)
             os.chmod(descriptor if os.chmod in os.supports_fd else temporary, mode)
             os.fsync(descriptor)
         os.replace(temporary, path)

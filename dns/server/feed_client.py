@@ -90,6 +90,7 @@ class FeedClient:
         self._connect_at = clock()
         self._leader_seen_at = clock()  # when the node was last known to have a leader
         self._has_leader = False
+        self._is_removed = False
         self._last_update_id = 0
         self._update_callbacks: dict[int, Callable[[int], None]] = {}
         self._reset()
@@ -107,8 +108,8 @@ class FeedClient:
 
     @property
     def zone(self) -> Zone | None:
-        """The zone being served, without per-network filtering. ``None`` before the first sync."""
-        return self._zone
+        """The zone being served, unfiltered by network. ``None`` before the first sync and after a removal."""
+        return None if self._is_removed else self._zone
 
     @property
     def synced(self) -> bool:
@@ -332,7 +333,7 @@ class FeedClient:
         self.history, self.revision, self._format = begin.history, begin.revision, begin.format
         self._zone.start_journal()
         self._building = None
-        self._responder.install(self._zone)
+        self._responder.install(self.zone)
         self.full_syncs += 1
         log.info("full sync complete", extra={"history": self.history, "revision": self.revision})
         self._ack_due = True
@@ -369,7 +370,7 @@ class FeedClient:
             origin = zone.origin
             change(zone, *arguments)
             if zone.origin is not origin:  # the Consul zone or the cluster set was switched on or off
-                self._responder.install(zone)
+                self._responder.install(self.zone)
 
     def _on_changes(self, frame: frames.Changes) -> Iterator[None]:
         zone = self._zone
@@ -401,6 +402,9 @@ class FeedClient:
             yield
 
     def _on_state(self, frame: frames.State) -> None:
+        if frame.removed != self._is_removed:
+            self._is_removed = frame.removed
+            self._responder.install(self.zone)
         self._has_leader = frame.leader
         self.node_waits_for_acks = self.node_waits_for_acks or frame.counted
         since = self._clock() - (0 if frame.leader else frame.stale_ms / 1000)

@@ -39,10 +39,10 @@ class NetworkResponder(Responder):
         self._networks = Networks(settings.networks)
         self._tags: dict[int | bytes, bytes] = {}  # keyed by client address; an IPv4 address may be an integer
         self._by_network = {name: bytes((number,)) for number, name in enumerate(self._networks.names, 1)}
-        self._by_tag: dict[bytes, Catalog] = {}
+        self._by_tag: dict[bytes, Catalog | None] = {}
         self._key_prefix = _NO_NETWORK
 
-    def install(self, catalog: Catalog) -> None:
+    def install(self, catalog: Catalog | None) -> None:
         """Serve from ``catalog``, with a filtered view of it for each network."""
         super().install(catalog)
         self._by_tag = {_NO_NETWORK: catalog}

@@ -113,7 +113,7 @@ class NxdomainCache:
             self._ready.pop(key, None)
         self._sampled.clear()
 
-    def watch(self, catalog: Catalog) -> None:
+    def watch(self, catalog: Catalog | None) -> None:
         """Remove all entries now, and whenever an alias changes."""
         self.clear()
         if isinstance(catalog, Zone):

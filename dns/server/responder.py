@@ -96,7 +96,7 @@ class Responder:
         wall_clock: returns Unix seconds.
 
     Attributes:
-        catalog: ``None`` before the first sync. Queries then get SERVFAIL, never NXDOMAIN.
+        catalog: ``None`` before the first sync and after a removal. Queries then get SERVFAIL, never NXDOMAIN.
         responses: responses of the general path by RCODE, see :meth:`responses_by_rcode`.
         general_queries: queries handled by the general path.
         cache_hits, lowercase_hits: cache hits for the name as received, and after lower-casing it.
@@ -152,7 +152,7 @@ class Responder:
             **dict.fromkeys(_NODE_NAMES, settings.node),
         }
 
-    def install(self, catalog: Catalog) -> None:
+    def install(self, catalog: Catalog | None) -> None:
         """Serve from ``catalog`` and clear the response cache."""
         self.catalog = catalog
         self._cache.clear()

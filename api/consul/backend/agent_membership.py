@@ -13,10 +13,11 @@ from discovery.api.consul.backend.catalog_plan import CatalogPlan
 from discovery.api.consul.backend.catalog_writer import CatalogWriter, Registry
 from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.records import NodeRecord, encode, node_named
-from discovery.core import feature_levels, placement, validation
+from discovery.core import feature_levels, host_tokens, placement, validation
 from discovery.core.agents import LIVENESS_CHECK, TTL_MS, AgentInfo, is_loopback, liveness_key
 from discovery.errors import Conflict, NotFound
 from discovery.lease.leadership import require_level
+from discovery.registry import host_removal
 from discovery.store import Store
 
 
@@ -160,6 +161,28 @@ def plan_removal(catalog: CatalogPlan, name: str) -> None:
     catalog.remove_agent(name)
 
 
-async def remove(registry: Registry, name: str, actor: str) -> None:
-    """Remove a failed agent with its local services. Raises NotFound, Conflict or ServerError."""
-    await CatalogWriter(registry, actor).request(lambda catalog: plan_removal(catalog, name))
+async def remove(registry: Registry, name: str, actor: str, *, even_if_alive: bool = False) -> str:
+    """Remove an agent with its local services, and revoke the token that it received when it joined.
+
+    The token goes first, so that the agent cannot register again. It is also revoked if the agent was already reaped.
+
+    Args:
+        even_if_alive: also remove a running edge, if it has such a token.
+
+    Returns:
+        The name of that token, also if an earlier removal has revoked it; empty if the agent had none.
+
+    Raises:
+        NotFound, Conflict, ServerError.
+    """
+    await registry.barrier()
+    agent, token = find(registry.store, name), host_tokens.of_edge(name)
+    is_node = agent is not None and agent.role == "node"
+    has_joined = host_removal.has_joined(registry.store, token)
+    if is_node or not has_joined or (is_alive(registry.store, name) and not even_if_alive):
+        await CatalogWriter(registry, actor).request(lambda catalog: plan_removal(catalog, name))
+        return ""
+    await host_removal.revoke(registry, token, actor)
+    if agent is not None:
+        await CatalogWriter(registry, actor).request(lambda catalog: catalog.remove_agent(name))
+    return token

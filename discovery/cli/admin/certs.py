@@ -19,6 +19,7 @@ import msgspec
 from discovery.cli.common import output
 from discovery.cli.common.command import Group
 from discovery.cli.common.options import UserPath
+from discovery.cli.setup.commands import save_ca
 from discovery.errors import InvalidInput
 from discovery.system import user_files
 
@@ -87,6 +88,9 @@ class PairFiles:
         from discovery.security.ca import Pair
 
         return Pair(_read_pem(self.cert), _read_pem(self.key))
+
+
+certs.add_command(save_ca)
 
 
 @certs.command()

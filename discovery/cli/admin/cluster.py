@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Mapping
+from http import HTTPStatus
 from typing import Any, Final
 
 import click
@@ -12,10 +13,30 @@ import click
 from discovery.cli.common import agents, options, output
 from discovery.cli.common.command import Command, Group
 from discovery.cli.common.progress import Progress
-from discovery.client.http import API, path
+from discovery.client.http import API, Client, path
+from discovery.client.problem import printable
+from discovery.core import host_tokens
 
 PATH: Final = API + "cluster"
 POLL_INTERVAL_S: Final = 0.2
+REMAINS: Final = {
+    ("node", True): """\
+Its disk still holds the CA key, its certificate, the cluster secret if there is one, and a copy of all data.
+Stop it and erase the disk. To shut out anyone who may have read it, run this on another node:
+  discovery certs rotate
+  discovery secret rotate    # if the cluster has a secret""",
+    ("node", False): """\
+Its disk still holds a copy of all data, and any certificate, cluster secret and token that it was given.
+Stop it and erase the disk. To shut out anyone who may have read it, replace these: see `discovery certs rotate`,
+`discovery secret rotate` and `discovery tokens list`.""",
+    ("edge", True): """\
+Its disk still holds a copy of the services and keys, but no credential of its own. Stop it and erase the disk.
+To bring it back, run `discovery join` on it with a new token.""",
+    ("edge", False): """\
+Its disk still holds a copy of the services and keys, and any token that it was given. It registers again if it
+starts, unless you revoke that token.""",
+}
+"""What a removed host keeps, by its role and by whether the removal revoked a token."""
 
 
 @click.group(
@@ -28,8 +49,8 @@ Examples:
   discovery members update n3 --raft 10.0.1.3:8300
   discovery members remove n2
 
-To replace a node that lost its disk, remove it, start it with the same id, an empty data directory and --peer for the
-other members, and add it again.""",
+To replace a node that lost its disk, remove it and run `discovery join` on its host. Without join tokens, start it with
+an empty data directory and --peer for the other members, and add it again.""",
 )
 @options.client
 @click.pass_context
@@ -86,18 +107,27 @@ def _role(body: Mapping[str, Any], id: str) -> str | None:
 @click.argument("id")
 @options.client
 def remove(id: str, as_json: bool, **connection: Any) -> None:
-    """Remove a node, or an edge that has failed, from the cluster.
+    """Remove a node or an edge, and revoke its token.
 
-    If the node is the leader, it transfers leadership first. Empty its data directory before you use it again. An edge
-    is removed together with the services of its host.
+    The host stops serving DNS and the API. If it is the leader, it transfers leadership first. An edge is removed
+    together with the services of its host; one that was not set up with `discovery join` must have failed.
     """
-    response = options.request("DELETE", path("cluster", "members", id), allow_status=404, **connection)
-    if not response.ok and not options.request("DELETE", path("agents", id), allow_status=404, **connection).ok:
+    with Client(connection["servers"], connection["token"], connection["timeout_s"]) as client:
+        response, role = options.send(client, "DELETE", path("cluster", "members", id)), "node"
+        if response.status == HTTPStatus.NOT_FOUND:
+            edge = options.send(client, "DELETE", path("agents", id))
+            response, role = response if edge.status == HTTPStatus.NOT_FOUND else edge, "edge"
+    revoked, own = response.headers.get("x-registry-revoked", ""), host_tokens.of_node(id.lower())
+    if response.status == HTTPStatus.UNAUTHORIZED and f"token {own} was revoked, because".encode() in response.body:
+        revoked = own  # a repeat on the removed host
+    else:
         output.require_success(response)
     if as_json:
-        output.print_json({"removed": id})
-    else:
-        click.echo(f"removed {id} from the cluster")
+        output.print_json({"removed": id, **({"revoked": revoked} if revoked else {})})
+        return
+    click.echo(printable(f"removed {id} from the cluster" + (revoked and f", and revoked its token {revoked}")))
+    if revoked or role == "edge" or response.server.startswith("https:"):
+        click.echo(REMAINS[role, bool(revoked)])
 
 
 @members.command()

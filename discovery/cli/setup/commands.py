@@ -1,4 +1,4 @@
-"""The options and the output of ``discovery init`` and ``discovery join``."""
+"""The options and the output of ``discovery init``, ``join``, ``set-address`` and ``certs save``."""
 
 from __future__ import annotations
 
@@ -40,7 +40,21 @@ On the others, paste one of the commands that it prints:
   discovery join discovery-node-...
   discovery join discovery-edge-... --edge
 
+\b
+To rebuild a cluster that has lost all its nodes, on a host with the address of one of them:
+  discovery init --restore last.snapshot --ca cluster-ca.pem
+
 Running the command again is harmless. It starts the node if necessary and prints new join commands."""
+RESTORED: Final = """
+
+The backup is restored. Edges and clients reconnect once a node has an address that they know.
+Leases wait five minutes for them, so add the other nodes now. They may use the ids of the lost ones."""
+SET_ADDRESS_EPILOG: Final = """\b
+Examples:
+  discovery set-address 10.0.1.3
+  discovery set-address 10.0.1.1 --peer n2=10.0.1.2 --peer n3=10.0.1.3    # all have moved; do the like on each
+
+Running the command again is harmless, and finishes an interrupted change."""
 JOIN_EPILOG: Final = f"""\b
 Examples:
   discovery join discovery-node-...            # a node, which votes
@@ -95,6 +109,23 @@ def _directory(text: str) -> Path:
     return Path(os.path.normpath(user_files.expand(text)))
 
 
+def _peer(text: str) -> tuple[str, str]:
+    id, separator, address = text.partition("=")
+    if not separator:
+        raise ValueError("must be ID=IP")
+    return _name(id), _address(address)
+
+
+_config_dir_option: Final = click.option(
+    "--config-dir", type=Parsed(_directory), metavar="DIR",
+    help="Directory of the configuration  [default: /etc/discovery for root, else ~/.config/discovery]",
+)  # fmt: skip
+_wait_option: Final = click.option(
+    "--wait", "timeout_s", type=options.Duration(), default=120.0, show_default=True, metavar="TIME",
+    help="Time to wait for the daemon at each step",
+)  # fmt: skip
+
+
 def _host_options(command: options.Callback) -> options.Callback:
     """Add the options that both commands have."""
     port, name, directory = Parsed(_port), Parsed(_name), Parsed(_directory)
@@ -114,25 +145,19 @@ def _host_options(command: options.Callback) -> options.Callback:
         click.option("--http-port", type=port, metavar="PORT", help="Port of the API  [default: 8500]"),
         click.option("--dns-port", type=port, metavar="PORT", help="Port for DNS  [default: 8600]"),
         click.option("--raft-port", type=port, metavar="PORT", help="Port for Raft on a node  [default: 8300]"),
-        click.option(
-            "--config-dir", type=directory, metavar="DIR",
-            help="Directory of the configuration  [default: /etc/discovery for root, else ~/.config/discovery]",
-        ),
+        _config_dir_option,
         click.option(
             "--data-dir", type=directory, metavar="DIR",
             help="Data directory  [default: /var/lib/discovery for root, else ~/.local/state/discovery]",
         ),
-        click.option(
-            "--wait", "timeout_s", type=options.Duration(), default=120.0, show_default=True, metavar="TIME",
-            help="Time to wait for the daemon at each step",
-        ),
+        _wait_option,
     )  # fmt: skip
     for declaration in reversed(declarations):
         command = declaration(command)
     return command
 
 
-@click.command(cls=Command, epilog=INIT_EPILOG)
+@click.command(cls=Command, epilog=INIT_EPILOG, option_sections={"Rebuilding a cluster": ("--restore", "--ca")})
 @_host_options
 @click.option("--zone", type=Parsed(_name), metavar="ZONE", help="DNS zone to serve  [default: cluster.local]")
 @click.option("--datacenter", type=Parsed(_name), metavar="NAME", help="Datacenter in the Consul API  [default: dc1]")
@@ -140,8 +165,16 @@ def _host_options(command: options.Callback) -> options.Callback:
     "--cert-lifetime", "cert_lifetime_s", type=options.Duration(), metavar="TIME",
     help="Lifetime of node certificates, which are renewed halfway  [default: 90d]",
 )  # fmt: skip
+@click.option(
+    "--restore", type=Parsed(_directory), metavar="BACKUP",
+    help="Rebuild a lost cluster from this backup. The zone and the datacenter default to the cluster's",
+)  # fmt: skip
+@click.option(
+    "--ca", type=Parsed(_directory), multiple=True, metavar="FILE",
+    help="Use this CA: the file of `discovery certs save`, or ca.pem with ca-key.pem beside it (repeatable)",
+)  # fmt: skip
 def init(**flags: Any) -> None:
-    """Start a new secure cluster on this host.
+    """Start a secure cluster on this host, or rebuild one.
 
     Creates a CA, a certificate, the configuration, an admin token and a client profile, and starts the node. Then
     prints the commands that add more hosts.
@@ -152,6 +185,8 @@ def init(**flags: Any) -> None:
     with _running(settings.layout) as progress:
         daemon = steps.init(settings, progress)
         summary = _summary(daemon, daemon.write_profile())
+        if settings.restore:
+            summary += RESTORED
         with daemon.client() as client:
             node = join_tokens.create(client, "node", join_tokens.DEFAULT_TTL_S)
             edge = join_tokens.create(client, "edge", join_tokens.DEFAULT_TTL_S)
@@ -192,6 +227,52 @@ def join(token: str | None, edge: bool, token_file: str | None, **flags: Any) ->
         daemon = steps.join(settings, parsed, progress)
         summary = _summary(daemon, daemon.write_profile())
     click.echo(summary)
+
+
+@click.command("set-address", cls=Command, epilog=SET_ADDRESS_EPILOG)
+@click.argument("ip", type=Parsed(_address))
+@click.option(
+    "--peer", "peers", type=Parsed(_peer), multiple=True, metavar="ID=IP",
+    help="New address of another node, needed if half of the nodes or more have moved (repeatable)",
+)  # fmt: skip
+@_config_dir_option
+@_wait_option
+def set_address(ip: str, peers: tuple[tuple[str, str], ...], config_dir: Path | None, timeout_s: float) -> None:
+    """Change the IP address of this node or edge.
+
+    For a host that was set up with init or join, and already has the address IP. Updates the configuration, the
+    certificate, the membership and the client profile, and restarts the daemon. The old address may be gone.
+    """
+    from discovery.cli.setup import address  # imported late to keep --help and completion quick
+
+    layout = _settings(config_dir, data_dir=None, systemd=False, timeout_s=timeout_s).layout
+    with _running(layout) as progress:
+        daemon = address.move(layout, ip, dict(peers), timeout_s, progress)
+        summary = _summary(daemon, daemon.write_profile())
+        is_alone = not daemon.is_edge and len(daemon.members()) == 1
+    click.echo(f"{daemon.config.id} has the address {ip}\n{summary}")
+    if is_alone:
+        click.echo(
+            "\nEdges and remote clients cannot learn the address of a single node. Run `discovery join` on each edge "
+            "with a new token (`discovery tokens join --edge`), and give clients the new URL."
+        )
+
+
+@click.command("save", cls=Command)
+@click.argument("file", type=Parsed(_directory))
+@_config_dir_option
+def save_ca(file: Path, config_dir: Path | None) -> None:
+    """Save the CA and the cluster secret of this node's cluster.
+
+    With FILE and a backup, `discovery init --restore` rebuilds the cluster after the loss of all nodes. FILE gives full
+    control of the cluster, so keep it safe, away from the nodes. Save it again after each rotation.
+    """
+    from discovery.cli.setup import saved_ca, steps  # imported late to keep --help and completion quick
+
+    layout = _settings(config_dir, data_dir=None, systemd=False, timeout_s=1).layout
+    with _running(layout):
+        saved_ca.save(saved_ca.of_node(*steps.existing(layout)), file)
+    click.echo(f"saved the CA to {file}; keep it secret, and save it again after each rotation")
 
 
 def _settings(config_dir: Path | None, **flags: Any) -> Options:

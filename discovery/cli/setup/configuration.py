@@ -1,20 +1,29 @@
-"""The configuration file of a new node or edge. No I/O."""
+"""The configuration file of a node or an edge. No I/O."""
 
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Final
 
+from discovery.cli.setup import toml_edit
 from discovery.cli.setup.layout import Layout
+from discovery.config.schema import Config
 from discovery.core.inputs import join_host_port
 
 LOOPBACK: Final = "127.0.0.1"
 HEADER: Final = (
     "# Written by discovery init or discovery join. You may edit it; see discovery manual --configuration.\n"
 )
+_LISTS: Final = ("http.listen", "dns.listen", "dns.tls_listen", "dns.https_listen", "xds.listen")
+_OWN_ADDRESSES: Final = (
+    *_LISTS, "http.advertise", "dns.advertise", "raft.listen", "raft.advertise", "agent.address",
+    "containers.host_address", "containers.listen",
+)  # fmt: skip
+_ENDPOINT: Final = re.compile(r"(\w+://)?(?:\[(.*)\]|([^:/]*))(:\d+)?(/?)")
 Value = str | int | list[str]
 
 
@@ -56,7 +65,11 @@ class Member:
 
 @dataclass(frozen=True)
 class Cluster:
-    """The settings that all hosts share. ``members`` excludes this host, and an edge gets no ``ca_key``."""
+    """The settings that all hosts share. ``members`` excludes this host, and an edge gets no ``ca_key``.
+
+    ``secret`` is the cluster secret, if there is one. ``links`` are the certificates that follow a node's own,
+    and ``former`` those of the CAs that were rotated out.
+    """
 
     ca: str
     zone: str
@@ -66,6 +79,9 @@ class Cluster:
     cert_lifetime: float = 0.0
     anonymous: str = "none"
     token: str = ""
+    secret: str = ""
+    links: str = ""
+    former: str = ""
 
     def __repr__(self) -> str:
         return f"Cluster({self.zone}, {self.members})"
@@ -100,6 +116,52 @@ def for_edge(host: Host, cluster: Cluster, layout: Layout, fixed_address: bool) 
         "dns": {"listen": _listen(host, host.dns_port, is_edge=True)},
     }
     return _document(host, cluster, layout, sections)
+
+
+def with_address(text: str, config: Config, old: str, new: str, peers: Mapping[str, str]) -> str:
+    """Return a configuration in which this host has another IP address. Raises ValueError.
+
+    Args:
+        config: the values in ``text``.
+        old: its current address; empty for an edge that has none.
+        peers: Raft addresses of other members to set, by ID.
+    """
+    leaves_loopback = bool(old) and ip_address(old).is_loopback and not ip_address(new).is_loopback
+
+    def change(key: toml_edit.Key, value: str) -> list[str]:
+        name, moved = ".".join(key), _moved(value, old, new)
+        if name not in _OWN_ADDRESSES and key != ("peers", config.id):
+            return [value]
+        listed = getattr(getattr(config, key[0]), key[1]) if name in _LISTS else None
+        if listed is None or moved == value:
+            return [moved]
+        if leaves_loopback:  # local applications keep their address, and an edge stays on loopback
+            return [value] if config.edge.follow or moved in listed else [moved, value]
+        return [] if moved in listed else [moved]
+
+    text = toml_edit.map_strings(text, change)
+    if config.edge.follow:
+        text = toml_edit.put(text, "agent", "address", new)
+    for id, raft in peers.items():
+        text = toml_edit.put(text, "peers", id, raft)
+    return text
+
+
+def _moved(value: str, old: str, new: str) -> str:
+    """Replace the IP address ``old`` in an address, an ``IP:PORT`` or a URL."""
+    if _is_address(value, old):
+        return new
+    match = _ENDPOINT.fullmatch(value)
+    if match is None or not _is_address(match[2] or match[3], old):
+        return value
+    return f"{match[1] or ''}{f'[{new}]' if ':' in new else new}{match[4] or ''}{match[5]}"
+
+
+def _is_address(text: str, address: str) -> bool:
+    try:
+        return str(ip_address(text)) == address
+    except ValueError:
+        return False
 
 
 def _agent(host: Host, fixed_address: bool) -> dict[str, Value]:

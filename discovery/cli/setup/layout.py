@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from discovery.cli.common import output
 from discovery.client import profile
 from discovery.system import user_files
 
@@ -63,6 +64,19 @@ class Layout:
         return self.tls_dir / "node-key.pem"
 
     @property
+    def former_ca(self) -> Path:
+        return self.tls_dir / "former-ca.pem"
+
+    @property
+    def secret(self) -> Path:
+        return self.tls_dir / "cluster-secret"
+
+    @property
+    def backup(self) -> Path:
+        """The copy of a backup that is being restored. The daemon's user may be unable to read the original."""
+        return self.data_dir / "restore.snapshot"
+
+    @property
     def log(self) -> Path:
         return self.data_dir / "discovery.log"
 
@@ -75,9 +89,15 @@ def default_layout(is_root: bool, environ: Mapping[str, str]) -> Layout:
     return Layout(profile.user_path(environ).parent.absolute(), Path(state, "discovery").absolute())
 
 
+def rewrite(path: Path, text: str) -> None:
+    """Replace a file like :func:`write`, and keep its mode, its owner and a symbolic link to it."""
+    status = path.stat()
+    user_files.replace(path.resolve(), text.encode(), status.st_mode & 0o777, (status.st_uid, status.st_gid))
+
+
 def write(path: Path, text: str, mode: int) -> None:
     """Replace a file atomically and durably. No other user can read it before it has its mode."""
-    user_files.replace(path, text.encode(), mode)
+    user_files.replace(path, text.encode(errors="surrogateescape"), mode)
 
 
 class NewFiles:
@@ -105,7 +125,10 @@ class NewFiles:
     def write(self, path: Path, text: str, mode: int) -> None:
         """Write a file. A different file at that path is kept under another name."""
         self._create_directory(path.parent, 0o700)
-        self._files.append((path, set_aside(path, text)))
+        previous = set_aside(path, text)
+        self._files.append((path, previous))
+        if previous not in (None, path):
+            output.note(f"note: {path} was in the way, and is now {previous}")
         write(path, text, mode)
 
     def remove(self) -> None:
@@ -124,7 +147,7 @@ def set_aside(path: Path, replacement: str | None = None) -> Path | None:
     """Rename a file to ``NAME.old.N`` unless it equals its replacement. Return where it is, or ``None`` if missing."""
     if not path.exists():
         return None
-    if path.read_text("utf-8", "replace") == replacement:
+    if path.read_text("utf-8", "surrogateescape") == replacement:
         return path
     number = 1
     while (backup := path.with_name(f"{path.name}.old.{number}")).exists():

@@ -21,6 +21,7 @@ from discovery.client.http import API, Client, Unreachable, path
 from discovery.client.problem import format_problem
 from discovery.client.servers import server_url
 from discovery.config.schema import Config
+from discovery.core import host_tokens
 from discovery.core.join_token import JoinToken
 from discovery.security import client_tls
 from discovery.supervisor.sockets import dialable
@@ -28,7 +29,6 @@ from discovery.system import user_files
 
 POLL_INTERVAL_S: Final = 0.2
 PROBE_TIMEOUT_S: Final = 3.0
-LABEL_CHARS_MAX: Final = 63
 
 
 class LocalDaemon:
@@ -99,7 +99,7 @@ class LocalDaemon:
         """Create this host's admin token, unless the token file holds a valid one."""
         if self.token_file.exists() and self._get(f"{API}tokens?limit=1", self.token_file) is not None:
             return
-        name = f"operator-{self.config.id}"[:LABEL_CHARS_MAX].rstrip("-")
+        name = host_tokens.of_node(self.config.id)
         with self.client() as client:
             client.write("DELETE", path("tokens", name))  # an interrupted run may have created it and lost the secret
             response = client.send("POST", f"{API}tokens", json.dumps({"name": name, "allow": ["operate"]}).encode())

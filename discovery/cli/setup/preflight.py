@@ -7,7 +7,8 @@ import errno
 import hashlib
 import os
 import socket
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from pathlib import Path
 from typing import Final
 
 from discovery.cli.setup.configuration import Host, Member
@@ -31,15 +32,19 @@ def exclusive(layout: Layout) -> Iterator[None]:
         yield
 
 
-def check_directories(layout: Layout) -> None:
-    """Check that this user can write both directories, and that the data directory holds no other daemon's state."""
+def check_directories(layout: Layout, own: Collection[Path] = ()) -> None:
+    """Check that this user can write both directories, and that the data directory holds no other daemon's state.
+
+    Args:
+        own: files that an interrupted run of the command may have left there.
+    """
     for directory, flag in ((layout.config_dir, "--config-dir"), (layout.data_dir, "--data-dir")):
         existing = next(path for path in (directory, *directory.parents) if os.path.exists(path))
         if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):
             raise SetupError(f"cannot write to {directory}", f"run this as root, or pass another {flag}")
     if layout.data_dir in (layout.config_dir, *layout.config_dir.parents):
         raise SetupError("the configuration directory cannot be inside the data directory", "pass another --config-dir")
-    harmless = {layout.tls_dir, layout.log, layout.data_dir / "lost+found"}
+    harmless = {layout.tls_dir, layout.log, layout.data_dir / "lost+found", *own}
     if layout.data_dir.exists() and set(layout.data_dir.iterdir()) - harmless:
         raise SetupError(
             f"the data directory {layout.data_dir} is not empty, and {layout.config} does not exist",
@@ -53,6 +58,17 @@ def check_ports(host: Host, is_edge: bool) -> None:
     for address in host.listen_addresses(is_edge):
         listeners += [("--http-port", address, host.http_port, socket.SOCK_STREAM)]
         listeners += [("--dns-port", address, host.dns_port, kind) for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM)]
+    _bind(listeners)
+
+
+def check_free(address: str, http_port: int, dns_port: int, raft_port: int) -> None:
+    """Check that a node can bind its ports on another address."""
+    streams = [("", address, port, socket.SOCK_STREAM) for port in (http_port, dns_port, raft_port)]
+    _bind([*streams, ("", address, dns_port, socket.SOCK_DGRAM)])
+
+
+def _bind(listeners: Sequence[tuple[str, str, int, socket.SocketKind]]) -> None:
+    """Bind each address, port and kind. The first item of a listener is the flag that sets its port, if any."""
     with contextlib.ExitStack() as stack:
         for flag, address, port, kind in listeners:
             try:
@@ -63,8 +79,9 @@ def check_ports(host: Host, is_edge: bool) -> None:
                     sock.listen()
             except OSError as error:
                 hints = {
-                    errno.EADDRINUSE: f"stop the program that uses it (ss -lnp 'sport = :{port}'), or pass {flag}",
-                    errno.EACCES: f"run this as root, or pass a {flag} above 1023",
+                    errno.EADDRINUSE: f"stop the program that uses it (ss -lnp 'sport = :{port}')"
+                    + (flag and f", or pass {flag}"),
+                    errno.EACCES: "run this as root" + (flag and f", or pass a {flag} above 1023"),
                 }
                 hint = hints.get(error.errno or 0, "pass an address of this host with --address")
                 message = f"cannot listen on {inputs.join_host_port(address, port)}: {error.strerror}"

@@ -6,8 +6,10 @@ import contextlib
 import os
 import pwd
 import re
+import select
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 import sysconfig
@@ -42,6 +44,9 @@ class Runner(Protocol):
 
     def start(self) -> None:
         """Start the daemon unless it is running. Do not wait until it is ready."""
+
+    def restart(self) -> None:
+        """Stop the daemon gracefully if it is running, and start it. Do not wait until it is ready."""
 
     def check(self) -> None:
         """Raise SetupError if the daemon has exited."""
@@ -101,6 +106,11 @@ class Detached:
                 start_new_session=True,
             )  # fmt: skip
 
+    def restart(self) -> None:
+        if pid := running_pid(self._layout):
+            _terminate(pid)
+        self.start()
+
     def check(self) -> None:
         if self._process is not None and self._process.poll() is not None:
             raise self.failure(f"the daemon exited with code {self._process.returncode}")
@@ -127,6 +137,13 @@ class Detached:
         pid = self._process.pid if self._process else running_pid(self._layout)
         start = f"setsid {shlex.join(self._command)} </dev/null >>{shlex.quote(str(self._layout.log))} 2>&1 &"
         return [("log", str(self._layout.log)), ("stop", f"kill {pid}"), ("start", start)]
+
+
+def _terminate(pid: int) -> None:
+    with contextlib.suppress(ProcessLookupError), open(os.pidfd_open(pid), "rb") as process:
+        signal.pidfd_send_signal(process.fileno(), signal.SIGTERM)
+        if not select.select([process], [], [], STOP_TIMEOUT_S)[0]:
+            raise SetupError("the daemon did not stop", f"run `kill -KILL {pid}`, then this command again")
 
 
 class Systemd:
@@ -160,6 +177,12 @@ class Systemd:
         with contextlib.suppress(SetupError):  # fails if the unit is not loaded
             _systemctl("reset-failed")  # resets NRestarts
         _systemctl("start", "--no-block")  # a joining node is not ready until it has been added
+
+    def restart(self) -> None:
+        _systemctl("stop")
+        if pid := running_pid(self._layout):  # it was started by hand
+            _terminate(pid)
+        _systemctl("start", "--no-block")
 
     def _give_files_to(self, user: pwd.struct_passwd) -> None:
         layout = self._layout
@@ -240,6 +263,14 @@ def complete_upgrade(supervisor: int) -> None:
     config = Path(shlex.split(found[1])[0].replace("%%", "%").replace("$$", "$"))
     if ca_file := client_files.find_ca_file(load(config, {}, {}), bytes(config)):
         _share_ca_file(ca_file, is_running=True)
+
+
+def installed(layout: Layout, is_edge: bool) -> Runner:
+    """Return the runner that an earlier setup of this host chose."""
+    with contextlib.suppress(SetupError):
+        if UNIT.exists() and str(layout.config) in _systemctl("show", "--value", "--property=ExecStart"):
+            return Systemd(layout, is_edge)
+    return Detached(layout, is_edge)
 
 
 def check_systemd(layout: Layout) -> None:

@@ -21,20 +21,20 @@ import msgspec
 
 from discovery import model
 from discovery.cli.common.progress import Progress
-from discovery.cli.setup import configuration, preflight, remote, runners
+from discovery.cli.setup import configuration, origin, preflight, remote, runners
 from discovery.cli.setup.configuration import Cluster, Host
 from discovery.cli.setup.errors import Refused, SetupError
 from discovery.cli.setup.layout import PRIVATE, PUBLIC, Layout, NewFiles
 from discovery.cli.setup.local import LocalDaemon
-from discovery.config.loader import load
+from discovery.config.loader import load, load_with_errors
 from discovery.config.schema import Config
 from discovery.core import inputs, join_token
 from discovery.core.join_token import JoinToken
 from discovery.security import ca
+from discovery.store.snapshot.backup import Header
 from discovery.system import host as this_host
 from discovery.system import user_files
 
-CA_DAYS: Final = 3650
 ELECTION_WAIT_S: Final = 15.0
 
 
@@ -56,25 +56,30 @@ class Options:
     datacenter: str | None = None
     cert_lifetime_s: float | None = None
     locality: str | None = None
+    restore: Path | None = None
+    ca: tuple[Path, ...] = ()
 
 
 def init(options: Options, progress: Progress) -> LocalDaemon:
-    """Set up and start the first node of a cluster."""
+    """Set up and start the first node of a cluster, which may be one that is rebuilt from a backup."""
     if options.layout.config.exists():
         daemon = _resume(options, is_edge=False)
+        origin.check_repeated(daemon.layout, options.ca, options.restore)
         _start(daemon, progress)
     else:
         host = _choose_host(options, options.address or this_host.default_address())
         _check_host(options, host, is_edge=False)
-        authority = ca.new_authority(f"discovery cluster of {host.id}"[:64], CA_DAYS, time.time())
-        defaults = Config()
-        cluster = Cluster(
-            authority.cert.decode(), options.zone or defaults.zone, options.datacenter or defaults.datacenter,
-            ca_key=authority.key.decode(), cert_lifetime=options.cert_lifetime_s or defaults.tls.cert_lifetime,
-        )  # fmt: skip
-        with _first_setup(options, host, cluster, is_edge=False) as daemon:
+        header = None
+        if options.restore is not None:
+            progress.label = "checking the backup"
+            header = origin.verify(options.restore)
+        given = Cluster("", options.zone or "", options.datacenter or "", cert_lifetime=options.cert_lifetime_s or 0)
+        cluster = origin.choose_cluster(options.layout, host.id, given, options.ca, header)
+        with _first_setup(options, host, cluster, is_edge=False, header=header) as daemon:
             _start(daemon, progress)
-    return _finish(daemon, progress)
+    _finish(daemon, progress)
+    daemon.layout.backup.unlink(missing_ok=True)
+    return daemon
 
 
 def join(options: Options, token: JoinToken, progress: Progress) -> LocalDaemon:
@@ -115,7 +120,7 @@ def _resume_join(options: Options, token: JoinToken, progress: Progress) -> Loca
     trusted = join_token.certificates(user_files.read_pem(daemon.layout.client_ca))
     pinned = next((pem for pem in trusted if join_token.fingerprint(pem) == token.fingerprint), None)
     if (pinned := pinned or daemon.trust_again(token)) is None:
-        raise SetupError("this host belongs to another cluster than the join token", _start_over(daemon.layout))
+        raise SetupError("this host belongs to another cluster than the join token", start_over(daemon.layout))
     _start(daemon, progress)
     if not daemon.is_edge and not daemon.votes():
         try:
@@ -140,12 +145,14 @@ def _choose_host(options: Options, address: str | None) -> Host:
 def _check_host(options: Options, host: Host, is_edge: bool) -> None:
     if options.systemd:
         runners.check_systemd(options.layout)
-    preflight.check_directories(options.layout)
+    preflight.check_directories(options.layout, origin.files(options.layout) if options.restore else ())
     preflight.check_ports(host, is_edge)
 
 
 @contextlib.contextmanager
-def _first_setup(options: Options, host: Host, cluster: Cluster, is_edge: bool) -> Iterator[LocalDaemon]:
+def _first_setup(
+    options: Options, host: Host, cluster: Cluster, is_edge: bool, header: Header | None = None
+) -> Iterator[LocalDaemon]:
     """Write the host's files. If that or the block fails, stop the daemon and remove them, but not on Ctrl-C."""
     layout = options.layout
     files, runner = NewFiles(layout), _runner(options, layout, is_edge)
@@ -158,6 +165,8 @@ def _first_setup(options: Options, host: Host, cluster: Cluster, is_edge: bool) 
         else:
             _write_certificates(files, layout, host, cluster)
             text = configuration.for_node(host, cluster, layout)
+        if options.restore is not None and header is not None:
+            origin.stage(layout, options.restore, header)
         files.write(layout.config, text, PUBLIC)
         yield LocalDaemon(layout, load(layout.config, {}, {}), runner, options.timeout_s)
     except Exception:
@@ -173,32 +182,53 @@ def _write_certificates(files: NewFiles, layout: Layout, host: Host, cluster: Cl
     files.write(layout.ca, cluster.ca, PUBLIC)
     files.write(layout.ca_key, cluster.ca_key, PRIVATE)
     files.write(layout.key, pair.key.decode(), PRIVATE)
-    files.write(layout.cert, pair.cert.decode(), PUBLIC)
+    files.write(layout.cert, pair.cert.decode() + cluster.links, PUBLIC)
+    if cluster.former:
+        files.write(layout.former_ca, cluster.former, PUBLIC)
+    if cluster.secret:
+        files.write(layout.secret, cluster.secret, PRIVATE)
 
 
 def _runner(options: Options, layout: Layout, is_edge: bool) -> runners.Runner:
     return runners.Systemd(layout, is_edge) if options.systemd else runners.Detached(layout, is_edge)
 
 
-def _resume(options: Options, is_edge: bool) -> LocalDaemon:
-    """Return the daemon of an earlier run, after checking that the command line agrees with its configuration."""
-    file = options.layout.config
+def existing(layout: Layout, *, any_certificate: bool = False) -> tuple[Layout, Config]:
+    """Return the layout and the configuration of a host that was set up. Only ``layout.config_dir`` is used.
+
+    Args:
+        any_certificate: accept an HTTPS certificate that does not fit the configuration.
+    """
+    file = layout.config
+    if not file.exists():
+        hint = "run this as the user who ran `discovery init` or `discovery join`, or pass --config-dir"
+        raise SetupError(f"{file} does not exist", hint)
     document = user_files.read_toml(file)
-    layout = dataclasses.replace(options.layout, data_dir=Path(str(document.get("data_dir", ""))))
+    layout = dataclasses.replace(layout, data_dir=Path(str(document.get("data_dir", ""))))
     if not layout.client_ca.exists() or not layout.data_dir.is_absolute():
         hint = "move it aside, or pass another --config-dir"
         raise SetupError(f"{file} exists and was not written by discovery init or discovery join", hint)
     if not layout.data_dir.exists():
-        raise SetupError(f"{file} exists, but its data directory {layout.data_dir} does not", _start_over(layout))
-    config = load(file, {}, {})
+        raise SetupError(f"{file} exists, but its data directory {layout.data_dir} does not", start_over(layout))
+    config, raw = load_with_errors(file, {}, {})
+    for error in raw.errors:
+        if not any_certificate or [fault.field for fault in error.errors] != ["http.cert"]:
+            raise error
+    if not config.edge.follow and not config.tls.ca_key:
+        raise SetupError(f"{file} describes a node with your own certificates", "start it with `discovery serve`")
+    return layout, config
+
+
+def _resume(options: Options, is_edge: bool) -> LocalDaemon:
+    """Return the daemon of an earlier run, after checking that the command line agrees with its configuration."""
+    layout, config = existing(options.layout)
     if bool(config.edge.follow) != is_edge:
         role = "an edge" if config.edge.follow else "a node"
-        raise SetupError(f"this host is already set up as {role}", _start_over(layout))
-    if not is_edge and not config.tls.ca_key:
-        raise SetupError(f"{file} describes a node with your own certificates", "start it with `discovery serve`")
+        raise SetupError(f"this host is already set up as {role}", start_over(layout))
     for flag, given, current in _comparisons(options, config):
         if given is not None and given != current:
-            raise SetupError(f"this host is already set up with another {flag}", f"omit {flag}, or edit {file}")
+            remedy = f"run `discovery set-address {given}`" if flag == "--address" else f"edit {layout.config}"
+            raise SetupError(f"this host is already set up with another {flag}", f"omit {flag}, or {remedy}")
     if options.systemd:
         runners.check_systemd(layout)
     return LocalDaemon(layout, config, _runner(options, layout, is_edge), options.timeout_s)
@@ -222,7 +252,8 @@ def _comparisons(options: Options, config: Config) -> list[tuple[str, object, ob
     ]
 
 
-def _start_over(layout: Layout) -> str:
+def start_over(layout: Layout) -> str:
+    """Return the hint for a host that must be set up again."""
     return (
         "to start over, stop the daemon, run `discovery members remove ID` on another node, and move "
         f"{layout.config} and {layout.data_dir} aside"

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from discovery import limits
 from discovery.command import Failure, Result, Stage, Switch, Unstage, Written
-from discovery.core import consul_names, feature_levels, validation
+from discovery.core import consul_names, feature_levels, host_tokens, validation
 from discovery.core.token_lifecycle import supersedes
 from discovery.errors import CorruptData, FieldError, InvalidInput
 from discovery.model import OWN_SERVICE, InstanceRecord, KeyRecord, Token
@@ -368,12 +368,35 @@ def _live_agents(tables: Tables) -> dict[int, str]:
 def _keep_tokens(old: Tables, fresh: Tables, level: int) -> None:
     """Keep the restoring cluster's tokens. On a name clash the backup's token wins, since many clients may hold it."""
     if level >= feature_levels.CONVERGENCE:
-        kept = {name: token for name, token in old.tokens.items() if supersedes(token, fresh.tokens.get(name, token))}
+        _keep_removals(old, fresh)
+        kept = {
+            name: token
+            for name, token in old.tokens.items()
+            if _is_kept(token, fresh.tokens.get(name, token), old.time_ms)
+        }
         fresh.tokens = {**old.tokens, **fresh.tokens, **kept}
     elif level >= feature_levels.EXACT:
         fresh.tokens = {**old.tokens, **fresh.tokens}
     else:  # as older versions do
         fresh.tokens.update(old.tokens)
+
+
+def _is_kept(token: Token, saved: Token, time_ms: int) -> bool:
+    """Return whether a token wins over the backup's: it was renewed since, or operators or a host need it."""
+    is_valid = not token.expires_ms or token.expires_ms > time_ms
+    is_needed = "operate" in token.rules or host_tokens.is_host_token(token.name, token.rules)
+    return supersedes(token, saved) or (is_valid and is_needed)
+
+
+def _keep_removals(old: Tables, fresh: Tables) -> None:
+    """Keep the tombstones of the hosts that were removed after the backup was taken, and drop their tokens."""
+    for key in old.keys.with_prefix(host_tokens.TOMBSTONES):
+        removed_at, known = old.keys.records[key].value, fresh.keys.records.get(key)
+        if known is None or (known.value < removed_at and not known.lease):
+            fresh.keys.put(key, KeyRecord(removed_at, 0, fresh.revision, fresh.revision, 1))
+            token = fresh.tokens.get(key.removeprefix(host_tokens.TOMBSTONES))
+            if token is not None and host_tokens.is_host_token(token.name, token.rules):
+                del fresh.tokens[token.name]
 
 
 def _drop_instance(tables: Tables, record: InstanceRecord) -> None:
@@ -399,6 +422,8 @@ def occupied(tables: Tables, level: int = feature_levels.LEVEL) -> Failure | Non
     if level >= feature_levels.AGENTS:
         keys -= _count_own_records(tables)
         leases -= len(_live_agents(tables))
+    if level >= feature_levels.CONVERGENCE:
+        keys -= sum(1 for _ in tables.keys.with_prefix(host_tokens.TOMBSTONES))
     counts: dict[str, Any] = {"service(s)": others, "key(s)": keys, "lease(s)": leases}
     contents = ", ".join(f"{count} {kind}" for kind, count in counts.items() if count)
     if not contents and all(_has_exclusive_lease(tables, record) for record in _node_instances(tables)):

@@ -50,6 +50,7 @@ class Header(msgspec.Struct, frozen=True, kw_only=True):
         time_ms: when it was taken, in Unix ms.
         counts: number of rows in each section.
         level: the feature level required to restore it, or 0.
+        datacenter: that of the node; empty in backups of release 0.7.0 and earlier.
     """
 
     version: str
@@ -61,6 +62,7 @@ class Header(msgspec.Struct, frozen=True, kw_only=True):
     time_ms: int
     counts: dict[str, int]
     level: int = 0
+    datacenter: str = ""
 
     @property
     def format(self) -> int:
@@ -86,7 +88,7 @@ def restored_serial(serial: int, now_ms: int) -> int:
     return serial + (now_ms * SERIALS_PER_S // 1000 - serial) % _SERIAL_PERIOD
 
 
-def header(snapshot: Snapshot, *, version: str, node: str, zone: str, time_ms: int) -> Header:
+def header(snapshot: Snapshot, *, version: str, node: str, zone: str, time_ms: int, datacenter: str = "") -> Header:
     """Build the backup header for a snapshot."""
     head = snapshot.head
     return Header(
@@ -99,6 +101,7 @@ def header(snapshot: Snapshot, *, version: str, node: str, zone: str, time_ms: i
         time_ms=time_ms,
         counts=snapshot.counts(),
         level=snapshot.level(),
+        datacenter=datacenter,
     )
 
 

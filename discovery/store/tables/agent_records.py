@@ -41,6 +41,11 @@ def _read(value: bytes) -> _Record:
         return _Record()
 
 
+def role(node: KeyRecord | None) -> str:
+    """Return the role in a stored node record, or an empty string if it is not an agent's."""
+    return "" if node is None else _read(node.value).role
+
+
 def keys_of(agent: str) -> list[str]:
     """Return the keys that an agent can have. The first is that of its node."""
     return [consul_names.NODES + agent, *(f"{prefix}{agent}/{LIVENESS_CHECK}" for prefix in _CHECK_PREFIXES)]

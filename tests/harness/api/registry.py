@@ -55,6 +55,7 @@ class MemoryRegistry:
         self.failure: errors.RegistryError | None = None
         self.visibility = (True, list[str]())
         self.unready: list[Problem] = []
+        self.removal = ""
         self.stale_ms = 0
         self.remaining_known = True
         self.barriers = 0

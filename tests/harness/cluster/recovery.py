@@ -87,7 +87,8 @@ def wait_for_name(node: Node, service: str, address: str) -> None:
 def wait_until_fenced(node: Node) -> None:
     eventually(lambda: "is fenced off: `discovery recover`" in node.log(), 60, f"the fencing of {node.id}")
     assert "discovery members add" in node.log()
-    eventually(lambda: view(node)["leader"] is None)
+    eventually(lambda: node.request("GET", "cluster").status == 503)
+    eventually(lambda: node.query("db.default").rcode == "SERVFAIL")
     eventually(lambda: b"removed from the cluster" in node.request("GET", "/readyz").body)
     eventually(lambda: "fenced_by" in (node.data / "identity.json").read_text(), what="the fence on disk")
 

@@ -6,6 +6,7 @@ import pytest
 
 from discovery import limits, model
 from discovery.api.join import admission
+from discovery.core import host_tokens
 from discovery.errors import Conflict
 from discovery.model import Token
 from discovery.raft.protocol.status import MemberStatus
@@ -34,7 +35,7 @@ def test_node_is_refused(members: list[MemberStatus], id: str, raft: str, text: 
 
 
 def test_token_names_of_long_ids_are_distinct_labels() -> None:
-    names = {admission.token_name("a" * length) for length in range(1, 64)}
+    names = {host_tokens.of_edge("a" * length) for length in range(1, 64)}
     assert len(names) == 63
     assert all(map(model.is_label, names))
 

@@ -487,6 +487,16 @@ async def test_stale_node_rejects_client_that_has_a_version(
     assert "web.default" in (await fresh.receive()).resources
 
 
+async def test_removed_host_ends_and_refuses_streams(xds: Any, registry: Any) -> None:
+    envoy = await xds.envoy()
+    envoy.send(ENDPOINTS, "web.default")
+    await envoy.receive()
+    registry.removal = "removed"
+    for client in (envoy, await xds.envoy()):
+        trailers = await client.end()
+        assert (trailers["grpc-status"], trailers["grpc-message"]) == ("14", "removed")
+
+
 async def test_shutdown_ends_streams_with_unavailable(xds: Any) -> None:
     envoy = await xds.envoy()
     envoy.send(ENDPOINTS, "web.default")

@@ -340,6 +340,20 @@ def test_stale_after_two_seconds_without_a_leader(rig: Rig) -> None:
     assert not rig.responder.stale
 
 
+def test_removed_host_responds_with_servfail_until_it_returns(rig: Rig) -> None:
+    rig.connect()
+    rig.sync(WEB)
+    assert [rig.addresses() for _ in range(3)] == [{"10.0.0.1"}] * 3  # now it is cached
+    rig.send(frames.State(leader=False, stale_ms=0, removed=True))
+    rig.send(frames.Begin("h", 11, 11), frames.Items((WEB,)), frames.End(11))
+    for name in ("web", "missing"):
+        reply = rig.responder.handle_datagram(query_packet(f"{name}.default.svc.cluster.local"))
+        assert dnslib.DNSRecord.parse(reply).header.rcode == dnslib.RCODE.SERVFAIL
+    assert rig.feed.zone is None  # no zone transfers either
+    rig.send(frames.State(leader=True, stale_ms=0))
+    assert rig.addresses() == {"10.0.0.1"}
+
+
 def test_stale_time_reported_by_node_is_used(rig: Rig) -> None:
     rig.connect()
     rig.sync(WEB)

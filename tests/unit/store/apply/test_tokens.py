@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from discovery import limits
-from discovery.command import DropToken, Failure, Meta, PutToken, Stage, StartHistory, Switch, Written, encode
-from discovery.core import feature_levels
+from discovery.command import DropToken, Failure, Meta, Put, PutToken, Stage, StartHistory, Switch, Written, encode
+from discovery.core import feature_levels, host_tokens
 from discovery.model import Token
 from discovery.store import Store
 from discovery.store.snapshot import backup
@@ -92,3 +92,27 @@ def test_restore_merges_tokens_and_level_decides_name_clash(new_log, level, both
         "operator": ("operate",),
         "both": (both,),
     }
+
+
+def test_restore_keeps_the_access_of_operators_and_hosts_and_revives_no_removed_host(new_log):
+    saved, running = new_log(), new_log()
+    rules = {"web": ("read",), "admin": ("operate",), "operator-n1": host_tokens.NODE_RULES}
+    rules |= dict.fromkeys(map(host_tokens.of_edge, ("joined", "removed", "back", "unknown")), host_tokens.EDGE_RULES)
+    for log, history in ((saved, "h1"), (running, "h2")):
+        log(StartHistory(history))
+        log(Put(f"{host_tokens.TOMBSTONES}joined-edge-back", b"1000"))  # it joined again before the backup
+    running(Put(f"{host_tokens.TOMBSTONES}joined-edge-removed", b"2000"))
+    for name in rules:
+        saved(PutToken(Token(name, b"s" * 32, rules[name])))
+    for name in ("web", "admin", "operator-n1", "joined-edge-joined"):
+        running(PutToken(Token(name, b"r" * 32, rules[name])))
+    head = head_of(saved.store)
+    frames = b"".join(backup.Reader().push(b"".join(backup.write(saved.store.snapshot(), head))))
+    for history in ("h3", "h4"):
+        force = history == "h4"  # tombstones do not make a cluster occupied, and survive a restore
+        running(Stage(5, 0, frames, head.level, force))
+        assert isinstance(running(Switch(5, 1, history, head.revision, head.serial, force)), Written)
+        assert {stored.name: stored.digest[:1] for stored in running.store.tokens()} == {
+            **dict.fromkeys(("admin", "operator-n1", "joined-edge-joined"), b"r"),
+            **dict.fromkeys(("web", "joined-edge-back", "joined-edge-unknown"), b"s"),
+        }

@@ -1,0 +1,61 @@
+"""The tokens that ``discovery init`` and ``discovery join`` give to hosts. No I/O.
+
+A host's token is found by its name. Removing the host revokes it and leaves a *tombstone*: a key whose value is the
+Unix time of the removal in milliseconds. It lets the cluster tell the host why it is refused, and keeps a restore from
+bringing the token back.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Collection, Mapping, Sequence
+from typing import Final
+
+NODE_RULES: Final = ("operate",)
+EDGE_RULES: Final = ("read", "register:system/agents")
+TOMBSTONES: Final = "consul/revoked/"
+"""The prefix of the tombstones. The name of the token follows."""
+_NODE_PREFIX: Final = "operator-"
+_EDGE_PREFIX: Final = "joined-edge-"
+_LABEL_CHARS_MAX: Final = 63
+
+
+def of_node(id: str) -> str:
+    """Return the name of the admin token on a node's host."""
+    return f"{_NODE_PREFIX}{id}"[:_LABEL_CHARS_MAX].rstrip("-")
+
+
+def of_edge(id: str) -> str:
+    """Return the name of an edge's token. It depends only on the ID, so a repeated join replaces the token."""
+    name = f"{_EDGE_PREFIX}{id}"
+    if len(name) <= _LABEL_CHARS_MAX:
+        return name
+    return f"{name[: _LABEL_CHARS_MAX - 16]}{hashlib.sha256(id.encode()).hexdigest()[:16]}"
+
+
+def is_host_token(name: str, rules: Sequence[str]) -> bool:
+    """Return whether a token has the name and the rules of one that a host received."""
+    return name.startswith(_NODE_PREFIX if tuple(rules) == NODE_RULES else _EDGE_PREFIX) and (
+        tuple(rules) in (NODE_RULES, EDGE_RULES)
+    )
+
+
+def orphans(tokens: Mapping[str, Sequence[str]], members: Collection[str], edges: Collection[str]) -> list[str]:
+    """Return the names of the host tokens whose hosts are gone.
+
+    ``operator-NAME`` is also a natural name for a person's token. It counts only in a cluster whose members have such
+    tokens, and not with a number, which ``tokens bootstrap`` suggests.
+
+    Args:
+        tokens: the rules by name of the tokens that never expire.
+    """
+    of_members = set(map(of_node, members))
+    in_use = of_members | set(map(of_edge, edges))
+    has_node_tokens = not of_members.isdisjoint(tokens)
+    return sorted(
+        name
+        for name, rules in tokens.items()
+        if is_host_token(name, rules)
+        and name not in in_use
+        and (name.startswith(_EDGE_PREFIX) or (has_node_tokens and not name.removeprefix(_NODE_PREFIX).isdecimal()))
+    )
