@@ -33,11 +33,16 @@ def of_edge(id: str) -> str:
     return f"{name[: _LABEL_CHARS_MAX - 16]}{hashlib.sha256(id.encode()).hexdigest()[:16]}"
 
 
+def is_of_edge(name: str) -> bool:
+    """Return whether a token, or its name, looks like an edge's."""
+    return name.startswith(_EDGE_PREFIX)
+
+
 def is_host_token(name: str, rules: Sequence[str]) -> bool:
     """Return whether a token has the name and the rules of one that a host received."""
-    return name.startswith(_NODE_PREFIX if tuple(rules) == NODE_RULES else _EDGE_PREFIX) and (
-        tuple(rules) in (NODE_RULES, EDGE_RULES)
-    )
+    if is_of_edge(name):
+        return tuple(rules) == EDGE_RULES
+    return name.startswith(_NODE_PREFIX) and tuple(rules) == NODE_RULES
 
 
 def orphans(tokens: Mapping[str, Sequence[str]], members: Collection[str], edges: Collection[str]) -> list[str]:
@@ -57,5 +62,5 @@ def orphans(tokens: Mapping[str, Sequence[str]], members: Collection[str], edges
         for name, rules in tokens.items()
         if is_host_token(name, rules)
         and name not in in_use
-        and (name.startswith(_EDGE_PREFIX) or (has_node_tokens and not name.removeprefix(_NODE_PREFIX).isdecimal()))
+        and (is_of_edge(name) or (has_node_tokens and not name.removeprefix(_NODE_PREFIX).isdecimal()))
     )

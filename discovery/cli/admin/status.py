@@ -19,6 +19,7 @@ from discovery.cli.common import agents, options, output
 from discovery.cli.common.command import Command
 from discovery.cli.common.diagnosis import ClusterView, Finding, NodeReport, Samples, diagnose, summarize
 from discovery.client.http import API, Client, Response, Unreachable
+from discovery.core import host_tokens
 
 PATH: Final = f"{API}cluster"
 NODE_TIMEOUT_S: Final = 3.0  # per request, so that a hung node does not delay the report
@@ -60,7 +61,11 @@ def _collect_view(cluster: Mapping[str, Any], server: str, token: str, timeout_s
     connected = None if cluster["leader"] else next((node for node in nodes if node.cluster.get("leader")), None)
     if connected is not None:
         return _collect_view(connected.cluster, connected.url, token, timeout_s)
-    return ClusterView(cluster, nodes, agents.fetch(cluster, server, token, timeout_s) or ())
+    all_agents = agents.fetch(cluster, server, token, timeout_s) or ()
+    if not (all_agents and token) or host_tokens.is_of_edge(token):  # an edge's token may not list tokens
+        return ClusterView(cluster, nodes, all_agents)
+    with Client([server], token, timeout_s) as node:
+        return ClusterView(cluster, nodes, all_agents, _fetch_list(node, "tokens", "?limit=10000"))
 
 
 def _probe_members(cluster: Mapping[str, Any], server: str, token: str, timeout_s: float) -> list[NodeReport]:

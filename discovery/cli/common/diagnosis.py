@@ -16,7 +16,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from discovery.cli.common import edge_diagnosis, token_findings
-from discovery.core import trust
+from discovery.core import host_tokens, trust
 from discovery.security import rotation
 
 LAG_ENTRIES_MAX: Final = 1_000  # a smaller lag is normal under load
@@ -45,8 +45,8 @@ RECOVER_REMEDY: Final = (
     "(docs/recovery.md, A majority is lost)"
 )
 REPLACE_REMEDY: Final = (
-    "start it with an empty data directory, then run `discovery members remove {id}` and "
-    "`discovery members add {id} --raft HOST:PORT`"
+    "run `discovery members remove {id}`, then `discovery join` on its host, or start it with an empty data directory "
+    "and run `discovery members add {id} --raft HOST:PORT`"
 )
 
 Samples = Mapping[str, Sequence[tuple[Mapping[str, str], float]]]
@@ -105,11 +105,12 @@ class Finding(msgspec.Struct, frozen=True):
 
 
 class ClusterView(msgspec.Struct, frozen=True):
-    """The cluster status from one node, together with every node's report on itself and the list of agents."""
+    """The cluster status from one node, every node's report on itself, and the agents and tokens if visible."""
 
     cluster: Mapping[str, Any]
     nodes: Sequence[NodeReport]
     agents: Sequence[Mapping[str, Any]] = ()
+    tokens: Sequence[Mapping[str, Any]] = ()
 
     @property
     def members(self) -> Sequence[Mapping[str, Any]]:
@@ -215,7 +216,10 @@ def _check_reachability(view: ClusterView) -> Iterator[Finding]:
             what = f"is connected to the cluster, but its HTTP API is not reachable from this host: {node.error}"
             remedy = "run `discovery status` on its host, or make its API reachable with --http and --http-advertise"
             if "address mismatch" in node.error.lower():
-                remedy = f"its certificate is for another address; run `discovery certs renew {node.id} --address IP`"
+                remedy = (
+                    "its certificate is for another address; run `discovery set-address IP` on its host, or for your "
+                    f"own certificates, `discovery certs renew {node.id} --address IP`"
+                )
             yield Finding("advice", node.id, what, remedy)
         else:
             remedy = f"start it with its data directory. If its disk is lost, {REPLACE_REMEDY.format(id=node.id)}"
@@ -462,6 +466,14 @@ def _check_tokens(view: ClusterView) -> Iterator[Finding]:
     )
 
 
+def _check_host_tokens(view: ClusterView) -> Iterator[Finding]:
+    tokens = {token["name"]: token["allow"] for token in view.tokens if not token["expires"]}
+    edges = [agent["name"] for agent in view.agents if agent["role"] == "edge"]
+    if names := host_tokens.orphans(tokens, [member["id"] for member in view.members], edges):
+        what = f"has {_plural(len(names), 'valid token')} of hosts that are gone: {', '.join(names)}"
+        yield Finding("advice", "", what, "run `discovery tokens revoke NAME` for each that is no longer in use")
+
+
 def _check_brakes(view: ClusterView) -> Iterator[Finding]:
     if braked := view.cluster.get("braked"):
         what = f"is holding back {_plural(braked, 'expired lease')} because of eviction brakes (min_healthy)"
@@ -512,6 +524,7 @@ RULES: Final[tuple[Callable[[ClusterView], Iterator[Finding]], ...]] = (
     _check_certificates,
     _check_rotations,
     _check_tokens,
+    _check_host_tokens,
     _check_processes,
     _check_cluster_size,
     _check_replication_lag,

@@ -6,6 +6,7 @@ import pytest
 
 from discovery.cli.common import edge_diagnosis
 from discovery.cli.common.diagnosis import ClusterView, NodeReport, diagnose
+from discovery.core import host_tokens
 
 MEMBER = {"id": "n1", "role": "leader", "alive": True, "raft": "127.0.0.1:8300", "http": "", "applied": 9, "level": 11}
 CLUSTER = {"node": "n1", "leader": "n1", "term": 1, "revision": 9, "history": "h", "level": 11, "members": [MEMBER]}
@@ -58,6 +59,18 @@ def test_status_lists_edges(cli, server):
     assert result.exit_code == 1, result.output
     assert "web-1  yes    10.0.0.4  3" in result.stdout
     assert "If its host is gone, run `discovery members remove web-2`" in result.stdout
+
+
+def test_status_lists_the_tokens_of_hosts_that_are_gone(cli, server, monkeypatch):
+    monkeypatch.setenv("DISCOVERY_TOKEN", "operator-n1.secret")
+    rules = dict.fromkeys(("operator-n1", "operator-n9"), host_tokens.NODE_RULES)
+    rules |= dict.fromkeys(("joined-edge-web-1", "joined-edge-web-9"), host_tokens.EDGE_RULES)
+    tokens = [{"name": name, "allow": allow, "expires": None} for name, allow in rules.items()]
+    probe = (200, {}), (200, CLUSTER), (200, b"")
+    server.respond_with((200, CLUSTER), *probe, (200, {"agents": AGENTS[:2]}), (200, {"tokens": tokens}))
+    result = cli("status")
+    assert result.exit_code == 0, result.output
+    assert "2 valid tokens of hosts that are gone: joined-edge-web-9, operator-n9" in result.stdout
 
 
 def test_failed_edge_is_a_problem_and_a_lagging_one_is_advice():
