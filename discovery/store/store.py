@@ -146,6 +146,11 @@ class Store:
         """Log time in Unix ms. It never decreases."""
         return self._tables.time_ms
 
+    def last_write_ms(self) -> int:
+        """Return when the state last changed, in Unix ms. Log time alone would be too early after a long stop."""
+        dates = [event.time_ms for event in self.events()] + [record.time_ms for record in self.audit.records()]
+        return max([self.time_ms, *dates])
+
     @property
     def floor(self) -> int:
         """The compaction floor. The change log holds all changes after this revision."""

@@ -114,7 +114,7 @@ def _describe(survivor: Survivor, path: Path, copy: Path) -> None:
         "copy": copy,
         "members": ", ".join(sorted(survivor.configuration.members)),
         "revision": survivor.store.revision,
-        "last write": output.timestamp(survivor.store.time_ms / 1000),
+        "last write": output.timestamp(survivor.store.last_write_ms() / 1000),
         "contents": f"{totals.instances} instance(s), {totals.keys} key(s), {totals.leases} lease(s)",
         "uncommitted entries": f"{survivor.uncommitted} (kept)",
     }

@@ -143,7 +143,7 @@ def test_events_follow_the_wall_clock_from_level_12_and_idempotency_does_not(lev
     store, register = Store(), leased()
     first = apply(store, c.Put("a", b""), key="once", level=level)
     apply(store, register, wall_ms=NOW_MS + 100 * DAY_MS, level=level)
-    assert store.events()[0].time_ms == expected_ms
+    assert store.events()[0].time_ms == store.last_write_ms() == expected_ms
     assert apply(store, c.Put("a", b""), key="once", wall_ms=NOW_MS + 100 * DAY_MS, level=level) == first
     assert bool(trail(store)) == (level == 12)
 
