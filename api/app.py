@@ -28,6 +28,7 @@ from discovery.api.consul.protocol import paths
 from discovery.api.consul.protocol.request import TEXT, problem_text
 from discovery.api.consul_origin import consul_view
 from discovery.api.edge.forwarder import Forwarder, Link
+from discovery.api.edge.key_reads import KeyReads, is_key_read
 from discovery.api.edge.routes import edge_routes
 from discovery.api.edge.upstream import Upstream
 from discovery.api.http import problem, read_budget
@@ -48,11 +49,11 @@ from discovery.api.request.list_cache import ListCache
 from discovery.api.request.quorum import QuorumMonitor
 from discovery.api.request.reads import ReadPipeline
 from discovery.api.request.router import Endpoint, Route, Router
+from discovery.api.request.token_index import TokenIndex
 from discovery.api.routes import ROUTES
 from discovery.api.schema.codec import parse_query, reject
 from discovery.api.schema.views import ConsulView
 from discovery.api.startup import require_state
-from discovery.api.token_index import TokenIndex
 from discovery.api.watch.manager import WatchManager
 from discovery.checks.allowlist import Allowlist
 from discovery.core import acl
@@ -167,9 +168,11 @@ class App:
         self._callers: Final = callers.Callers(now)
         self._rate_limiter: Final = RateLimiter(settings.rate_limit) if settings.rate_limit else None
         routes: Iterable[Route] = (*ROUTES, *consul.ROUTES)
+        self._key_reads: KeyReads | None = None
         if self.link is not None:
             forwarder = Forwarder(self.link, registry, settings.anonymous, self.authorizer, settings.own)
             routes = edge_routes(routes, forwarder)
+            self._key_reads = KeyReads(registry, forwarder)
         if settings.host is not None:
             routes = with_record(routes, settings.host)
         self._router: Final = Router(map(audited, routes))
@@ -254,6 +257,8 @@ class App:
                 authorizer = await self._admit_forwarded(call)
             if authorizer is not None:
                 await authorizer.authorize(call, endpoint)
+            if self._key_reads is not None and is_key_read(route, call):
+                endpoint = self._key_reads.start(route, endpoint, call)
             if endpoint.kind in ("read", "stream"):
                 response = await self._reads.respond(call, endpoint)
             else:
@@ -268,6 +273,9 @@ class App:
             raise
         except NotFound as error:
             response = self._error_response(request, error)
+        finally:
+            if self._key_reads is not None:
+                self._key_reads.finish(call)
         if member_news.HEADER in request.headers and endpoint.permission != "open":
             self.member_news.add(call, response)
         if endpoint.permission == "read" and method != "HEAD" and is_large(response):

@@ -25,9 +25,10 @@ from discovery.api.handlers import kv
 from discovery.api.http.problem import BadRequest
 from discovery.api.request.context import Call, Registry, permission_error
 from discovery.api.request.router import Endpoint, Route, Scope
+from discovery.api.request.token_access import EdgeAccess, TokenAccess, access_of
+from discovery.api.request.token_index import TokenIndex
 from discovery.api.schema import codec
-from discovery.api.token_index import TokenIndex
-from discovery.core import acl, token_lifecycle
+from discovery.core import acl, edge_keys, token_lifecycle
 from discovery.core.acl import EVERYTHING, Access, AccessTarget
 from discovery.errors import HostRemoved, RegistryError, Unauthorized, Unavailable
 from discovery.model import Token
@@ -85,17 +86,6 @@ _RESOURCES_BY_SCOPE: Final[Mapping[Scope, Callable[[Call], Sequence[AccessTarget
 }
 
 
-class TokenAccess(Access):
-    """The permissions of a token: its own rules plus those of anonymous requests. ``token`` is the secret in use."""
-
-    __slots__ = ("token",)
-
-    def __init__(self, token: Token, anonymous: Access) -> None:
-        rules = (*anonymous.rules, *filter(None, map(acl.parse_rule, token.rules)))
-        super().__init__(rules, token_lifecycle.name_of(token.name))
-        self.token: Final = token
-
-
 class Authorizer:
     """The access control of one node.
 
@@ -138,8 +128,15 @@ class Authorizer:
             if not access.allows_any(endpoint.permission):
                 raise permission_error(access, endpoint.permission, "anything")
             return
-        for resource in _RESOURCES_BY_SCOPE[endpoint.scope](call):
+        resources = _RESOURCES_BY_SCOPE[endpoint.scope](call)
+        for resource in resources:
             call.require(endpoint.permission, resource)
+        if isinstance(access, EdgeAccess) and resources[0].key is not None:
+            call.access = reader = EdgeAccess(access.token, self._anonymous, self._hides_keys)
+            reader.reads_keys = tuple(resources)
+
+    def _hides_keys(self) -> bool:
+        return edge_keys.are_kept_off(self._registry.store.key)
 
     def log_denial(self, call: Call, error: RegistryError) -> None:
         """Log a denied request. Log lines are rate limited, and each includes the total count."""
@@ -173,13 +170,15 @@ class Authorizer:
         if access is None or access.token is not token:
             if len(self._access_by_name) > limits.TOKENS_MAX:
                 self._access_by_name.clear()
-            access = self._access_by_name[name] = TokenAccess(token, self._anonymous)
+            access = self._access_by_name[name] = access_of(token, self._anonymous, self._hides_keys)
         return access
 
     def recheck(self, access: Access) -> None:
         """Check an earlier authorization again. Raises Unauthorized if its token has since expired or been revoked."""
         if isinstance(access, TokenAccess) and not self._is_valid(access.token):
             raise Unauthorized("this token has expired or was revoked")
+        if isinstance(access, EdgeAccess) and not all(access.allows("read", keys) for keys in access.reads_keys):
+            raise Unauthorized("the cluster now keeps keys off edges: use a token that may read these keys")
 
     def _is_valid(self, token: Token) -> bool:
         current, now_ms = self._index.find(token.name), self._wall_clock() * 1000

@@ -1,7 +1,7 @@
 """Identify the client of a request and the agent that it called, also if an edge forwarded the request.
 
 An edge describes its client in ``X-Registry-Client`` and the headers below. A node believes them only if the edge's
-own token has the ``register`` permission on ``system/agents``. See ``docs/edge.md``.
+own token may speak for the edge that they name. See ``docs/edge.md``.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from discovery.api.http.problem import BadRequest
 from discovery.api.http.server import Connection
 from discovery.api.request.context import CLIENT, Call
 from discovery.api.request.locality import HostNetworks
-from discovery.core.agents import PERMISSION_TARGET, AgentInfo, Caller, Locality
+from discovery.api.request.token_access import AGENT_RULE, speaks_for
+from discovery.core.agents import AgentInfo, Caller, Locality
 from discovery.errors import Forbidden, NotApplied, Unauthorized
 from discovery.model import is_label
 from discovery.system import netlink
@@ -106,7 +107,7 @@ async def is_from_edge(call: Call, authorizer: Authorizer | None) -> bool:
         access = await authorizer.authenticate(call.request.headers.get(AGENT_TOKEN, ""))
     except Unauthorized:
         return False
-    return access.allows("register", PERMISSION_TARGET)
+    return speaks_for(access, call.request.headers.get(AGENT))
 
 
 async def forwarded_caller(call: Call, trusted: bool) -> Caller:
@@ -140,8 +141,8 @@ async def forwarded_caller(call: Call, trusted: bool) -> Caller:
 def missing_permission() -> Forbidden:
     """Return the error for a request that names an agent without the permission to."""
     return Forbidden(
-        f"only an edge may send {AGENT}: its token (--token-file) needs the rule "
-        f"register:{PERMISSION_TARGET.namespace}/{PERMISSION_TARGET.service}"
+        f"only an edge may send {AGENT}: its token (--token-file) needs the rule {AGENT_RULE}, "
+        "and a token from `discovery join` speaks only for the edge that joined"
     )
 
 

@@ -12,12 +12,12 @@ from discovery import limits
 from discovery.api.consul.backend import active_checks, catalog_writer
 from discovery.api.consul.protocol.records import check_at
 from discovery.api.request.context import JSON, VISIBLE, Call
+from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import Body, Field, Kind, list_of
 from discovery.checks import live_nodes
 from discovery.checks.results import OUTPUT_CHARS_MAX, SCRIPT_OUTPUT_BYTES_MAX, ConsulResult, Renewal, Report
 from discovery.command import ReportChecks
-from discovery.core.agents import PERMISSION_TARGET
 from discovery.errors import NotFound
 from discovery.lease.heartbeats import HeartbeatResult
 from discovery.model import Checks, Verdict
@@ -53,8 +53,8 @@ async def apply(registry: Registry, report: Report, agent: str) -> None:
 
 async def post(call: Call) -> web.StreamResponse:
     """Apply the results of the checks that an edge ran. Results of checks that it does not own are ignored."""
-    call.require("register", PERMISSION_TARGET)
-    name, report = requests.label("name", call.parameters["name"]), Report(**BODY.read(call.body))
+    require_agent(call, name := requests.label("name", call.parameters["name"]))
+    report = Report(**BODY.read(call.body))
     if report.verdicts or report.consul or not live_nodes.is_edge(call.store, name):
         await call.registry.barrier()  # the edge may have followed a node that is ahead of this one
     if not live_nodes.is_edge(call.store, name):

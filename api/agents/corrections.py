@@ -12,7 +12,7 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
-from discovery.api.agents import entries
+from discovery.api.agents import entries, vouchers
 from discovery.api.agents.entries import Correction, Entry, Outcome
 from discovery.api.consul.backend.catalog_plan import CatalogPlan
 from discovery.api.consul.backend.catalog_writer import CatalogWriter, Registry
@@ -21,14 +21,15 @@ from discovery.api.consul.protocol.mirrored import NODE_MAINTENANCE
 from discovery.api.consul.protocol.parsing import ServiceRegistration
 from discovery.api.consul.protocol.records import MAINTENANCE, CheckRecord, ServiceRecord
 from discovery.api.consul.protocol.request import ConsulError
+from discovery.api.request import check_targets
 from discovery.api.request.context import JSON, VISIBLE, Call, permission_error
-from discovery.api.schema import codec, requests
+from discovery.api.schema import codec
 from discovery.api.schema.types import ANYTHING, TEXT, Body, Field, choice
 from discovery.command import Deregister, Register
 from discovery.core import acl, feature_levels
-from discovery.core.agents import FILE_CLIENT, PERMISSION_TARGET, Caller
+from discovery.core.agents import Caller
 from discovery.core.health import Hold, hold_of
-from discovery.errors import Conflict, Forbidden, Overloaded, PreconditionFailed
+from discovery.errors import Conflict, Overloaded, PreconditionFailed
 from discovery.lease.leadership import require_level
 from discovery.model import Instance, InstanceRecord
 
@@ -44,16 +45,15 @@ class Receipt(msgspec.Struct):
 
 async def post(call: Call) -> web.StreamResponse:
     """Restore, remove or report an entry of an edge's host. Only that edge sends this."""
-    name, caller = requests.label("name", call.parameters["name"]), call.caller
-    if (caller.agent, caller.address, caller.locality) != (name, FILE_CLIENT, "host"):
-        call.require("register", PERMISSION_TARGET)
-        raise Forbidden(f"only the edge {name} itself may send its corrections")
+    caller = vouchers.require_edge_itself(call)
     BODY.read(call.body)
     try:
         correction = _decode(call.body)
         msgspec.msgpack.encode(correction)  # numbers must fit into a command
     except (msgspec.MsgspecError, ValueError, OverflowError, RecursionError) as error:
         codec.reject("body", "is malformed", str(error))
+    if correction.voucher:
+        call.access = await vouchers.redeem(call, correction.voucher, caller.agent)
     try:
         outcome = await apply(call.registry, correction, caller, call.access, call.actor)
     except ConsulError as error:
@@ -132,6 +132,8 @@ async def _correct_instance(
     record = correction.entry.instance
     assert record is not None
     _authorize(record.spec, access)
+    if record.spec.checks is not None and check_targets.are_limited(store, access):
+        check_targets.require_own((check.target for check in record.spec.checks.items), record.spec.addresses)
     departure = None if old else store.departure(record.spec)
     if departure == "deregistered":
         return "gone"
@@ -267,5 +269,6 @@ BODY: Final = Body(
         "created": Field(ANYTHING, "The revision at which the stored entry was created, or 0 if there is none"),
         "entry": Field(ANYTHING, "The entry in the edge's record"),
         "is_inherited": Field(ANYTHING, "Whether that entry is from an earlier history"),
+        "voucher": Field(TEXT, "Stands for the token that registered the entry"),
     }
 )

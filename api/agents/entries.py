@@ -103,6 +103,7 @@ class Correction(msgspec.Struct, frozen=True):
         action: register ``entry``, remove the stored entry, or record the results in the TTL checks of ``entry``.
         history, created: the history and :attr:`Entry.created` of the stored entry that it changes; 0 if there is none.
         is_inherited: ``entry`` is from an earlier history, so the registry does not know how it departed.
+        voucher: stands for the token that registered ``entry`` (:mod:`.vouchers`).
     """
 
     action: Literal["restore", "remove", "report"]
@@ -111,6 +112,7 @@ class Correction(msgspec.Struct, frozen=True):
     created: int = 0
     entry: Entry = Entry()
     is_inherited: bool = False
+    voucher: str = ""
 
 
 def location_of(spec: Instance) -> Location:

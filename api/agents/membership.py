@@ -14,6 +14,7 @@ from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.records import NodeRecord
 from discovery.api.request.context import JSON, VISIBLE, Call
 from discovery.api.request.pagination import in_slices
+from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import TEXT, Body, Field, Kind, choice, integer_range, map_of
 from discovery.core import placement, trust, validation
@@ -138,7 +139,7 @@ def _learned_at(store: Store, agent: NodeRecord) -> int:
 
 async def register(call: Call) -> web.StreamResponse:
     """Register an edge as an agent and renew its lease. Repeating the request writes nothing."""
-    call.require("register", PERMISSION_TARGET)
+    require_agent(call, _name(call))
     name, datacenter = _name(call), call.app.agent.datacenter
     agent = AgentInfo(**{"name": name, "role": "edge", "datacenter": datacenter, **AGENT.read(call.body)})
     if agent.name != name:
@@ -155,7 +156,7 @@ async def register(call: Call) -> web.StreamResponse:
 
 async def heartbeat(call: Call) -> web.StreamResponse:
     """Renew the lease of an edge and report its revision. After 404, the edge must register again."""
-    call.require("register", PERMISSION_TARGET)
+    require_agent(call, _name(call))
     name, fields = _name(call), HEARTBEAT.read(call.body)
     contacts = cast(NodeRegistry, call.registry).agents  # edges forward all writes
     if not await contacts.renew(agent_membership.lease_of(call.store, name, fields["registration"])):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from discovery import limits
-from discovery.api.agents import check_results, corrections, membership, settings
+from discovery.api.agents import check_results, corrections, membership, settings, vouchers
 from discovery.api.request.router import Endpoint, Route
 from discovery.core.agents import ClusterSettings, Registration
 from discovery.registry import topics
@@ -83,6 +83,15 @@ ROUTES: Final = (
                 responses={200: corrections.Receipt},
                 permission="register",
                 scope="each",
+            )
+        },
+    ),
+    Route(
+        "agent_vouchers",
+        "/api/v1/agents/{name}/vouchers",
+        {
+            "POST": Endpoint(
+                vouchers.issue, "write", responses={200: vouchers.Issued}, permission="register", scope="each"
             )
         },
     ),

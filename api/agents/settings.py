@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final
 
 import msgspec
 from aiohttp import web
 
+from discovery.api.consul.backend import agent_membership
 from discovery.api.request.context import Call
-from discovery.api.schema import codec
 from discovery.api.schema.types import FLAG, Body, Field, choice
 from discovery.command import Put
 from discovery.core import feature_levels
 from discovery.core.agents import SETTINGS_KEY, ClusterSettings, read_settings
-from discovery.errors import NotApplied, PreconditionFailed
+from discovery.errors import Conflict, NotApplied, PreconditionFailed
 from discovery.lease.leadership import require_level
 from discovery.registry import topics
 from discovery.registry.topics import Topic
@@ -23,6 +24,8 @@ BODY: Final = Body(
     {
         "consul_ids": Field(choice("agent", "cluster"), "Whether Consul IDs are unique per agent or in the cluster"),
         "consul_zone": Field(FLAG, "Whether DNS serves `.consul` where `dns.consul_zone` is not configured"),
+        "edge_keys": Field(FLAG, "Whether edges hold the keys of users, rather than forward reads of them"),
+        "check_targets": Field(choice("any", "instance"), "What a check may probe unless an operator registered it"),
     }
 )
 
@@ -43,6 +46,16 @@ async def get(call: Call) -> web.StreamResponse:
     return call.read_response(_current(call)[0], call.store.index_of_key(SETTINGS_KEY), call.store.revision)
 
 
+def _require_support(call: Call, fields: Mapping[str, object]) -> None:
+    """Raise Conflict if a request turns on a guard that a member or a running edge would ignore."""
+    require_level(call.registry.status(), feature_levels.CONVERGENCE)
+    if fields.get("edge_keys", True) and fields.get("check_targets", "any") == "any":
+        return
+    edges = (agent for agent in agent_membership.all_agents(call.store) if agent.role == "edge" and not agent.record)
+    if old := [edge.name for edge in edges if agent_membership.is_alive(call.store, edge.name)]:
+        raise Conflict(f"this setting needs release 0.8.0 on all edges: upgrade or stop {', '.join(old[:10])} first")
+
+
 async def put(call: Call) -> web.StreamResponse:
     """Change cluster settings. Settings that the body omits keep their values."""
     fields = BODY.read(call.body)
@@ -51,9 +64,11 @@ async def put(call: Call) -> web.StreamResponse:
         require_level(call.registry.status(), feature_levels.AGENTS)
         current, revision = _current(call)
         settings = msgspec.structs.replace(current, **fields)
+        if settings.has_guards:
+            _require_support(call, fields)
         try:
             # the request is idempotent, and a stored result would outlive a failed attempt
-            command = Put(SETTINGS_KEY, codec.encode(settings), if_revision=revision)
+            command = Put(SETTINGS_KEY, settings.encode(), if_revision=revision)
             result = await call.registry.write(command, actor=call.actor)
         except PreconditionFailed:
             continue

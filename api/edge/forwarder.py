@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import string
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeVar
 from urllib.parse import quote
 
 import aiohttp
@@ -23,7 +23,16 @@ from discovery.api.edge.batching import Batcher, Credentials
 from discovery.api.edge.fences import CheckFences
 from discovery.api.edge.identity import Identity, is_relayed
 from discovery.api.edge.routes import require_copy
-from discovery.api.edge.upstream import ATTEMPT_TIMEOUT_S, HISTORY, REPEATED, Reply, Request, Upload, Upstream
+from discovery.api.edge.upstream import (
+    ATTEMPT_TIMEOUT_S,
+    HISTORY,
+    IN_FLIGHT_MAX,
+    REPEATED,
+    Reply,
+    Request,
+    Upload,
+    Upstream,
+)
 from discovery.api.http import problem
 from discovery.api.http.body import read_body, stream_body
 from discovery.api.http.server import Connection
@@ -40,7 +49,7 @@ OUTAGE_MS: Final = 10_000  # after this long without a leader, each node is trie
 RENEWAL_ATTEMPT_S: Final = limits.HEARTBEAT_TIMEOUT_S + 0.5
 REGISTRATION_WAIT_S: Final = 2.0
 POLL_S: Final = 0.02
-BLOCKING_READS_MAX: Final = 64
+BLOCKING_READS_MAX: Final = IN_FLIGHT_MAX * 3 // 4  # leaves connections for writes
 
 RENEWALS: Final = frozenset({
     ("PUT", "heartbeat"), ("POST", "heartbeats"), ("PUT", "lease"), ("POST", "renewals"), ("PUT", "agent_heartbeat"),
@@ -61,6 +70,7 @@ _NOT_RELAYED: Final = frozenset(
 )  # fmt: skip
 
 _Beat = tuple[str, ...]
+T = TypeVar("T")
 
 
 class Registration(Protocol):
@@ -130,7 +140,7 @@ class Forwarder:
                 raise
             return call.app.respond(500, problem_text(error), TEXT, problem.headers(error))  # Consul clients retry 500
         if reply.stream is not None:
-            return await _relay_stream(call, reply, reply.stream)
+            return await (self._relay_watch if route.name == "watch" else _relay_stream)(call, reply, reply.stream)
         response = _relay(call, reply)
         if reply.status < 300 and call.request.method not in ("GET", "HEAD") and not _is_renewal(route, call):
             visible = await self._wait_until_visible(route, reply)
@@ -186,7 +196,7 @@ class Forwarder:
             repeatable=method in ("GET", "HEAD") or is_renewal or has_key,
             attempt_s=attempt_s,
             retry_s=0.0 if is_relayed(call) else self._retry_s(),  # only the first edge of a chain waits
-            streams=is_backup and method == "GET",
+            streams=(is_backup or route.name == "watch") and method == "GET",
             history=self._history,
             is_renewal=is_renewal,
             needs_leader=method not in ("GET", "HEAD") and not is_renewal and not is_backup,
@@ -230,27 +240,43 @@ class Forwarder:
         return await self._fences.send(call.parameters["id"], send_fenced)
 
     async def _send_blocking(self, call: Call, request: Request) -> Reply:
-        """Forward a blocking query, and give up when its client disconnects or the edge shuts down."""
-        connection = call.request.protocol
-        assert isinstance(connection, Connection)
         if self._blocking_reads >= BLOCKING_READS_MAX:
             raise Overloaded(f"this edge already forwards {BLOCKING_READS_MAX} blocking queries; send it to a node")
+        self._blocking_reads += 1
+        try:
+            return await self._while_wanted(call, lambda: self._link.upstream.send(request))
+        finally:
+            self._blocking_reads -= 1
+
+    async def _relay_watch(self, call: Call, reply: Reply, source: aiohttp.ClientResponse) -> web.StreamResponse:
+        """Relay a watch. If it is cut short, the client sees a broken connection and resumes."""
+        try:
+            return await self._while_wanted(call, lambda: _relay_stream(call, reply, source))
+        except Unavailable:
+            if call.request.transport is not None:
+                call.request.transport.abort()
+            raise
+        finally:
+            source.close()
+
+    async def _while_wanted(self, call: Call, start: Callable[[], Awaitable[T]]) -> T:
+        """Run a long exchange. Raises Unavailable when its client disconnects or the edge shuts down."""
+        connection = call.request.protocol
+        assert isinstance(connection, Connection)
         waiter = self._registry.waiting.add_waiter(ANYTHING, 2**63 - 1)
         if waiter is None:
             raise Unavailable("this edge is shutting down; use a node")
-        sending = asyncio.ensure_future(self._link.upstream.send(request))
+        exchange = asyncio.ensure_future(start())
         connection.long_poll = waiter
-        self._blocking_reads += 1
         try:
-            await asyncio.wait((sending, waiter.future), return_when=asyncio.FIRST_COMPLETED)
-            if not sending.done():
+            await asyncio.wait((exchange, waiter.future), return_when=asyncio.FIRST_COMPLETED)
+            if not exchange.done():
                 raise Unavailable("this edge is shutting down or has loaded a new state; repeat the query")
-            return sending.result()
+            return exchange.result()
         finally:
-            self._blocking_reads -= 1
             connection.long_poll = None
             waiter.close()
-            sending.cancel()
+            exchange.cancel()
 
     async def _wait_until_visible(self, route: Route, reply: Reply) -> bool:
         revision = reply.headers.get(REVISION, "")

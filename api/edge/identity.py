@@ -29,7 +29,7 @@ _PASSED_ON: Final = frozenset(
     name.lower()
     for name in (
         hdrs.ACCEPT, hdrs.ACCEPT_ENCODING, hdrs.AUTHORIZATION, hdrs.CONTENT_TYPE, hdrs.IF_MATCH, hdrs.IF_NONE_MATCH,
-        IDEMPOTENCY_KEY,
+        IDEMPOTENCY_KEY, hdrs.LAST_EVENT_ID,
     )
 )  # fmt: skip
 _AUTHORIZATION: Final = hdrs.AUTHORIZATION.lower()

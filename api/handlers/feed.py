@@ -15,8 +15,10 @@ from discovery.api.http import read_budget
 from discovery.api.request.context import REVISION, Call
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec
+from discovery.api.watch.edge_feed import OLD_EDGE
 from discovery.api.watch.encoding import Format
-from discovery.errors import Unavailable
+from discovery.core import edge_keys, feature_levels
+from discovery.errors import Conflict, Unavailable
 from discovery.feed import edge_frames
 from discovery.registry import topics
 
@@ -29,11 +31,14 @@ async def get(call: Call) -> web.StreamResponse:
     since = call.number("since")
     if not call.store.history:  # empty until the node has the cluster's state
         raise Unavailable("the cluster has not formed yet")
+    needs_keys = _level(call) < feature_levels.CONVERGENCE
+    if needs_keys and edge_keys.are_withheld(call.store.key):
+        raise Conflict(OLD_EDGE)
     if since is None:
         return await _send_state(call)
     call.app.watches.feed_encoder.check_resumable(call.store, since)
     chunked = call.request.version >= HttpVersion11
-    format = Format(sse=False, chunked=chunked, feed=True, downgraded=_is_old_edge(call))
+    format = Format(sse=False, chunked=chunked, feed=True, downgraded=_is_old_edge(call), needs_keys=needs_keys)
     oldest = Counter([call.request.remote or ""] if format.downgraded else [])
     call.app.member_news.oldest_edges += oldest
     try:
@@ -44,9 +49,13 @@ async def get(call: Call) -> web.StreamResponse:
 
 
 def _is_old_edge(call: Call) -> bool:
-    """Return whether the edge needs downgraded records. One of release 0.1.0 announces no feature level."""
-    level = call.request.headers.get(edge_frames.LEVEL_HEADER, "0")
-    return codec.decimal(edge_frames.LEVEL_HEADER, level) < edge_frames.RECORDS_LEVEL
+    """Return whether the edge needs downgraded records."""
+    return _level(call) < edge_frames.RECORDS_LEVEL
+
+
+def _level(call: Call) -> int:
+    """Return the feature level of the edge. One of release 0.1.0 announces none."""
+    return codec.decimal(edge_frames.LEVEL_HEADER, call.request.headers.get(edge_frames.LEVEL_HEADER, "0"))
 
 
 async def _send_state(call: Call) -> web.StreamResponse:

@@ -13,6 +13,7 @@ from aiohttp import web
 from discovery import limits
 from discovery.api.handlers.placement import place
 from discovery.api.http import read_budget
+from discovery.api.request import check_targets
 from discovery.api.request.context import JSON, Call, new_lease_id
 from discovery.api.request.list_cache import CachedList, build_list, list_body
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, SLICE, in_slices, names_after, page_of, take_page
@@ -99,6 +100,8 @@ async def register_command(
         instance = registration.instance
     else:
         instance = _admit_checks(call, registration.instance)
+    if instance.checks is not None and check_targets.are_limited(call.store, call.access):
+        check_targets.require_own((check.target for check in instance.checks.items), instance.addresses)
     return Register(
         instance=place(call, instance, registration, is_resubmission=is_resubmission),
         status_given=registration.status_given,

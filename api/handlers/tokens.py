@@ -107,6 +107,8 @@ async def create(call: Call) -> web.StreamResponse:
     if "secret" in fields:
         text, token = fields["secret"], replace(token, digest=tokens.imported_digest(fields["secret"]))
         await _check_importable(call, token)
+    if call.registry.level >= feature_levels.CONVERGENCE:  # so that every backup of the token has the key
+        token = replace(token, voucher_key=tokens.new_key())
     result = await call.write(PutToken(token))
     body: NewToken = {"token": text, "name": token.name, "allow": list(token.rules), "expires": _expires(token)}
     return await call.write_response(result, 201, body)

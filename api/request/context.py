@@ -25,9 +25,9 @@ from discovery.api.request.coalescing import Coalescer
 from discovery.api.request.list_cache import ListCache
 from discovery.api.request.member_news import MemberNews
 from discovery.api.request.quorum import QuorumMonitor
+from discovery.api.request.token_index import TokenIndex
 from discovery.api.schema import codec
 from discovery.api.schema.views import ConsulView
-from discovery.api.token_index import TokenIndex
 from discovery.api.watch.manager import WatchManager
 from discovery.checks.allowlist import Allowlist
 from discovery.command import (

@@ -15,6 +15,7 @@ from discovery import limits
 from discovery.api.watch import encoding
 from discovery.api.watch.encoding import Chunk, Format
 from discovery.checks.redaction import public_value
+from discovery.core import edge_keys
 from discovery.core.token_lifecycle import secrets_of
 from discovery.errors import Compacted, Overloaded
 from discovery.feed import edge_compat, edge_frames, frames
@@ -29,6 +30,11 @@ _OVERSIZED: Final = "revision {} is too large to be sent as changes; read the st
 # An edge of release 0.1.0 runs no checks, and would show their secrets to its readers.
 _DOWNGRADE: Final = Converter(edge_compat.downgrade, public_value, tokens=secrets_of)
 _FOR_EDGES: Final = Converter(lambda record: record, tokens=secrets_of)
+OLD_EDGE: Final = "this cluster keeps keys off edges, which needs release 0.8.0: upgrade this edge"
+
+
+def _converter(store: Store, downgraded: bool) -> Converter:
+    return _DOWNGRADE if downgraded else _FOR_EDGES._replace(hides_keys=edge_keys.are_withheld(store.key))
 
 
 class ClusterView(Protocol):
@@ -60,8 +66,11 @@ class GroupEncoder:
 
     def _encode_part(self, store: Store, part: list[Group], format: Format) -> Iterator[Chunk]:
         revision = part[-1].revision
+        if format.needs_keys and edge_keys.are_withheld(store.key):
+            yield Chunk(end_chunk("compacted", OLD_EDGE, format), revision, revision)
+            return
         try:
-            frame = edge_frames.groups_frame(store, part, _DOWNGRADE if format.downgraded else None)
+            frame = edge_frames.groups_frame(store, part, _converter(store, format.downgraded))
         except frames.FeedError:
             if len(part) > 1:
                 for group in part:
@@ -99,18 +108,17 @@ class StateFile:
 
     Attributes:
         history, revision: the ID of the sequence of revisions and the position in it, which identify the state.
-        downgraded: its records are converted by :mod:`discovery.feed.edge_compat`.
+        convert: how its records differ from those of the store.
         created_at: monotonic seconds.
         readers: the number of current readers.
     """
 
-    def __init__(self, store: Store, now: float, downgraded: bool) -> None:
-        self.downgraded: Final = downgraded
+    def __init__(self, store: Store, now: float, convert: Converter) -> None:
+        self.convert: Final = convert
         self.history: Final = store.history
         self.revision: Final = store.revision
         self.created_at: Final = now
         self.readers = 0
-        convert = _DOWNGRADE if downgraded else _FOR_EDGES
         self._source: Iterator[bytes] | None = edge_frames.pack(store.snapshot(), convert)
         self._chunks: Final[list[bytes]] = []
         self._lock: Final = asyncio.Lock()
@@ -144,12 +152,13 @@ class StateFiles:
     def open(self, store: Store, downgraded: bool) -> StateFile:
         """Return a recent file. The caller must :meth:`close` it. Raises Overloaded."""
         self._prune()
-        newest = next((file for file in reversed(self._files) if file.downgraded == downgraded), None)
+        convert = _converter(store, downgraded)
+        newest = next((file for file in reversed(self._files) if file.convert == convert), None)
         resumable = newest is not None and newest.history == store.history and newest.revision >= store.floor
         if newest is None or not resumable or not self._is_recent(newest):
             if len(self._files) >= limits.FEED_STATES_MAX:
                 raise Overloaded(f"at least {len(self._files)} edges are already downloading the state; retry later")
-            newest = StateFile(store, self._now(), downgraded)
+            newest = StateFile(store, self._now(), convert)
             self._files.append(newest)
         newest.readers += 1
         return newest

@@ -48,6 +48,7 @@ class Format(msgspec.Struct, frozen=True):
         chunked: chunked transfer coding (RFC 9112 section 7.1), which HTTP/1.0 lacks.
         feed: the binary frames for read-only replicas (:mod:`.edge_feed`) instead of lines.
         downgraded: the replica gets its records as :mod:`discovery.feed.edge_compat` converts them.
+        needs_keys: the replica cannot do without the keys of users.
         consul: instances have the field ``consul``.
     """
 
@@ -55,6 +56,7 @@ class Format(msgspec.Struct, frozen=True):
     chunked: bool
     feed: bool = False
     downgraded: bool = False
+    needs_keys: bool = False
     consul: bool = False
 
 

@@ -12,6 +12,7 @@ from discovery.checks.results import Outcome
 from discovery.checks.scheduler import Probe
 from discovery.checks.scripts import Scripts
 from discovery.checks.subjects import CheckedConsul
+from discovery.core.agents import stored_settings
 from discovery.model import Checks, is_host_name
 from discovery.store import Store
 
@@ -67,7 +68,10 @@ class Evaluator:
         if probe.check.type == "alias":
             return self._consul_alias(store, record.key)
         privileges = Privileges(record.locality == "host", "" if record.locality == "remote" else self._address())
-        result = await self._prober.attempt(probe.check, probe.host, privileges, redirects=record.redirects)
+        same_host = stored_settings(store.key).check_targets == "instance"
+        result = await self._prober.attempt(
+            probe.check, probe.host, privileges, redirects=record.redirects, same_host=same_host
+        )
         if result.forbidden and (self._is_restarting(record.agent, store) or not self._address()):
             return None
         return outputs.consul(probe.check, probe.host, result)

@@ -50,13 +50,22 @@ class Prober:
         self._contexts: Final[dict[tuple[bool, bool], asyncio.Future[ssl.SSLContext]]] = {}
 
     async def attempt(
-        self, check: Check, host: str, privileges: Privileges = NO_PRIVILEGES, *, redirects: bool = False
+        self,
+        check: Check,
+        host: str,
+        privileges: Privileges = NO_PRIVILEGES,
+        *,
+        redirects: bool = False,
+        same_host: bool = False,
     ) -> ProbeResult:
-        """Run one probe of ``host``, an IP address or a host name. With ``redirects``, it follows HTTP redirects."""
+        """Run one probe of ``host``, an IP address or a host name.
+
+        With ``redirects``, it follows HTTP redirects, and with ``same_host`` it fails at one to another host.
+        """
         try:
             async with asyncio.timeout(check.timeout_ms / 1000):
                 if check.type in ("http", "https"):
-                    return await self._http(check, host, privileges, redirects)
+                    return await self._http(check, host, privileges, redirects, same_host)
                 error = await self._stream(check, host, privileges)
         except _ProbeError as failure:
             return failure.result
@@ -88,7 +97,9 @@ class Prober:
         _close(transport)
         return REFUSED if self_connected else ""
 
-    async def _http(self, check: Check, host: str, privileges: Privileges, redirects: bool) -> ProbeResult:
+    async def _http(
+        self, check: Check, host: str, privileges: Privileges, redirects: bool, same_host: bool
+    ) -> ProbeResult:
         peer = ""
 
         def connect(protocol: Callable[[], HttpProbe], address: str, port: int, **options: Any) -> Awaitable[Any]:
@@ -112,6 +123,8 @@ class Prober:
                     own_address=privileges.own_address
                 )  # another host must not choose a loopback URL
             check = _next_hop(check, host, status, location)
+            if same_host and check.target != host:
+                raise _ProbeError("redirected to another host, which the setting check_targets forbids")
             host = check.target
         raise _ProbeError(f"stopped after {REDIRECTS_MAX} redirects")
 

@@ -6,6 +6,7 @@ keys under ``consul/``. See ``docs/guides/agents.md``.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final, Literal
 
 import msgspec
@@ -13,7 +14,7 @@ import msgspec
 from discovery.core import consul_names
 from discovery.core.acl import AccessTarget
 from discovery.core.selection import Position
-from discovery.model import is_label
+from discovery.model import KeyRecord, is_label
 
 PERMISSION_TARGET: Final = AccessTarget("system", "agents")
 """An edge needs the ``register`` permission on this to be an agent."""
@@ -131,10 +132,24 @@ class ClusterSettings(msgspec.Struct, frozen=True):
     Args:
         consul_ids: whether Consul service and check IDs are unique per agent or in the whole cluster.
         consul_zone: whether DNS serves ``.consul`` where ``dns.consul_zone`` is not configured.
+        edge_keys: whether edges get the keys of users (:mod:`discovery.core.edge_keys`). It needs feature level 12.
+        check_targets: what a check may probe unless an operator registered it. It needs feature level 12.
     """
 
     consul_ids: Literal["agent", "cluster"] = "cluster"
     consul_zone: bool = False
+    edge_keys: bool = True
+    check_targets: Literal["any", "instance"] = "any"
+
+    @property
+    def has_guards(self) -> bool:
+        """Whether a setting of feature level 12 differs from its default."""
+        return self != ClusterSettings(self.consul_ids, self.consul_zone)
+
+    def encode(self) -> bytes:
+        """Return the value of :data:`SETTINGS_KEY`, without the settings of feature level 12 unless they are in use."""
+        basic = {"consul_ids": self.consul_ids, "consul_zone": self.consul_zone}
+        return msgspec.json.encode(self if self.has_guards else basic)
 
 
 NEW_CLUSTER: Final = ClusterSettings("agent", consul_zone=True)
@@ -147,6 +162,12 @@ def read_settings(value: bytes | None) -> ClusterSettings:
         return ClusterSettings() if value is None else _decode_settings(value)
     except (msgspec.MsgspecError, ValueError, RecursionError):
         return ClusterSettings()
+
+
+def stored_settings(key: Callable[[str], KeyRecord | None]) -> ClusterSettings:
+    """Return the settings of a state, given the function that looks up its keys."""
+    stored = key(SETTINGS_KEY)
+    return read_settings(None if stored is None else stored.value)
 
 
 def liveness_key(name: str) -> str:

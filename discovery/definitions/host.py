@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import hmac
 import logging
 import time
 from collections import Counter
@@ -19,12 +18,12 @@ from discovery.checks.subjects import Key
 from discovery.core import feature_levels
 from discovery.core.agents import AgentInfo
 from discovery.core.health import CheckStatus
+from discovery.definitions.client_tokens import ClientTokens
 from discovery.definitions.record import HostRecord
 from discovery.definitions.record_file import RecordFile
 from discovery.errors import NotApplied, RegistryError
 from discovery.model import Group, InstanceRecord, Lease
 from discovery.registry.waiters import ChangeNotifier
-from discovery.security import tokens
 from discovery.store import Store
 
 log: Final = logging.getLogger(__name__)
@@ -35,6 +34,7 @@ PAUSE_S: Final = 2.0
 SAVE_INTERVAL_S: Final = 2.0
 SAVE_WAIT_S: Final = 2.0
 RENEWAL_WAIT_S: Final = 1.0
+VOUCHER_WAIT_S: Final = 2.0
 DELIVERY_WAIT_S: Final = 3.0
 DELIVERY_POLL_S: Final = 0.02
 
@@ -68,6 +68,7 @@ class Host:
         own_token: returns an edge's own token. It is ``None`` on a node, which needs no tokens.
 
     Attributes:
+        tokens: the tokens of the entries. It stays empty on a node.
         prove: probes a check anew, and returns whether this agent runs it.
         wake: asks for the corrections to be sent.
     """
@@ -88,7 +89,7 @@ class Host:
         self.record: Final[HostRecord] = file.open_record(clock())
         self.prove: Callable[[Key], bool] = lambda key: False
         self.wake: Callable[[], None] = lambda: None
-        self._tokens = file.tokens
+        self.tokens: Final = ClientTokens(file.vouchers, lambda: state.store, own_token or str)
         self._requests: Final[Counter[Name]] = Counter()
         self._corrections: Final[dict[Name, asyncio.Event]] = {}
         self._ticked_s = self._resumed_s = clock()
@@ -208,6 +209,7 @@ class Host:
                     await self._is_unsaved.wait()
             self._is_unsaved.clear()
             await self._save()
+            await self._request_vouchers()
             await asyncio.sleep(TICK_S)
 
     async def save(self) -> None:
@@ -220,20 +222,23 @@ class Host:
         async with self._saving:
             record, version = self.record, self.record.version
             if version != self._saved_version:
-                self._tokens = {name: token for name, token in self._tokens.items() if name in record.items}
-                storable = {token for token in set(self._tokens.values()) if self._may_store(token)}
-                data = self._file.encode(record, {n: token for n, token in self._tokens.items() if token in storable})
+                data = self._file.encode(record, self.tokens.keep(record.items))
                 if await asyncio.to_thread(self._file.write, data):
                     self._saved_version = version
             elif record.items:
                 await asyncio.to_thread(self._file.touch)
 
-    def _may_store(self, text: str) -> bool:
-        """Return false for the token of an operator, which must not stay on every host where it was used."""
-        name, dot, _ = text.partition(".")
-        table, digest = self._state.store.token_table, tokens.imported_digest(text)
-        token = table.get(name) if dot else next((token for token in table.values() if token.digest == digest), None)
-        return not text or (token is not None and not any(rule.startswith("operate") for rule in token.rules))
+    async def _request_vouchers(self) -> None:
+        """Get the vouchers that the file still lacks, or leave them to the next call."""
+
+        def on_change() -> None:
+            self.record.version += 1
+            self._is_unsaved.set()
+
+        if self._own_token is not None and self.is_enabled and not self.is_cut_off:
+            with contextlib.suppress(RegistryError, TimeoutError):
+                async with asyncio.timeout(VOUCHER_WAIT_S):
+                    await self.tokens.request_vouchers(on_change)
 
     # For the reconciler
 
@@ -296,11 +301,6 @@ class Host:
         self.record.corrected(self._state.store, correction, outcome, sent_s)
         self._changed()
 
-    def token(self, name: Name) -> str:
-        """Return the token with which to restore an entry; empty for the agent's own."""
-        token = self._tokens.get(name, "")
-        return "" if "@" in token.partition(".")[0] else token  # no node knows an edge's local token
-
     # For the API: see discovery.api.local_clients
 
     @property
@@ -333,10 +333,7 @@ class Host:
 
     def knows_token(self, name: Name, token: str) -> bool:
         """Return whether the cluster last accepted this token for an entry. A node has checked the token itself."""
-        if self._own_token is None:
-            return True
-        known = self._tokens.get(name, self._own_token())
-        return hmac.compare_digest(known.encode(errors="replace"), token.encode(errors="replace"))
+        return self._own_token is None or self.tokens.knows(name, token)
 
     def must_queue(self, name: Name) -> bool:
         """Return whether a report for an entry cannot go to the registry directly."""
@@ -365,9 +362,8 @@ class Host:
             raise NotApplied(f"this agent has not delivered the earlier deregistration of {name} yet; retry")
 
     def _accept_token(self, name: Name, token: str) -> None:
-        has_room = name in self.record.items or len(self._tokens) < 2 * limits.HOST_ENTRIES_MAX
-        if self._own_token is not None and self._tokens.get(name) != token and has_room:
-            self._tokens[name] = token
+        has_room = name in self.record.items or len(self.tokens) < 2 * limits.HOST_ENTRIES_MAX
+        if self._own_token is not None and has_room and self.tokens.accept(name, token):
             self.record.version += 1
 
     def registered(self, name: Name, token: str, at_s: float) -> None:
@@ -389,6 +385,7 @@ class Host:
 
     async def save_registrations(self) -> None:
         """Save the record of an edge before it acknowledges a registration. A node finds one again in its log."""
+        await self._request_vouchers()
         if self._own_token is not None and self.record.version != self._saved_version:
             await self.save()
 
@@ -430,7 +427,7 @@ class Host:
 
     def renewing(self, name: Name, lease: int, token: str, *, is_active: bool = True) -> bool:
         """Note that a client tries to renew a lease, or has stopped. Return whether its instance may be restored."""
-        if name in self._tokens and not self.knows_token(name, token):
+        if name in self.tokens and not self.knows_token(name, token):
             return False
         if not self.record.renewing(name, lease, self.clock() if is_active else None):
             return False

@@ -9,14 +9,25 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final, Protocol, TypeVar
 
+from msgspec.structs import replace
+
 from discovery.api.agents.entries import Correction, Name, Outcome
 from discovery.api.consul.protocol.request import ConsulError
 from discovery.checks.scripts import Scripts
 from discovery.core.agents import AgentInfo
 from discovery.definitions import plan
+from discovery.definitions.client_tokens import Credentials
 from discovery.definitions.host import Host
 from discovery.definitions.model import Definition, Directory
-from discovery.errors import ClientError, ConfigError, OutcomeUnknown, Overloaded, RegistryError
+from discovery.errors import (
+    ClientError,
+    ConfigError,
+    Forbidden,
+    OutcomeUnknown,
+    Overloaded,
+    RegistryError,
+    Unauthorized,
+)
 from discovery.store import Store
 
 log: Final = logging.getLogger(__name__)
@@ -189,10 +200,10 @@ class Reconciler:
         async with host.correcting(correction) as is_due:
             if not is_due:
                 return
-            sent_s, token = host.clock(), host.token(name) if correction.action == "restore" else ""
+            sent_s = host.clock()
             outcome: Outcome | None = None
             try:
-                outcome = await self._transport.correct(correction, token)
+                outcome = await self._send_correction(correction)
             except (ConsulError, ClientError) as error:
                 reason = error.text if isinstance(error, ConsulError) else error.detail
                 log.warning(
@@ -203,6 +214,15 @@ class Reconciler:
             self._over_quota[name] = now + REFUSAL_RETRY_S
         elif outcome == "done" and correction.action != "report":
             log.info("%s %s to match this host", "restored" if correction.action == "restore" else "removed", name)
+
+    async def _send_correction(self, correction: Correction) -> Outcome:
+        """Try the credentials of an entry in turn. Raises the last refusal."""
+        is_restoration = correction.action == "restore"
+        *others, last = self._host.tokens.credentials(correction.name) if is_restoration else [Credentials()]
+        for token, voucher in others:
+            with contextlib.suppress(Unauthorized, Forbidden):
+                return await self._transport.correct(replace(correction, voucher=voucher), token)
+        return await self._transport.correct(replace(correction, voucher=last.voucher), last.token)
 
     # The files
 

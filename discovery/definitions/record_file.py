@@ -32,7 +32,7 @@ class _Saved(msgspec.Struct):
     id: str
     boot: str
     contents: Contents
-    tokens: list[tuple[Name, str]] = []
+    vouchers: list[tuple[Name, str]] = []
 
 
 def boot_id() -> str:
@@ -48,7 +48,7 @@ class RecordFile:
     """The record in a data directory, which the caller has locked. All methods but :meth:`encode` block.
 
     Attributes:
-        tokens: the saved tokens of the entries.
+        vouchers: the saved vouchers of the entries.
     """
 
     def __init__(self, directory: Path, agent: str, boot: str) -> None:
@@ -56,7 +56,7 @@ class RecordFile:
         self._agent: Final = agent
         self._boot: Final = boot
         self._has_failed = False
-        self.tokens: dict[Name, str] = {}
+        self.vouchers: dict[Name, str] = {}
 
     def open_record(self, now: float) -> HostRecord:
         """Return the saved record. Without one, save an empty one, which then adopts what the registry has."""
@@ -65,18 +65,18 @@ class RecordFile:
             absent_s = abs(time.time() - self._path.stat().st_mtime) if saved.boot == self._boot else math.inf
             contents = saved.contents if saved.agent == self._agent else Contents()
             record = HostRecord(self._agent, saved.id, self._boot, contents, now, absent_s)
-            self.tokens = dict(saved.tokens)
+            self.vouchers = dict(saved.vouchers)
         except (OSError, ValueError, msgspec.MsgspecError) as error:
             if not isinstance(error, FileNotFoundError):
                 log.warning("cannot read %s; taking this host's services from the registry: %s", self._path, error)
             record = HostRecord(self._agent, secrets.token_hex(8), self._boot, Contents(), now)
-        self.write(self.encode(record, self.tokens))
+        self.write(self.encode(record, self.vouchers))
         return record
 
-    def encode(self, record: HostRecord, tokens: Mapping[Name, str]) -> bytes:
+    def encode(self, record: HostRecord, vouchers: Mapping[Name, str]) -> bytes:
         """Return the content of the file."""
         return msgspec.json.encode(
-            _Saved(1, record.agent, record.id, record.boot, record.contents(), [*tokens.items()])
+            _Saved(1, record.agent, record.id, record.boot, record.contents(), [*vouchers.items()])
         )
 
     def write(self, data: bytes) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable
-from typing import Final
+from typing import Final, TypeVar
 from urllib.parse import quote
 
 import msgspec
@@ -13,6 +13,7 @@ from aiohttp import hdrs
 from discovery import limits
 from discovery.api.agents.corrections import Receipt
 from discovery.api.agents.entries import Correction, Name, Outcome
+from discovery.api.agents.vouchers import Issued
 from discovery.api.caller import AGENT, AGENT_TOKEN, HOPS
 from discovery.api.consul.protocol.request import ConsulError
 from discovery.api.edge.upstream import HISTORY, Reply, Request, Upstream
@@ -25,6 +26,7 @@ from discovery.node.agent_loop import AgentLoop
 from discovery.store import Store
 
 _REASON_BYTES_MAX: Final = 500
+T = TypeVar("T")
 
 
 class EdgeTransport:
@@ -83,14 +85,20 @@ class EdgeTransport:
 
     async def correct(self, correction: Correction, token: str) -> Outcome:
         """Apply a correction."""
-        path = f"/api/v1/agents/{self._describe().name}/corrections"
-        reply = await self._send("POST", path, msgspec.json.encode(correction), token)
+        return (await self._post("corrections", msgspec.json.encode(correction), token, Receipt)).outcome
+
+    async def voucher(self, token: str) -> str:
+        """Return a voucher for the token of a client."""
+        return (await self._post("vouchers", b"", token, Issued)).voucher
+
+    async def _post(self, route: str, body: bytes, token: str, result: type[T]) -> T:
+        reply = await self._send("POST", f"/api/v1/agents/{self._describe().name}/{route}", body, token)
         if reply.status >= 300:
             error = reply.error()
             raise NotApplied(error.detail) if reply.status in (408, 429) else error
         await self._confirm(reply)
         try:
-            return msgspec.json.decode(reply.body, type=Receipt).outcome
+            return msgspec.json.decode(reply.body, type=result)
         except msgspec.MsgspecError as error:
             raise NotApplied(f"cannot decode the node's response: {error}") from None
 

@@ -31,7 +31,7 @@ from discovery import limits
 from discovery.api.edge.forwarder import Link
 from discovery.api.edge.upstream import Upstream
 from discovery.config.schema import Config
-from discovery.core import feature_levels
+from discovery.core import edge_keys, feature_levels
 from discovery.core.agents import AgentInfo
 from discovery.core.server_list import Known, ServerList
 from discovery.definitions import record_file
@@ -103,7 +103,7 @@ class StateFile:
             raise ConfigError(
                 f"the data directory {config.data_dir} belongs to a node; give the edge its own --data-dir"
             )
-        self._saved: tuple[str, int, object] = ("", 0, None)
+        self._saved: object = None
         self._metadata_path = self._directory.path / METADATA_FILE
         self._saved_metadata: Metadata | None = None
         self._saved_level = 0
@@ -138,7 +138,7 @@ class StateFile:
         if path == self._legacy_path or metadata.level < edge_frames.RECORDS_LEVEL:
             self._legacy_store = store
         else:
-            self._saved, self._saved_level = (store.history, store.revision, store.token_table), metadata.level
+            self._saved, self._saved_level = _version(store), metadata.level
         replica.install(store, age_s, is_complete=not self.is_legacy)
         logger.info("loaded the saved state at revision %d, last synced %.0f s ago", store.revision, age_s)
 
@@ -157,7 +157,7 @@ class StateFile:
     async def save(self, replica: Replica) -> None:
         """Save the state if it has changed, and update its timestamp."""
         store = replica.store
-        version = (store.history, store.revision, store.token_table)  # token changes do not advance the revision
+        version = _version(store)
         if not store.history or store is self._legacy_store:
             return
         self._legacy_store = None
@@ -202,6 +202,11 @@ class StateFile:
         if metadata != self._saved_metadata:
             await asyncio.to_thread(_write_atomically, self._metadata_path, [msgspec.json.encode(metadata)])
             self._saved_metadata = metadata
+
+
+def _version(store: Store) -> object:
+    """Return what identifies a state. Neither a change of tokens nor the loss of keys advances the revision."""
+    return store.history, store.revision, store.token_table, edge_keys.are_missing(store.key)
 
 
 def _read_state(path: Path) -> tuple[Store, float]:
@@ -273,6 +278,7 @@ class Edge:
             self._replica, self._upstream, self._agent_loop, lambda: self._frontend.agent, self._token,
             lambda: self._feed_client.following and self._feed_client.synced.is_set(),
         )  # fmt: skip
+        self._host.tokens.request_voucher = transport.voucher
         self._services = LocalServices(config, self._host, transport, self._checks, control.request_reload)
         self._agent_loop.host = self._services.reconciler
         self._frontend.request_reload = self._services.request_reload
@@ -318,7 +324,7 @@ class Edge:
         self._hub.on_serving(self._control.serving)
         self._control.listen(self._set_workers, self._reload)
         await self._state_file.load(self._replica)
-        self._feed_client.needs_snapshot = self._state_file.is_legacy
+        self._feed_client.needs_snapshot = self._state_file.is_legacy or not self._replica.has_right_keys
         # Report liveness only from here on, because loading the state has no time limit.
         self._tasks.spawn("liveness", report_liveness(liveness.LivenessSlot(self._settings.liveness_slot)))
         if self._frontend.cert_reloader is not None:

@@ -17,7 +17,8 @@ from typing import Final, NoReturn
 
 from discovery import limits
 from discovery.command import Command, Idempotency, TxnDone, Written
-from discovery.errors import NotApplied, Unavailable
+from discovery.core import edge_keys
+from discovery.errors import CorruptData, NotApplied, Unavailable
 from discovery.feed import edge_frames
 from discovery.feed.frames import Sample
 from discovery.feed.server import FeedHub
@@ -29,9 +30,11 @@ from discovery.registry.readiness import ALL, Problem
 from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
 from discovery.store.replica import groups
+from discovery.store.snapshot.writer import without_keys
 
 CATCH_UP_S_MAX: Final = 4.0  # long enough to switch to another node, or to load the state after a restore
 HISTORY_POLL_S: Final = 0.02
+_KEYS_CHANGED: Final = "the setting edge_keys has changed, so this edge loads the state again"
 READ_ONLY_MESSAGE: Final = "an edge is read-only: send the request to a node"
 
 
@@ -93,9 +96,21 @@ class Replica:
 
     def apply(self, frame: edge_frames.Groups) -> None:
         """Apply the next revisions. After CorruptData, the caller must install a new state."""
-        for group in self.store.follow(groups(frame.rows), frame.side_data):
+        received = list(groups(frame.rows))
+        if edge_keys.are_missing(self.store.key):
+            received = list(map(without_keys, received))  # the setting may have been changed and changed back
+        elif any(change.name == edge_keys.MARKER for group in received for change in group.changes):
+            raise CorruptData(_KEYS_CHANGED)
+        for group in self.store.follow(received, frame.side_data):
             self.hub.publish(group)
             self.waiting.applied(group)
+        if not self.has_right_keys:
+            raise CorruptData(_KEYS_CHANGED)
+
+    @property
+    def has_right_keys(self) -> bool:
+        """Whether the state has the keys of users exactly if its settings say so."""
+        return edge_keys.are_missing(self.store.key) == edge_keys.are_kept_off(self.store.key)
 
     def update_node_state(self, state: edge_frames.State) -> None:
         """Record the status that the followed node reports."""

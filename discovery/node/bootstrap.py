@@ -196,7 +196,7 @@ class Bootstrap:
             raise NotApplied(f"{source} is restoring a backup")
         registry = self._registry
         if supports_agents(registry.status()) and not registry.store.history and not registry.store.key(SETTINGS_KEY):
-            command = Put(SETTINGS_KEY, msgspec.json.encode(NEW_CLUSTER), if_revision=0)
+            command = Put(SETTINGS_KEY, NEW_CLUSTER.encode(), if_revision=0)
             await registry.write(command, actor=registry.node_id)
 
     async def _source(self) -> str | None:

@@ -38,6 +38,11 @@ def new_secret() -> str:
     return secrets.token_urlsafe(_SECRET_BYTES)
 
 
+def new_key() -> bytes:
+    """Return a random key for the vouchers of a token."""
+    return secrets.token_bytes(_SECRET_BYTES)
+
+
 def digest(secret: str) -> bytes:
     """Return the stored form of a secret."""
     return hashlib.sha256(secret.encode("utf-8", "surrogateescape")).digest()

@@ -103,7 +103,11 @@ def test_cut_edge_of_a_closed_cluster_speaks_only_for_its_clients(tmp_path: Path
         assert (is_listed(node, "removed"), is_listed(node, "leaving")) == (False, False)
         assert edge.terminate() == 0
         saved = (edge.data / "host.json").read_text()
-        assert (app["Authorization"].split()[1] in saved, admin in saved) == (True, False)
+        assert (app["Authorization"].split(".")[1] in saved, '"app.' in saved, '"admin.' in saved) == (
+            False,
+            True,
+            False,
+        )
 
 
 def test_only_live_services_return_with_a_failed_agent(

@@ -609,7 +609,12 @@ class Upgrade:
         resolves([older, edge], "web.default", "10.1.0.1", "10.1.0.2")
         if not self.has_agents:  # the backup brings the settings of its release, which differ from a new cluster's
             for host in (fresh, edge):
-                assert call(host, "GET", "settings") == {"consul_ids": "cluster", "consul_zone": False}
+                assert call(host, "GET", "settings") == {
+                    "consul_ids": "cluster",
+                    "consul_zone": False,
+                    "edge_keys": True,
+                    "check_targets": "any",
+                }
                 assert host.query("ext.node.consul.").rcode == "REFUSED"
             assert "app-n1-1" in call(edge, "GET", "/v1/agent/services")
             fresh.run("settings", "--consul-zone", "--server", fresh.url)

@@ -22,7 +22,12 @@ def test_node_stays_registered_across_restart_and_restore(tmp_path: Path) -> Non
     with running_node(tmp_path / "source", options=["--agent-meta", "rack=old"]) as source:
         backup = source.request("GET", "/api/v1/snapshot").body
     with running_node(tmp_path / "target", options=["--agent-meta", "rack=new"]) as node:
-        assert node.request("GET", "/api/v1/settings").json() == {"consul_ids": "agent", "consul_zone": True}
+        assert node.request("GET", "/api/v1/settings").json() == {
+            "consul_ids": "agent",
+            "consul_zone": True,
+            "edge_keys": True,
+            "check_targets": "any",
+        }
         assert agents(node)["n1"]["status"] == "alive"
         before = liveness(node), node.request("GET", "/v1/catalog/nodes").json()
         node.terminate()
@@ -43,4 +48,9 @@ def test_older_cluster_and_its_backup_keep_their_settings(tmp_path: Path) -> Non
         older.prefix = ()
         for node in (older.start(), restored.start()):
             assert list(agents(node.wait_ready())) == ["n1"]
-            assert node.request("GET", "/api/v1/settings").json() == {"consul_ids": "cluster", "consul_zone": False}
+            assert node.request("GET", "/api/v1/settings").json() == {
+                "consul_ids": "cluster",
+                "consul_zone": False,
+                "edge_keys": True,
+                "check_targets": "any",
+            }

@@ -22,7 +22,7 @@ from discovery.api.consul.backend.instance_plan import NODE_SERVICES_PER_PLAN, I
 from discovery.api.consul.backend.owner_index import Kind, OwnerIndex
 from discovery.api.consul.backend.ownership import Owner, endpoint, is_default_id
 from discovery.api.consul.backend.plan import Plan
-from discovery.api.consul.protocol import names
+from discovery.api.consul.protocol import check_definition, names
 from discovery.api.consul.protocol.parsing import ServiceRegistration
 from discovery.api.consul.protocol.records import (
     ACTIVE_KINDS,
@@ -43,6 +43,7 @@ from discovery.api.consul.protocol.records import (
     service_pointer,
 )
 from discovery.api.consul.protocol.request import reject
+from discovery.api.request import check_targets
 from discovery.api.request.context import new_lease_id, permission_error
 from discovery.command import Deregister, DeregisterReason, Register
 from discovery.core import acl, agents, consul_names, feature_levels
@@ -103,6 +104,20 @@ class CatalogPlan:
     def _authorize_check(self, check: CheckRecord) -> None:
         """Require permission for a check that the request named by its ID."""
         self._authorize(check.label, f'check ID "{check.id}"')
+
+    def _authorize_target(self, check: CheckRecord) -> None:
+        """Require permission for the address that an agent would probe."""
+        if not (check.agent and check_targets.are_limited(self.plan.store, self._access)):
+            return
+        location, active = (check.label, check.instance), check_definition.runnable(check)
+        if not check.label:
+            node = self.node(check.node)
+            addresses: tuple[str, ...] = (catalog_instance.node_address(node),) if node else ()
+        elif (spec := self.instances.specs.get(location)) is not None:
+            addresses = spec.addresses
+        else:
+            addresses = stored.spec.addresses if (stored := self.plan.instance(*location)) else ()
+        check_targets.require_own([active.check.target] if active else [], addresses)
 
     def reject_if_possibly_hidden(self, subject: str) -> None:
         """Raise a permission error for an ID that was not found, unless the client may read the whole namespace.
@@ -311,6 +326,11 @@ class CatalogPlan:
         for check in self._view.checks_of(record.label, instance) if replace_checks else ():
             if check.id not in named and check.kind != MAINTENANCE:
                 self._delete_check(check)
+        if previous is not None and check_targets.are_limited(self.plan.store, self._access):
+            stored = self.plan.instance(record.label, instance)
+            if stored is not None and stored.spec.addresses != spec.addresses:  # its other checks stay
+                for check in self._view.checks_of(record.label, instance):
+                    self._authorize_target(check)
 
     def set_hold(self, record: ServiceRecord, hold: Hold | None) -> None:
         """Start, change or end an operator's drain or maintenance. The service may be new in this plan."""
@@ -542,6 +562,7 @@ class CatalogPlan:
 
     def _put_check(self, check: CheckRecord, *, keep_status: bool) -> None:
         self._authorize_check(check)
+        self._authorize_target(check)
         self._displace(check)
         old = self._view.check_at(key_of(check))
         if old is not None and old.origin != check.origin:

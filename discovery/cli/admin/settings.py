@@ -24,12 +24,20 @@ A cluster created by release 0.1.0 has cluster-wide Consul IDs. To scope them to
     "--consul-zone/--no-consul-zone", default=None,
     help="Serve the DNS zone .consul on nodes and edges that do not set --dns-consul-zone",
 )  # fmt: skip
+@click.option(
+    "--edge-keys/--no-edge-keys", default=None,
+    help="Copy the key-value store to edges. Without it, they forward key reads, and their tokens cannot read keys",
+)  # fmt: skip
+@click.option(
+    "--check-targets", type=options.Choice(["any", "instance"]),
+    help="Let checks probe any allowed address, or only those of their instance unless an operator registers them",
+)  # fmt: skip
 @options.client
-def settings(consul_ids: str | None, consul_zone: bool | None, as_json: bool, **connection: Any) -> None:
+def settings(as_json: bool, **given: Any) -> None:
     """Show or change the cluster-wide settings."""
-    values = {"consul_ids": consul_ids, "consul_zone": consul_zone}
+    values = {name: given.pop(name) for name in ("consul_ids", "consul_zone", "edge_keys", "check_targets")}
     changes = {name: value for name, value in values.items() if value is not None}
-    body = options.request("PUT" if changes else "GET", f"{API}settings", changes or None, **connection).json()
+    body = options.request("PUT" if changes else "GET", f"{API}settings", changes or None, **given).json()
     if as_json:
         output.print_json(body)
     else:

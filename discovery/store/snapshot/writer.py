@@ -12,13 +12,15 @@ import hashlib
 import struct
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from itertools import chain
 from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
 from discovery import limits
-from discovery.core import consul_names, feature_levels, sites, validation
+from discovery.core import consul_names, edge_keys, feature_levels, sites, validation
 from discovery.model import (
+    Change,
     Event,
     Group,
     InstanceRecord,
@@ -90,6 +92,7 @@ class Converter(NamedTuple):
     value: Callable[[str, bytes], bytes] = lambda key, value: value
     settings: Callable[[ServiceRecord], Any] = lambda record: record
     tokens: Callable[[list[Token]], Iterable[Any]] = lambda tokens: tokens
+    hides_keys: bool = False  # leave out the keys of users, as :mod:`discovery.core.edge_keys` describes
 
     def key(self, key: str, record: KeyRecord) -> KeyRecord:
         """Return a key's record with the converted value."""
@@ -295,6 +298,9 @@ class Snapshot:
             namespaces = sorted(namespaces)
             services = sorted(services, key=lambda service: service[:2])
             leases, keys = sorted(leases, key=_first), sorted(keys, key=_first)
+        if convert is not None and convert.hides_keys:
+            shown = (row for row in keys if not (edge_keys.is_of_users(row[0]) or row[0] == edge_keys.MARKER))
+            keys = chain(shown, [(edge_keys.MARKER, edge_keys.marker(self.head.revision))])
         instances = _instances(services, ordered)
         return {
             "namespaces": namespaces,
@@ -343,11 +349,22 @@ def _instances(services: Iterable[tuple[Any, ...]], ordered: bool) -> Iterator[I
             yield from instances.values()
 
 
+def without_keys(group: Group) -> Group:
+    """Return a group in which one write of the marker stands for all changes to the keys of users."""
+    shown = tuple(
+        change for change in group.changes if change.resource != "key" or not edge_keys.is_of_users(change.name)
+    )
+    if len(shown) == len(group.changes):
+        return group
+    marker = Change("put", "key", "", "", edge_keys.MARKER, edge_keys.marker(group.revision))
+    return msgspec.structs.replace(group, changes=(*shown, marker))
+
+
 def change_rows(groups: Iterable[Group], convert: Converter | None = None) -> Iterator[ChangeRow]:
     """Yield one row for each change in the groups (one group per revision)."""
     columns = {"instance": 0, "service": 1, "key": 2}
     for group in groups:
-        for change in group.changes:
+        for change in group.changes if convert is None or not convert.hides_keys else without_keys(group).changes:
             records: list[Any] = [None, None, None]
             records[columns[change.resource]] = change.record
             if convert is not None and records[0] is not None:

@@ -117,7 +117,7 @@ class Machine:
         self.is_serving = False
         self.on_event: Callable[[], None] = lambda: None
 
-    async def attempt(self, check: Check, host: str, privileges: Privileges, *, redirects: bool = False) -> ProbeResult:
+    async def attempt(self, check: Check, host: str, privileges: Privileges, **options: bool) -> ProbeResult:
         """Probe a port of this host, in place of :class:`discovery.checks.probes.Prober`."""
         if rule := Allowlist().violation(host, privileges):
             return ProbeResult("critical", rule, forbidden=True)

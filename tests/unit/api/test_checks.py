@@ -240,7 +240,7 @@ class FakeProber:
     def __init__(self, allowlist):
         self.allowlist = allowlist
 
-    async def attempt(self, check, host, privileges, *, redirects=False):
+    async def attempt(self, check, host, privileges, *, redirects=False, same_host=False):
         rule = self.allowlist.violation(host, privileges)
         return ProbeResult("critical", rule, forbidden=True) if rule else ProbeResult("passing")
 

@@ -379,6 +379,18 @@ async def test_redirect_sends_secrets_only_to_same_host(prober, status, host, me
     assert re.findall(rb"secret-\w+", requests[0]) == sent
 
 
+@pytest.mark.parametrize(("host", "status"), [("web.test", "passing"), ("other.test", "critical")])
+async def test_redirect_can_be_limited_to_the_same_host(prober, host, status):
+    requests = []
+    async with (
+        server(responding_with(OK, requests)) as other,
+        server(redirect_to(f"http://{host}:{other}/")) as port,
+    ):
+        check = Check("http", port, path="/", timeout_ms=30_000)
+        result = await prober.attempt(check, "web.test", Privileges(loopback=True), redirects=True, same_host=True)
+    assert (result.status, bool(requests)) == (status, status == "passing")
+
+
 @pytest.mark.parametrize("host", ["127.0.1.1", "unlisted.test", "[::ffff:127.0.1.1]"])
 async def test_every_redirect_passes_allowlist(prober, host):
     requests = []

@@ -93,6 +93,7 @@ REQUESTS = [
     ("PUT", "/api/v1/agents/e1/heartbeat", {"registration": "unknown", "revision": 1}),
     ("POST", "/api/v1/agents/e1/checks", {"renewals": [["default", "web", "i1", 0]]}),
     ("POST", "/api/v1/agents/e1/corrections", {"action": "remove", "name": ["service", "web"], "history": "h1"}),
+    ("POST", "/api/v1/agents/e1/vouchers", None),
     ("DELETE", "/api/v1/agents/e1", None),
     ("PUT", "/api/v1/settings", {"consul_ids": "cluster", "consul_zone": True}),
     ("POST", "/api/v1/renewals", {"leases": ["$lease"]}),

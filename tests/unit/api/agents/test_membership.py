@@ -363,7 +363,11 @@ async def test_session_on_member_follows_lease_once_member_is_an_agent(
 async def test_settings_are_updated_in_part(client: Any) -> None:
     changed = await client.request("PUT", "/api/v1/settings", {"consul_ids": "cluster"})
     stored = await client.request("GET", "/api/v1/settings")
-    assert changed.json == stored.json == {"consul_ids": "cluster", "consul_zone": True}
+    assert (
+        changed.json
+        == stored.json
+        == {"consul_ids": "cluster", "consul_zone": True, "edge_keys": True, "check_targets": "any"}
+    )
     await create_session(client, "s")
     assert await sessions(client) == {"s": "discovery"}
 

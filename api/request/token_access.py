@@ -1,0 +1,83 @@
+"""The permissions of a token, including the limits that apply to the token of an edge."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from discovery.api.request.context import Call
+from discovery.core import acl, edge_keys, host_tokens, token_lifecycle
+from discovery.core.acl import EVERYTHING, Access, AccessTarget, Permission
+from discovery.core.agents import PERMISSION_TARGET
+from discovery.errors import Forbidden
+from discovery.model import Token
+
+AGENT_RULE: Final = f"register:{PERMISSION_TARGET.namespace}/{PERMISSION_TARGET.service}"
+
+
+class TokenAccess(Access):
+    """The permissions of a token: its own rules plus those of anonymous requests. ``token`` is the secret in use."""
+
+    __slots__ = ("token",)
+
+    def __init__(self, token: Token, anonymous: Access, without: str = "") -> None:
+        rules = filter(None, (acl.parse_rule(text) for text in token.rules if text != without))
+        super().__init__((*anonymous.rules, *rules), token_lifecycle.name_of(token.name))
+        self.token: Final = token
+
+
+class EdgeAccess(TokenAccess):
+    """The permissions of an edge's token. While keys are kept off edges, only a rule for keys lets it read them.
+
+    Attributes:
+        is_bound: a join created the token, so it speaks for one edge and cannot write the service ``system/agents``.
+        reads_keys: the keys that a request reads, if this object belongs to that request alone.
+    """
+
+    __slots__ = ("_for_keys", "_hides_keys", "is_bound", "reads_keys")
+
+    def __init__(self, token: Token, anonymous: Access, hides_keys: Callable[[], bool]) -> None:
+        self.is_bound: Final = token.name.startswith(host_tokens.of_edge("")) and token.rules == host_tokens.EDGE_RULES
+        super().__init__(token, anonymous, AGENT_RULE if self.is_bound else "")
+        self.reads_keys: tuple[AccessTarget, ...] = ()
+        self._hides_keys: Final = hides_keys
+        self._for_keys: Final = Access((*anonymous.rules, *(rule for rule in self.rules if rule.key is not None)))
+
+    def allows(self, permission: Permission, target: AccessTarget = EVERYTHING) -> bool:
+        """Return whether the edge has the permission on all of ``target``."""
+        if target.key is not None and edge_keys.is_of_users(target.key, target.prefix) and self._hides_keys():
+            return self._for_keys.allows(permission, target)
+        return super().allows(permission, target)
+
+    def allows_any(self, permission: Permission) -> bool:
+        """Return whether the edge has the permission on anything. It may always register an agent."""
+        return permission == "register" or super().allows_any(permission)
+
+
+def access_of(token: Token, anonymous: Access, hides_keys: Callable[[], bool]) -> TokenAccess:
+    """Return the permissions of a secret. ``hides_keys`` returns whether keys are kept off edges."""
+    is_of_edge = AGENT_RULE in token.rules and {"register", "operate"}.isdisjoint(token.rules)
+    return EdgeAccess(token, anonymous, hides_keys) if is_of_edge else TokenAccess(token, anonymous)
+
+
+def speaks_for(access: Access, agent: str | None) -> bool:
+    """Return whether a client may act as an edge, or with ``None`` as any one edge."""
+    if (
+        isinstance(access, EdgeAccess)
+        and access.is_bound
+        and (agent is None or host_tokens.of_edge(agent) == access.name)
+    ):
+        return True
+    return access.allows("register", PERMISSION_TARGET)
+
+
+def require_agent(call: Call, agent: str) -> None:
+    """Check that the client may act as an edge. Raises Unauthorized, Forbidden."""
+    if speaks_for(call.access, agent):
+        return
+    if speaks_for(call.access, None):
+        raise Forbidden(
+            f"the token {call.access.name} speaks only for the edge that joined with it, not for {agent}: "
+            "run `discovery join` on that host, or create a shared token with `discovery tokens create`"
+        )
+    call.require("register", PERMISSION_TARGET)
