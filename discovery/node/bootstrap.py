@@ -27,7 +27,7 @@ import msgspec
 from discovery.command import Failure, Meta, Put, Stage, Switch, encode
 from discovery.core import feature_levels
 from discovery.core.agents import NEW_CLUSTER, SETTINGS_KEY
-from discovery.errors import ConfigError, CorruptData, NotApplied, NotFound, RegistryError
+from discovery.errors import ConfigError, CorruptData, NotApplied, NotFound, Overloaded, RegistryError, ServerError
 from discovery.node.agent import supports_agents
 from discovery.raft.node import Raft
 from discovery.registry.service import Registry
@@ -45,8 +45,10 @@ PENDING_FILE: Final = "restore-pending"
 """File in the data directory with the backup's path, so that a restart without ``--restore`` resumes the restore."""
 REBUILT_FILE: Final = "rebuilt-from"
 """File in the data directory in which ``discovery init --restore`` names its backup."""
+REBUILT_KEY: Final = "consul/rebuilt"
+"""The key with the Unix time at which that backup was restored."""
 RECONNECT_S: Final = 300.0
-"""For this long after that file was written, restored leases wait for their clients, who may know only later nodes."""
+"""For this long after that time, restored leases wait for their clients, who may know only nodes that join later."""
 
 
 class Offer(msgspec.Struct, frozen=True):
@@ -139,9 +141,8 @@ class Bootstrap:
             raise ConfigError(f"cannot access {self._marker}: {error.strerror}; check the data directory") from error
         if self._file is not None:
             raft.announce_backup()
-        with contextlib.suppress(OSError):
-            rebuilt_at = (data_dir / REBUILT_FILE).stat().st_mtime
-            registry.lead.lessor.awaits_clients = lambda: abs(time.time() - rebuilt_at) < RECONNECT_S
+        self._is_rebuild = self._marker.exists() and (data_dir / REBUILT_FILE).exists()
+        registry.lead.lessor.awaits_clients = self._awaits_clients
         raft.on_request(REQUEST, self._offer)
         registry.before_founding = self._prepare_empty_history
 
@@ -158,8 +159,26 @@ class Bootstrap:
                 await asyncio.sleep(BAD_FILE_RETRY_S if isinstance(error, ConfigError) else RETRY_S)
         if self._header is None or not registry.store.restored:
             logger.warning("ignoring --restore %s: the cluster already has a state", self._file)
+        if self._is_rebuild:
+            await self._record_rebuild()
         with contextlib.suppress(OSError):  # a leftover marker has no effect once there is a history
             self._marker.unlink()
+
+    async def _record_rebuild(self) -> None:
+        """Store the time of the rebuild, so that any later leader also waits for the clients."""
+        while self._is_rebuild:
+            try:
+                await self._registry.write(Put(REBUILT_KEY, b"%d" % time.time()), actor=self._registry.node_id)
+            except RegistryError as error:
+                if isinstance(error, ServerError) and not isinstance(error, Overloaded):  # a quota stays full
+                    await asyncio.sleep(RETRY_S)
+                    continue
+            self._is_rebuild = False
+
+    def _awaits_clients(self) -> bool:
+        record = self._registry.store.key(REBUILT_KEY)
+        rebuilt_at = float(record.value) if record is not None and record.value.isdigit() else 0.0
+        return self._is_rebuild or abs(time.time() - rebuilt_at) < RECONNECT_S
 
     async def _attempt(self, file: Path) -> None:
         await self._registry.barrier()  # after a restart, the history may still be on its way from the log

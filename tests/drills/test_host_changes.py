@@ -59,12 +59,19 @@ def test_removed_hosts_lose_their_tokens_and_stop_serving(tmp_path: Path) -> Non
     with machines(tmp_path, ["n1", "n2", "n3", "n4", "w1"]) as (n1, n2, n3, n4, w1):
         set_up([n1, n2, n3, n4], w1)
         n1.output("discovery leader --to n1")
+        bearer = '-H "Authorization: Bearer $(cat /etc/discovery/operator.token)"'
+        n2.output(
+            f"curl -sN --cacert /etc/discovery/ca.pem {bearer} https://{n1.address}:8500/api/v1/watch >watch 2>&1 &"
+        )
+        watched = (n2.folder / "home/watch").read_text
+        eventually(lambda: "db-0" in watched(), 60, "the watch")
         for _ in range(2):  # on the leader itself, with the token that it revokes
             printed = n1.output("discovery members remove n1")
             assert "revoked its token operator-n1" in printed
             assert "discovery certs rotate" in printed
         assert token_names(n2) == {"operator-n2", "operator-n3", "operator-n4", "joined-edge-w1"}
         assert_refuses(n1, "https://127.0.0.1:8500")
+        eventually(lambda: '"shutdown"' in watched(), 60, "the end of the watch")
 
         for host in (n4, w1):
             host.network.unplug(host.number)
@@ -141,7 +148,7 @@ def test_set_address_moves_a_leader_a_stopped_node_an_edge_and_all_nodes(tmp_pat
 
 
 def test_rebuilt_cluster_keeps_the_instances_of_clients_that_know_only_a_later_node(tmp_path: Path) -> None:
-    with machines(tmp_path, ["n1", "n2", "w1", "n1", "n2"]) as (n1, n2, w1, new1, new2):
+    with machines(tmp_path, ["n1", "n2", "w1", "n1", "n2", "n3"]) as (n1, n2, w1, new1, new2, new3):
         set_up([n1, n2], w1, "--zone corp.test --datacenter eu")
         token = n1.output("discovery tokens create apps --allow register:default").strip()
         w1.output(f"DISCOVERY_TOKEN={token} discovery run web --id a --ttl 10 -- sleep 900 >web.log 2>&1 &")
@@ -157,6 +164,7 @@ def test_rebuilt_cluster_keeps_the_instances_of_clients_that_know_only_a_later_n
         command = "discovery init --restore last.snapshot --ca ca.saved"
         new1.output(command)
         node_command = join_commands(new1.output(command))[0]
+        new3.output(f"{node_command} && discovery leader --to n3")
         deadline = time.monotonic() + 15  # longer than the TTL
         while time.monotonic() < deadline:
             assert lookup(w1, name) == lookup(new1, name) == w1.address
@@ -172,9 +180,9 @@ def test_rebuilt_cluster_keeps_the_instances_of_clients_that_know_only_a_later_n
 
         eventually(has_reconnected, 90, "the edge to follow the new cluster")
         assert 'datacenter = "eu"' in (new2.folder / "etc/discovery/discovery.toml").read_text()
-        assert token_names(new2) == {"apps", "operator-n1", "operator-n2", "joined-edge-w1"}
+        assert token_names(new2) == {"apps", "operator-n1", "operator-n2", "operator-n3", "joined-edge-w1"}
         assert "expired" not in new1.output("discovery events --service web")
         assert not (new1.folder / "lib/discovery/restore.snapshot").exists()
 
         new1.output("discovery members remove w1 && discovery snapshot restore last.snapshot --force")
-        assert token_names(new1) == token_names(new2) == {"apps", "operator-n1", "operator-n2"}
+        assert token_names(new1) == token_names(new2) == {"apps", "operator-n1", "operator-n2", "operator-n3"}

@@ -81,9 +81,7 @@ def check_repeated(layout: Layout, paths: Sequence[Path], backup: Path | None) -
         raise SetupError("this host is already set up with another CA", aside)
     if backup is None:
         return
-    *_, pending, rebuilt = files(layout)
+    rebuilt = layout.data_dir / bootstrap.REBUILT_FILE
     if not rebuilt.exists() or rebuilt.read_text("utf-8") != bootstrap.describe(verify(backup)):
         hint = f"to replace its data, run `discovery snapshot restore --force`; {aside}"
         raise SetupError("this host is already a node of a cluster that was not rebuilt from this backup", hint)
-    if pending.exists():
-        rebuilt.touch()  # the time for clients to reconnect starts anew
