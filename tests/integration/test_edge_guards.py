@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import gzip
 import http.client
+import http.server
 import json
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -107,6 +109,43 @@ def test_edge_drops_its_keys_and_forwards_reads_until_it_may_have_them_again(tmp
         edge.restart()
         eventually(lambda: edge.request("GET", "kv/hush", headers=own).body == b"hush-2", what="the permission")
         eventually(lambda: b"hush-2" in on_disk(edge), 60, "the keys to return")
+
+
+@pytest.mark.long
+def test_check_at_an_edge_stops_following_redirects_to_another_host(tmp_path: Path) -> None:
+    class Redirect(http.server.BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_response(200 if self.path == "/ok" else 302)
+            self.send_header("Location", f"http://localhost:{server.server_port}/ok")
+            self.end_headers()
+
+    with site(tmp_path) as (node, edge, cli), http.server.HTTPServer(("127.0.0.1", 0), Redirect) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        app = bearer(node.create_token("web", "register:default/web"))
+        body = {"Name": "web", "Check": {"HTTP": f"http://127.0.0.1:{server.server_port}/", "Interval": "1s"}}
+
+        def check() -> dict[str, str]:
+            return edge.request("GET", "/v1/health/checks/web", headers=app).json()[0]
+
+        assert edge.request("PUT", REGISTER, body, headers=app).status == 200
+        eventually(lambda: check()["Status"] == "passing", what="the redirect to be followed")
+        cli("settings", "--check-targets", "instance")
+        eventually(lambda: "check_targets" in check()["Output"], what="the redirect to be refused")
+        assert edge.request("PUT", REGISTER, body, headers=app).status == 403
+        server.shutdown()
+
+
+@pytest.mark.long
+def test_edge_that_follows_an_edge_has_no_keys_either(tmp_path: Path) -> None:
+    with site(tmp_path) as (node, edge, cli):
+        (file := tmp_path / "e2.token").write_text(node.create_token("edges", "read", "register:system/agents"))
+        app = bearer(node.create_token("app", "register:key:*"))
+        with running_edge(tmp_path / "e2", [edge.url], "e2", options=["--token-file", str(file)]) as second:
+            assert second.request("PUT", "kv/hush", b"hush-1", headers=app).status == 200
+            cli("settings", "--no-edge-keys")
+            assert node.request("PUT", "kv/hush", b"hush-2", headers=app).status == 200
+            eventually(lambda: second.request("GET", "kv/hush", headers=app).body == b"hush-2", what="a forwarded read")
+            assert (second.terminate(), b"hush" in on_disk(second)) == (0, False)
 
 
 @pytest.mark.long

@@ -198,6 +198,16 @@ async def test_edge_tokens_and_the_feed_lose_the_keys_but_not_the_catalog(site):
     assert (old.status, b"upgrade this edge" in old.body) == (409, True)
 
 
+async def test_open_feed_of_an_older_edge_ends_when_keys_are_kept_off(site):
+    headers = bearer(site.tokens["shared"]) | {edge_frames.LEVEL_HEADER: "11"}
+    url = f"http://127.0.0.1:{site.client.port}/api/v1/feed?since={site.registry.store.revision}"
+    async with site.client.session.get(url, headers=headers) as response:
+        await site.set(edge_keys=False)
+        await site.send("admin", "PUT", "/api/v1/kv/hush", b"hush")
+        received = await response.content.readuntil(b"upgrade this edge")
+    assert (received.endswith(b"upgrade this edge"), b"hush" in received) == (True, False)
+
+
 async def test_waiting_read_of_an_edge_token_ends_with_its_permission(site):
     path = f"/api/v1/kv/hush?index={site.registry.store.revision}&wait=60s"
     waiting = asyncio.create_task(site.send("shared", "GET", path))
