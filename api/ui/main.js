@@ -257,7 +257,7 @@ function search() {
 /** Open and close the dialogs as the URL says. Return whether that of the page has its data. */
 function syncDialogs() {
   const isFound = syncDialog("open", (key) => pages[route.page]?.fill(key));
-  syncDialog("instance", (name) => registry.synced && dialog.fill(name));
+  syncDialog("instance", (name) => isFound && registry.synced && dialog.fill(name)); // last, so that it is on top
   loadSelections();
   loadChecks();
   return isFound;

@@ -442,6 +442,20 @@ def test_audit_trail_is_filtered_and_paged_through_an_edge(page: Any, node: Node
     page.locator("#audit-summary", has_text="No record matches").wait_for()
 
 
+@pytest.mark.long
+def test_sessions_and_audit_trail_are_accessible(page: Any, node: Node, audit: Audit) -> None:
+    session = node.request("PUT", "/v1/session/create", {"Name": MARKUP * 4}).json()["ID"]
+    node.request("PUT", f"/v1/kv/held/{session}?acquire={session}", b"")
+    for name, target in (("sessions", ".session"), ("audit", ".record"), ("keys?q=held/", ".key")):
+        page.goto(f"{node.url}/ui#/{name}")
+        page.locator(target).first.wait_for()
+        audit(target[1:])
+        page.locator(target).first.click()
+        audit(f"{target[1:]}-dialog")
+    assert page.locator("main img, dialog img").count() == 0
+    node.request("PUT", f"/v1/session/destroy/{session}")
+
+
 def test_pages_name_the_missing_permission(page: Any, tmp_path: Path, audit: Audit) -> None:
 
     def use(token: str) -> None:
