@@ -5,12 +5,13 @@ import { count, element, printable, span } from "./text.js";
 
 const STALE_MS = 2000; // the DNS server marks its responses as stale after the same time
 
-/** Return a member's state (good, late or bad) and its label. */
+/** Return a member's state (good, late, bad or none) and its label. */
 function stateOf(member, cluster, newest) {
   if (member.problem) return ["bad", member.problem];
   if (!member.alive) {
     return ["bad", member.last_contact_ms === null ? "no contact" : `no contact for ${span(member.last_contact_ms / 1000)}`];
   }
+  if (!cluster.leader) return ["none", "lag unknown"];
   if (member.id === cluster.leader) return ["good", "leader"];
   const behind = member.applied === null ? 0 : newest - member.applied;
   const role = member.role === "learner" ? "learner, " : "";
@@ -67,7 +68,7 @@ export class Cluster {
     if (this.leaderless) {
       const missing = this.status.members.filter((member) => !member.alive).map((member) => member.id);
       const unreachable = missing.length ? ` ${missing.join(" and ")} ${missing.length > 1 ? "are" : "is"} unreachable.` : "";
-      return `The cluster has no leader.${unreachable} DNS keeps serving the last known state. Writes fail and no instance expires until a majority of nodes is back.`;
+      return `${this.status.node} has no contact with a leader.${unreachable} Its DNS keeps serving the last known state, and writes through it fail.`;
     }
     const braked = this.status.braked;
     return braked ? `${count(braked)} instances missed their heartbeats and are kept by their service's brake (min_healthy).` : "";

@@ -228,7 +228,8 @@ def test_removed_node_is_no_failure(blank_page: Any, cluster: Cluster) -> None:
 def test_active_brake_is_reported_but_not_as_stale(page: Any) -> None:
     state, sentence = ui_status(page, {"leader": "n1", "braked": 2}, 0)
     assert (state, sentence[:31]) == ("live", "2 instances missed their heartb")
-    assert ui_status(page, {"leader": None}, 0)[0] == "stale"
+    state, sentence = ui_status(page, {"leader": None, "node": "w1"}, 0)  # the rest of the cluster may be well
+    assert (state, sentence[:32]) == ("stale", "w1 has no contact with a leader.")
     assert ui_status(page, {"leader": "n1"}, 2001)[0] == "stale"
     assert ui_status(page, {"leader": "n1"}, 0) == ["live", ""]
 
