@@ -20,6 +20,7 @@ from discovery.api.handlers import (
     operator,
     prometheus,
     registrations,
+    rotations,
     selection,
     service_sites,
     services,
@@ -516,6 +517,7 @@ _API_ROUTES: Final = (
     *tokens.ROUTES,
     *audit.ROUTES,
     *join.ROUTES,
+    *rotations.ROUTES,
     *operator.HEALTH,
 )
 ROUTES: Final = pages.with_pages(_API_ROUTES)

@@ -22,7 +22,7 @@ from discovery.api.schema import codec, requests
 from discovery.api.schema.types import Body, Field
 from discovery.command import DropToken, PutToken
 from discovery.config.validation import split_address
-from discovery.core import host_tokens
+from discovery.core import host_tokens, trust
 from discovery.errors import Conflict, NotFound, Unavailable
 from discovery.raft.protocol.addresses import same_address
 from discovery.raft.protocol.status import MemberStatus
@@ -59,11 +59,20 @@ class EdgeGrant(Grant):
 
 
 class NodeGrant(Grant):
-    """The settings and the CA key of a node that joins. ``cert_lifetime`` is in seconds."""
+    """The settings and the credentials of a node that joins.
+
+    Args:
+        cert_lifetime: in seconds.
+        secret: the cluster secret, or empty.
+        links, former: the certificates that link earlier CAs to this one, and those CAs, as PEM.
+    """
 
     ca_key: str
     cert_lifetime: float
     anonymous: str
+    secret: str
+    links: str
+    former: str
 
 
 class JoinedMember(msgspec.Struct):
@@ -79,23 +88,27 @@ async def certificates(call: Call) -> web.StreamResponse:
 
 
 async def join_node(call: Call) -> web.StreamResponse:
-    """Give a new node the CA key and the cluster's settings. Needs a join token for nodes."""
+    """Give a new node the CA key, the cluster secret and the settings. Needs a join token for nodes."""
     authority = await access.authorize(call, "node")
+    authority.refuse_during_rotation()
     id, raft, _ = _node_fields(call)
     admission.check_node(id, raft, call.registry.status().members, may_be_member=False)
     _refuse_live_edge(call, id)
-    ca, key = authority.certificates().ca, await asyncio.to_thread(authority.read_key)
+    public, secret, key = authority.certificates(), authority.secret(), await asyncio.to_thread(authority.read_key)
+    links = "".join(trust.certificates(public.chain)[1:])
     await audit.note(call.registry, call.actor, "cluster", "exported", "ca", f"the CA key, to the node {id} at {raft}")
     anonymous = access.app_of(call).anonymous
-    return _respond(call, NodeGrant(*_settings(call, id, ca), key, authority.lifetime_s, anonymous))
+    settings = _settings(call, id, public.trusted)
+    return _respond(call, NodeGrant(*settings, key, authority.lifetime_s, anonymous, secret, links, public.former))
 
 
 async def add_member(call: Call) -> web.StreamResponse:
     """Add a running node as a learner, and return its role. Needs a join token for nodes."""
-    await access.authorize(call, "node")
+    authority = await access.authorize(call, "node")
     id, raft, http = _node_fields(call)
     own = admission.check_node(id, raft, call.registry.status().members, may_be_member=True)
     if own is None:
+        authority.refuse_during_rotation()
         _refuse_live_edge(call, id)
     if own is not None and own.role != "learner" and own.alive:
         return _respond(call, JoinedMember(id, "voter"))
@@ -123,7 +136,7 @@ async def join_edge(call: Call) -> web.StreamResponse:
     if any(member.id == id for member in call.registry.status().members):
         raise Conflict(f"{id} is the ID of a node: choose another --id")
     _refuse_live_edge(call, id)
-    ca, name = authority.certificates().ca, host_tokens.of_edge(id)
+    ca, name = authority.certificates().trusted, host_tokens.of_edge(id)
     admission.check_token(name, list(call.store.tokens()), time.time() * 1000)
     text, token = tokens.generate(name, host_tokens.EDGE_RULES)
     if call.store.token(name) is not None:

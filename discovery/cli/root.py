@@ -82,6 +82,7 @@ COMMANDS: Final = {
     "Security": {
         "login": "discovery.cli.setup.login:login",
         "certs": "discovery.cli.admin.certs:certs",
+        "secret": "discovery.cli.admin.rotate:secret",
         "tokens": "discovery.cli.admin.tokens:tokens",
         "audit": "discovery.cli.admin.audit:audit",
     },

@@ -28,6 +28,7 @@ from discovery.lease.leadership import require_level
 from discovery.node.certificates import Certificates
 from discovery.node.keyrings import Keyring, Material, compute
 from discovery.raft.node import Raft
+from discovery.registry import audit
 from discovery.registry.service import Registry
 from discovery.security import client_tls, rotation
 from discovery.security.cert_reloader import CertReloader
@@ -42,6 +43,8 @@ _FETCH_RPC: Final = "rotation.fetch"
 RESPONSE_TIMEOUT_S: Final = 3.0
 """How long a step waits for reports, and then for orders. An order that takes longer goes on."""
 FETCH_TIMEOUT_S: Final = 60.0
+_AUDITED: Final = {"begin": "rotation started", "finish": "rotated"}
+_REVOKED: Final = "revoked the join tokens, which pin the old CA; `discovery tokens join` prints new ones"
 
 _T = TypeVar("_T")
 
@@ -93,7 +96,7 @@ class Rotator:
             async with self._files:
                 await self._activate("secret")
         except Unavailable as error:
-            logger.info("cannot reload the cluster secret, keeping the previous one: %s", error.detail)
+            logger.error("cannot reload the cluster secret, keeping the previous one: %s", error.detail)
 
     async def _activate(self, credential: Credential) -> None:
         await self._certificates.activate(credential, self._raft.transport, self._reloaders)
@@ -130,10 +133,13 @@ class Rotator:
             agents = self._agents() if credential == "ca" else {}
             following = {name: ca for name, ca in agents.items() if ca not in (None, "", trust.UNWRITABLE)}
             step = rotation.decide(request.replace, self._raft.node, reports, following)
-            notes = await self._revoke_join_tokens(request.actor) if (credential, step.action) == ("ca", "drop") else []
+            if (credential, step.action) == ("ca", "drop") and await self._revoke_join_tokens(request.actor):
+                return Progress(request.replace, "drop", notes=(_REVOKED,))  # dropping may cut off the response
             results = await self._ask_all(list(step.nodes), _ORDER_RPC, _Order(term, credential, step), str)
-        failed = {node: error for node, error in results.items() if isinstance(error, NotApplied)}
-        notes += [result for result in results.values() if isinstance(result, str) and result]
+        failed = {node: error for node, error in results.items() if isinstance(error, RegistryError)}
+        if step.action in _AUDITED and step.nodes and not failed:
+            await audit.note(self._registry, request.actor, "cluster", _AUDITED[step.action], credential)
+        notes = [result for result in results.values() if isinstance(result, str) and result]
         if step.action == "done" and any(report.bundle for report in reports.values()):
             notes += _left_behind(agents)
         return Progress(request.replace, step.action, step.waiting or self._blockers(failed), tuple(notes))
@@ -168,17 +174,21 @@ class Rotator:
     def _agents(self) -> dict[str, Any]:
         """Return what each agent reports about its host's CA file; ``None`` for one that has failed."""
         store = self._registry.store
-        agents = agent_membership.all_agents(store)
+        agents = [
+            agent
+            for agent in agent_membership.all_agents(store)
+            if agent.role == "edge" or self._raft.is_member(agent.name)
+        ]
         return {agent.name: agent.ca if agent_membership.is_alive(store, agent.name) else None for agent in agents}
 
-    async def _revoke_join_tokens(self, actor: str) -> list[str]:
-        """Revoke the join tokens. They pin the old CA, and a copy on a removed host would obtain the new key."""
+    async def _revoke_join_tokens(self, actor: str) -> bool:
+        """Revoke any join tokens, because a copy on a removed host would obtain the new key."""
         rules = set(join_token.RULES.values())
         names = [token.name for token in self._registry.store.tokens() if token.rules and set(token.rules) <= rules]
         for name in names:
             with contextlib.suppress(NotFound):
                 await self._registry.write(DropToken(name), actor=actor)
-        return ["revoked the join tokens, which pin the old CA; `discovery tokens join` prints new ones"] * bool(names)
+        return bool(names)
 
     # At every node
 
@@ -220,7 +230,7 @@ class Rotator:
             try:
                 return await self._carry_out(keyring, order.step)
             except Unavailable as error:
-                logger.info("cannot continue the rotation of the %s: %s", NAMES[order.credential], error.detail)
+                logger.warning("cannot continue the rotation of the %s: %s", NAMES[order.credential], error.detail)
                 raise
 
     async def _carry_out(self, keyring: Keyring, step: Step) -> str:

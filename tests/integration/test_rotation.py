@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import signal
 import socket
 import ssl
 import time
@@ -28,7 +29,9 @@ from discovery.registry.service import Registry
 from discovery.security import ca, renew, renewal, renewer, rotate, server_tls, tokens
 from discovery.security.rotation import STEP_RPC, Progress, Rotation, StepRequest, identify
 from discovery.system import backup_file
-from harness.waiting import until
+from harness.cluster.cli import run_cli
+from harness.cluster.nodes import running_node
+from harness.waiting import eventually, until
 
 OLD_SECRET = b"the secret of the first day"
 
@@ -263,6 +266,19 @@ async def test_read_only_secret_file_is_superseded_until_it_changes(tmp_path):
             file.write_bytes(content)
             await nodes.rotators["n1"].reload_secret()
             assert nodes.rafts["n1"].transport._secret == expected
+
+
+def test_commands_and_sighup_on_a_real_node(tmp_path):
+    file = secret_file(tmp_path)
+    with running_node(tmp_path, options=["--raft-secret-file", str(file)]) as node:
+        eventually(lambda: node.request("GET", "/api/v1/cluster").json()["level"] == feature_levels.LEVEL)
+        assert "n1 does not have the CA key" in run_cli("certs", "rotate", "--server", node.url, code=1).stderr
+        assert run_cli("secret", "rotate", "--json", "--server", node.url).stdout == '{"rotated": "secret"}\n'
+        assert OLD_SECRET not in file.read_bytes()
+        assert "cryptography" not in Path(f"/proc/{node.node_process()}/maps").read_text()
+        file.write_text("short")
+        node.process.send_signal(signal.SIGHUP)
+        eventually(lambda: "cannot reload the cluster secret" in node.log(), 60)
 
 
 class Crash(BaseException):

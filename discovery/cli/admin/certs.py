@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 import msgspec
 
+from discovery.cli.admin.rotate import rotate_ca
 from discovery.cli.common import output
 from discovery.cli.common.command import Group
 from discovery.cli.common.options import UserPath
@@ -55,8 +56,12 @@ json_option = click.option("--json", "as_json", is_flag=True, help="Print the re
 @click.group(
     cls=Group,
     epilog="""\b
-`discovery init` and `discovery join` need none of this. To manage certificates yourself,
-create the CA once, then a certificate for each node. Keep ca-key.pem off the nodes:
+A cluster from `discovery init` renews its certificates itself. To replace its CA:
+  discovery certs rotate
+
+\b
+To manage certificates yourself, create the CA once, then a certificate for each node.
+Keep ca-key.pem off the nodes:
   discovery certs init
   discovery certs issue n1 --address 10.0.0.1
   discovery certs issue n2 --address 10.0.0.2 --dns-name host2.example.net
@@ -73,7 +78,10 @@ Renew a certificate before it expires. A running node reloads the files automati
   discovery certs show discovery-certs/n1.pem""",
 )
 def certs() -> None:
-    """Create, renew and inspect TLS certificates for nodes."""
+    """Create, renew, rotate and inspect TLS certificates for nodes."""
+
+
+certs.add_command(rotate_ca)
 
 
 class PairFiles:

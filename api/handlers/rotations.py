@@ -1,0 +1,53 @@
+"""The handler that advances a rotation of the CA or the cluster secret. Any node passes the request to the leader."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final, cast
+
+import msgspec
+from aiohttp import web
+
+from discovery import limits
+from discovery.api.request.context import JSON, VISIBLE, Call
+from discovery.api.request.router import Endpoint, Route
+from discovery.api.schema import codec
+from discovery.api.schema.types import TEXT, Body, Field, choice
+from discovery.core import feature_levels
+from discovery.errors import Unavailable
+from discovery.lease.leadership import require_level
+from discovery.security.rotation import STEP_RPC, Credential, Progress, StepRequest
+
+STEP_TIMEOUT_S: Final = 9.0
+STEP: Final = Body(
+    {
+        "credential": Field(choice("ca", "secret"), "What to rotate", required=True),
+        "replace": Field(TEXT, "From the previous response; without it, the request changes nothing"),
+    }
+)
+
+
+async def step(call: Call) -> web.StreamResponse:
+    """Take the next step in a rotation of the CA or the cluster secret. Repeat it until the phase is ``done``."""
+    fields, status = STEP.read(call.body), call.registry.status()
+    require_level(status, feature_levels.CONVERGENCE)
+    if status.leader is None:
+        raise Unavailable("no leader is known")
+    request = StepRequest(cast(Credential, fields["credential"]), fields.get("replace", ""), call.actor)
+    response = call.registry.consensus().request(
+        status.leader, STEP_RPC, msgspec.msgpack.encode(request), STEP_TIMEOUT_S
+    )
+    progress = msgspec.msgpack.decode(await asyncio.shield(response), type=Progress)
+    return call.app.respond(200, codec.encode(progress), JSON, {VISIBLE: "true"})
+
+
+_ENDPOINT: Final = Endpoint(
+    step,
+    "write",
+    body_max=limits.HTTP_BODY_BYTES_MAX,
+    body=STEP,
+    responses={200: Progress},
+    permission="operate",
+    scope="all",
+)
+ROUTES: Final = (Route("rotation", "/api/v1/cluster/rotation", {"POST": _ENDPOINT}),)

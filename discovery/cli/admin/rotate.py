@@ -1,0 +1,127 @@
+"""``discovery certs rotate`` and ``discovery secret rotate``: ask the leader for each step, and print the progress."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+from http import HTTPStatus
+from typing import Any, Final
+
+import click
+import msgspec
+
+from discovery.cli.common import options, output
+from discovery.cli.common.command import Command, Group
+from discovery.client.http import API, Client, Unreachable
+from discovery.client.problem import format_problem, printable
+from discovery.security.rotation import COMMANDS, NAMES, Credential, Progress, Waiting
+
+PATH: Final = f"{API}cluster/rotation"
+RETRY_INTERVAL_S: Final = 0.5
+PATIENCE_S: Final = 4.0
+"""Shorter waits are normal, and are not reported."""
+WAITING_SHOWN_MAX: Final = 5
+_PHASES: Final = (
+    "1/3 all hosts accept the old and the new {}",
+    "2/3 all nodes use the new {}",
+    "3/3 all hosts drop the old {}",
+)
+_PHASES_STARTED: Final = {"begin": 0, "accept": 1, "use": 2, "drop": 3, "finish": 3, "done": 3}
+_EPILOG: Final = """\
+All nodes must be running; the command names any that it waits for. The cluster keeps serving throughout. If the command
+is interrupted, repeat it on any host to finish the rotation."""
+
+
+def _rotation_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    return click.option(
+        "--wait", "wait_s", type=options.Duration(), default=120.0, show_default=True, metavar="TIME",
+        help="Time to wait for each phase",
+    )(options.client(command))  # fmt: skip
+
+
+@click.command("rotate", cls=Command, epilog=_EPILOG)
+@_rotation_options
+def rotate_ca(**arguments: Any) -> None:
+    """Replace the CA and every node's key and certificate.
+
+    This shuts out removed nodes, and revokes the join tokens. It needs nodes that have the CA key, as those of
+    `discovery init` and `discovery join` do.
+    """
+    _rotate("ca", **arguments)
+
+
+@click.group(cls=Group)
+def secret() -> None:
+    """Manage the cluster secret, which authenticates nodes to each other."""
+
+
+@secret.command("rotate", epilog=_EPILOG)
+@_rotation_options
+def rotate_secret(**arguments: Any) -> None:
+    """Replace the cluster secret on all nodes, or introduce one."""
+    _rotate("secret", **arguments)
+
+
+class _Display:
+    """The progress on stderr. Each line is printed once. ``since`` is when the last phase started."""
+
+    def __init__(self, credential: Credential) -> None:
+        self._name = NAMES[credential]
+        self._printed: set[str] = set()
+        self._started = 0
+        self.since = self._unblocked_at = time.monotonic()
+
+    def show(self, progress: Progress) -> None:
+        """Print what is new, including any phase whose response was lost."""
+        now, started = time.monotonic(), _PHASES_STARTED[progress.phase]
+        if started and started != self._started:  # it goes back if a node was removed during the rotation
+            for line in _PHASES[self._started if started > self._started else 0 : started]:
+                output.note(line.format(self._name))
+            self._started, self.since = started, now
+        if not progress.waiting:
+            self._unblocked_at = now
+        lines = [f"note: {note}" for note in progress.notes]
+        lines += [f"waiting: {line}" for line in _describe(progress) if now - self._unblocked_at >= PATIENCE_S]
+        for line in lines:
+            if line not in self._printed:
+                self._printed.add(line)
+                output.note(line)
+
+
+def _describe(progress: Progress) -> list[str]:
+    return [printable(f"{item.host} {item.reason}; {item.remedy}") for item in progress.waiting[:WAITING_SHOWN_MAX]]
+
+
+def _rotate(credential: Credential, wait_s: float, as_json: bool, **connection: Any) -> None:
+    name, display = NAMES[credential], _Display(credential)
+    with Client(**connection) as client:
+        progress = _step(client, credential, "", is_first=True)
+        while progress.phase != "done":
+            if time.monotonic() - display.since > wait_s and progress.waiting:
+                hint = f"run `{COMMANDS[credential]}` again to finish; nodes keep working in every phase"
+                output.fail("\n  ".join([f"timed out rotating the {name}", *_describe(progress)]), hint=hint)
+            time.sleep(RETRY_INTERVAL_S if progress.waiting else 0)
+            progress = _step(client, credential, progress.replace)
+            display.show(progress)
+    output.note("note: a file from `discovery certs save` is now outdated; save it again")
+    if as_json:
+        output.print_json({"rotated": credential})
+    else:
+        click.echo(f"rotated the {name}; no node accepts the old one")
+
+
+def _step(client: Client, credential: Credential, replace: str, *, is_first: bool = False) -> Progress:
+    """Request a step. A cluster that is unavailable counts as something to wait for."""
+    try:
+        response = client.send("POST", PATH, json.dumps({"credential": credential, "replace": replace}).encode())
+    except Unreachable as error:
+        if is_first:
+            output.fail(str(error))
+        reason = str(error).rpartition("\n")[2].strip()
+    else:
+        if response.status < HTTPStatus.INTERNAL_SERVER_ERROR:
+            hint = "upgrade all nodes first" if response.status == HTTPStatus.NOT_FOUND else ""
+            return msgspec.json.decode(output.require_success(response, hint).body, type=Progress)
+        reason = format_problem(response)
+    return Progress(replace, "begin", (Waiting("the cluster", f"is unavailable ({reason})", "see `discovery status`"),))
