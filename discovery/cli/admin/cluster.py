@@ -112,6 +112,8 @@ def remove(id: str, as_json: bool, **connection: Any) -> None:
     The host stops serving DNS and the API. If it is the leader, it transfers leadership first. An edge is removed
     together with the services of its host; one that was not set up with `discovery join` must have failed.
     """
+    for warning in agents.stranding_warnings(id, **connection):
+        output.warn(warning)
     with Client(connection["servers"], connection["token"], connection["timeout_s"]) as client:
         response, role = options.send(client, "DELETE", path("cluster", "members", id)), "node"
         if response.status == HTTPStatus.NOT_FOUND:

@@ -73,8 +73,15 @@ class LocalDaemon:
         """Wait until the daemon serves DNS, reads and writes, and the cluster knows its host."""
         if not self.wait(lambda: self._get("/readyz") is not None):
             raise self._timed_out("did not become ready")
-        if self.is_edge and not self.wait(lambda: b"\ndiscovery_edge_is_agent 1" in (self._get("/metrics") or b"")):
+        if self.is_edge and not self.wait(self._is_agent):
             raise self._timed_out("did not register as its host's agent")
+
+    def _is_agent(self) -> bool:
+        return b"\ndiscovery_edge_is_agent 1" in (self._get("/metrics") or b"")
+
+    def is_connected(self) -> bool:
+        """Return whether the edge follows the cluster and is its host's agent."""
+        return self._get("/readyz") is not None and self._is_agent()
 
     def _timed_out(self, what: str) -> SetupError:
         return self.runner.failure(f"{self.config.id} {what} within {self.timeout_s:g} s")

@@ -21,7 +21,7 @@ import msgspec
 
 from discovery import model
 from discovery.cli.common.progress import Progress
-from discovery.cli.setup import configuration, origin, preflight, remote, runners
+from discovery.cli.setup import configuration, edge_repair, origin, preflight, remote, runners
 from discovery.cli.setup.configuration import Cluster, Host
 from discovery.cli.setup.errors import Refused, SetupError
 from discovery.cli.setup.layout import PRIVATE, PUBLIC, Layout, NewFiles
@@ -119,10 +119,12 @@ def _resume_join(options: Options, token: JoinToken, progress: Progress) -> Loca
     daemon = _resume(options, is_edge=token.role == "edge")
     trusted = join_token.certificates(user_files.read_pem(daemon.layout.client_ca))
     pinned = next((pem for pem in trusted if join_token.fingerprint(pem) == token.fingerprint), None)
-    if (pinned := pinned or daemon.trust_again(token)) is None:
+    if (pinned := pinned or daemon.trust_again(token) or edge_repair.readmit(daemon, token)) is None:
         raise SetupError("this host belongs to another cluster than the join token", start_over(daemon.layout))
     _start(daemon, progress)
-    if not daemon.is_edge and not daemon.votes():
+    if daemon.is_edge:
+        return edge_repair.repair(daemon, token, pinned, progress)
+    if not daemon.votes():
         try:
             _wait_for_vote(daemon, remote.Remote(token, pinned), progress)
         except Refused:  # a voter that has just restarted needs no valid token
