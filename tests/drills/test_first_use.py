@@ -22,7 +22,7 @@ NOBODY = 65534
 SNIPPET = """
 from discovery.client import Client
 
-with Client("http://127.0.0.1:8500") as client, client.register("web", port=8080, ttl=10):
+with Client() as client, client.register("web", port=8080, ttl=10):
     for instance in (*client.instances("web"), *client.instances("hello")):
         print(instance.address, instance.port)
 """
