@@ -63,6 +63,8 @@ def describe_error(error: Exception) -> str:
                 f"pass the cluster's CA certificate with --ca-file or {CA_VARIABLE}"
             )
         return f"cannot verify the server's certificate: {error.verify_message}"
+    if isinstance(error, ssl.SSLError) and "WRONG_VERSION_NUMBER" in str(error):
+        return "the server does not use TLS; for an edge on this host, use http:// instead of https://"
     if isinstance(error, TimeoutError):
         return "timed out"
     if isinstance(error, ConnectionError) and error.errno:

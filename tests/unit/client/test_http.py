@@ -135,6 +135,11 @@ def test_plain_http_to_an_https_server_suggests_https(make_client, tmp_path: Pat
             make_client(plain).get("/x")
 
 
+def test_https_to_a_plain_server_says_that_it_has_no_tls(make_client, server) -> None:
+    with pytest.raises(Unreachable, match="the server does not use TLS; for an edge on this host, use http://"):
+        make_client(server.url.replace("http", "https")).get("/x")
+
+
 def test_failover_on_timeout(make_client, server) -> None:
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
