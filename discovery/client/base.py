@@ -25,12 +25,11 @@ from discovery.client.lock_state import LockState
 from discovery.client.operations import SERVER_TIMEOUT_S, Operations
 from discovery.client.protocol import instance_path
 from discovery.client.registration_state import Phase
-from discovery.client.servers import split_servers
+from discovery.client.servers import split_servers, to_list
 from discovery.client.service_state import Selection, ServiceState
 from discovery.client.worker_file import WorkerFile
 from discovery.client.worker_state import WorkerState
 from discovery.core import inputs
-from discovery.core.server_list import ServerList
 from discovery.security import client_tls
 from discovery.system import user_files
 
@@ -241,7 +240,7 @@ class BaseClient:
         self._cluster_name = servers or os.environ.get(profile.SERVER_VARIABLE) or str(profile.find())
         self.namespace = valid_name("namespace", namespace)
         self._token_file = settings.token_file and settings.token_file.absolute()  # a server may change its directory
-        self._servers = ServerList(self.servers, clock, learns=True)
+        self._servers = to_list(self.servers, learns=True, clock=clock)
         self._operations = Operations(clock, timeout_s, SERVER_TIMEOUT_S, settings.token_note, self._servers)
         self._closed = False
         if settings.login_profile is not None:

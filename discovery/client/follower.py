@@ -17,12 +17,14 @@ from typing import Final, Protocol
 
 from discovery.client import known_cluster, profile
 from discovery.client.http import API, Client, Unreachable
+from discovery.client.servers import learned_members
 from discovery.core import trust
 from discovery.security import client_tls
 
 logger: Final = logging.getLogger("discovery.client")
 
 INTERVAL_S: Final = 30.0
+CHECK_S: Final = 1.0  # how soon a change of members that a client has learned causes an update
 TIMEOUT_S: Final = 2.0
 
 # A fork waits for an update, because the child would inherit the locks that OpenSSL and the resolver hold.
@@ -47,6 +49,8 @@ class Follower:
     def __init__(self, path: Path) -> None:
         self._path = path.absolute()
         self._started_at = -math.inf
+        self._listed: frozenset[str] = frozenset()  # every server that the profile has had
+        self._learned: frozenset[str] = frozenset()
         self._users: weakref.WeakSet[User] = weakref.WeakSet()
         self._update_thread: threading.Thread | None = None
         self._timer_thread: threading.Thread | None = None
@@ -76,8 +80,10 @@ class Follower:
 
     def _repeat(self) -> None:
         while self._users:
-            time.sleep(INTERVAL_S)
+            time.sleep(CHECK_S)
             with contextlib.suppress(RuntimeError):  # another thread has added a user
+                if (learned := learned_members(self._listed)) and learned != self._learned:
+                    self._learned, self._started_at = learned, -math.inf
                 if not all(user._closed for user in self._users):
                     self._start_update()
 
@@ -97,7 +103,8 @@ class Follower:
             logger.debug("cannot update the profile %s: %s", self._path, error)
 
     def _update(self, current: profile.Profile) -> None:
-        servers = [url for url in current.servers if url.startswith("https://")]  # only these are verified
+        self._listed = self._listed.union(current.servers)
+        servers = [url for url in (*current.servers, *self._learned) if url.startswith("https://")]  # verified ones
         if not servers or current.ca_file is None:
             return
         context = functools.partial(client_tls.context, current.ca_file)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+import weakref
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from discovery.core.server_list import DEFAULT_PORT, ServerList
@@ -11,9 +12,12 @@ from discovery.core.server_list import InvalidServer as InvalidServer
 from discovery.core.server_list import server_url as server_url
 
 DEFAULT_SERVER: Final = f"http://127.0.0.1:{DEFAULT_PORT}"
+_learning: Final[weakref.WeakSet[ServerList]] = weakref.WeakSet()
 
 
-def to_list(servers: Iterable[str] | ServerList, *, learns: bool = False) -> ServerList:
+def to_list(
+    servers: Iterable[str] | ServerList, *, learns: bool = False, clock: Callable[[], float] = time.monotonic
+) -> ServerList:
     """Return a new list of these URLs, or the list itself. Raises :class:`InvalidServer`.
 
     Args:
@@ -21,7 +25,18 @@ def to_list(servers: Iterable[str] | ServerList, *, learns: bool = False) -> Ser
     """
     if isinstance(servers, ServerList):
         return servers
-    return ServerList([*map(server_url, servers)] or [DEFAULT_SERVER], time.monotonic, learns=learns)
+    created = ServerList([*map(server_url, servers)] or [DEFAULT_SERVER], clock, learns=learns)
+    if learns:
+        _learning.add(created)
+    return created
+
+
+def learned_members(of: frozenset[str]) -> frozenset[str]:
+    """Return the members that this process has learned through clients of any of these servers.
+
+    Raises RuntimeError if another thread creates a client meanwhile.
+    """
+    return frozenset(url for item in _learning if not of.isdisjoint(item.configured) for url in item.known.members)
 
 
 def split_servers(servers: str | Iterable[str]) -> list[str]:

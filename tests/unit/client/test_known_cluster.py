@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 from discovery.client import Client, known_cluster, profile
 from discovery.client.follower import Follower
 from discovery.client.known_cluster import DEPARTED_MAX, KnownCluster
+from discovery.client.servers import learned_members
 from discovery.core import trust
 from discovery.core.trust import Bundle
 from discovery.node import client_files
@@ -155,6 +156,22 @@ def test_python_client_updates_the_profile_of_a_login(logged_in, tmp_path: Path,
         client.instances("web")
     eventually(lambda: profile.read(path).servers == (server.url, "https://127.0.0.1:1"))
     assert profile.login_files(path)[0].read_text() == old + new
+
+
+def test_profile_follows_a_running_client_that_has_outlived_its_servers(logged_in, monkeypatch: pytest.MonkeyPatch):
+    path, old, _ = logged_in
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(path.parent / "certs/n1.pem", path.parent / "certs/n1-key.pem")
+    old.respond_with((200, {"leader": "n1", "members": [{"http": old.url}]}))
+    monkeypatch.setenv(profile.VARIABLE, str(path))
+    with http_server.server(context) as new, Client() as client, Client(url(9)) as other_site:
+        eventually(lambda: known_cluster.load(profile.login_files(path)[0]).members)
+        old.respond_with((503, {}))
+        new.respond_with((200, {"leader": "n2", "members": [{"http": new.url}]}))
+        other_site._servers.learn("other", [url(8)])
+        client._servers.learn("history", [new.url])
+        assert learned_members(frozenset([old.url])) == {new.url}
+        eventually(lambda: profile.read(path).servers == (new.url,), 25)
 
 
 def test_follower_learns_nothing_from_an_unverified_or_leaderless_server(logged_in, tmp_path: Path) -> None:
