@@ -135,10 +135,10 @@ class Rotator:
             step = rotation.decide(request.replace, self._raft.node, reports, following)
             if (credential, step.action) == ("ca", "drop") and await self._revoke_join_tokens(request.actor):
                 return Progress(request.replace, "drop", notes=(_REVOKED,))  # dropping may cut off the response
+            if step.action == "begin" or (step.action == "finish" and len(step.nodes) == len(members)):
+                await audit.note(self._registry, request.actor, "cluster", _AUDITED[step.action], credential)
             results = await self._ask_all(list(step.nodes), _ORDER_RPC, _Order(term, credential, step), str)
         failed = {node: error for node, error in results.items() if isinstance(error, RegistryError)}
-        if step.action in _AUDITED and step.nodes and not failed:
-            await audit.note(self._registry, request.actor, "cluster", _AUDITED[step.action], credential)
         notes = [result for result in results.values() if isinstance(result, str) and result]
         if step.action == "done" and any(report.bundle for report in reports.values()):
             notes += _left_behind(agents)

@@ -121,13 +121,14 @@ class Nodes(contextlib.AbstractAsyncContextManager):
         return msgspec.msgpack.decode(response, type=Progress)
 
     async def rotate(self, credential, stop_after="done"):
-        """Do what the command does, and return the notes. It is interrupted once it sees ``stop_after``."""
+        """Do what the command does, and return the notes. It is interrupted when all nodes reach ``stop_after``."""
         replace, notes = "", []
         async with asyncio.timeout(60):
             while True:
                 progress = await self.step(credential, replace)
                 replace, notes = progress.replace, [*notes, *progress.notes]
-                if progress.phase == stop_after and not progress.waiting:
+                journals = [self.certificates[id].keyrings[credential].journal for id in self.rafts]
+                if progress.phase == "done" or {item and item.rotation.phase for item in journals} == {stop_after}:
                     return notes
                 await asyncio.sleep(0.02 * bool(progress.waiting))
 
@@ -178,6 +179,10 @@ async def test_rotation_survives_a_restart_in_every_phase_and_creates_one_creden
         (key,) = created
         assert nodes.in_use(credential) == identify(key) != old
         assert not any(certificates.unfinished_command() for certificates in nodes.certificates.values())
+        trail = nodes.registries[await nodes.leader()].store.audit.records(["cluster"])
+        assert {(record.action, record.name, record.actor) for record in trail} == {
+            (action, credential, "test") for action in ("rotation started", "rotated")
+        }
     raft_files = [path for path in tmp_path.glob("n?/**/*") if path.is_file() and "tls" not in path.parts]
     assert raft_files
     assert not any(key.splitlines()[len(key.splitlines()) // 2] in path.read_bytes() for path in raft_files)
