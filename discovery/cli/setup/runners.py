@@ -26,7 +26,7 @@ from discovery.config.loader import load
 from discovery.errors import NotFound
 from discovery.node import client_files
 from discovery.supervisor import upgrade_status
-from discovery.system import user_files
+from discovery.system import syscalls, user_files
 
 UNIT: Final = Path("/etc/systemd/system/discovery.service")
 UNIT_TEMPLATE: Final = Path(__file__).with_name(UNIT.name)
@@ -140,8 +140,8 @@ class Detached:
 
 
 def _terminate(pid: int) -> None:
-    with contextlib.suppress(ProcessLookupError), open(os.pidfd_open(pid), "rb") as process:
-        signal.pidfd_send_signal(process.fileno(), signal.SIGTERM)
+    with contextlib.suppress(ProcessLookupError), open(syscalls.pidfd_open(pid), "rb") as process:
+        syscalls.pidfd_send_signal(process.fileno(), signal.SIGTERM)
         if not select.select([process], [], [], STOP_TIMEOUT_S)[0]:
             raise SetupError("the daemon did not stop", f"run `kill -KILL {pid}`, then this command again")
 
