@@ -45,7 +45,8 @@ def test_replacement_of_all_nodes(tmp_path):
 
         n2.output(join_node)
         eventually(lambda: n2.address in (running.folder / "lib/discovery/members.json").read_text())
-        time.sleep(12)  # the application learns of n2 with a heartbeat, and sends one within its TTL
+        learned = time.monotonic() + 12  # the application learns of n2 with a heartbeat, and sends one within its TTL
+        eventually(lambda: time.monotonic() > learned)
         removal = n2.shell("discovery members remove n1")
         assert removal.returncode == 0, removal.stderr
         assert [line.split()[3] for line in removal.stderr.splitlines() if "cut off" in line] == ["old"]

@@ -171,7 +171,8 @@ class Users:
         assert "10.1.0.7:5432" in self.edges[0].output("curl -s http://127.0.0.1:8080/")
         for service in ("web", "batch"):
             events = json.loads(office.output(f"discovery events --service {service} --json"))["events"]
-            assert {event["kind"] for event in events} <= {"registered", "updated"}, (step, events)
+            kinds = {event["kind"] for event in events if event["id"] != "gone"}  # that one dies with its host
+            assert kinds <= {"registered", "updated"}, (step, events)
         assert [process.poll() for process in self.processes] == [None] * len(self.processes)
         assert self._edge_processes() == self.daemons
 

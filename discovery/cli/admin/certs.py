@@ -78,7 +78,7 @@ Renew a certificate before it expires. A running node reloads the files automati
   discovery certs show discovery-certs/n1.pem""",
 )
 def certs() -> None:
-    """Create, renew, rotate and inspect TLS certificates for nodes."""
+    """Create, renew, rotate and inspect TLS certificates."""
 
 
 certs.add_command(rotate_ca)

@@ -53,7 +53,7 @@ def rotate_ca(**arguments: Any) -> None:
 
 @click.group(cls=Group)
 def secret() -> None:
-    """Manage the cluster secret, which authenticates nodes to each other."""
+    """Manage the secret that authenticates the nodes."""
 
 
 @secret.command("rotate", epilog=_EPILOG)

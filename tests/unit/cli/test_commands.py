@@ -131,7 +131,7 @@ def test_connection_options_before_a_command_reach_it(cli, server, second_server
     """An ignored ``--server`` would remove the member from the cluster in DISCOVERY_SERVER instead."""
     result = cli(*line.format(url=second_server.url).split())
     assert (result.stdout, server.requests) == ('{"removed": "n1"}\n', [])
-    assert [request.method for request in second_server.requests] == ["DELETE"]
+    assert [request.method for request in second_server.requests] == ["GET", "DELETE"]
 
 
 def test_version_and_help_commands_equal_their_flags(cli) -> None:

@@ -69,6 +69,7 @@ REQUESTS = [
     ("PUT", "/api/v1/cluster/members/n1", {"raft": "127.0.0.1:0"}),
     ("DELETE", "/api/v1/cluster/members/n1", None),
     ("POST", "/api/v1/cluster/leader", {"to": "n2"}),
+    ("POST", "/api/v1/cluster/rotation", {"credential": "secret", "replace": "none"}),
     ("POST", "/api/v1/tokens", {"name": "spare", "allow": ["read"]}),
     *(("POST", f"/api/v1/tokens/spare/{action}", {"overlap": "1h"}) for action in ("rotate", "retire", "extend")),
     ("DELETE", "/api/v1/tokens/spare", None),

@@ -46,7 +46,7 @@ def test_members_works_if_the_agents_cannot_be_listed(cli, server):
     ],
 )
 def test_members_remove_also_removes_an_edge(cli, server, response, code, text):
-    server.respond_with((404, {"detail": "web-2 is not a member"}), response)
+    server.respond_with((200, CLUSTER), (404, {"detail": "web-2 is not a member"}), response)
     result = cli("members", "remove", "web-2")
     assert (result.exit_code, server.requests[-1].path) == (code, "/api/v1/agents/web-2")
     assert text in result.output

@@ -60,7 +60,7 @@ def test_each_option_is_described_once_in_a_short_section(path: str) -> None:
 def test_top_level_commands_are_grouped() -> None:
     listed = " ".join(sections(help_of(""))["Commands"])
     assert listed.startswith("[Setup] dev init join [Server] serve ")
-    assert re.search(r"\[Security\] certs [a-z ]*tokens [a-z ]*\[Other\]", listed)
+    assert re.search(r"\[Security\] login certs [a-z ]*tokens [a-z ]*\[Other\]", listed)
     assert set(group.commands) <= set(listed.split())
 
 

@@ -178,7 +178,7 @@ def test_walking_all_services_stays_within_budget(shape: str, depth: str) -> Non
     """The budget is compared with the memory that is really allocated, so the size estimates are tested too."""
     budget, services = (20_000, 80) if depth == "addresses" else (150_000, 50)
     zone = zone_of(fleet(services, 5, SHAPES[shape]), budget)
-    tracemalloc.start()
+    tracemalloc.start(16)
     try:
         for view in zone.views():
             assert view.addresses if depth == "addresses" else view.hosts
@@ -187,7 +187,8 @@ def test_walking_all_services_stays_within_budget(shape: str, depth: str) -> Non
             for number in range(3 if depth == "criteria" else 0):
                 view.index().matching(Criteria(nodes=frozenset({("node", ""), ("node", str(number))})))
         gc.collect()  # empties the interpreter's free lists
-        allocated = tracemalloc.get_traced_memory()[0]
+        own = tracemalloc.Filter(True, __file__, all_frames=True)  # other threads of this process also allocate
+        allocated = sum(trace.size for trace in tracemalloc.take_snapshot().filter_traces([own]).traces)
     finally:
         tracemalloc.stop()
     assert budget / 10 < allocated < budget * 1.1
