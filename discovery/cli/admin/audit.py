@@ -54,6 +54,10 @@ def audit(
     NAMESPACE/SERVICE or NAMESPACE/SERVICE/ID. The table ends with the newest record, and JSON starts with it. Needs the
     operate permission.
     """
+    if since is not None and until is not None and since > until:
+        raise click.BadParameter("must not be earlier than --since", param_hint="--until")
+    if actor == "":
+        raise click.BadParameter("must not be empty; omit it to show all actors", param_hint="--actor")
     query = {"name": name, "kind": ",".join(kinds) or None, "actor": actor, "from": _time(since), "to": _time(until)}
     body = _read(query | {"after": before}, limit, connection)
     if as_json:

@@ -104,6 +104,8 @@ def _rotate(credential: Credential, wait_s: float, as_json: bool, **connection: 
             time.sleep(RETRY_INTERVAL_S if progress.waiting else 0)
             progress = _step(client, credential, progress.replace)
             display.show(progress)
+    if credential == "ca":
+        output.note("note: login tokens pin the old CA; `discovery tokens rotate NAME --login` prints a new one")
     output.note("note: a file from `discovery certs save` is now outdated; save it again")
     if as_json:
         output.print_json({"rotated": credential})

@@ -10,7 +10,7 @@ from typing import Any
 
 from discovery.cli.common import output
 from discovery.client import profile
-from discovery.core import token_lifecycle
+from discovery.core import host_tokens, token_lifecycle
 from discovery.system import backup_file, user_files
 
 
@@ -28,6 +28,12 @@ def update(token: Mapping[str, Any], servers: Sequence[str], own_file: Path | No
         files.append(in_profile)
     if token["is_own"] and not own_file:
         output.warn(f"${profile.TOKEN_VARIABLE} holds the old secret; set it to the new one before the overlap ends")
+    if not files and not token["is_own"] and host_tokens.is_host_token(name, token["allow"]):
+        base = "edge.token" if host_tokens.is_of_edge(name) else "operator.token"
+        output.warn(
+            f"a host that got {name} from `init` or `join` loses its access when the overlap ends; "
+            f"write the new token to {base} in its configuration directory"
+        )
     for file in dict.fromkeys(file.resolve() for file in files):
         try:
             _replace(file, token["token"])

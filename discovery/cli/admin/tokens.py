@@ -300,6 +300,8 @@ def _post(node: Client, body: object, failover_on: frozenset[int], path: str = P
     ``failover_on`` may contain only statuses that guarantee that no token was created, because a repeated request would
     not return the secret.
     """
+    if sys.stdout is None:
+        output.fail("stdout is closed, so the new secret would be lost")
     try:
         return node.send("POST", path, json.dumps(body).encode(), failover_on=failover_on)
     except Unreachable as error:

@@ -136,3 +136,8 @@ async def test_command_says_why_records_may_be_missing(registry, client, monkeyp
     assert (await audit(client, "--since", "1h")).stderr == ""
     registry.level = 11
     assert "once all nodes run" in (await audit(client, "--kind", "token")).stderr
+
+
+@pytest.mark.parametrize("arguments", [("--since", "1h", "--until", "2h"), ("--actor", "")])
+def test_command_refuses_filters_that_would_mislead(arguments):
+    assert arguments[-2] in run_cli("audit", *arguments, "--server", "127.0.0.1:1", code=2).stderr

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
+import sys
 import time
 
 import pytest
@@ -197,3 +199,23 @@ async def test_backup_has_both_secrets_and_a_restore_keeps_a_later_rotation(clos
     await closed.cli("tokens", "revoke", "web")
     await snapshot("PUT", "?force=true", backup)
     assert await closed.accepts(first, second, third) == [True, True, False]
+
+
+async def test_rotating_the_token_of_another_host_names_its_file(closed):
+    await closed.post("", name="joined-edge-w1", allow=["read", "register:system/agents"])
+    await closed.create("operator-n2", "operate")
+    await closed.create("web")
+    for name, file in (("joined-edge-w1", "edge.token"), ("operator-n2", "operator.token"), ("web", None)):
+        stderr = (await closed.cli("tokens", "rotate", name)).stderr
+        assert f"{file} in its configuration directory" in stderr if file else "warning" not in stderr
+
+
+async def test_rotation_without_stdout_changes_nothing(closed):
+    await closed.create()
+    line = 'exec "$0" -m discovery tokens rotate web --server "$1" >&-'
+    environment = os.environ | {"DISCOVERY_TOKEN": OPERATOR}
+    process = await asyncio.create_subprocess_exec(
+        "sh", "-c", line, sys.executable, closed.url, env=environment, stderr=asyncio.subprocess.PIPE
+    )
+    assert (await process.communicate())[1] == b"error: stdout is closed, so the new secret would be lost\n"
+    assert await closed.findings() == []

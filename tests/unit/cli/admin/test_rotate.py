@@ -38,3 +38,9 @@ def test_timeout_names_the_host_and_the_command_that_finishes(server):
     result = run_cli("certs", "rotate", "--wait", "0", "--server", server.url, code=1)
     assert "n3 is not connected" in result.stderr
     assert "run `discovery certs rotate` again" in result.stderr
+
+
+@pytest.mark.parametrize("command", ["certs", "secret"])
+def test_only_a_new_ca_ends_the_login_tokens(server, command):
+    server.respond_with(progress("done"))
+    assert ("login tokens" in run_cli(command, "rotate", "--server", server.url).stderr) == (command == "certs")
