@@ -201,8 +201,9 @@ def assert_disk_gives_no_access(host, office, node):
     assert {token: status_with(token, office, node) for token in tokens} == dict.fromkeys(tokens, 401)
     if (tls := host.folder / "lib/discovery/tls").exists():
         assert not accepts_as_peer(node, tls)
-        current = {file.read_bytes() for file in (node.folder / "lib/discovery/tls").iterdir() if file.is_file()}
-        assert [file for file in tls.iterdir() if file.is_file() and file.read_bytes() in current] == []
+        for name in ("ca-key.pem", "cluster-secret"):
+            secret = (node.folder / "lib/discovery/tls" / name).read_bytes().strip()
+            assert [file for file in files if secret in file.read_bytes()] == []
 
 
 @pytest.mark.parametrize("release", ["", "0.7.0"], ids=["new", "upgraded"])
