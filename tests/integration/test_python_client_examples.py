@@ -20,7 +20,7 @@ from harness.cluster.edges import running_edge
 from harness.cluster.nodes import Node, free_port, querying
 from harness.cluster.nodes import request as http_request
 from harness.cluster.processes import children
-from harness.cluster.requirements import require_client
+from harness.cluster.requirements import require_client, require_root
 from harness.waiting import eventually
 
 ROOT = Path(__file__).parents[2]
@@ -61,10 +61,21 @@ ASGI = [*GUNICORN, "--worker-class", "uvicorn_worker.UvicornWorker", "fastapi_ap
 SERVERS = {
     "gunicorn": [*GUNICORN, "wsgi_app:app"],
     "gunicorn-preload": [*GUNICORN, "--preload", "wsgi_app:app"],
+    "gunicorn-user": [*GUNICORN, "--config", "{folder}/as_nobody.py", "wsgi_app:app"],
     "gunicorn-uvicorn": ASGI,
     "gunicorn-uvicorn-preload": [*ASGI, "--preload"],
     "uvicorn": ["uvicorn", "--workers", "2", "--app-dir", str(EXAMPLES), "fastapi_app:app"],
 }
+# Like `--user`, but the workers can still read an interpreter in root's home, and write to the test's folder.
+AS_NOBODY = """
+import ctypes, os
+
+def post_fork(server, worker):
+    libc = ctypes.CDLL(None)
+    libc.prctl(8, 1)  # PR_SET_KEEPCAPS, for CAP_DAC_OVERRIDE and CAP_FOWNER
+    os.setuid(65534)
+    assert libc.capset((ctypes.c_uint32 * 2)(0x20080522, 0), (ctypes.c_uint32 * 6)(10, 10)) == 0
+"""
 IN_CI = {("gunicorn", "node"), ("gunicorn-uvicorn", "node")}
 
 
@@ -84,7 +95,10 @@ class Application:
         environment = {**os.environ, "DISCOVERY_SERVER": agent.url, "PYTHONPATH": ":".join(map(str, path))}
         environment |= dict.fromkeys(("PORT", "UVICORN_PORT"), str(port))
         environment |= dict.fromkeys(("TMPDIR", "HOME", "XDG_RUNTIME_DIR"), str(folder))
-        argv = [python, "-B", "-m", *(argument.replace("{port}", str(port)) for argument in SERVERS[server])]
+        if server == "gunicorn-user":
+            require_root()
+            (folder / "as_nobody.py").write_text(AS_NOBODY)
+        argv = [python, "-B", "-m", *(argument.format(port=port, folder=folder) for argument in SERVERS[server])]
         self.url, self.log, self._folder = f"http://127.0.0.1:{port}", folder / "log", folder
         self._is_preloaded = server == "gunicorn-preload"  # only the master registers
         with self.log.open("w") as log:
