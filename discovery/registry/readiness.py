@@ -14,8 +14,8 @@ CACHE_S: Final = 0.05
 ALL: Final = frozenset({"dns", "reads", "writes"})
 REMOVED: Final = (
     "this node was removed from the cluster, or fenced off by a recovery: use another node, and stop this one. To use "
-    "it again, move its data directory aside and add it as a new member. If the recovery was a mistake, keep the data "
-    "and see `discovery recover --unfence` (docs/recovery.md, Undo a recovery)"
+    "it again, run `discovery join`, or move its data directory aside and add it as a new member. If the recovery was "
+    "a mistake, keep the data and see `discovery recover --unfence` (docs/recovery.md, Undo a recovery)"
 )
 
 

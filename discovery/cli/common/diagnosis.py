@@ -29,6 +29,7 @@ CERTIFICATE_S_SOON: Final = 30 * 24 * 3600.0
 CERTIFICATE_S_URGENT: Final = 7 * 24 * 3600.0
 CERTIFICATE_EXPIRED: Final = "certificate has expired"  # OpenSSL's message
 CERTIFICATE_TOO_NEW: Final = "certificate is not yet valid"
+EDGE_NO_CONTACT: Final = "no contact with a node"  # how an edge of any release says why it is not ready
 CERTIFICATE_USES: Final = {"peers": "Raft", "clients": "HTTPS"}
 RENEW_REMEDY: Final = (
     "run `discovery certs renew NODE` and replace the files; no restart is needed. If the CA is expiring, create a new "
@@ -133,6 +134,15 @@ class ClusterView(msgspec.Struct, frozen=True):
         return any((node.cluster or self.cluster).get("leader") for node in self.reachable)
 
     @property
+    def cut_off_edge(self) -> NodeReport | None:
+        """The edge that gave this view, if it has no contact with the cluster. It cannot know the cluster's health."""
+        for node in self.reachable:
+            is_cut_off = dict(node.readiness_failures).get("leader", "").startswith(EDGE_NO_CONTACT)
+            if is_cut_off and node.id == self.cluster["node"]:
+                return node
+        return None
+
+    @property
     def half_reachable(self) -> bool:
         """Whether at least half of the nodes responded, so that the others cannot form a quorum."""
         return len(self.reachable) * 2 >= len(self.nodes)
@@ -140,6 +150,8 @@ class ClusterView(msgspec.Struct, frozen=True):
 
 def diagnose(view: ClusterView) -> list[Finding]:
     """Return all findings, problems first."""
+    if edge := view.cut_off_edge:
+        return [_cut_off(edge, view)]
     findings = [finding for rule in RULES for finding in rule(view)] if view.bootstrapped else [_not_bootstrapped(view)]
     return sorted(findings, key=lambda finding: finding.kind != "problem")
 
@@ -155,7 +167,7 @@ def summarize(view: ClusterView, findings: Sequence[Finding]) -> str:
         "running, but needs attention"
         if view.has_leader
         else SUMMARY_NO_LEADER
-        if view.half_reachable
+        if view.half_reachable and not view.cut_off_edge
         else SUMMARY_PARTITIONED
     )
     return f"{state}: {_plural(len(problems), 'problem')}"
@@ -178,6 +190,17 @@ def _not_bootstrapped(view: ClusterView) -> Finding:
         "If the cluster already exists, add this node to it with `discovery members add`"
     )
     return Finding("problem", "", f"has not formed yet: waiting for {missing or 'its members to agree'}", remedy)
+
+
+def _cut_off(edge: NodeReport, view: ClusterView) -> Finding:
+    what = f"has had {dict(edge.readiness_failures)['leader']}, and serves its last known state"
+    if refusing := [node.id for node in view.reachable if node.error_status == 401]:
+        what += f"; {', '.join(refusing)} refuse{'s' * (len(refusing) == 1)} this host's token"
+    remedy = (
+        "see its log, and run `discovery status` on a node. If the nodes were replaced, moved or rebuilt, "
+        "run `discovery tokens join --edge` there, and the printed command on this edge's host"
+    )
+    return Finding("problem", edge.id, what, remedy)
 
 
 def _check_leader(view: ClusterView) -> Iterator[Finding]:
@@ -244,7 +267,8 @@ REMEDIES: Final = {
     "applied": "it should catch up automatically; if it does not, check the CPU load on its host",
     "dns_workers": "a stalled worker is replaced automatically; if this recurs, check the host's CPU and memory",
     "member": (
-        "stop it. To use it again, move its data directory aside, start it and run `discovery members add`. "
+        "stop it. To use it again, run `discovery join` on its host, or move its data directory aside, start it and "
+        "run `discovery members add`. "
         "If a mistaken recovery fenced it off, stop the recovered cluster and run `discovery recover --unfence` "
         "instead (docs/recovery.md, Undo a recovery)"
     ),

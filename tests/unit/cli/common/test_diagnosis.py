@@ -224,3 +224,20 @@ def test_no_remedy_depends_on_the_manual() -> None:
     remedies = {finding.remedy for view, _, _ in CASES for finding in diagnose(view)}
     remedies |= {*REMEDIES.values(), RECOVER_REMEDY}
     assert [remedy for remedy in remedies if "docs/" in re.sub(r" \(docs/[^)]*\)$", "", remedy)] == []
+
+
+@pytest.mark.parametrize("members", [[], [member("n1"), member("n2"), member("n3")]], ids=["restarted", "running"])
+@pytest.mark.parametrize(
+    ("report", "cause"),
+    [({"error_status": 401, "cluster": {}}, "n1, n2 refuse this host's token"), ({"error": "timed out"}, "no contact")],
+)
+def test_cut_off_edge_gets_no_advice_to_recover_the_cluster(members, report, cause) -> None:
+    edge = node("w1", {"leader": None}, readiness_failures=(("leader", "no contact with a node for 9 s"),))
+    nodes = [msgspec.structs.replace(node(each["id"]), **report) for each in members[:2]]
+    view = ClusterView({**edge.cluster, "members": members}, [*nodes, edge])
+    [finding] = diagnose(view)
+    assert (finding.kind, finding.node) == ("problem", "w1")
+    assert (cause if members else "no contact") in finding.what
+    assert "discovery tokens join --edge" in finding.remedy
+    assert "discovery recover" not in finding.remedy
+    assert summarize(view, [finding]).startswith("BROKEN as seen from this host")
