@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import socket
 import sys
 from pathlib import Path
@@ -14,7 +13,6 @@ import click
 from discovery.cli.common.command import Command
 from discovery.cli.daemon import health_target
 from discovery.client.http import Client, Unreachable
-from discovery.config.loader import load
 from discovery.core import inputs
 from discovery.errors import ConfigError, RegistryError
 from discovery.security import client_tls
@@ -37,9 +35,7 @@ _LOOPBACK_FOR_WILDCARD: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S
 
 @click.command(cls=Command, epilog=EPILOG)
 @click.option("--config", type=click.Path(path_type=Path), metavar="FILE", help="TOML configuration file of the node")
-@click.option(
-    "--data-dir", metavar="DIR", help="Data directory of the node  [default: $STATE_DIRECTORY or ./discovery-data]"
-)
+@click.option("--data-dir", metavar="DIR", help=health_target.DATA_DIR_HELP)
 @click.option("--container", is_flag=True, help="Check the command that this container runs, whichever it is")
 def health(config: Path | None, data_dir: str | None, container: bool) -> None:
     """Check that the node on this host is alive.
@@ -74,7 +70,7 @@ def _check_container(config: Path | None, data_dir: str | None) -> bool:
 
 
 def _check_node(config: Path | None, data_dir: str | None) -> bool:
-    daemon = upgrade_status.find(Path(os.path.expanduser(data_dir or load(config, os.environ, {}).data_dir)))
+    daemon = upgrade_status.find(health_target.data_directory(config, data_dir))
     if not daemon.requires_client_cert:
         return _check_url(daemon.http)
     _tls_handshake(daemon.http)

@@ -1,4 +1,4 @@
-"""Find the ``discovery`` command that this container runs, so that one health check suits every command."""
+"""Find what runs here: the data directory of this host's daemon, or the ``discovery`` command of this container."""
 
 from __future__ import annotations
 
@@ -10,10 +10,24 @@ from typing import Final
 
 import msgspec
 
+from discovery.cli.setup.layout import default_layout
+from discovery.config.loader import load
 from discovery.errors import NotFound
 
 PROC: Final = Path("/proc")
+DATA_DIR_HELP: Final = "Data directory  [default: $STATE_DIRECTORY, ./discovery-data, or that of init or join]"
 _START_TIME_INDEX: Final = 19  # field 22 of proc(5), counted from the field after the process name
+
+
+def data_directory(config: Path | None, data_dir: str | None) -> Path:
+    """Return the daemon's data directory. If none is configured or here, use that of ``init`` or ``join``."""
+    if not data_dir:
+        data_dir = load(config, os.environ, {}).data_dir
+        installed = default_layout(os.geteuid() == 0, os.environ).config
+        default = Path("discovery-data").absolute()
+        if not config and Path(data_dir) == default and not default.exists() and installed.exists():
+            data_dir = load(installed, os.environ, {}).data_dir
+    return Path(os.path.expanduser(data_dir))
 
 
 class Invocation(msgspec.Struct, frozen=True):

@@ -18,10 +18,9 @@ import click
 
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
-from discovery.cli.daemon import member_sessions
+from discovery.cli.daemon import health_target, member_sessions
 from discovery.cli.setup import runners
 from discovery.cli.setup.errors import SetupError
-from discovery.config.loader import load
 from discovery.errors import ConfigError, NotFound, RegistryError, Unavailable
 from discovery.supervisor import upgrade_status
 from discovery.supervisor.upgrade_status import Daemon, Progress
@@ -48,9 +47,7 @@ complete; check the log); 2 usage or configuration error."""
 
 @click.command(cls=Command, epilog=EPILOG)
 @click.option("--config", type=click.Path(path_type=Path), metavar="FILE", help="TOML configuration file of the node")
-@click.option(
-    "--data-dir", metavar="DIR", help="Data directory of the node  [default: $STATE_DIRECTORY or ./discovery-data]"
-)
+@click.option("--data-dir", metavar="DIR", help=health_target.DATA_DIR_HELP)
 @click.option(
     "--wait", "wait_s", type=options.Duration(), default=120.0, show_default=True, metavar="TIME",
     help="Time to wait for the upgrade to complete",
@@ -63,7 +60,7 @@ def upgrade(config: Path | None, data_dir: str | None, wait_s: float, as_json: b
     root.
     """
     try:
-        directory = Path(os.path.expanduser(data_dir or load(config, os.environ, {}).data_dir))
+        directory = health_target.data_directory(config, data_dir)
     except ConfigError as error:
         output.fail(error.detail, code=2)
     report: Callable[[str], None] = (lambda text: None) if as_json else click.echo

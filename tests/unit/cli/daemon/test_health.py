@@ -10,7 +10,7 @@ from click.testing import CliRunner, Result
 from discovery.cli.daemon import health, health_target
 from discovery.cli.root import group
 from discovery.client.http import Response, Unreachable
-from discovery.errors import NotFound
+from discovery.errors import NotFound, Unavailable
 from discovery.supervisor import upgrade_status
 
 DAEMON = upgrade_status.Daemon(1, Path("/tmp/feed"), 2, "http://127.0.0.1:8500")
@@ -143,3 +143,21 @@ def test_container_check_ignores_other_containers_and_later_commands(proc: FakeP
     proc.add(4, "discovery watch web", started=10)
     proc.add(5, "discovery agent", started=9)
     assert check_container() == (0, "discovery agent: running")
+
+
+@pytest.mark.parametrize("command", ["health", "upgrade"])
+def test_finds_the_daemon_of_init_or_join_without_options(command, tmp_path, monkeypatch) -> None:
+    def find(directory):
+        raise Unavailable(f"looked in {directory}.")
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(upgrade_status, "find", find)
+    monkeypatch.setattr("os.geteuid", lambda: 1000)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    assert f"looked in {tmp_path}/discovery-data." in CliRunner().invoke(group, [command]).output
+    (tmp_path / "discovery").mkdir()
+    (tmp_path / "discovery/discovery.toml").write_text('data_dir = "/srv/registry"')
+    assert "looked in /srv/registry." in CliRunner().invoke(group, [command]).output
+    assert "looked in /other." in CliRunner().invoke(group, [command], env={"DISCOVERY_DATA_DIR": "/other"}).output
+    (tmp_path / "discovery-data").mkdir()
+    assert f"looked in {tmp_path}/discovery-data." in CliRunner().invoke(group, [command]).output
