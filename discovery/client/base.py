@@ -31,7 +31,7 @@ from discovery.client.worker_file import WorkerFile
 from discovery.client.worker_state import WorkerState
 from discovery.core import inputs
 from discovery.security import client_tls
-from discovery.system import user_files
+from discovery.system import host, user_files
 
 logger: Final = logging.getLogger("discovery.client")
 
@@ -256,7 +256,7 @@ class BaseClient:
 
     def _registration_state(self, plan: RegistrationPlan) -> WorkerState:
         workers = WorkerFile([self._cluster_name, plan.key, plan.body.get("addresses"), plan.ports], plan.ports)
-        return WorkerState(plan.path, plan.body, plan.ttl_s, plan.log, workers)
+        return WorkerState(plan.path, plan.body, plan.ttl_s, plan.log, workers, host.has_address)
 
     def _group_state(self, specs: Iterable[InstanceSpec], ttl: Duration) -> GroupState:
         items: dict[tuple[str, str, str], bulk.Item] = {}

@@ -11,6 +11,7 @@ from discovery.client import runner
 from discovery.client.protocol import Operation, T
 from discovery.client.registration_state import CHECK_STATUSES, RegistrationState
 from discovery.client.registration_state import LEAVE_TIMEOUT_S as LEAVE_TIMEOUT_S
+from discovery.system import host
 
 
 class Registration(RegistrationState):
@@ -20,7 +21,7 @@ class Registration(RegistrationState):
         self, client: runner.Sender, path: str, body: Mapping[str, object], ttl_s: float | None,
         log: Callable[[str], None], *, only_new: bool = False,
     ) -> None:  # fmt: skip
-        super().__init__(path, body, ttl_s, log, only_new=only_new)
+        super().__init__(path, body, ttl_s, log, only_new=only_new, has_address=host.has_address)
         self._client = client
         self.wakeup = threading.Event()
 

@@ -55,6 +55,8 @@ class RegistrationState(Renewal):
         ttl_s: the requested TTL, or ``None`` for the default of the service or the registry.
         log: receives a message for each change of state.
         only_new: wait for an existing registration with this id to end, instead of replacing it.
+        has_address: tells whether this host has an address. If it loses one that the server chose for the instance,
+            the instance is registered again, so that the server chooses another.
 
     Attributes:
         phase: the result of the last step.
@@ -63,12 +65,14 @@ class RegistrationState(Renewal):
 
     def __init__(
         self, path: str, body: Mapping[str, object], ttl_s: float | None, log: Callable[[str], None],
-        *, only_new: bool = False,
+        *, only_new: bool = False, has_address: Callable[[str], bool] = lambda _: False,
     ) -> None:  # fmt: skip
         super().__init__(ttl_s or limits.LEASE_TTL_MS_DEFAULT / 1000)
         self.path = path
         self._body = dict(body if ttl_s is None else {**body, "ttl": ttl_s})
         self._log = log
+        self._has_address = has_address
+        self._host_address = ""  # the address that the server chose, if this host had it then
         self._last_message = ""
         self._condition = {"if_revision": 0} if only_new else {}
         self._attempt_key = ""  # reused while the outcome is unknown, so that a retry does not conflict with itself
@@ -153,7 +157,13 @@ class RegistrationState(Renewal):
             return self._back_off(f"unexpected response: {type(error).__name__}: {error}")
 
     def _heartbeat(self) -> Operation[float]:
-        return self._on_renew_response((yield self._request("PUT", "/heartbeat", timeout_s=self.timeout_s)))
+        response: Response = yield self._request("PUT", "/heartbeat", timeout_s=self.timeout_s)
+        delay_s = self._on_renew_response(response)
+        if response.ok and self._host_address and not self._leaving and not self._has_address(self._host_address):
+            self._log_once(f"this host no longer has the address {self._host_address}; registering again")
+            self.lose()
+            return 0.0
+        return delay_s
 
     def _register(self, status: str | None) -> Operation[float]:
         if self._draining:  # the registration was lost during shutdown; do not restore it
@@ -209,6 +219,9 @@ class RegistrationState(Renewal):
         if not response.ok:
             return self._on_error_response("cannot register", response)
         self.hold(response.json()["lease"])
+        chosen = "" if self._body.get("addresses") else next(iter(response.json().get("addresses", ())), "")
+        if chosen != self._host_address:
+            self._host_address = chosen if chosen and self._has_address(chosen) else ""
         self.phase, self.error, self._registered = "registered", "", response
         self._log_once(f"registered as {self.path.rsplit('/', 1)[1]} via {response.server}, lease {self.lease}")
         if (status := response.json().get("status")) in (DRAINING, "maintenance"):

@@ -58,9 +58,10 @@ class WorkerState(RegistrationState):
     """One worker's part in a registration."""
 
     def __init__(
-        self, path: str, body: Mapping[str, object], ttl_s: float | None, log: Callable[[str], None], workers: Workers
-    ) -> None:
-        super().__init__(path, body, ttl_s, log)
+        self, path: str, body: Mapping[str, object], ttl_s: float | None, log: Callable[[str], None], workers: Workers,
+        has_address: Callable[[str], bool] = lambda _: False,
+    ) -> None:  # fmt: skip
+        super().__init__(path, body, ttl_s, log, has_address=has_address)
         self.workers = workers
         self._loss: Response | None = None  # the response which said that `lost_lease` does not hold the instance
         self._is_withheld = False  # the status was not sent, because the instance existed when this worker joined
@@ -85,8 +86,7 @@ class WorkerState(RegistrationState):
 
     def _on_renew_response(self, response: Response) -> float:
         """Consult the record after a conflict too, because another worker may have replaced a lost lease."""
-        if response.status in (404, 409):
-            self._loss = response
+        self._loss = response if response.status in (404, 409) else None
         if response.status != 409 or self._draining:
             return super()._on_renew_response(response)
         self.lose()

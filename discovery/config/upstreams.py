@@ -7,7 +7,6 @@ absolute path names a resolv.conf(5) file, whose ``nameserver`` lines are used.
 from __future__ import annotations
 
 import ipaddress
-import socket
 from collections.abc import Iterable, Sequence
 from typing import Final
 
@@ -15,6 +14,7 @@ import msgspec
 
 from discovery.core import inputs
 from discovery.system import user_files
+from discovery.system.host import has_address
 
 DNS_PORT: Final = 53
 FORWARD_RULE: Final = "must be an IP address with or without port, ZONE=ADDRESS, or the path of a resolv.conf"
@@ -113,21 +113,10 @@ def parse_excluding_self(entry: str, own: Sequence[tuple[str, int]]) -> list[Tar
 def is_own(target: Target, own: Iterable[tuple[str, int]]) -> bool:
     """Return whether ``target`` is one of the ``own`` addresses. A wildcard matches every address of this host."""
     return any(
-        port == target.port and (host == target.host or (_is_wildcard(host) and _is_local(target.host)))
+        port == target.port and (host == target.host or (_is_wildcard(host) and has_address(target.host)))
         for host, port in own
     )
 
 
 def _is_wildcard(host: str) -> bool:
     return ipaddress.ip_address(host).is_unspecified
-
-
-def _is_local(host: str) -> bool:
-    """Return whether ``host`` is an address of this machine, by trying to bind to it."""
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    try:
-        with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.bind(socket.getaddrinfo(host, 0, family, flags=socket.AI_NUMERICHOST)[0][4])  # keeps a %zone
-    except OSError:
-        return False
-    return True

@@ -49,6 +49,17 @@ def _read(path: Path) -> str:
         return ""
 
 
+def has_address(address: str) -> bool:
+    """Return whether ``address`` is an IP address of this machine, by trying to bind to it."""
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    try:
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.bind(socket.getaddrinfo(address, 0, family, flags=socket.AI_NUMERICHOST)[0][4])  # keeps a %zone
+    except (OSError, ValueError):
+        return False
+    return True
+
+
 def route_source(host: str, port: int) -> str | None:
     """Return the local address used to reach a host, or ``None`` if there is no route. Blocks to resolve a name."""
     try:

@@ -186,3 +186,28 @@ def test_rebuilt_cluster_keeps_the_instances_of_clients_that_know_only_a_later_n
 
         new1.output("discovery members remove w1 && discovery snapshot restore last.snapshot --force")
         assert token_names(new1) == token_names(new2) == {"apps", "operator-n1", "operator-n2", "operator-n3"}
+
+
+def test_instances_follow_the_address_of_their_host(tmp_path: Path) -> None:
+    with machines(tmp_path, ["n1", "w1"]) as (n1, w1):
+        set_up([n1], w1)
+        token = n1.output("discovery tokens create app --allow 'register:default/*'").strip()
+        w1.environment["DISCOVERY_TOKEN"] = token
+        w1.output("discovery register fixed --ttl none")
+        w1.start("discovery run job --ttl 3 -- sleep 600", "run.log")
+        program = "import signal, discovery.client as c; r = c.Client().register('app', port=80, ttl=3); signal.pause()"
+        for _ in range(2):
+            w1.start(f'python -c "{program}"', "app.log")
+
+        def found() -> set[str]:
+            return {lookup(n1, f"{name}.default.svc.cluster.local") for name in ("job", "app")}
+
+        eventually(lambda: found() == {w1.address}, 90, "the registrations")
+        del w1.environment["DISCOVERY_TOKEN"]
+        new = change_address(w1, 14)
+        assert "default/fixed/" in w1.shell(f"discovery set-address {new}").stderr
+        eventually(lambda: found() == {new}, 90, "the new address in DNS")
+
+        n1.output(STOP)
+        eventually(lambda: "w1 has had no contact" in w1.shell("discovery status").stdout, 90, "the edge's diagnosis")
+        w1.output("discovery health")

@@ -71,14 +71,3 @@ def source_address(host: str) -> str | None:
                 sock.connect(address)
                 return str(sock.getsockname()[0])
     return None
-
-
-def is_local(address: str) -> bool:
-    """Return whether ``address`` is an IP address of this host."""
-    try:
-        family = socket.AF_INET6 if ipaddress.ip_address(address).version == 6 else socket.AF_INET
-        with socket.socket(family, socket.SOCK_DGRAM) as sock:
-            sock.bind((address, 0))
-    except (OSError, ValueError):
-        return False
-    return True

@@ -11,9 +11,9 @@ from typing import Any
 
 from discovery import limits
 from discovery.cli.common import options, output, targets
-from discovery.cli.services.default_address import is_local
 from discovery.client import http
 from discovery.core import validation
+from discovery.system.host import has_address
 
 Instance = Mapping[str, Any]
 
@@ -71,7 +71,7 @@ def choose(
 
 def _has_moved(old: Sequence[str], new: Sequence[str]) -> bool:
     """Return whether this host has one of the new addresses and none of the old ones."""
-    return any(map(is_local, new)) and not any(map(is_local, old))
+    return any(map(has_address, new)) and not any(map(has_address, old))
 
 
 def report(slot: Slot, registered: Instance) -> None:

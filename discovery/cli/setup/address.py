@@ -6,12 +6,12 @@ daemon can start from the files as they are.
 
 from __future__ import annotations
 
-import socket
+import contextlib
 import time
 from collections.abc import Callable, Collection, Mapping
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 import msgspec
@@ -21,7 +21,7 @@ from discovery.cli.setup import configuration, preflight, remote, runners, steps
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout, rewrite
 from discovery.cli.setup.local import LocalDaemon
-from discovery.client.http import Client, Unreachable, path
+from discovery.client.http import Client, Unreachable, path, with_query
 from discovery.client.problem import format_problem, printable
 from discovery.config.loader import load
 from discovery.config.schema import Config
@@ -30,22 +30,26 @@ from discovery.core import inputs, join_token
 from discovery.edge import removal
 from discovery.raft.protocol.identity import Identity
 from discovery.security import ca
-from discovery.system import user_files
+from discovery.system import host, user_files
 
 ATTEMPT_S: Final = 5.0
 RESTART_FILE: Final = "restart-pending"
 """A file in the data directory that exists while the daemon may be running with the old address."""
 
 
-def move(layout: Layout, new: str, peers: Mapping[str, str], timeout_s: float, progress: Progress) -> LocalDaemon:
-    """Give this host a new IP address, and return its daemon once the cluster knows the address.
+def move(
+    layout: Layout, new: str, peers: Mapping[str, str], timeout_s: float, progress: Progress
+) -> tuple[LocalDaemon, str]:
+    """Give this host a new IP address. Once the cluster knows it, return the daemon and the previous address.
 
     Args:
         peers: the new IP addresses of other nodes that have moved too, by ID.
     """
     layout, config = steps.existing(layout, any_certificate=True)
     is_edge, old = bool(config.edge.follow), _current_address(config)
-    _check_address(new)
+    if not host.has_address(new):
+        hint = "add it to an interface first; `ip address` lists the current ones"
+        raise SetupError(f"{new} is not an address of this host", hint)
     members = _check_edge(layout, peers) if is_edge else _check_node(layout, config, old, new, peers)
     text = user_files.read_text(layout.config)
     try:
@@ -65,6 +69,7 @@ def move(layout: Layout, new: str, peers: Mapping[str, str], timeout_s: float, p
     if old and old != new and not ip_address(old).is_loopback:
         _reissue(config, lambda addresses: [address for address in addresses if address != old])
     daemon = LocalDaemon(layout, load(layout.config, {}, {}), runners.installed(layout, is_edge), timeout_s)
+    previous = old or daemon.address()  # an edge may have found its address by itself
     if pending.exists() or not runners.running_pid(layout):
         progress.label = f"restarting {config.id}"
         daemon.runner.restart()
@@ -75,7 +80,24 @@ def move(layout: Layout, new: str, peers: Mapping[str, str], timeout_s: float, p
         _update_member(daemon, peers)
     progress.label = f"waiting for {config.id} to become ready"
     daemon.wait_until_ready()
-    return daemon
+    return daemon, previous
+
+
+def instances_at(daemon: LocalDaemon, address: str) -> list[str]:
+    """Return the instances that have an address, except mirrored ones and the nodes' own. Empty if that is unknown."""
+    found: list[str] = []
+    page: dict[str, Any] = {"next": ""}
+    with daemon.client() as client, contextlib.suppress(Unreachable):
+        while "next" in page:
+            query = {"limit": 1000, "after": page["next"] or None, "consistency": "strong"}
+            response = client.get(with_query(path("instances"), query))
+            page = response.json() if response.ok else {}
+            found += [
+                "{namespace}/{service}/{id}".format_map(each)
+                for each in page.get("instances", ())
+                if address in each["addresses"] and "mirror" not in each and each["namespace"] != "system"
+            ]
+    return found
 
 
 def _current_address(config: Config) -> str:
@@ -89,15 +111,6 @@ def _current_address(config: Config) -> str:
         return str(ip_address(address))
     except ValueError:  # a host name
         return ""
-
-
-def _check_address(address: str) -> None:
-    try:
-        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as sock:
-            sock.bind((address, 0))
-    except OSError as error:
-        hint = "add it to an interface first; `ip address` lists the current ones"
-        raise SetupError(f"{address} is not an address of this host: {error.strerror}", hint) from error
 
 
 def _check_ports(config: Config, old: str, new: str) -> None:

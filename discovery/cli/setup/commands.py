@@ -247,10 +247,18 @@ def set_address(ip: str, peers: tuple[tuple[str, str], ...], config_dir: Path | 
 
     layout = _settings(config_dir, data_dir=None, systemd=False, timeout_s=timeout_s).layout
     with _running(layout) as progress:
-        daemon = address.move(layout, ip, dict(peers), timeout_s, progress)
+        daemon, old = address.move(layout, ip, dict(peers), timeout_s, progress)
+        left = address.instances_at(daemon, old) if old not in ("", ip) else []
         summary = _summary(daemon, daemon.write_profile())
         is_alone = not daemon.is_edge and len(daemon.members()) == 1
     click.echo(f"{daemon.config.id} has the address {ip}\n{summary}")
+    if left:
+        names = ", ".join(left[:10]) + (f" and {len(left) - 10} more" if left[10:] else "")
+        output.warn(
+            f"{old} is still the address of {names}. "
+            "`discovery run` and the Python client follow by themselves if they were given no address and had started "
+            "before this host lost that one. Register the others again"
+        )
     if is_alone:
         click.echo(
             "\nEdges and remote clients cannot learn the address of a single node. Run `discovery join` on each edge "

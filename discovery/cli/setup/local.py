@@ -96,6 +96,10 @@ class LocalDaemon:
         """Return the members that the daemon knows."""
         return list(json.loads(self._get(f"{API}cluster") or "{}").get("members", ()))
 
+    def address(self) -> str:
+        """Return the address that the running daemon advertises, or an empty string."""
+        return str(json.loads(self._get("/v1/agent/self") or "{}").get("Member", {}).get("Addr", ""))
+
     def _get(self, target: str, token_file: Path | None = None) -> bytes | None:
         with self.client(token_file) as client, contextlib.suppress(Unreachable):
             response = client.send("GET", target, timeout_s=PROBE_TIMEOUT_S)

@@ -318,6 +318,7 @@ def test_client_needs_no_unix_or_server_module_and_deregisters_at_exit(server: A
             "security.client_tls",
             "security.pem_files",
             "system",
+            "system.host",
             "system.syscalls",
             "system.user_files",
         )

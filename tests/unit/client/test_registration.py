@@ -11,6 +11,7 @@ import pytest
 
 from discovery.client.http import Response, Unreachable
 from discovery.client.registration import KeepAlive, Registration
+from discovery.system import host
 from harness.waiting import eventually
 
 PATH = "/api/v1/namespaces/default/services/web/instances/web-0"
@@ -314,3 +315,26 @@ def test_phase_follows_the_responses() -> None:
     state = registration(FakeClient(None, CREATED, TAKEN, GONE, CREATED, NO_LEADER, RENEWED))
     phases = [(state.step(), state.phase)[1] for _ in range(7)]
     assert phases == ["retrying", "registered", "superseded", "registering", "registered", "retrying", "registered"]
+
+
+def created_at(address: str) -> tuple[int, object]:
+    return 201, {**CREATED[1], "addresses": [address]}
+
+
+@pytest.mark.parametrize(
+    ("body", "own", "follows"),
+    [({}, "10.0.0.7", True), ({"addresses": ["10.0.0.7"]}, "10.0.0.7", False), ({}, "172.17.0.2", False)],
+    ids=["chosen by the server", "given", "behind NAT"],
+)
+def test_registers_again_until_it_has_an_address_of_the_host(monkeypatch, body, own, follows) -> None:
+    addresses = {own}
+    monkeypatch.setattr(host, "has_address", addresses.__contains__)
+    client = FakeClient(created_at("10.0.0.7"), RENEWED)
+    state = Registration(client, PATH, body, TTL_S, print)
+    state.step(), state.step()
+    addresses.symmetric_difference_update({own, "10.0.1.7"})
+    if follows:  # the agent advertises the old address at first
+        client.responses = deque([RENEWED, created_at("10.0.0.7"), RENEWED, created_at("10.0.1.7"), RENEWED])
+    delays = [state.step() for _ in range(6)]
+    assert delays == ([0, 3, 0, 3, 3, 3] if follows else [3] * 6)
+    assert client.requests.count(("PUT", "?lease=00aa")) == 2 * follows
