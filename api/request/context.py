@@ -44,7 +44,7 @@ from discovery.command import (
 )
 from discovery.core import acl, actors, consul_names, feature_levels, sites
 from discovery.core.acl import Access, AccessTarget, Permission
-from discovery.core.agents import AgentInfo, Caller, read_settings
+from discovery.core.agents import AgentInfo, Caller, is_loopback, read_settings
 from discovery.errors import Forbidden, RegistryError, Unauthorized
 from discovery.lease.heartbeats import Beat, HeartbeatResult, Records
 from discovery.lease.leadership import Consensus
@@ -426,10 +426,10 @@ class Call:
 
     @property
     def actor(self) -> str:
-        """The client's address, token name and edge. A local client of an edge has the address of that edge."""
+        """The client's address, token name and edge. A local client has the address of its host."""
         forwarded, peer = self.forwarded, self.request.remote or ""
         if forwarded is None:
-            return actors.request_actor(peer, self.access.name)
+            return actors.request_actor(self.app.agent.address if is_loopback(peer) else peer, self.access.name)
         edge = peer if forwarded.agent == self.app.agent.name else forwarded.agent
         address = forwarded.origin or forwarded.address
         names_edge = edge != address and self.registry.level >= feature_levels.AUDIT

@@ -14,6 +14,8 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from discovery.model import is_label
+
 TSIG_PREFIX: Final = "dns:"
 _VIA: Final = " via "
 
@@ -32,8 +34,8 @@ class Origin(NamedTuple):
 
 
 def request_actor(address: str, token: str, edge: str = "") -> str:
-    """Return the actor of an HTTP request."""
-    actor = f"{address} {token}" if token else address
+    """Return the actor of an HTTP request. A host name that could be taken for a node's ID gets a final dot."""
+    actor = f"{address} {token}" if token else address + "." * is_label(address)
     return f"{actor}{_VIA}{edge}" if edge else actor
 
 

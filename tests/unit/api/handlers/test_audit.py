@@ -7,6 +7,7 @@ import json
 import logging
 
 import pytest
+from msgspec.structs import replace
 
 from discovery import limits
 from discovery.command import Delete, Put, PutToken
@@ -141,3 +142,12 @@ async def test_command_says_why_records_may_be_missing(registry, client, monkeyp
 @pytest.mark.parametrize("arguments", [("--since", "1h", "--until", "2h"), ("--actor", "")])
 def test_command_refuses_filters_that_would_mislead(arguments):
     assert arguments[-2] in run_cli("audit", *arguments, "--server", "127.0.0.1:1", code=2).stderr
+
+
+@pytest.mark.parametrize(("address", "shown"), [("10.0.0.2", "10.0.0.2"), ("n1", "n1.")])
+async def test_loopback_client_of_a_node_has_the_address_of_its_host(client, address, shown):
+    client.server.app.agent = replace(client.server.app.agent, address=address)
+    await client.request("PUT", "/v1/kv/a", b"1")
+    assert [(record["actor"], record["address"]) for record in await records(client, f"actor={shown}")] == [
+        (None, shown)
+    ]
