@@ -43,9 +43,10 @@ def join(host, member, *options):
 
 
 def move(host, address):
-    """Give a machine another address."""
+    """Give a machine another address, and announce it so that the neighbors forget its previous owner."""
     host.output(
-        f"ip address flush dev eth0 && ip address add {address}/24 dev eth0 && ip route add default via {NETWORK}.254"
+        "echo 1 > /proc/sys/net/ipv4/conf/eth0/arp_notify && ip link set eth0 down && ip address flush dev eth0 && "
+        f"ip address add {address}/24 dev eth0 && ip link set eth0 up && ip route add default via {NETWORK}.254"
     )
     host.address = address
 
