@@ -186,13 +186,13 @@ def plan_registration(service: str, namespace: str, options: RegisterOptions) ->
     )
 
 
-def _group_item(namespace: str, spec: InstanceSpec) -> bulk.Item:
+def _group_item(namespace: str, spec: InstanceSpec) -> tuple[bulk.Item, Sequence[int]]:
     if unknown := spec.keys() - _InstanceOptions.__optional_keys__ - {"service"}:
         raise errors.InvalidArgument(f"an item of register_many() has the unexpected key {min(unknown)!r}")
     options = cast(RegisterOptions, {name: value for name, value in spec.items() if name != "service"})
     plan = plan_registration(spec.get("service", ""), namespace, options)
     key = plan.key[0].lower(), plan.key[1].lower(), plan.id  # as a heartbeat response spells it
-    return bulk.Item(key, plan.body if plan.status is None else {**plan.body, "status": plan.status})
+    return bulk.Item(key, plan.body if plan.status is None else {**plan.body, "status": plan.status}), plan.ports
 
 
 class BaseClient:
@@ -260,13 +260,17 @@ class BaseClient:
 
     def _group_state(self, specs: Iterable[InstanceSpec], ttl: Duration) -> GroupState:
         items: dict[tuple[str, str, str], bulk.Item] = {}
+        ports: set[int] = set()
         for spec in specs:
-            item = _group_item(self.namespace, spec)
+            item, numbers = _group_item(self.namespace, spec)
+            ports.update(numbers)
             if items.setdefault(item.key, item) is not item:
                 raise errors.InvalidArgument(f"instance {'/'.join(item.key)} is given twice; give each item its own id")
         if len(items) > limits.LEASE_ATTACHMENTS_MAX:
             raise errors.InvalidArgument(f"register_many() takes at most {limits.LEASE_ATTACHMENTS_MAX} instances")
-        return GroupState(self._operations, list(items.values()), seconds("ttl", ttl))
+        identity = [(key, items[key].body.get("addresses"), items[key].body.get("ports")) for key in sorted(items)]
+        workers = WorkerFile([self._cluster_name, identity], ports)
+        return GroupState(self._operations, list(items.values()), seconds("ttl", ttl), workers)
 
     def _lock_state(self, name: str, ttl_s: float) -> LockState:
         return LockState(self._operations, name, ttl_s, f"{socket.gethostname()} pid {os.getpid()}")

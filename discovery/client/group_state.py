@@ -2,13 +2,16 @@
 
 One batch of heartbeats renews them, and revoking the lease deregisters them. An instance that a heartbeat finds missing
 is registered again. One that another lease holds is left alone until that holder is gone.
+
+Worker processes with the same items share the lease. They take turns to replace it, and the last one revokes it.
 """
 
 from __future__ import annotations
 
-import dataclasses
+import contextlib
 import json
 import logging
+import math
 from collections.abc import Sequence
 from typing import Final
 
@@ -19,6 +22,7 @@ from discovery.client.problem import format_problem
 from discovery.client.protocol import Operation, Request, Response, Sleep, Unreachable, path
 from discovery.client.registration_state import LEAVE_TIMEOUT_S
 from discovery.client.renewal import Renewal
+from discovery.client.worker_state import TURN_RETRY_S, Record, Workers, leave_as_last
 
 logger: Final = logging.getLogger("discovery.client")
 
@@ -33,11 +37,12 @@ class GroupState(Renewal):
         error: the reason why the last step failed, or an empty string.
     """
 
-    def __init__(self, operations: Operations, items: Sequence[bulk.Item], ttl_s: float) -> None:
+    def __init__(self, operations: Operations, items: Sequence[bulk.Item], ttl_s: float, workers: Workers) -> None:
         super().__init__(ttl_s)
         self.results: list[Instance | errors.DiscoveryError] = []
         self.error = ""
         self._operations = operations
+        self._workers = workers
         self._items = list(items)
         self._holders: dict[tuple[str, str, str], str] = {}  # the lease with which each instance was last registered
         self._leaving = False
@@ -48,7 +53,7 @@ class GroupState(Renewal):
 
     def register_first(self) -> Operation[None]:
         """Register every item, and drop those that are refused. Raises RequestRejected, Unavailable."""
-        responses = yield from self._register(self._items)
+        responses = yield from self._register(self._items, self._operations.timeout_s)
         if not self.lease:
             raise errors.Unavailable("the lease expired during the registration; use a longer ttl")
         self.results = [self._result(response) for response in responses]
@@ -64,6 +69,11 @@ class GroupState(Renewal):
 
     def keep(self) -> Operation[None]:
         """Keep the instances registered until :meth:`leave` is called, then deregister them."""
+        with contextlib.closing(self._workers):
+            yield from self._renew_until_left()
+            yield from self.remove()
+
+    def _renew_until_left(self) -> Operation[None]:
         while not self._leaving:
             if (now := self._operations.clock()) < self.due_at:
                 yield Sleep(self.due_at - now)
@@ -76,19 +86,28 @@ class GroupState(Renewal):
                 logger.warning("registration of %d instances: %s", len(self._items), error)
             self.error = error
             self.schedule(now, ok=not error)
-        yield from self.remove()
 
     def remove(self) -> Operation[None]:
-        """Revoke the lease. If no server responds, it expires."""
-        lease, self.lease = self.lease, None
+        """Revoke the lease if this is the last worker. If no server responds, it expires."""
+        is_last = False
         try:
-            if lease:
+            is_last = yield from leave_as_last(self._workers)
+            if is_last and (lease := self._workers.read().lease or self.lease):
                 yield Request("DELETE", path("leases", lease), timeout_s=LEAVE_TIMEOUT_S)
         except Unreachable as error:
             logger.warning("cannot deregister %d instances, which will expire: %s", len(self._items), error)
+        finally:  # a server's next worker needs the record to keep an operator's drain
+            self.lease = None
+            self._workers.close(remove=is_last and not self._workers.server)
+
+    def _follow_workers(self) -> None:
+        """Take the lease that another worker has obtained."""
+        if (lease := self._workers.read().lease) not in (None, self.lease, self.lost_lease):
+            self.lease, self.due_at = lease, -math.inf
 
     def _heartbeat(self) -> Operation[str]:
         """Renew the instances and register the missing ones. Return why that failed, or an empty string."""
+        self._follow_workers()
         beats = [[*item.key, self.lease or self._holders[item.key]] for item in self._items]
         body = json.dumps({"instances": beats}).encode()
         response = yield Request("POST", path("heartbeats"), body, timeout_s=self.timeout_s)
@@ -96,19 +115,39 @@ class GroupState(Renewal):
             return format_problem(response)
         with errors.parsing(response):
             missing = {tuple(key) for key in response.json()["missing"]}
-        if not missing:
+        if self.lease:
+            self._holders |= dict.fromkeys(self._holders.keys() - missing, self.lease)
+        if not missing and self._workers.is_intact():
             return ""
-        # Name the lost lease, so that the server keeps a status that an operator set.
-        lost = (item for item in self._items if item.key in missing)
-        responses = yield from self._register([dataclasses.replace(i, lease=self._holders[i.key]) for i in lost])
+        responses = yield from self._register([item for item in self._items if item.key in missing], self.timeout_s)
         return next((format_problem(response) for response in responses if not response.ok), "")
 
-    def _register(self, items: Sequence[bulk.Item]) -> Operation[list[Response]]:
-        """Attach the items to the lease, or to a new one if it has ended."""
-        yield from self._renew_if_due()
-        lease = self.lease or (yield from self._grant())
-        attached = [dataclasses.replace(item, body={**item.body, "lease": lease}) for item in items]
-        responses = yield from bulk.register(attached, self._send)
+    def _register(self, items: Sequence[bulk.Item], wait_s: float) -> Operation[list[Response]]:
+        """Attach the items to the workers' lease, or to a new one if it has ended. Wait ``wait_s`` for the turn."""
+        deadline = self._operations.clock() + wait_s
+        while not self._workers.begin_turn():
+            if self._operations.clock() >= deadline:
+                raise errors.Unavailable("another worker is still registering or deregistering the instances")
+            yield Sleep(TURN_RETRY_S)
+        try:
+            self._follow_workers()
+            previous = self.lease or self.lost_lease
+            yield from self._renew_if_due()
+            is_joining = self.lease is not None and not self.results
+            lease = self.lease or (yield from self._grant())
+            self._workers.write(Record(lease))
+            if is_joining:  # this changes nothing, so the other workers need not wait
+                self._workers.end_turn()
+            attached = []
+            for item in items:  # name the last lease, so that the server keeps a status that an operator set
+                body = {name: value for name, value in item.body.items() if not (is_joining and name == "status")}
+                attached.append(bulk.Item(item.key, body | {"lease": lease}, self._holders.get(item.key, previous)))
+            return (yield from self._attach(attached, lease))
+        finally:
+            self._workers.end_turn()
+
+    def _attach(self, items: Sequence[bulk.Item], lease: str) -> Operation[list[Response]]:
+        responses = yield from bulk.register(items, self._send)
         self._holders |= {item.key: lease for item, response in zip(items, responses, strict=True) if response.ok}
         if any(response.status == 404 for response in responses):
             self.lose()

@@ -54,6 +54,16 @@ class Workers(Protocol):
     def close(self, *, remove: bool = False) -> None: ...
 
 
+def leave_as_last(workers: Workers) -> Operation[bool]:
+    """Leave the workers, and return whether none is left or expected."""
+    is_last = workers.leave()
+    if is_last and workers.expects_successor():
+        yield Sleep(0)  # uses up the wake-up that came with the request to leave
+        yield Sleep(STOP_DELAY_S)
+        is_last = not workers.expects_successor()
+    return is_last
+
+
 class WorkerState(RegistrationState):
     """One worker's part in a registration."""
 
@@ -149,12 +159,8 @@ class WorkerState(RegistrationState):
             self.workers.end_turn()
 
     def _is_last(self) -> Operation[bool]:
-        """Leave the workers, and return whether none is left or expected. If so, take over their lease."""
-        is_last = self.workers.leave()
-        if is_last and self.workers.expects_successor():
-            yield Sleep(0)  # uses up the wake-up of leave()
-            yield Sleep(STOP_DELAY_S)
-            is_last = not self.workers.expects_successor()
+        """Leave the workers, and return whether this was the last one. If so, take over their lease."""
+        is_last = yield from leave_as_last(self.workers)
         self.lease = (self.workers.read().lease or self.lease) if is_last else None
         return is_last
 

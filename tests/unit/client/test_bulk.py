@@ -15,6 +15,7 @@ from discovery.client.group_state import GroupState
 from discovery.client.operations import Operations
 from discovery.client.protocol import Request, Response, Sleep, Unreachable
 from discovery.client.runner import drive
+from discovery.client.worker_file import WorkerFile
 
 
 @pytest.mark.parametrize(
@@ -68,7 +69,7 @@ def test_lost_instance_over_a_quota_does_not_delay_the_heartbeats() -> None:
     now, heartbeats, key = [0.0], [], ("default", "web", "a")
     view = dict.fromkeys(("namespace", "service", "id", "addresses", "ports", "status", "tags", "meta"), "")
     view |= {"id": "a1", "weight": 1, "priority": 0}  # also serves as the lease
-    state = GroupState(Operations(lambda: now[0], timeout_s=10), [bulk.Item(key, {})], ttl_s=3)
+    state = GroupState(Operations(lambda: now[0], timeout_s=10), [bulk.Item(key, {})], 3, WorkerFile(key))
 
     def perform(step: Request | Sleep) -> Response | None:
         if isinstance(step, Sleep):

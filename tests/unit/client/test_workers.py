@@ -13,7 +13,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from discovery.client import worker_file, worker_server
+from discovery.client import bulk, worker_file, worker_server
+from discovery.client.group_state import GroupState
+from discovery.client.operations import Operations
 from discovery.client.protocol import Request, instance_path
 from discovery.client.worker_file import WorkerFile
 from discovery.client.worker_state import WorkerState
@@ -281,3 +283,44 @@ def test_worker_without_a_usable_file_registers_alone_and_warns(host: Server, ob
     host.stop(worker)
     host.run(0.1)
     assert host.status is None
+
+
+class GroupWorker:
+    """A worker that calls ``register_many``."""
+
+    def __init__(self, server: Server) -> None:
+        items = [bulk.Item(("default", "web", id), {"addresses": ["10.0.0.7"], "status": "ready"}) for id in "ab"]
+        self.state = GroupState(Operations(lambda: server.registry.now, 10), items, TTL_S, WorkerFile("group"))
+        self.operation = self.run()
+        self.wake_at, self.request, self.response, self.is_stopping = 0.0, None, None, False
+        server.workers.append(self)
+
+    def run(self):
+        yield from self.state.register_first()
+        yield from self.state.keep()
+
+
+@pytest.mark.parametrize("host", range(scaled(3, 100)), indirect=True)
+@pytest.mark.parametrize("status", ["ready", "draining"])
+def test_workers_share_a_group(host: Server, status: str) -> None:
+    for _ in range(3):
+        GroupWorker(host)
+    host.run(1)
+    assert len(host.registry.deadlines) == 1
+    host.operator_sets(status)
+    host.registry.revoke(*host.registry.deadlines)
+    host.run(TTL_S)
+    assert (host.status, len(host.registry.deadlines)) == (status, 1)
+    host.statuses.clear()
+    for _ in range(6):
+        host.random.choice([host.stop, host.kill])(host.random.choice(host.workers))
+        GroupWorker(host)
+        host.run(host.random.choice([0.5, 2 * TTL_S]))
+    assert (host.status, host.statuses - {status}) == (status, set())
+    for worker in list(host.workers):
+        host.stop(worker)
+    host.run(0.1)
+    assert (host.status, host.registry.deadlines) == (None, {})
+    GroupWorker(host)
+    host.run(0.1)
+    assert host.status == status
