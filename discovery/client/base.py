@@ -270,7 +270,7 @@ class BaseClient:
             raise errors.InvalidArgument(f"register_many() takes at most {limits.LEASE_ATTACHMENTS_MAX} instances")
         identity = [(key, items[key].body.get("addresses"), items[key].body.get("ports")) for key in sorted(items)]
         workers = WorkerFile([self._cluster_name, identity], ports)
-        return GroupState(self._operations, list(items.values()), seconds("ttl", ttl), workers)
+        return GroupState(self._operations, list(items.values()), seconds("ttl", ttl), workers, host.has_address)
 
     def _lock_state(self, name: str, ttl_s: float) -> LockState:
         return LockState(self._operations, name, ttl_s, f"{socket.gethostname()} pid {os.getpid()}")

@@ -1,7 +1,8 @@
 """The logic that keeps many instances registered under one lease. Free of I/O.
 
 One batch of heartbeats renews them, and revoking the lease deregisters them. An instance that a heartbeat finds missing
-is registered again. One that another lease holds is left alone until that holder is gone.
+is registered again, as is one whose address the host has lost. One that another lease holds is left alone until that
+holder is gone.
 
 Worker processes with the same items share the lease. They take turns to replace it, and the last one revokes it.
 """
@@ -12,7 +13,7 @@ import contextlib
 import json
 import logging
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Final
 
 from discovery.client import bulk, errors
@@ -21,7 +22,7 @@ from discovery.client.operations import Operations
 from discovery.client.problem import format_problem
 from discovery.client.protocol import Operation, Request, Response, Sleep, Unreachable, path
 from discovery.client.registration_state import LEAVE_TIMEOUT_S
-from discovery.client.renewal import Renewal
+from discovery.client.renewal import ChosenAddresses, Renewal
 from discovery.client.worker_state import TURN_RETRY_S, Record, Workers, leave_as_last
 
 logger: Final = logging.getLogger("discovery.client")
@@ -37,7 +38,10 @@ class GroupState(Renewal):
         error: the reason why the last step failed, or an empty string.
     """
 
-    def __init__(self, operations: Operations, items: Sequence[bulk.Item], ttl_s: float, workers: Workers) -> None:
+    def __init__(
+        self, operations: Operations, items: Sequence[bulk.Item], ttl_s: float, workers: Workers,
+        has_address: Callable[[str], bool] = lambda _: False,
+    ) -> None:  # fmt: skip
         super().__init__(ttl_s)
         self.results: list[Instance | errors.DiscoveryError] = []
         self.error = ""
@@ -45,6 +49,7 @@ class GroupState(Renewal):
         self._workers = workers
         self._items = list(items)
         self._holders: dict[tuple[str, str, str], str] = {}  # the lease with which each instance was last registered
+        self._chosen = ChosenAddresses(has_address)
         self._leaving = False
 
     def leave(self) -> None:
@@ -106,7 +111,7 @@ class GroupState(Renewal):
             self.lease, self.due_at = lease, -math.inf
 
     def _heartbeat(self) -> Operation[str]:
-        """Renew the instances and register the missing ones. Return why that failed, or an empty string."""
+        """Renew the instances and register the missing and moved ones. Return why that failed, if it did."""
         self._follow_workers()
         beats = [[*item.key, self.lease or self._holders[item.key]] for item in self._items]
         body = json.dumps({"instances": beats}).encode()
@@ -115,15 +120,24 @@ class GroupState(Renewal):
             return format_problem(response)
         with errors.parsing(response):
             missing = {tuple(key) for key in response.json()["missing"]}
+            taken = {tuple(key) for key in response.json().get("conflict", ())}
+        moved = self._chosen.lost().keys() - missing - taken
         if self.lease:
             self._holders |= dict.fromkeys(self._holders.keys() - missing, self.lease)
-        if not missing and self._workers.is_intact():
+        if not missing and not moved and self._workers.is_intact():
             return ""
-        responses = yield from self._register([item for item in self._items if item.key in missing], self.timeout_s)
+        items = [item for item in self._items if item.key in missing or item.key in moved]
+        responses = yield from self._register(items, self.timeout_s, moved)
         return next((format_problem(response) for response in responses if not response.ok), "")
 
-    def _register(self, items: Sequence[bulk.Item], wait_s: float) -> Operation[list[Response]]:
-        """Attach the items to the workers' lease, or to a new one if it has ended. Wait ``wait_s`` for the turn."""
+    def _register(
+        self, items: Sequence[bulk.Item], wait_s: float, existing: Container[object] = ()
+    ) -> Operation[list[Response]]:
+        """Attach the items to the workers' lease, or to a new one if it has ended. Wait ``wait_s`` for the turn.
+
+        Args:
+            existing: the keys of the items that are still registered, and so keep their status.
+        """
         deadline = self._operations.clock() + wait_s
         while not self._workers.begin_turn():
             if self._operations.clock() >= deadline:
@@ -140,7 +154,8 @@ class GroupState(Renewal):
                 self._workers.end_turn()
             attached = []
             for item in items:  # name the last lease, so that the server keeps a status that an operator set
-                body = {name: value for name, value in item.body.items() if not (is_joining and name == "status")}
+                keeps_status = is_joining or (item.key in existing and lease == previous)
+                body = {name: value for name, value in item.body.items() if not (keeps_status and name == "status")}
                 attached.append(bulk.Item(item.key, body | {"lease": lease}, self._holders.get(item.key, previous)))
             return (yield from self._attach(attached, lease))
         finally:
@@ -148,7 +163,11 @@ class GroupState(Renewal):
 
     def _attach(self, items: Sequence[bulk.Item], lease: str) -> Operation[list[Response]]:
         responses = yield from bulk.register(items, self._send)
-        self._holders |= {item.key: lease for item, response in zip(items, responses, strict=True) if response.ok}
+        for item, response in zip(items, responses, strict=True):
+            if response.ok:
+                self._holders[item.key] = lease
+                with errors.parsing(response):
+                    self._chosen.record(item.key, item.body, response)
         if any(response.status == 404 for response in responses):
             self.lose()
         return responses

@@ -29,7 +29,7 @@ from discovery.client.protocol import (
     new_idempotency_key,
     with_query,
 )
-from discovery.client.renewal import Renewal
+from discovery.client.renewal import ChosenAddresses, Renewal
 
 Phase: TypeAlias = Literal["registering", "registered", "retrying", "superseded", "closed"]
 
@@ -55,8 +55,7 @@ class RegistrationState(Renewal):
         ttl_s: the requested TTL, or ``None`` for the default of the service or the registry.
         log: receives a message for each change of state.
         only_new: wait for an existing registration with this id to end, instead of replacing it.
-        has_address: tells whether this host has an address. If it loses one that the server chose for the instance,
-            the instance is registered again, so that the server chooses another.
+        has_address: tells whether this host has an address; see :class:`ChosenAddresses`.
 
     Attributes:
         phase: the result of the last step.
@@ -71,8 +70,7 @@ class RegistrationState(Renewal):
         self.path = path
         self._body = dict(body if ttl_s is None else {**body, "ttl": ttl_s})
         self._log = log
-        self._has_address = has_address
-        self._host_address = ""  # the address that the server chose, if this host had it then
+        self._chosen = ChosenAddresses(has_address)
         self._last_message = ""
         self._condition = {"if_revision": 0} if only_new else {}
         self._attempt_key = ""  # reused while the outcome is unknown, so that a retry does not conflict with itself
@@ -159,8 +157,8 @@ class RegistrationState(Renewal):
     def _heartbeat(self) -> Operation[float]:
         response: Response = yield self._request("PUT", "/heartbeat", timeout_s=self.timeout_s)
         delay_s = self._on_renew_response(response)
-        if response.ok and self._host_address and not self._leaving and not self._has_address(self._host_address):
-            self._log_once(f"this host no longer has the address {self._host_address}; registering again")
+        if response.ok and not self._leaving and (address := self._chosen.lost().get(self.path)):
+            self._log_once(f"this host no longer has the address {address}; registering again")
             self.lose()
             return 0.0
         return delay_s
@@ -219,9 +217,7 @@ class RegistrationState(Renewal):
         if not response.ok:
             return self._on_error_response("cannot register", response)
         self.hold(response.json()["lease"])
-        chosen = "" if self._body.get("addresses") else next(iter(response.json().get("addresses", ())), "")
-        if chosen != self._host_address:
-            self._host_address = chosen if chosen and self._has_address(chosen) else ""
+        self._chosen.record(self.path, self._body, response)
         self.phase, self.error, self._registered = "registered", "", response
         self._log_once(f"registered as {self.path.rsplit('/', 1)[1]} via {response.server}, lease {self.lease}")
         if (status := response.json().get("status")) in (DRAINING, "maintenance"):

@@ -3,13 +3,37 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from discovery.client.protocol import HEARTBEATS_PER_TTL, Response, retry_delay_s
 
 TIMEOUT_S_MIN: Final = 0.25
 TIMEOUT_S_MAX: Final = 5.0
+
+
+class ChosenAddresses:
+    """The addresses of this host that the server chose for instances. Each instance has a key.
+
+    If the host loses one, the instance must be registered again, so that the server chooses another.
+    """
+
+    def __init__(self, has_address: Callable[[str], bool]) -> None:
+        self._has_address = has_address
+        self._addresses: dict[object, str] = {}
+
+    def record(self, key: object, body: Mapping[str, object], response: Response) -> None:
+        """Note the address in a successful registration. One that the host never had, as behind NAT, is ignored."""
+        chosen = "" if body.get("addresses") else next(iter(response.json().get("addresses", ())), "")
+        if chosen != self._addresses.get(key):
+            self._addresses.pop(key, None)
+            if chosen and self._has_address(chosen):
+                self._addresses[key] = chosen
+
+    def lost(self) -> dict[object, str]:
+        """Return the addresses that the host no longer has, by key."""
+        gone = {address for address in set(self._addresses.values()) if not self._has_address(address)}
+        return {key: address for key, address in self._addresses.items() if address in gone}
 
 
 class Renewal:

@@ -88,3 +88,33 @@ def test_lost_instance_over_a_quota_does_not_delay_the_heartbeats() -> None:
     drive(state.keep(), perform)
     assert "quota exceeded" in state.error
     assert max(later - earlier for earlier, later in itertools.pairwise(heartbeats)) < 1.1
+
+
+def test_only_own_instances_follow_a_chosen_address_and_keep_their_status() -> None:
+    now, sent = [0.0], []
+    bodies = {"chosen": {"status": "ready"}, "given": {"addresses": ["10.0.0.7"]}, "taken": {}}
+    items = [bulk.Item(("default", "web", id), body) for id, body in bodies.items()]
+
+    def has_address(address: str) -> bool:
+        return address == ("10.0.0.7" if now[0] < 1.5 else "10.0.1.7")
+
+    def perform(step: Request | Sleep) -> Response | None:
+        if isinstance(step, Sleep):
+            now[0] += step.seconds
+            return state.leave() if now[0] > 6 else None
+        view = dict.fromkeys(("namespace", "service", "ports", "status", "tags", "meta"), "")
+        advertised = "10.0.0.7" if now[0] < 2.5 else "10.0.1.7"  # the agent learns the address later than the host
+        view |= {"id": "a1", "weight": 1, "priority": 0, "addresses": [advertised]}  # also serves as the lease
+        if step.path.endswith("/heartbeats"):
+            view = {"missing": [], "conflict": [items[2].key]}
+        elif step.path == bulk.PATH:
+            assert now[0] == 0
+            view = {"results": [{"status": 201, "instance": view}] * 3}
+        elif "/instances/" in step.path:
+            sent.append((now[0], step.path.rsplit("/", 1)[1], json.loads(step.body)))
+        return Response(200, {}, json.dumps(view).encode(), "s")
+
+    state = GroupState(Operations(lambda: now[0], timeout_s=10), items, 3, WorkerFile("moved"), has_address)
+    drive(state.register_first(), perform)
+    drive(state.keep(), perform)
+    assert sent == [(at, "chosen?lease=a1", {"lease": "a1"}) for at in (2, 3)]
