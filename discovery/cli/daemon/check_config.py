@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shlex
 import sys
 import time
 from collections.abc import Iterator
@@ -15,6 +16,7 @@ import msgspec
 
 from discovery.cli.common import output
 from discovery.cli.common.command import Command
+from discovery.cli.daemon.health_target import installed_config
 from discovery.cli.daemon.serve import OPTION_SECTIONS, serve
 from discovery.config.loader import load_with_errors
 from discovery.config.schema import OPTIONS, Config, RawConfig, value_of
@@ -36,6 +38,8 @@ def _check_config(as_json: bool, config: Path | None, **flags: Any) -> None:
     effective, raw = load_with_errors(config, os.environ, flags)
     errors = [error.detail for error in raw.errors] + [*_data_dir_errors(effective), *_backup_errors(effective)]
     notes = [*raw.warnings, *_certificate_warnings(effective)]
+    if not (config or os.environ.get("DISCOVERY_CONFIG", "").strip()) and (installed := installed_config()):
+        notes.append(f"{installed} was not read; to check it, add --config {shlex.quote(str(installed))}")
     if effective.services_dir:
         file_errors, file_notes = _check_service_files(effective)
         errors += file_errors

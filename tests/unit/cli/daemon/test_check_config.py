@@ -94,3 +94,14 @@ def test_misspelled_variable_is_a_note_but_kubernetes_variables_are_not() -> Non
     assert notes == [
         "DISCOVERY_DNS_WORKER is not a known variable and is ignored (did you mean DISCOVERY_DNS_WORKERS?)"
     ]
+
+
+def test_check_config_names_the_file_of_init_that_serve_would_not_read(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("os.geteuid", lambda: 1000)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    before, file = json_report(), tmp_path / "discovery/discovery.toml"
+    file.parent.mkdir()
+    file.write_text("[dns]\nttl = 3\n")
+    note = f"{file} was not read; to check it, add --config {file}"
+    assert json_report() == before | {"notes": [*before["notes"], note]}
+    assert note not in json_report("--config", str(file))["notes"] + json_report(DISCOVERY_CONFIG=str(file))["notes"]
