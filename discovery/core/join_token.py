@@ -10,7 +10,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Final, Literal
 
 import msgspec
@@ -112,6 +112,11 @@ def roles(rules: Iterable[str]) -> frozenset[Role]:
     """Return the roles in which a cluster token with these rules may join. Wildcards and ``register`` allow none."""
     present = set(rules)
     return frozenset(role for role, rule in RULES.items() if rule in present or "operate" in present)
+
+
+def is_join_token(rules: Collection[str]) -> bool:
+    """Return whether a cluster token with these rules allows joining and nothing else."""
+    return bool(rules) and set(rules) <= set(RULES.values())
 
 
 def fingerprint(pem: str) -> str:

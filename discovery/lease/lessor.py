@@ -22,7 +22,7 @@ comes up.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from typing import Final, Protocol
 
 import msgspec
@@ -123,8 +123,8 @@ class Lessor:
         self._checkpoint_wheel = TimingWheel()
         self._promoted = 0.0
         self.active = False
-        self.awaits_clients: Callable[[], bool] = lambda: False
-        """While this returns true, a lease that was not renewed since the promotion does not expire."""
+        self.awaited: Callable[[], Container[int]] = tuple
+        """Returns the leases that, for now, do not expire unless they were renewed since the promotion."""
         self.held: set[int] = set()
         self.checkpointed: set[int] = set()
         self.braked: set[int] = set()
@@ -305,13 +305,13 @@ class Lessor:
         slot_now = _slot_now(now)
         expired: list[ExpiredLease] = []
         moved: dict[int, list[int]] = {}
-        awaits_clients = self.awaits_clients()
+        awaited = self.awaited()
         while work_max > 0 and (ids := self._wheel.take(slot_now, work_max)):
             work_max -= len(ids)
             for id in ids:
                 clock = self._clocks[id]
                 slot = _slot(clock.deadline())
-                if slot <= slot_now and awaits_clients and clock.inherited:
+                if slot <= slot_now and clock.inherited and id in awaited:
                     slot = slot_now + SLOTS_PER_S
                 if slot <= slot_now:
                     clock.slot = _NO_SLOT

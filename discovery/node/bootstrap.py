@@ -18,21 +18,23 @@ import logging
 import os
 import secrets
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from discovery.command import Failure, Meta, Put, Stage, Switch, encode
-from discovery.core import feature_levels
-from discovery.core.agents import NEW_CLUSTER, SETTINGS_KEY
+from discovery.command import Command, DropToken, Failure, Meta, Put, Stage, Switch, encode
+from discovery.core import consul_names, feature_levels, host_tokens, join_token
+from discovery.core.agents import NEW_CLUSTER, SETTINGS_KEY, liveness_key
 from discovery.errors import ConfigError, CorruptData, NotApplied, NotFound, Overloaded, RegistryError, ServerError
 from discovery.node.agent import supports_agents
 from discovery.raft.node import Raft
+from discovery.registry import host_removal
 from discovery.registry.service import Registry
 from discovery.store import Store
 from discovery.store.snapshot import backup
+from discovery.store.tables import agent_records
 from discovery.system import backup_file
 
 logger: Final = logging.getLogger(__name__)
@@ -113,6 +115,24 @@ def verify(file: Path) -> backup.Header:
     return splitter.header
 
 
+def awaited_leases(store: Store) -> set[int]:
+    """Return the leases that wait for their clients after a rebuild: all but those of nodes and their hosts' instances.
+
+    The old nodes are lost, and the clients on a new node's host reach it at once.
+    """
+    leased = [record for record in store.all_instances() if record.lease]
+    nodes = {
+        key.removeprefix(consul_names.NODES)
+        for key, record in store.keys(consul_names.NODES)
+        if agent_records.role(record) == "node"
+    }
+    for host in {record.spec.agent for record in leased}:
+        if store.key(consul_names.NODES + host) is None and host_removal.is_revoked(store, host_tokens.of_node(host)):
+            nodes.add(host)  # the leader has already deleted its agent
+    liveness = {record.lease for node in nodes if (record := store.key(liveness_key(node))) is not None}
+    return store.lease_terms().keys() - liveness - {record.lease for record in leased if record.spec.agent in nodes}
+
+
 class Bootstrap:
     """One node's part in the bootstrap. Create it before Raft starts.
 
@@ -142,7 +162,8 @@ class Bootstrap:
         if self._file is not None:
             raft.announce_backup()
         self._is_rebuild = self._marker.exists() and (data_dir / REBUILT_FILE).exists()
-        registry.lead.lessor.awaits_clients = self._awaits_clients
+        self._awaited: dict[tuple[int, str], set[int]] = {}  # for the current term and history
+        registry.lead.lessor.awaited = self._awaited_leases
         raft.on_request(REQUEST, self._offer)
         registry.before_founding = self._prepare_empty_history
 
@@ -160,25 +181,41 @@ class Bootstrap:
         if self._header is None or not registry.store.restored:
             logger.warning("ignoring --restore %s: the cluster already has a state", self._file)
         if self._is_rebuild:
-            await self._record_rebuild()
+            await self._finish_rebuild()
         with contextlib.suppress(OSError):  # a leftover marker has no effect once there is a history
             self._marker.unlink()
 
-    async def _record_rebuild(self) -> None:
-        """Store the time of the rebuild, so that any later leader also waits for the clients."""
-        while self._is_rebuild:
+    async def _finish_rebuild(self) -> None:
+        """Revoke the backup's join tokens, and store the time, so that any later leader also waits for the clients.
+
+        The backup cannot tell which join tokens were revoked after it was taken.
+        """
+        for token in self._registry.store.tokens():
+            if join_token.is_join_token(token.rules) and self._registry.store.token(token.name) == token:
+                await self._write_until_decided(DropToken(token.name))
+        await self._write_until_decided(Put(REBUILT_KEY, b"%d" % time.time()))
+        self._is_rebuild = False
+
+    async def _write_until_decided(self, command: Command) -> None:
+        while True:
             try:
-                await self._registry.write(Put(REBUILT_KEY, b"%d" % time.time()), actor=self._registry.node_id)
+                await self._registry.write(command, actor=self._registry.node_id)
             except RegistryError as error:
                 if isinstance(error, ServerError) and not isinstance(error, Overloaded):  # a quota stays full
                     await asyncio.sleep(RETRY_S)
                     continue
-            self._is_rebuild = False
+            return
 
-    def _awaits_clients(self) -> bool:
-        record = self._registry.store.key(REBUILT_KEY)
+    def _awaited_leases(self) -> Container[int]:
+        store = self._registry.store
+        record = store.key(REBUILT_KEY)
         rebuilt_at = float(record.value) if record is not None and record.value.isdigit() else 0.0
-        return self._is_rebuild or abs(time.time() - rebuilt_at) < RECONNECT_S
+        if not self._is_rebuild and abs(time.time() - rebuilt_at) >= RECONNECT_S:
+            self._awaited.clear()
+            return ()
+        if (promotion := (self._registry.lead.term, store.history)) not in self._awaited:
+            self._awaited = {promotion: awaited_leases(store)}
+        return self._awaited[promotion]
 
     async def _attempt(self, file: Path) -> None:
         await self._registry.barrier()  # after a restart, the history may still be on its way from the log

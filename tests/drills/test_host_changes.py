@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from discovery.core import join_token
 from discovery.security import ca
 from harness.cluster.dns_query import query_dns
 from harness.cluster.hosts import DNS_PORT, NETWORK, in_namespace
@@ -154,6 +155,11 @@ def test_rebuilt_cluster_keeps_the_instances_of_clients_that_know_only_a_later_n
         w1.output(f"DISCOVERY_TOKEN={token} discovery run web --id a --ttl 10 -- sleep 900 >web.log 2>&1 &")
         name = "web.default.svc.corp.test"
         eventually(lambda: lookup(w1, name) == w1.address, 60, "the instance")
+        api = f'curl -fsS --cacert /etc/discovery/ca.pem -H "Authorization: Bearer {token}" https://127.0.0.1:8500'
+        n2.output(f"""{api}/v1/agent/service/register -X PUT -d '{{"Name": "consul-app"}}'""")
+        n1.output("discovery register native-app --ttl 20")
+        on_nodes = ("consul-app.default.svc.corp.test", "native-app.default.svc.corp.test")
+        eventually(lambda: [lookup(n2, each) for each in on_nodes] == [n2.address, n1.address], 60, "the services")
         n2.output("discovery certs save ca.saved && discovery snapshot save last.snapshot")
         for file in ("ca.saved", "last.snapshot"):
             shutil.copy(n2.folder / "home" / file, new1.folder / "home")
@@ -163,12 +169,17 @@ def test_rebuilt_cluster_keeps_the_instances_of_clients_that_know_only_a_later_n
 
         command = "discovery init --restore last.snapshot --ca ca.saved"
         new1.output(command)
+        own = join_token.decode(new1.output("discovery tokens join").split()[2]).name
         node_command = join_commands(new1.output(command))[0]
+        listed = {each["name"] for each in json.loads(new1.output("discovery tokens list --json"))["tokens"]}
+        assert listed - token_names(new1) == {"join-node-restore", "join-edge-restore", own}
         new3.output(f"{node_command} && discovery leader --to n3")
         deadline = time.monotonic() + 15  # longer than the TTL
         while time.monotonic() < deadline:
             assert lookup(w1, name) == lookup(new1, name) == w1.address
             time.sleep(0.1)
+        lost_addresses = {n1.address, n2.address}
+        eventually(lambda: lost_addresses.isdisjoint(lookup(new1, each) for each in on_nodes), 60, "their expiry")
         new2.output(f"ip address add {n2.address}/24 dev eth0; {node_command} --address {n2.address}")
         w1.output("ip neighbor flush all")
 
@@ -196,11 +207,12 @@ def test_instances_follow_the_address_of_their_host(tmp_path: Path) -> None:
         w1.output("discovery register fixed --ttl none")
         w1.start("discovery run job --ttl 3 -- sleep 600", "run.log")
         program = "import signal, discovery.client as c; r = c.Client().register('app', port=80, ttl=3); signal.pause()"
-        for _ in range(2):
-            w1.start(f'python -c "{program}"', "app.log")
+        many = program.replace("register('app', port=80,", "register_many([{'service': s} for s in 'ab'],")
+        for each in (program, many) * 2:
+            w1.start(f'python -c "{each}"', "app.log")
 
         def found() -> set[str]:
-            return {lookup(n1, f"{name}.default.svc.cluster.local") for name in ("job", "app")}
+            return {lookup(n1, f"{name}.default.svc.cluster.local") for name in ("job", "app", "a", "b")}
 
         eventually(lambda: found() == {w1.address}, 90, "the registrations")
         del w1.environment["DISCOVERY_TOKEN"]

@@ -48,7 +48,8 @@ Running the command again is harmless. It starts the node if necessary and print
 RESTORED: Final = """
 
 The backup is restored. Edges and clients reconnect once a node has an address that they know.
-Leases wait five minutes for them, so add the other nodes now. They may use the ids of the lost ones."""
+Leases wait five minutes for them, so add the other nodes now. They may use the ids of the lost ones.
+The join tokens of the backup, and those that this command printed before, are revoked."""
 SET_ADDRESS_EPILOG: Final = """\b
 Examples:
   discovery set-address 10.0.1.3
@@ -187,9 +188,10 @@ def init(**flags: Any) -> None:
         summary = _summary(daemon, daemon.write_profile())
         if settings.restore:
             summary += RESTORED
+        label = "restore" if settings.restore else ""
         with daemon.client() as client:
-            node = join_tokens.create(client, "node", join_tokens.DEFAULT_TTL_S)
-            edge = join_tokens.create(client, "edge", join_tokens.DEFAULT_TTL_S)
+            node = join_tokens.create(client, "node", join_tokens.DEFAULT_TTL_S, label)
+            edge = join_tokens.create(client, "edge", join_tokens.DEFAULT_TTL_S, label)
     click.echo(
         f"{summary}\n\nThe web UI is at {daemon.config.http.advertise}/ui\n"
         f"Let the browser trust {daemon.layout.client_ca}, and sign in with the token in {daemon.token_file}.\n\n"

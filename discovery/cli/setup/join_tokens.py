@@ -45,10 +45,12 @@ def login_command(cluster: JoinToken, secret: str, expires: str | None) -> str:
     return f"discovery login {join_token.encode(msgspec.structs.replace(cluster, secret=secret, expires=expires_s))}"
 
 
-def create(node: Client, role: Role, ttl_s: float) -> JoinToken:
-    """Create a join token. Raises Unreachable; exits if refused."""
-    cluster = invitation(node)
-    body = {"name": f"join-{role}-{secrets.token_hex(4)}", "allow": [join_token.RULES[role]], "ttl": ttl_s}
+def create(node: Client, role: Role, ttl_s: float, label: str = "") -> JoinToken:
+    """Create a join token. It replaces the role's token with the same label. Raises Unreachable; exits if refused."""
+    cluster, name = invitation(node), f"join-{role}-{label or secrets.token_hex(4)}"
+    if label:
+        node.write("DELETE", f"{API}tokens/{name}")
+    body = {"name": name, "allow": [join_token.RULES[role]], "ttl": ttl_s}
     expires = int(time.time() + ttl_s)
     not_applied = frozenset({HTTPStatus.SERVICE_UNAVAILABLE})
     response = node.send("POST", f"{API}tokens", json.dumps(body).encode(), failover_on=not_applied)

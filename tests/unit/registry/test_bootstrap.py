@@ -7,10 +7,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.command import Meta, Put, encode
-from discovery.core.agents import SETTINGS_KEY
+from discovery.command import Failure, Grant, Meta, Put, Register, encode
+from discovery.core.agents import SETTINGS_KEY, liveness_key
+from discovery.core.consul_names import NODES
+from discovery.core.feature_levels import LEVEL
+from discovery.core.host_tokens import TOMBSTONES
 from discovery.errors import ConfigError, NotApplied
-from discovery.node.bootstrap import Bootstrap, Offer, choose_source, verify
+from discovery.model import Instance
+from discovery.node.bootstrap import Bootstrap, Offer, awaited_leases, choose_source, verify
 from discovery.store import Store
 from discovery.store.snapshot import backup
 from harness.waiting import until
@@ -58,3 +62,18 @@ async def test_existing_history_does_not_get_new_settings(start_members, tmp_pat
     Bootstrap(node.registry, node.raft, tmp_path, "")
     await node.registry.before_founding()
     assert node.registry.store.key(SETTINGS_KEY) is None
+
+
+def test_leases_of_nodes_and_their_hosts_are_not_awaited():
+    commands = [Put(f"{TOMBSTONES}operator-removed", b"1")]
+    for lease, role in enumerate(["node", "edge"], 1):
+        commands += [Grant(lease, 9000), Put(liveness_key(role), b"", lease)]
+        commands.append(Put(NODES + role, msgspec.json.encode({"role": role})))
+    for lease, host in enumerate(["node", "removed", "edge", "unknown", ""], 3):
+        instance = Instance("default", "web", f"i{lease}", ("10.0.0.1",), host=host)
+        commands.append(Register(instance, False, 9000, True, 0, 0, lease))
+    store = Store()
+    for index, command in enumerate([*commands, Grant(8, 9000)], 1):
+        result = store.apply(encode(command), Meta(index, 1, 1, level=LEVEL)).result
+        assert not isinstance(result, Failure), result
+    assert awaited_leases(store) == {2, 5, 6, 7, 8}
