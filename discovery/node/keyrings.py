@@ -10,7 +10,7 @@ import abc
 import contextlib
 import os
 import secrets
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import ClassVar, Final
 
@@ -224,7 +224,7 @@ class CaKeyring(Keyring):
         return replace(journal, pending=((str(self._former_path), b"".join(former)), (tls.ca, cert)))
 
     def _reissue(self, key_path: str, cert_paths: Sequence[str], material: Material) -> Iterator[tuple[str, bytes]]:
-        """Yield the writes for one key. Its file holds the old and the new key while the certificates change."""
+        """Return the writes for one key and its certificates."""
         ca_key, ca_cert, link = material
         chains = [_certificates(path) for path in cert_paths]
         lifetime_s = str(self._config.tls.cert_lifetime).encode()
@@ -233,9 +233,7 @@ class CaKeyring(Keyring):
             path: b"".join([leaf, link, *chain[1:LINKS_MAX]])
             for path, leaf, chain in zip(cert_paths, leaves, chains, strict=True)
         }
-        yield key_path, _read(key_path) + key
-        yield from ((path, content) for path, content in files.items() if path != key_path)
-        yield key_path, files.get(key_path, b"") + key
+        return key_writes(key_path, key, files)
 
 
 class SecretKeyring(Keyring):
@@ -268,11 +266,7 @@ class SecretKeyring(Keyring):
             return replace(journal, previous=self.secrets()[0])
         if journal.rotation.phase == "drop":
             return journal
-        stored, marker = cluster_secret.stored_paths(self._config.data_dir)
-        writes = [(str(stored), journal.material[0] + b"\n")]
-        if configured := self._config.raft.secret_file:
-            writes.append((str(marker), identify(cluster_secret.read(configured)).encode()))
-        return replace(journal, pending=tuple(writes))
+        return replace(journal, pending=tuple(secret_writes(self._config, journal.material[0])))
 
     def finish(self) -> str:
         """Also update the configured file if this node may write it, so that it works with an empty data directory."""
@@ -288,6 +282,21 @@ class SecretKeyring(Keyring):
                 "give that secret to any node that you start with an empty data directory"
             )
         return super().finish() + note
+
+
+def key_writes(key_path: str, key: bytes, files: Mapping[str, bytes]) -> Iterator[tuple[str, bytes]]:
+    """Yield the writes that replace a key and its certificate files. The key's file holds both keys meanwhile."""
+    yield key_path, _read(key_path) + key
+    yield from ((path, content) for path, content in files.items() if path != key_path)
+    yield key_path, files.get(key_path, b"") + key
+
+
+def secret_writes(config: Config, secret: bytes) -> Iterator[tuple[str, bytes]]:
+    """Yield the writes that make a node use a secret in place of any configured one."""
+    stored, marker = cluster_secret.stored_paths(config.data_dir)
+    yield str(stored), secret + b"\n"
+    if config.raft.secret_file:
+        yield str(marker), identify(cluster_secret.read(config.raft.secret_file)).encode()
 
 
 def _read(path: str) -> bytes:

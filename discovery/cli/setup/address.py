@@ -33,8 +33,6 @@ from discovery.security import ca
 from discovery.system import host, user_files
 
 ATTEMPT_S: Final = 5.0
-RESTART_FILE: Final = "restart-pending"
-"""A file in the data directory that exists while the daemon may be running with the old address."""
 
 
 def move(
@@ -57,7 +55,7 @@ def move(
         moved = configuration.with_address(text, config, old, new, rafts)
     except ValueError as error:
         raise SetupError(f"{layout.config}: {error}", "add that line yourself, then run this command again") from error
-    pending = layout.data_dir / RESTART_FILE
+    pending = layout.restart_marker
     progress.label = "updating the configuration"
     if moved != text:
         _check_ports(config, old, new)

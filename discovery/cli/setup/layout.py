@@ -77,6 +77,11 @@ class Layout:
         return self.data_dir / "restore.snapshot"
 
     @property
+    def restart_marker(self) -> Path:
+        """The file that exists from a change of the daemon's files until its restart."""
+        return self.data_dir / "restart-pending"
+
+    @property
     def log(self) -> Path:
         return self.data_dir / "discovery.log"
 

@@ -21,7 +21,7 @@ from discovery.client.http import API, Client, Unreachable, path
 from discovery.client.problem import format_problem
 from discovery.client.servers import server_url
 from discovery.config.schema import Config
-from discovery.core import host_tokens
+from discovery.core import host_tokens, trust
 from discovery.core.join_token import JoinToken
 from discovery.security import client_tls
 from discovery.supervisor.sockets import dialable
@@ -46,7 +46,9 @@ class LocalDaemon:
         self.is_edge = bool(config.edge.follow)
         self.token_file = Path(config.edge.token_file) if self.is_edge else layout.operator_token
         self.url = f"{'https' if config.http.cert else 'http'}://{dialable(config.http.listen[-1])}"
-        self._context = remote.trusting(user_files.read_pem(layout.client_ca))
+        # the clients' file may have followed a rotation that a removed node has missed
+        files = filter(None, (str(layout.client_ca), config.tls.ca))
+        self._context = remote.trusting("\n".join(pem for file in files for pem in _certificates(file)))
 
     def client(self, token_file: Path | None = None) -> Client:
         """Return a client of this daemon. By default it uses the daemon's own token, which needs no quorum."""
@@ -125,8 +127,6 @@ class LocalDaemon:
 
         This repairs an edge whose CA file no longer verifies the nodes, as after a restore with another CA.
         """
-        if not self.is_edge:
-            return None
         own = msgspec.structs.replace(token, secret=client_tls.read_token(self.token_file, ""))
         pinned, server = remote.fetch_pinned_ca(token)
         try:
@@ -157,3 +157,7 @@ class LocalDaemon:
             servers = [server_url(self.url), *previous.servers]
         profile.write(file, profile.Profile(tuple(dict.fromkeys(servers)), self.layout.client_ca, self.token_file))
         return file
+
+
+def _certificates(file: str) -> list[str]:
+    return trust.certificates(user_files.read_pem(file))

@@ -7,7 +7,7 @@ import http.client
 import json
 import ssl
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 from typing import Final
 from urllib.parse import urlsplit
@@ -60,7 +60,15 @@ def fetch_pinned_ca(token: JoinToken) -> tuple[str, str]:
     )
 
 
-def _download_ca(server: str, context: ssl.SSLContext) -> str:
+def fetch_authorities(server: str, ca: str) -> str:
+    """Return the current and the former CA certificates of a server that ``ca`` vouches for. No secret is sent."""
+    try:
+        return _download_ca(server, trusting(ca), ("trusted", "former"))
+    except (InvalidInput, OSError, http.client.HTTPException, ValueError, KeyError, TypeError) as error:
+        raise SetupError(f"cannot read the CAs of {printable(server)}", "run this command again") from error
+
+
+def _download_ca(server: str, context: ssl.SSLContext, fields: Sequence[str] = ("trusted",)) -> str:
     """Read a bounded response from a server that may not be verified yet, and follow no redirect."""
     url = urlsplit(server)
     connection = http.client.HTTPSConnection(url.hostname or "", url.port, timeout=CA_TIMEOUT_S, context=context)
@@ -70,7 +78,7 @@ def _download_ca(server: str, context: ssl.SSLContext) -> str:
             body = json.loads(response.read(CA_BYTES_MAX))
     if response.status == HTTPStatus.CONFLICT:
         raise InvalidInput(str(body["detail"]))
-    return str(body["ca"]) + str(body.get("trusted", ""))
+    return str(body["ca"]) + "".join(str(body.get(field, "")) for field in fields)
 
 
 class Remote:
@@ -89,7 +97,15 @@ class Remote:
 
     def enroll(self, host: Host) -> Cluster:
         """Return the cluster's settings and this host's credentials. The membership does not change."""
-        body = {"id": host.id} if self._token.role == "edge" else _member(host.id, host.raft, host.url)
+        if self._token.role == "edge":
+            return self._enroll({"id": host.id})
+        return self.enroll_node(host.id, host.raft, host.url)
+
+    def enroll_node(self, id: str, raft: str, url: str) -> Cluster:
+        """Like :meth:`enroll`, for a node with these addresses."""
+        return self._enroll(_member(id, raft, url))
+
+    def _enroll(self, body: Mapping[str, str]) -> Cluster:
         response = self._post(self._token.role, body)
         try:
             return msgspec.json.decode(response.body, type=Cluster)

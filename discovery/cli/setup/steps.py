@@ -21,7 +21,7 @@ import msgspec
 
 from discovery import model
 from discovery.cli.common.progress import Progress
-from discovery.cli.setup import configuration, edge_repair, origin, preflight, remote, runners
+from discovery.cli.setup import configuration, edge_repair, node_repair, origin, preflight, remote, runners
 from discovery.cli.setup.configuration import Cluster, Host
 from discovery.cli.setup.errors import Refused, SetupError
 from discovery.cli.setup.layout import PRIVATE, PUBLIC, Layout, NewFiles
@@ -117,16 +117,23 @@ def _try_to_add(host: Host, node: remote.Remote) -> None:
 
 def _resume_join(options: Options, token: JoinToken, progress: Progress) -> LocalDaemon:
     daemon = _resume(options, is_edge=token.role == "edge")
-    trusted = join_token.certificates(user_files.read_pem(daemon.layout.client_ca))
+    ca_file = daemon.layout.client_ca if daemon.is_edge else daemon.config.tls.ca  # clients may trust other clusters
+    trusted = join_token.certificates(user_files.read_pem(ca_file))
     pinned = next((pem for pem in trusted if join_token.fingerprint(pem) == token.fingerprint), None)
-    if (pinned := pinned or daemon.trust_again(token) or edge_repair.readmit(daemon, token)) is None:
+    if daemon.is_edge:
+        pinned = pinned or daemon.trust_again(token) or edge_repair.readmit(daemon, token)
+    else:
+        pinned = pinned or node_repair.recognize(daemon, token)
+    if pinned is None:
         raise SetupError("this host belongs to another cluster than the join token", start_over(daemon.layout))
     _start(daemon, progress)
     if daemon.is_edge:
         return edge_repair.repair(daemon, token, pinned, progress)
     if not daemon.votes():
+        nodes = remote.Remote(token, pinned)
+        daemon = node_repair.repair(daemon, nodes)
         try:
-            _wait_for_vote(daemon, remote.Remote(token, pinned), progress)
+            _wait_for_vote(daemon, nodes, progress)
         except Refused:  # a voter that has just restarted needs no valid token
             if not daemon.wait(daemon.votes, min(daemon.timeout_s, ELECTION_WAIT_S)):
                 raise

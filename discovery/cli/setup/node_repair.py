@@ -1,0 +1,106 @@
+"""The repair of a removed node by a repeated ``discovery join``: it gets the credentials of the rotations it missed.
+
+Only the join token gives access to them. The files are valid after each write, so a repeated command finishes an
+interrupted one.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from discovery.cli.setup import remote, runners
+from discovery.cli.setup.configuration import Cluster
+from discovery.cli.setup.errors import SetupError
+from discovery.cli.setup.layout import PRIVATE, PUBLIC, Layout, rewrite
+from discovery.cli.setup.local import LocalDaemon
+from discovery.client import known_cluster
+from discovery.config import cluster_secret
+from discovery.config.loader import load
+from discovery.config.schema import Config
+from discovery.core import trust
+from discovery.core.join_token import JoinToken
+from discovery.errors import InvalidInput
+from discovery.node import keyrings
+from discovery.security import ca
+from discovery.system import user_files
+
+
+def recognize(daemon: LocalDaemon, token: JoinToken) -> str | None:
+    """Return the CA that a token pins, if that cluster has or once had this node's CA. No secret is sent."""
+    pinned, server = remote.fetch_pinned_ca(token)
+    try:
+        ca.find_authority(remote.fetch_authorities(server, pinned).encode(), _read(daemon.config.tls.ca_key))
+    except InvalidInput:
+        return None
+    return pinned
+
+
+def repair(daemon: LocalDaemon, nodes: remote.Remote) -> LocalDaemon:
+    """Give a running node that does not vote the cluster's credentials, restart it if they are new, and return it."""
+    layout, config = daemon.layout, daemon.config
+    try:
+        cluster = nodes.enroll_node(config.id, config.raft.advertise or config.raft.listen, config.http.advertise)
+    except SetupError:  # a voter is refused and needs nothing; for any other node, adding it reports the cause
+        return daemon
+    journals = list(layout.tls_dir.glob("rotation-*.json"))
+    writes = [*_secret_writes(config, cluster), *_ca_writes(layout, config, cluster)]
+    if journals or writes:
+        layout.restart_marker.touch()
+    if not layout.restart_marker.exists():
+        return daemon
+    for journal in journals:
+        journal.unlink(missing_ok=True)
+    for path, content in writes:
+        _write(layout, Path(path), content)
+    known_cluster.update(
+        layout.client_ca, [member.http for member in cluster.members], trust.Bundle(cluster.ca, cluster.former)
+    )
+    runner = runners.installed(layout, is_edge=False)
+    daemon = LocalDaemon(layout, load(layout.config, {}, {}), runner, daemon.timeout_s)
+    runner.restart()
+    daemon.wait_until_listening()
+    layout.restart_marker.unlink()
+    return daemon
+
+
+def _secret_writes(config: Config, cluster: Cluster) -> Iterator[tuple[str, bytes]]:
+    secret = cluster.secret.encode()
+    if secret and secret != cluster_secret.in_use(config.raft.secret_file, config.data_dir):
+        yield from keyrings.secret_writes(config, secret)
+
+
+def _ca_writes(layout: Layout, config: Config, cluster: Cluster) -> Iterator[tuple[str, bytes]]:
+    """Yield the writes that replace the CA, and the keys and certificates that it issued."""
+    tls, trusted = config.tls, cluster.ca.encode()
+    old = ca.find_authority(_read(tls.ca), _read(tls.ca_key))
+    new = ca.find_authority(trusted, cluster.ca_key.encode())
+    if old.key != new.key:
+        yield tls.ca, _read(tls.ca) + trusted
+        pairs: dict[str, list[str]] = {}
+        for cert, key_path in dict.fromkeys([(tls.cert, tls.key), (config.http.cert, config.http.key)]):
+            if cert and any(ca.is_issued_by(_read(cert), issuer) for issuer in (old, new)):
+                pairs.setdefault(key_path, []).append(cert)
+        for key_path, certs in pairs.items():
+            key, days, links = ca.new_key(), tls.cert_lifetime / ca.DAY_S, cluster.links.encode()
+            files = {cert: ca.reissue(new, _read(cert), key, days, time.time()) + links for cert in certs}
+            yield from keyrings.key_writes(key_path, key, files)
+        yield tls.ca_key, cluster.ca_key.encode()
+    elif set(trust.fingerprints(cluster.former)).isdisjoint(trust.fingerprints(user_files.read_pem(tls.ca))):
+        return
+    yield str(layout.former_ca), cluster.former.encode()
+    yield tls.ca, trusted
+
+
+def _write(layout: Layout, path: Path, content: bytes) -> None:
+    """Replace a file. One in the data directory goes to that directory's owner, whose links root must not follow."""
+    if not path.is_relative_to(layout.data_dir):
+        rewrite(path, content.decode())
+        return
+    owner, is_public = layout.data_dir.stat(), path in (layout.ca, layout.cert, layout.former_ca)
+    user_files.replace(path, content, PUBLIC if is_public else PRIVATE, (owner.st_uid, owner.st_gid))
+
+
+def _read(path: str) -> bytes:
+    return user_files.read_pem(path).encode()
