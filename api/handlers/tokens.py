@@ -216,7 +216,7 @@ def _token_view(call: Call, token: Token) -> TokenView:
     now_ms = _now_ms()
     old_secrets: list[OldSecretView] = [
         {
-            "expires": views.timestamp(old.expires_ms or None),
+            "expires": views.timestamp(token_lifecycle.overlap_end_ms(token, old) or None),
             "last_used": views.timestamp(call.app.tokens.last_use_ms(old.digest, now_ms)),
         }
         for old in token_lifecycle.old_secrets(token, now_ms)

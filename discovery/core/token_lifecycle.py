@@ -60,6 +60,11 @@ def old_secrets(token: Token, now_ms: float) -> tuple[OldSecret, ...]:
     return () if is_expired(token, now_ms) else tuple(old for old in token.old_secrets if not is_expired(old, now_ms))
 
 
+def overlap_end_ms(token: Token, old: OldSecret) -> int:
+    """Return when an old secret ends, which is no later than its token, or 0 until the rotation is finished."""
+    return old.expires_ms and _earlier(old.expires_ms, token.expires_ms)
+
+
 def _earlier(first_ms: int, second_ms: int) -> int:
     return min(first_ms, second_ms) if first_ms and second_ms else first_ms or second_ms
 

@@ -16,7 +16,7 @@ from msgspec.structs import asdict
 
 from discovery import limits
 from discovery.command import AuditKind
-from discovery.core import consul_names, sync_keys
+from discovery.core import consul_names, sync_keys, token_lifecycle
 from discovery.core.agents import read_settings
 from discovery.core.health import hold_of
 from discovery.model import Instance, KeyRecord, Policy, Port, Service, Token
@@ -176,7 +176,7 @@ def _token(old: Token | None, new: Token) -> Entry | None:
     terms = _terms(new)
     if old is None or old.created_ms != new.created_ms:
         return Entry("token", "created", new.name, _join(*(f"{name} {_text(terms[name])}" for name in terms)))
-    changes = _differences(_terms(old) | _overlap(old), terms | _overlap(new))
+    changes = _join(_differences(_terms(old), terms), _overlap(new) if _overlap(old) != _overlap(new) else "")
     if old.digest != new.digest:
         return Entry("token", "rotated", new.name, changes)
     action = "extended" if old.expires_ms != new.expires_ms else "changed"
@@ -187,9 +187,10 @@ def _terms(token: Token) -> dict[str, Any]:
     return {"allow": token.rules, "expires": _time(token.expires_ms) if token.expires_ms else "never"}
 
 
-def _overlap(token: Token) -> dict[str, Any]:
-    ends = tuple(_time(old.expires_ms) if old.expires_ms else "open" for old in token.old_secrets)
-    return {"overlap": ends or "none"}
+def _overlap(token: Token) -> str:
+    ends_ms = (token_lifecycle.overlap_end_ms(token, old) for old in token.old_secrets)
+    ends = " and ".join(_time(end_ms) if end_ms else "the rotation is finished" for end_ms in ends_ms)
+    return f"old secrets work until {ends}" if ends else "old secrets no longer work"
 
 
 def _time(unix_ms: int) -> str:

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from discovery import command as c
 from discovery import limits
-from discovery.core import actors, feature_levels
+from discovery.core import actors, feature_levels, token_lifecycle
 from discovery.feed import edge_frames
 from discovery.model import Policy, Service, Token, Verdict
 from discovery.store import Store
@@ -119,6 +119,22 @@ def test_tokens_record_their_rules_and_expiry():
     assert recorded(token(expires_ms=NOW_MS + DAY_MS), c.DropToken("web")) == [
         ("token", "created", "web", "allow read,register:default/web; expires 2023-11-15T22:13:20Z"),
         ("token", "revoked", "web", ""),
+    ]
+
+
+def test_rotation_says_how_long_the_old_secret_works():
+    store = Store()
+    apply(store, token())
+    for change, argument in (
+        (token_lifecycle.rotate, (b"n" * 32, None)),
+        (token_lifecycle.retire, (60_000,)),
+        (token_lifecycle.retire, (0,)),
+    ):
+        apply(store, c.ReplaceToken(store.token("web"), change(store.token("web"), *argument, 1000)))
+    assert [record[-1] for record in trail(store)[1:]] == [
+        "old secrets work until the rotation is finished",
+        "old secrets work until 1970-01-01T00:01:01Z",
+        "old secrets no longer work",
     ]
 
 
