@@ -12,7 +12,7 @@ from discovery import limits
 from discovery.api.request.context import JSON, VISIBLE, Call
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec
-from discovery.api.schema.types import TEXT, Body, Field, choice
+from discovery.api.schema.types import FLAG, TEXT, Body, Field, choice
 from discovery.core import feature_levels
 from discovery.errors import Unavailable
 from discovery.lease.leadership import require_level
@@ -23,6 +23,7 @@ STEP: Final = Body(
     {
         "credential": Field(choice("ca", "secret"), "What to rotate", required=True),
         "replace": Field(TEXT, "From the previous response; without it, the request changes nothing"),
+        "force": Field(FLAG, "Rotate the CA even if that may lock out running edges"),
     }
 )
 
@@ -33,7 +34,8 @@ async def step(call: Call) -> web.StreamResponse:
     require_level(status, feature_levels.CONVERGENCE)
     if status.leader is None:
         raise Unavailable("no leader is known")
-    request = StepRequest(cast(Credential, fields["credential"]), fields.get("replace", ""), call.actor)
+    credential = cast(Credential, fields["credential"])
+    request = StepRequest(credential, fields.get("replace", ""), call.actor, fields.get("force", False))
     response = call.registry.consensus().request(
         status.leader, STEP_RPC, msgspec.msgpack.encode(request), STEP_TIMEOUT_S
     )

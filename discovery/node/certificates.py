@@ -10,6 +10,7 @@ from typing import Final
 
 from discovery.api.join.authority import Authority
 from discovery.config.schema import Config
+from discovery.core import trust
 from discovery.errors import ConfigError, Unavailable
 from discovery.feed.frames import Sample
 from discovery.lease.leadership import Leadership
@@ -73,6 +74,12 @@ class Certificates:
     def bundle_digest(self) -> str:
         """Return the digest of the CAs that this node tells clients to trust, or an empty string."""
         return "" if self.authority is None else self.authority.digest
+
+    def links(self) -> int:
+        """Return how many earlier CAs the HTTPS certificate is linked to; 0 if another CA issued it."""
+        if self.authority is None or not self.authority.digest:
+            return 0
+        return len(trust.certificates(self.authority.certificates().chain)) - 1
 
     async def activate(self, credential: Credential, transport: Transport, reloaders: Iterable[CertReloader]) -> None:
         """Make new connections use the files of a credential. Raises Unavailable."""

@@ -26,7 +26,7 @@ from discovery.errors import Conflict, InvalidInput, NotApplied, NotFound, Outco
 from discovery.feed.frames import Sample
 from discovery.lease.leadership import require_level
 from discovery.node.certificates import Certificates
-from discovery.node.keyrings import Keyring, Material, compute
+from discovery.node.keyrings import LINKS_MAX, Keyring, Material, compute
 from discovery.raft.node import Raft
 from discovery.registry import audit
 from discovery.registry.service import Registry
@@ -133,6 +133,8 @@ class Rotator:
             agents = self._agents() if credential == "ca" else {}
             following = {name: ca for name, ca in agents.items() if ca not in (None, "", trust.UNWRITABLE)}
             step = rotation.decide(request.replace, self._raft.node, reports, following)
+            if (credential, step.action) == ("ca", "begin") and not request.force:
+                self._refuse_to_strand(agents)
             if (credential, step.action) == ("ca", "drop") and await self._revoke_join_tokens(request.actor):
                 return Progress(request.replace, "drop", notes=(_REVOKED,))  # dropping may cut off the response
             if step.action == "begin" or (step.action == "finish" and len(step.nodes) == len(members)):
@@ -180,6 +182,18 @@ class Rotator:
             if agent.role == "edge" or self._raft.is_member(agent.name)
         ]
         return {agent.name: agent.ca if agent_membership.is_alive(store, agent.name) else None for agent in agents}
+
+    def _refuse_to_strand(self, agents: Mapping[str, str | None]) -> None:
+        """Raise Conflict if a new CA would push out the oldest link, which a running edge may depend on."""
+        stuck = (name for name, ca in agents.items() if ca in ("", trust.UNWRITABLE))
+        edges = sorted(name for name in stuck if not self._raft.is_member(name))
+        if edges and self._certificates.links() >= LINKS_MAX:
+            raise Conflict(
+                f"another rotation may lock out these edges, which cannot store a new CA: {', '.join(edges)}. "
+                f"A CA file lasts for {LINKS_MAX} rotations. Install the current release there and run "
+                "`discovery upgrade` as root. If you replace their CA files yourself, or accept their loss, "
+                "run `discovery certs rotate --force`"
+            )
 
     async def _revoke_join_tokens(self, actor: str) -> bool:
         """Revoke any join tokens, because a copy on a removed host would obtain the new key."""

@@ -88,11 +88,15 @@ class Step(msgspec.Struct, frozen=True):
 
 
 class StepRequest(msgspec.Struct, frozen=True):
-    """A request for one step. ``replace`` is the ID of the credential to replace; if empty, nothing changes."""
+    """A request for one step. ``replace`` is the ID of the credential to replace; if empty, nothing changes.
+
+    ``force`` begins a rotation even if it may lock out running edges.
+    """
 
     credential: Credential
     replace: str
     actor: str
+    force: bool = False
 
 
 class Progress(msgspec.Struct, frozen=True):

@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+from harness.cluster.releases import source_of
 from harness.cluster.setup_hosts import join_commands, machines
 from harness.waiting import eventually
 
@@ -41,3 +42,26 @@ def test_removed_node_joins_again_after_rotations_with_a_new_token_only(tmp_path
         assert credentials(n3) == credentials(n1)
         n3.output("discovery certs rotate")
         eventually(lambda: n3.shell("discovery status").returncode == 0, 60, "a healthy cluster")
+
+
+def test_rotations_lock_out_no_running_host(tmp_path):
+    with machines(tmp_path, ["n1", "w1", "old"]) as (n1, w1, old):
+        command = join_commands(n1.output("discovery init"))[1]
+        old.install(source_of("0.7.0"))
+        for host in (w1, old):
+            host.output(command)
+        rotate = "discovery tokens rotate joined-edge-w1 --overlap 0"
+        assert "on that host" in n1.shell(rotate).stderr
+        admin = n1.output("discovery tokens create admin --allow operate").strip()
+        assert w1.output(f"DISCOVERY_TOKEN={admin} {rotate}") == (w1.folder / "etc/discovery/edge.token").read_text()
+        n1.output("discovery tokens rotate operator-n1 --overlap 0 && discovery kv put after 1")
+        eventually(lambda: w1.shell("discovery kv get after").stdout.strip() == "1", 60, "the edge's new connection")
+
+        for _ in range(3):
+            n1.output("discovery certs rotate")
+        before, refusal = credentials(n1), n1.shell("discovery certs rotate")
+        assert (refusal.returncode, credentials(n1)) == (1, before)
+        assert "a new CA: old." in refusal.stderr
+        assert "--force" in refusal.stderr
+        n1.output("discovery secret rotate && discovery certs rotate --force")
+        assert credentials(n1)["ca-key.pem"] != before["ca-key.pem"]

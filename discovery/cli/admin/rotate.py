@@ -41,6 +41,7 @@ def _rotation_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 @click.command("rotate", cls=Command, epilog=_EPILOG)
+@click.option("--force", is_flag=True, help="Rotate even if that may lock out running edges that cannot store a new CA")
 @_rotation_options
 def rotate_ca(**arguments: Any) -> None:
     """Replace the CA and every node's key and certificate.
@@ -93,16 +94,16 @@ def _describe(progress: Progress) -> list[str]:
     return [printable(f"{item.host} {item.reason}; {item.remedy}") for item in progress.waiting[:WAITING_SHOWN_MAX]]
 
 
-def _rotate(credential: Credential, wait_s: float, as_json: bool, **connection: Any) -> None:
+def _rotate(credential: Credential, wait_s: float, as_json: bool, force: bool = False, **connection: Any) -> None:
     name, display = NAMES[credential], _Display(credential)
     with Client(**connection) as client:
-        progress = _step(client, credential, "", is_first=True)
+        progress = _step(client, credential, "", force, is_first=True)
         while progress.phase != "done":
             if time.monotonic() - display.since > wait_s and progress.waiting:
                 hint = f"run `{COMMANDS[credential]}` again to finish; nodes keep working in every phase"
                 output.fail("\n  ".join([f"timed out rotating the {name}", *_describe(progress)]), hint=hint)
             time.sleep(RETRY_INTERVAL_S if progress.waiting else 0)
-            progress = _step(client, credential, progress.replace)
+            progress = _step(client, credential, progress.replace, force)
             display.show(progress)
     if credential == "ca":
         output.note("note: login tokens pin the old CA; `discovery tokens rotate NAME --login` prints a new one")
@@ -113,10 +114,11 @@ def _rotate(credential: Credential, wait_s: float, as_json: bool, **connection: 
         click.echo(f"rotated the {name}; no node accepts the old one")
 
 
-def _step(client: Client, credential: Credential, replace: str, *, is_first: bool = False) -> Progress:
+def _step(client: Client, credential: Credential, replace: str, force: bool, *, is_first: bool = False) -> Progress:
     """Request a step. A cluster that is unavailable counts as something to wait for."""
+    body = {"credential": credential, "replace": replace, "force": force}
     try:
-        response = client.send("POST", PATH, json.dumps({"credential": credential, "replace": replace}).encode())
+        response = client.send("POST", PATH, json.dumps(body).encode())
     except Unreachable as error:
         if is_first:
             output.fail(str(error))

@@ -234,13 +234,15 @@ def rotate(name: str, overlap: float, ttl: float | str | None, login: bool, as_j
 
     The overlap starts once the new secret has been printed. If that output is lost, repeat the command; the secret
     that clients have keeps working until its own overlap ends. If this command or the client profile uses the token,
-    its token file is updated.
+    its token file is updated. A token that a host got from init or join can be rotated only on that host.
     """
     if overlap * 1000 > limits.TOKEN_TTL_MS_MAX:
         raise click.BadParameter("must be at most 100 years", param_hint="--overlap")
     with Client(**connection) as node:
+        path = _action_path(name, "rotate")
+        token_files.refuse_other_host(node, name.lower(), connection["servers"], options.token_file_in_use())
         cluster = _invitation(node) if login else None
-        response = _post(node, {"overlap": None, **_ttl(ttl)}, NOT_APPLIED, _action_path(name, "rotate"))
+        response = _post(node, {"overlap": None, **_ttl(ttl)}, NOT_APPLIED, path)
         token = output.require_success(response).json()
         _print_token(response, as_json, cluster)
         token_files.update(token, connection["servers"], options.token_file_in_use())

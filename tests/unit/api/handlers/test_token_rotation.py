@@ -16,7 +16,7 @@ from discovery.cli.admin import token_files
 from discovery.cli.root import group
 from discovery.client import profile
 from discovery.command import PutToken, ReplaceToken
-from discovery.core import feature_levels
+from discovery.core import feature_levels, host_tokens
 from discovery.errors import PreconditionFailed
 from discovery.feed import edge_frames
 from discovery.model import Token
@@ -201,13 +201,31 @@ async def test_backup_has_both_secrets_and_a_restore_keeps_a_later_rotation(clos
     assert await closed.accepts(first, second, third) == [True, True, False]
 
 
-async def test_rotating_the_token_of_another_host_names_its_file(closed):
-    await closed.post("", name="joined-edge-w1", allow=["read", "register:system/agents"])
-    await closed.create("operator-n2", "operate")
-    await closed.create("web")
-    for name, file in (("joined-edge-w1", "edge.token"), ("operator-n2", "operator.token"), ("web", None)):
-        stderr = (await closed.cli("tokens", "rotate", name)).stderr
-        assert f"{file} in its configuration directory" in stderr if file else "warning" not in stderr
+@pytest.mark.parametrize("kind", ["edge", "node"])
+async def test_only_a_host_rotates_its_own_token(closed, registry, tmp_path, kind):
+    name, rules = host_tokens.of_edge("w1"), host_tokens.EDGE_RULES
+    if kind == "node":
+        name, rules = host_tokens.of_node(registry.status().members[0].id), host_tokens.NODE_RULES
+    (file := tmp_path / "token").write_text((await closed.post("", name=name, allow=rules)).json["token"])
+    profile.write(tmp_path / "client.toml", profile.Profile((closed.url,), token_file=file))
+    before, with_copy = registry.store.tokens(), {"DISCOVERY_PROFILE": str(tmp_path / "client.toml")}
+    for environment in ({}, with_copy):
+        result = await closed.cli("tokens", "rotate", name.upper(), **environment)
+        assert (result.exit_code, "on that host" in result.stderr, registry.store.tokens()) == (1, True, before)
+    (tmp_path / "discovery.toml").touch()
+    result = await closed.cli("tokens", "rotate", name, **with_copy)
+    assert (result.exit_code, file.read_text()) == (0, result.stdout)
+
+
+async def test_token_of_a_person_is_not_taken_for_a_hosts(closed):
+    await closed.create("operator-alice", "operate")
+    assert (await closed.cli("tokens", "rotate", "operator-alice")).exit_code == 0
+
+
+async def test_overlap_ends_with_the_token(closed):
+    await closed.create(ttl="30d")
+    token = (await closed.post("/web/rotate", overlap="9999d")).json
+    assert [old["expires"] for old in token["old_secrets"]] == [token["expires"]]
 
 
 async def test_rotation_without_stdout_changes_nothing(closed):
