@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from functools import partial
 from operator import itemgetter
 from typing import Any, Final
 
@@ -21,7 +22,7 @@ import msgspec
 
 from discovery import limits
 from discovery.core import feature_levels
-from discovery.errors import InvalidInput, NotApplied, Overloaded, RegistryError
+from discovery.errors import InvalidInput, NotApplied, OutcomeUnknown, Overloaded, RegistryError
 from discovery.lease.batcher import Batcher
 from discovery.lease.checkpoints import Checkpointer
 from discovery.lease.evictions import Evictor
@@ -47,6 +48,7 @@ RELAY_CONTACT_MS: Final = 500  # a voter without a leader hears from its peers w
 Beat = tuple[str, str, str, int]
 """Namespace, service, instance ID and the client's lease (0 for any). With empty names, it renews the lease itself."""
 Records = Sequence[InstanceRecord | None]
+_Send = Callable[[float], Awaitable[bytes]]  # sends a batch, with this timeout
 
 _HOLDER: Final = itemgetter(3)
 _encoder: Final = msgspec.msgpack.Encoder()
@@ -324,8 +326,8 @@ class HeartbeatService:
         if peer is None or peer == self._leadership.node:
             _fail(batch, NotApplied("no leader is known"))
             return
-        response = self._raft.request(peer, kind, _encoder.encode(batch.items), limits.HEARTBEAT_TIMEOUT_S)
-        self._spawn(self._distribute(batch, response))
+        send = partial(self._raft.request, peer, kind, _encoder.encode(batch.items))
+        self._spawn(self._distribute(batch, send(limits.HEARTBEAT_TIMEOUT_S), send))
 
     def _relay(self) -> str | None:
         """Return a peer that may still reach the leader. A node that is cut off from all has none."""
@@ -345,9 +347,20 @@ class HeartbeatService:
             raise NotApplied(f"{self._leadership.node} knows no leader either")
         return await self._raft.request(self._leadership.leader, KIND, payload, limits.HEARTBEAT_TIMEOUT_S)
 
-    async def _distribute(self, batch: _Batch, response: asyncio.Future[bytes]) -> None:
+    async def _receive(self, response: Awaitable[bytes], send: _Send) -> bytes:
+        """Return the response to a batch. Send it once more if the connection ends first, as in a rotation."""
+        deadline = self._loop.time() + limits.HEARTBEAT_TIMEOUT_S
         try:
-            results = _results.decode(await response)
+            return await response
+        except OutcomeUnknown:
+            if deadline - self._loop.time() < 2 * RETRY_S:
+                raise
+        await asyncio.sleep(RETRY_S)
+        return await send(deadline - self._loop.time())
+
+    async def _distribute(self, batch: _Batch, response: Awaitable[bytes], send: _Send) -> None:
+        try:
+            results = _results.decode(await self._receive(response, send))
             if len(results) != len(batch.items):
                 raise NotApplied("the leader returned the wrong number of heartbeat results")
         except RegistryError as error:

@@ -8,7 +8,7 @@ import pytest
 
 from discovery import limits
 from discovery.command import Deregister, Grant
-from discovery.errors import NotApplied, Overloaded
+from discovery.errors import NotApplied, OutcomeUnknown, Overloaded
 from discovery.lease import heartbeats
 from harness.commands import leased
 
@@ -215,3 +215,16 @@ async def test_heartbeat_that_times_out_at_the_previous_leader_is_retried(member
     monkeypatch.setattr(service, "_attempt", time_out)
     monkeypatch.setattr(lead, "term_age_s", lambda: limits.HEARTBEAT_TIMEOUT_S + 0.05)
     assert (await member.registry.heartbeat([beat("a")])).renewed == 1
+
+
+async def test_batch_is_sent_again_when_its_connection_is_replaced(start_members, followers, monkeypatch):
+    nodes = await start_members(3)
+    await nodes[0].registry.write(leased("a"))
+    registry = followers(nodes)[0].registry
+    raft = registry._heartbeats._raft
+    request, lost = raft.request, asyncio.get_running_loop().create_future()
+    lost.set_exception(OutcomeUnknown("the connection was lost before it responded"))
+    responses = [lost]
+    monkeypatch.setattr(registry.lead, "term_age_s", lambda: 3600)
+    monkeypatch.setattr(raft, "request", lambda *arguments: responses.pop() if responses else request(*arguments))
+    assert (await registry.heartbeat([beat("a")])).renewed == 1
