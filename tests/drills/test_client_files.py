@@ -50,7 +50,7 @@ def test_hosts_and_a_laptop_follow_a_replacement_and_rotations_that_they_miss(tm
             eventually(lambda host=host: known_cluster.load(ca_file(host)).members == (f"https://{n2.address}:8500",))
 
         down.output(commands["stop"])
-        eventually(lambda: "failed" in n2.output("discovery members"), what="the stopped edge's failure")
+        eventually(lambda: "down  no " in n2.output("discovery members"), what="the stopped edge's failure")
         for _ in range(2):
             n2.output("discovery certs rotate")
         new = authorities(n2.folder / "lib/discovery/tls/ca.pem")

@@ -108,7 +108,7 @@ def test_rotation_under_traffic_shuts_out_a_removed_node(tmp_path):
         assert "discovery tokens join" in stale.stderr
         n4.output(n3.output("discovery tokens join"))
         for name in ("cluster-secret", "ca-key.pem", "former-ca.pem"):
-            assert read(n4, f"lib/discovery/tls/{name}") == read(n1, f"lib/discovery/tls/{name}")
+            assert read(n4, f"lib/discovery/tls/{name}").strip() == read(n1, f"lib/discovery/tls/{name}").strip()
         assert read(gone, "lib/discovery/tls/ca-key.pem") != read(n1, "lib/discovery/tls/ca-key.pem")
         n4.output(f"discovery members --server https://127.0.0.1:8500 --ca-file {old_ca}")
         eventually(lambda: is_healthy(n4), 60, "a healthy cluster")

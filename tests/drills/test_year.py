@@ -11,6 +11,7 @@ import re
 import shutil
 import socket
 import ssl
+import subprocess
 import sys
 import threading
 import time
@@ -43,12 +44,13 @@ def join(host, member, *options):
 
 
 def move(host, address):
-    """Give a machine another address, and announce it so that the neighbors forget its previous owner."""
+    """Give a machine another address, and make its neighbors forget the previous owner."""
     host.output(
-        "echo 1 > /proc/sys/net/ipv4/conf/eth0/arp_notify && ip link set eth0 down && ip address flush dev eth0 && "
-        f"ip address add {address}/24 dev eth0 && ip link set eth0 up && ip route add default via {NETWORK}.254"
+        f"ip address flush dev eth0 && ip address add {address}/24 dev eth0 && ip route add default via {NETWORK}.254"
     )
     host.address = address
+    for name in host.network.names:
+        subprocess.run(["ip", "-n", name, "neighbor", "flush", "to", address], check=True)
 
 
 def wait_until_healthy(host):
