@@ -178,13 +178,14 @@ $(CLIENTS_STAMP): | packages
 
 # Programs from conda-forge, and programs that were written for Consul. Only the long tests use the slow builds.
 programs: $(CLIENTS)/bin/consul $(CLIENTS)/bin/consul-go-client $(CLIENTS)/newest
-slow-programs: $(CLIENTS)/bin/consul-template $(CLIENTS)/bin/orders.jar
+slow-programs: $(CLIENTS)/bin/nomad $(CLIENTS)/bin/consul-template $(CLIENTS)/bin/orders.jar
 
 $(CLIENTS)/bin/consul: requirements/conda.txt
+$(CLIENTS)/bin/nomad: requirements/conda-slow.txt
 $(CLIENTS)/bin/consul-go-client: $(wildcard tests/drills/programs/go/*)
 $(CLIENTS)/bin/consul-template: $(wildcard requirements/consul-template/*)
 $(CLIENTS)/bin/orders.jar: $(shell find tests/drills/programs/spring -type f 2>/dev/null)
-$(addprefix $(CLIENTS)/bin/,consul consul-go-client consul-template orders.jar): | packages
+$(addprefix $(CLIENTS)/bin/,consul nomad consul-go-client consul-template orders.jar): | packages
 	@tests/install-programs $(@F)
 
 # A virtual environment of the newest Python with the runtime packages.

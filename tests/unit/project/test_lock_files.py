@@ -24,7 +24,8 @@ def test_lock_has_only_versions_and_hashes(name):
 
 
 def test_conda_packages_are_pinned():
-    assert re.fullmatch(r"([a-z0-9-]+=[0-9.]+\n)+", (LOCKS / "conda.txt").read_text())
+    for name in ("conda.txt", "conda-slow.txt"):
+        assert re.fullmatch(r"([a-z0-9-]+=[0-9.]+\n)+", (LOCKS / name).read_text())
 
 
 def test_runtime_versions_are_the_tested_versions():
