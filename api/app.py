@@ -98,6 +98,7 @@ class Settings(msgspec.Struct, frozen=True):
         reload: reloads the configuration as SIGHUP does.
         authority: the cluster's CA, with which hosts join; ``None`` without its key.
         host: the agent's record of what the clients on its host have registered.
+        dns_addresses: the addresses on which this host serves DNS, ``IP:PORT``.
     """
 
     zone: str = "cluster.local"
@@ -114,6 +115,7 @@ class Settings(msgspec.Struct, frozen=True):
     reload: Callable[[], Awaitable[None]] | None = None
     authority: Authority | None = None
     host: Host | None = None
+    dns_addresses: tuple[str, ...] = ()
 
 
 class App:
@@ -123,6 +125,7 @@ class App:
         self.registry: Final = registry
         self.resolver: Final = resolver
         self.zone: Final = settings.zone
+        self.dns_addresses: Final = settings.dns_addresses
         self.agent = settings.agent or AgentInfo(registry.node_id, "127.0.0.1")
         self.link: Final = _link(settings)
         self._is_member: Final = self.link is None

@@ -6,7 +6,7 @@ virtual node :data:`names.CLUSTER_NODE`, which owns those IDs.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from aiohttp import web
@@ -18,7 +18,7 @@ from discovery.api.consul.protocol.names import node_id
 from discovery.api.consul.protocol.records import NodeRecord
 from discovery.api.consul.protocol.request import ConsulRequest, local_address, reject
 from discovery.api.request.pagination import in_slices
-from discovery.config.validation import split_address
+from discovery.config.validation import is_loopback, split_address
 from discovery.raft.protocol.types import MemberStatus
 from discovery.registry import topics
 
@@ -32,6 +32,9 @@ _SERF_VERSIONS: Final = {
 }
 _PROTOCOL_TAGS: Final = {"vsn": "2", "vsn_min": "2", "vsn_max": "3"}
 _ALIVE, _FAILED = 1, 4  # Serf member status codes
+_DISABLED_PORT: Final = -1
+_NO_MESH: Final = {"ConnectEnabled": False, "GRPCPort": _DISABLED_PORT, "GRPCTLSPort": _DISABLED_PORT}
+"""Keeps Nomad from placing mesh jobs on this host. Our xDS port does not serve Consul's sidecars."""
 
 
 def _leader_address(request: ConsulRequest) -> str:
@@ -119,6 +122,7 @@ async def agent_self(request: ConsulRequest) -> web.Response:
     }
     debug = {"Datacenter": datacenter, "NodeName": node.name, "NodeID": node.id, "ServerMode": is_server}
     debug |= dict.fromkeys(("AdvertiseAddrLAN", "AdvertiseAddrWAN"), node.address)
+    debug |= _NO_MESH | _dns_config(request.call.app.dns_addresses)
     own = (
         member for member in request.call.registry.status().members if node.role == "node" and member.id == node.name
     )
@@ -134,6 +138,16 @@ async def agent_self(request: ConsulRequest) -> web.Response:
             "xDS": {"SupportedProxies": {}},
         }
     )
+
+
+def _dns_config(addresses: Sequence[str]) -> dict[str, Any]:
+    """Describe the DNS listeners. Nomad combines ``DNSPort`` with the first address that is not on loopback."""
+    ordered = sorted(addresses, key=is_loopback)
+    first = split_address(ordered[0]) if ordered else None
+    return {
+        "DNSPort": first[1] if first else _DISABLED_PORT,
+        "DNSAddrs": [f"{scheme}://{address}" for scheme in ("tcp", "udp") for address in ordered],
+    }
 
 
 def _stats(request: ConsulRequest, node: NodeRecord) -> dict[str, dict[str, str]]:

@@ -216,6 +216,10 @@ class Application(Protocol):
         """The DNS suffix."""
 
     @property
+    def dns_addresses(self) -> Sequence[str]:
+        """The addresses on which this host serves DNS, ``IP:PORT``."""
+
+    @property
     def agent(self) -> AgentInfo:
         """The description of this node or edge as an agent."""
 

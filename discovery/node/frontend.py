@@ -104,6 +104,7 @@ class Frontend:
             names=accepted_names(self._settings) | host.names(),
             agent=self.agent,
             certificate_names=self._certificate_names,
+            dns_addresses=_dns_addresses(self._settings),
         )
         self._server = app.make_app(self._registry, resolver=self._resolver, settings=api_settings, streams=streams)
         self._server.certificate = lambda: certificate_status(self.cert_reloader)
@@ -176,6 +177,12 @@ def describe_agent(settings: NodeSettings) -> AgentInfo:
         datacenter=config.datacenter,
         locality=config.agent.locality,
     )
+
+
+def _dns_addresses(settings: NodeSettings) -> tuple[str, ...]:
+    """Return the DNS listen addresses. If all have port 0, return the one that the supervisor has bound."""
+    fixed = tuple(address for address in settings.config.dns.listen if not address.endswith(":0"))
+    return fixed or (settings.dns_address,)
 
 
 def _default_address(settings: NodeSettings) -> str:

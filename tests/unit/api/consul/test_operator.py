@@ -6,6 +6,8 @@ from typing import Any
 
 import pytest
 
+from harness.api.server import serving
+
 
 async def get(client: Any, path: str) -> Any:
     response = await client.request("GET", f"/v1/{path}")
@@ -27,6 +29,15 @@ async def test_members_list_edges_as_clients(
     assert members == [("n1", "consul", 1), *((name, "node", 1) for name in ["h4", *extra])]
     described = await get(client, "agent/self")
     assert (described["Config"]["NodeName"], described["Member"]["Name"]) == (own, own)
+
+
+async def test_agent_self_has_what_nomad_fingerprints(registry: Any) -> None:
+    async with serving(registry, dns_addresses=("127.0.0.1:8600", "[fd00::4]:53")) as client:
+        config = (await get(client, "agent/self"))["DebugConfig"]
+    assert [config[name] for name in ("ConnectEnabled", "GRPCPort", "GRPCTLSPort", "DNSPort")] == [False, -1, -1, 53]
+    assert config["DNSAddrs"] == [
+        "tcp://[fd00::4]:53", "tcp://127.0.0.1:8600", "udp://[fd00::4]:53", "udp://127.0.0.1:8600"
+    ]  # fmt: skip
 
 
 async def test_autopilot_reports_unreachable_member(client: Any, registry: Any) -> None:
