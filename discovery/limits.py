@@ -325,6 +325,16 @@ CONSUL_SOURCE_BYTES_MAX: Final = 512 * 1024 * 1024  # the catalog is one respons
 SYNC_SOURCE_KEYS_MAX: Final = 2 * INSTANCES_MAX  # keys or znodes, including those that are not instances
 ETCD_RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024  # a page of keys, or one message of a watch
 
+# Files that users supply
+FILE_BYTES_MAX: Final = 16 * 1024 * 1024  # unless the kind of file has a limit of its own
+FILE_DEPTH_MAX: Final = 100  # nested lists and objects
+TOKEN_FILE_BYTES_MAX: Final = 64 * 1024  # also a password
+PEM_FILE_BYTES_MAX: Final = 2 * 1024 * 1024  # about 1,000 certificates
+PROCFILE_BYTES_MAX: Final = 64 * 1024
+KUBECONFIG_VALUES_MAX: Final = 50_000  # about 1,000 clusters, each with a user and a context
+KV_IMPORT_BYTES_MAX: Final = 4 * KEYS_BYTES_MAX  # a full store in base64, with the JSON around each key
+KV_IMPORT_ENTRY_CHARS_MAX: Final = 4 * VALUE_BYTES_MAX  # a value in base64, even with an escape for each character
+
 # Container agent
 AGENT_EVENTS_MAX: Final = 500
 

@@ -31,7 +31,6 @@ _LEASE: Final = re.compile(r"[0-9a-fA-F]{1,16}")
 LEASE_PATTERN: Final = rf"^{_LEASE.pattern}$"
 _BAD_ESCAPE: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 _ESCAPE: Final = re.compile(rb"%([0-9A-Fa-f]{2})")
-_CONTAINERS: Final = frozenset({dict, list})
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
 _DECIMAL: Final = re.compile(r"[0-9]{1,19}")
 _TEXT_OR_COMMA: Final = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"?|,', re.DOTALL)
@@ -138,20 +137,9 @@ def decode_json(body: bytes) -> Any:
         reject("body", f"must not nest deeper than {limits.JSON_DEPTH_MAX}")
     except ValueError:  # Python refuses to convert thousands of digits
         reject("body", "must not contain a number beyond 64 bits")
-    if b"\\u" in body or (containers > limits.JSON_DEPTH_MAX and _is_too_deep(value)):
+    if b"\\u" in body or (containers > limits.JSON_DEPTH_MAX and inputs.is_too_deep(value, limits.JSON_DEPTH_MAX)):
         _inspect(value, 0)
     return value
-
-
-def _is_too_deep(value: object) -> bool:
-    """Return whether arrays and objects nest deeper than the limit. It is cheaper than :func:`_inspect`."""
-    level: list[Any] = [[value]]
-    for _ in range(limits.JSON_DEPTH_MAX + 1):
-        members = (parent.values() if type(parent) is dict else parent for parent in level)
-        level = [item for items in members for item in items if type(item) in _CONTAINERS]
-        if not level:
-            return False
-    return True
 
 
 def _inspect(value: object, depth: int) -> None:

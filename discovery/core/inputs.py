@@ -257,3 +257,14 @@ def without_bom(data: bytes) -> bytes:
     if data.startswith(_WIDE_MARKS) or (len(data) >= 4 and b"\0\0" in (data[0:4:2], data[1:4:2]) and any(data[:4])):
         raise InvalidValue("is encoded as UTF-16 or UTF-32; save it as UTF-8")
     return data.removeprefix(codecs.BOM_UTF8)
+
+
+def is_too_deep(value: object, depth_max: int) -> bool:
+    """Return whether the lists and dictionaries of a decoded value nest deeper than ``depth_max``."""
+    level: list[Any] = [[value]]
+    for _ in range(depth_max + 1):
+        members = (parent.values() if type(parent) is dict else parent for parent in level)
+        level = [item for items in members for item in items if type(item) in (list, dict)]
+        if not level:
+            return False
+    return True

@@ -26,7 +26,7 @@ Part = Literal["cert", "key", "ca"]
 EXPIRY_WARNING_S: Final = 30 * 24 * 3600.0
 _DAY_S: Final = 24 * 3600
 _NO_CHECK_TIME: Final = 0x200000  # X509_V_FLAG_NO_CHECK_TIME, which the ssl module does not export
-_KEY: Final = re.compile(r"-----BEGIN ([A-Z ]*PRIVATE KEY)-----.*?-----END \1-----\n", re.DOTALL)
+_KEY: Final = re.compile(r"-----BEGIN ([A-Z ]*PRIVATE KEY)-----(?:-?[^-]++)*+-----END \1-----\n")
 _HANDSHAKE_ROUNDS_MAX: Final = 8  # a handshake needs three flights
 
 

@@ -6,20 +6,26 @@ server code, because the client library uses it.
 
 from __future__ import annotations
 
+import codecs
+import contextlib
+import io
+import itertools
 import os
 import re
 import sys
 import tempfile
 import tomllib
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
+from discovery import limits
 from discovery.core import inputs
 
 STDIN: Final = "-"
-BYTES_MAX: Final = 16 * 1024 * 1024
 PUBLIC: Final = 0o644
 PRIVATE: Final = 0o600
+_BLOCK_BYTES: Final = 1024 * 1024
 _TOML_POSITION: Final = re.compile(r" \(at line (\d+), column \d+\)\Z")
 
 UserPath = str | os.PathLike[str]
@@ -50,35 +56,61 @@ def expand(path: UserPath) -> Path:
         raise InvalidFile(path, "starts with ~, but that home directory is unknown; give the full path") from None
 
 
-def read_bytes(path: UserPath, *, stdin: bool = False, max_bytes: int = BYTES_MAX) -> bytes:
-    """Return the exact content of a file. If ``stdin`` is set, ``-`` is standard input. Raises InvalidFile."""
+def _blocks(path: UserPath, stdin: bool, max_bytes: int) -> Iterator[bytes]:
+    """Yield the content of a file. A regular file that is too large is refused before any of it is read."""
     try:
-        if stdin and os.fspath(path) == STDIN:
-            data = sys.stdin.buffer.read(max_bytes + 1)
-        else:
-            with expand(path).open("rb") as file:
-                data = file.read(max_bytes + 1)
+        is_stdin = stdin and os.fspath(path) == STDIN
+        with contextlib.nullcontext(sys.stdin.buffer) if is_stdin else expand(path).open("rb") as file:
+            size, total = 0, 0
+            with contextlib.suppress(OSError):  # a pipe has no position
+                size = os.fstat(file.fileno()).st_size - file.tell()
+            while max(size, total) <= max_bytes:
+                if not (block := file.read(_BLOCK_BYTES)):
+                    return
+                total += len(block)
+                yield block
     except OSError as error:
         raise InvalidFile(path, f"cannot be read: {error.strerror or error}") from error
-    if len(data) > max_bytes:
-        raise InvalidFile(path, f"must not be larger than {max_bytes} bytes")
-    return data
+    raise InvalidFile(path, f"must not be larger than {max_bytes} bytes")
 
 
-def decode(data: bytes, path: UserPath, *, errors: str = "strict") -> str:
-    """Decode the content of the file ``path``. Lines end in LF in the result. Raises InvalidFile."""
+def read_bytes(path: UserPath, *, stdin: bool = False, max_bytes: int = limits.FILE_BYTES_MAX) -> bytes:
+    """Return the exact content of a file. If ``stdin`` is set, ``-`` is standard input. Raises InvalidFile."""
+    return b"".join(_blocks(path, stdin, max_bytes))
+
+
+def read_text(
+    path: UserPath, *, stdin: bool = False, max_bytes: int = limits.FILE_BYTES_MAX, errors: str = "strict",
+    utf16: bool = False,
+) -> str:  # fmt: skip
+    """Return the text of a UTF-8 file, without a byte order mark and with LF line endings. Raises InvalidFile.
+
+    Args:
+        utf16: also accept UTF-16 with a byte order mark, which ``>`` writes in Windows PowerShell.
+    """
+    return "".join(_decode(iter([read_bytes(path, stdin=stdin, max_bytes=max_bytes)]), path, errors, utf16))
+
+
+def stream_text(path: UserPath, *, stdin: bool, max_bytes: int, errors: str, utf16: bool) -> Iterator[str]:
+    """Yield the result of :func:`read_text` in parts, for a file that may not fit in memory."""
+    return _decode(_blocks(path, stdin, max_bytes), path, errors, utf16)
+
+
+def _decode(blocks: Iterator[bytes], path: UserPath, errors: str, utf16: bool) -> Iterator[str]:
+    first, encoding, line = next(blocks, b""), "UTF-8", 1
+    if utf16 and first.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) and first[2:4] != b"\0\0":
+        first, encoding = first[2:], "UTF-16LE" if first.startswith(codecs.BOM_UTF16_LE) else "UTF-16BE"
+    decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(encoding)(errors), translate=True)
     try:
-        text = inputs.without_bom(data).decode("utf-8", errors)
+        for block in itertools.chain([inputs.without_bom(first) if encoding == "UTF-8" else first], blocks, [b""]):
+            text = decoder.decode(block, final=not block)
+            line += text.count("\n")
+            yield text
     except inputs.InvalidValue as error:
         raise InvalidFile(path, str(error)) from None
     except UnicodeDecodeError as error:
-        raise InvalidFile(path, "must be UTF-8", error.object.count(b"\n", 0, error.start) + 1) from None
-    return text.replace("\r\n", "\n").replace("\r", "\n")
-
-
-def read_text(path: UserPath, *, stdin: bool = False, max_bytes: int = BYTES_MAX, errors: str = "strict") -> str:
-    """Return the text of a UTF-8 file, without a byte order mark and with LF line endings. Raises InvalidFile."""
-    return decode(read_bytes(path, stdin=stdin, max_bytes=max_bytes), path, errors=errors)
+        line += error.object[: error.start].decode(encoding, "replace").count("\n")
+        raise InvalidFile(path, f"must be {encoding}", line) from None
 
 
 def read_toml(path: UserPath, *, stdin: bool = False) -> dict[str, Any]:
@@ -98,7 +130,7 @@ def parse_toml(text: str, path: UserPath) -> dict[str, Any]:
 
 def read_token(path: UserPath, *, stdin: bool = False) -> str:
     """Return the token in a file, or an empty string if the file is blank. Raises InvalidFile, without the content."""
-    token = read_text(path, stdin=stdin).strip()
+    token = read_text(path, stdin=stdin, max_bytes=limits.TOKEN_FILE_BYTES_MAX).strip()
     if not token.isascii() or not token.isprintable() or " " in token:
         raise InvalidFile(path, "must contain one token and nothing else")
     return token
@@ -109,8 +141,8 @@ def read_pem(path: UserPath) -> str:
 
     Concatenated files may each start with a byte order mark, and comments between blocks may be in any encoding.
     """
-    lines = (line.replace(inputs.BOM, "").strip() for line in read_text(path, errors="replace").split("\n"))
-    return "".join(f"{line}\n" for line in lines if line).encode("ascii", "replace").decode()
+    text = read_text(path, max_bytes=limits.PEM_FILE_BYTES_MAX, errors="replace").replace(inputs.BOM, "")
+    return "".join(f"{line}\n" for line in map(str.strip, text.split("\n")) if line).encode("ascii", "replace").decode()
 
 
 def replace(path: Path, content: bytes, mode: int, owner: tuple[int, int] | None = None) -> None:

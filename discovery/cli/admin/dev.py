@@ -12,6 +12,7 @@ from typing import Final
 
 import click
 
+from discovery import limits
 from discovery.cli.common import output
 from discovery.cli.common.command import Command
 from discovery.dev import cluster
@@ -53,7 +54,7 @@ def _read_procfile(file: Path) -> dict[str, list[str]]:
     from discovery.dev import procfile
 
     try:
-        return procfile.parse(user_files.read_text(file))
+        return procfile.parse(user_files.read_text(file, max_bytes=limits.PROCFILE_BYTES_MAX))
     except user_files.InvalidFile as error:
         raise click.UsageError(str(error)) from error
     except ValueError as error:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import base64
+import itertools
 import json
-from collections.abc import Iterable, Iterator, Sequence
+import re
+from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
 from discovery import limits
-from discovery.core import validation
+from discovery.core import inputs, validation
 
 CONSUL_PREFIX: Final = "consul/"
 """The native keys that store the Consul API's keys, sessions and catalog."""
@@ -17,6 +19,10 @@ BATCH_BYTES_MAX: Final = 256 * 1024  # a larger entry is a batch of its own
 _FLAGS_MAX: Final = 2**64 - 1
 _FIELDS: Final = ("key", "flags", "value")
 _SCOPE_FIELDS: Final = ("namespace", "partition")  # written by Consul Enterprise
+_IGNORED_NAMES_MAX: Final = 10  # in the note
+_TOO_DEEP: Final = f"must not nest deeper than {limits.FILE_DEPTH_MAX} levels"
+_SPACE: Final = re.compile(r"[ \t\n\r]*")
+_SURROGATE: Final = re.compile("[\ud800-\udfff]")
 
 
 class InvalidExport(ValueError):
@@ -39,50 +45,140 @@ def dump(entries: Iterable[Entry]) -> str:
     return json.dumps(items, indent="\t")
 
 
-def parse(text: str, prefix: str, consul: bool) -> list[Entry]:
-    """Parse and validate a complete file. Raises :class:`InvalidExport`.
+class Import:
+    """The valid entries of a file, which is read as ``consul kv import`` reads it. Raises :class:`InvalidExport`.
 
     Args:
+        text: the file in parts. It is read only as far as its first error.
         prefix: text to put before every key.
         consul: whether the entries are to become Consul keys rather than native keys.
     """
-    try:
-        items = json.loads(text, object_pairs_hook=_fields)
-    except json.JSONDecodeError as error:
-        raise InvalidExport(f"line {error.lineno}: invalid JSON: {error.msg}") from None
-    except (ValueError, RecursionError) as error:
-        raise InvalidExport(f"invalid JSON: {error}") from None
-    if not isinstance(items, list):
-        raise InvalidExport("must be a JSON list, as written by `discovery kv export` or `consul kv export`")
-    entries: dict[str, Entry] = {}
-    for number, item in enumerate(items, 1):
-        try:
-            entry = _parse_entry(item, prefix)
-            _validate_consul(entry) if consul else _validate_native(entry)
-            if entries.setdefault(entry.key, entry) != entry:
-                raise InvalidExport("an earlier entry has the same key and other contents")
-        except InvalidExport as error:
-            key = item.get("key") if isinstance(item, dict) else None
+
+    def __init__(self, text: Iterable[str], prefix: str, consul: bool) -> None:
+        self._values: dict[str, bytes] = {}  # each after 8 bytes of flags; a million tuples would need too much memory
+        self._bytes = 0
+        self._ignored: set[str] = set()
+        self._notes: dict[str, str] = {}
+        for number, item in enumerate(_JsonList(text), 1):
+            try:
+                self._add(item, prefix, consul)
+            except InvalidExport as error:
+                key = item.get("key") if isinstance(item, dict) else None
+                name = f" ({key[:80]!r})" if isinstance(key, str) else ""
+                raise InvalidExport(f"entry {number}{name}: {error}") from None
+
+    def __len__(self) -> int:
+        return len(self._values)
+
+    def __iter__(self) -> Iterator[Entry]:
+        return (Entry(key, data[8:], int.from_bytes(data[:8])) for key, data in self._values.items())
+
+    def notes(self) -> list[str]:
+        """Describe what the file has and the entries lack."""
+        names = ", ".join(map(repr, sorted(self._ignored)))
+        ignored = [f"ignored unknown fields: {names}; the fields are key, flags and value"] if names else []
+        return [*ignored, *(f"{note}, first in {key[:80]!r}" for note, key in self._notes.items())]
+
+    def _add(self, item: object, prefix: str, consul: bool) -> None:
+        if not isinstance(item, dict):
+            raise InvalidExport("must be an object with key, flags and value")
+        if unknown := item.keys() - _FIELDS:
+            if inputs.is_too_deep(item, limits.FILE_DEPTH_MAX):
+                raise InvalidExport(_TOO_DEEP)
+            for name in _SCOPE_FIELDS:
+                if item.get(name, "") not in ("", "default"):
+                    raise InvalidExport(
+                        f"{name} must be default; remove the field, and use --prefix to keep keys apart"
+                    )
+            names = (name[:80] for name in unknown.difference(_SCOPE_FIELDS))
+            self._ignored.update(itertools.islice(names, _IGNORED_NAMES_MAX - len(self._ignored)))
+        entry = _parse_entry(item, prefix)
+        if not entry.key.isascii() and _SURROGATE.search(entry.key):
+            entry = entry._replace(key=_SURROGATE.sub("\ufffd", entry.key))
+            self._notes.setdefault("replaced invalid Unicode with U+FFFD", entry.key)
+        _validate_consul(entry) if consul else _validate_native(entry)
+        data, earlier = entry.flags.to_bytes(8) + entry.value, self._values.get(entry.key)
+        if earlier not in (None, data):
+            self._notes.setdefault("used the last of several entries with the same key", entry.key)
+        self._values[entry.key] = data
+        self._bytes += len(entry.key) + len(entry.value) if earlier is None else len(data) - len(earlier)
+        if len(self._values) > limits.KEYS_MAX or self._bytes > limits.KEYS_BYTES_MAX:
             raise InvalidExport(
-                f"entry {number}{f' ({key[:80]!r})' if isinstance(key, str) else ''}: {error}"
-            ) from None
-    return list(entries.values())
+                f"a cluster holds at most {limits.KEYS_MAX} keys of {limits.KEYS_BYTES_MAX} bytes in all"
+            )
+
+
+class _JsonList:
+    """The items of a JSON list that arrives in parts. ``null`` is an empty list. Raises :class:`InvalidExport`."""
+
+    def __init__(self, parts: Iterable[str]) -> None:
+        self._parts = iter(parts)
+        self._text = ""
+        self._position = 0
+        self._line = 1  # at the start of the text
+        self._decoder = json.JSONDecoder(object_pairs_hook=_fields, parse_int=_integer)
+
+    def __iter__(self) -> Iterator[Any]:
+        if not self._take("null"):
+            if not self._take("["):
+                raise InvalidExport("must be a JSON list, as written by `discovery kv export` or `consul kv export`")
+            number = 0
+            while not self._take("]"):
+                if number and not self._take(","):
+                    raise self._invalid("Expecting ',' delimiter", self._position)
+                number += 1
+                yield self._item(number)
+        self._advance()
+        if self._position < len(self._text):
+            raise self._invalid("Extra data", self._position)
+
+    def _advance(self) -> None:
+        """Skip whitespace, and read on until the text holds more than the largest entry, or the rest of the file."""
+        while True:
+            self._position = _SPACE.match(self._text, self._position).end()  # type: ignore[union-attr]
+            if len(self._text) - self._position > limits.KV_IMPORT_ENTRY_CHARS_MAX:
+                return
+            if (part := next(self._parts, None)) is None:
+                return
+            self._line += self._text.count("\n", 0, self._position)
+            self._text, self._position = self._text[self._position :] + part, 0
+
+    def _take(self, token: str) -> bool:
+        self._advance()
+        is_next = self._text.startswith(token, self._position)
+        self._position += len(token) * is_next
+        return is_next
+
+    def _item(self, number: int) -> Any:
+        self._advance()
+        end_max = self._position + limits.KV_IMPORT_ENTRY_CHARS_MAX
+        try:
+            item, self._position = self._decoder.raw_decode(self._text, self._position)
+            if self._position <= end_max:
+                return item
+        except RecursionError:
+            raise InvalidExport(f"entry {number}: {_TOO_DEEP}") from None
+        except json.JSONDecodeError as error:
+            reached = len(self._text) if error.msg.startswith("Unterminated") else error.pos
+            if reached <= end_max:
+                raise self._invalid(error.msg, error.pos) from None
+        raise InvalidExport(f"entry {number}: must not be longer than {limits.KV_IMPORT_ENTRY_CHARS_MAX} characters")
+
+    def _invalid(self, reason: str, position: int) -> InvalidExport:
+        line = self._line + self._text.count("\n", 0, position)
+        return InvalidExport(f"line {line}: invalid JSON: {reason}")
 
 
 def _fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Fold the case of field names, as Consul does."""
-    fields = {name.lower(): value for name, value in pairs}
-    if len(fields) != len(pairs):
-        raise ValueError("an entry has the same field twice")
-    return fields
+    """Fold the case of field names, and keep the last value of each that is not null, as Consul does."""
+    return {name.casefold(): value for name, value in pairs if value is not None} if pairs else {}
 
 
-def _parse_entry(item: object, prefix: str) -> Entry:
-    if not isinstance(item, dict):
-        raise InvalidExport("must be an object with key, flags and value")
-    for name, content in item.items():
-        if name not in _FIELDS and not (name in _SCOPE_FIELDS and content in (None, "", "default")):
-            raise InvalidExport(f"unsupported field {name[:80]!r}; the fields are key, flags and value")
+def _integer(digits: str) -> float:
+    return int(digits) if len(digits) < 100 else float(digits)  # Python refuses to convert thousands of digits
+
+
+def _parse_entry(item: dict[str, Any], prefix: str) -> Entry:
     key, flags, value = item.get("key"), item.get("flags"), item.get("value")
     if not isinstance(key, str) or not key:
         raise InvalidExport("key must be a string that is not empty")
@@ -109,15 +205,11 @@ def _validate_native(entry: Entry) -> None:
 def _validate_consul(entry: Entry) -> None:
     from discovery.api.consul.protocol import names  # loads the HTTP server, which only --consul needs
 
-    try:
-        size = len(names.kv_key(entry.key).encode()) - len(names.KV)
-    except UnicodeEncodeError:
-        raise InvalidExport("key must be valid Unicode") from None
-    if size > CONSUL_KEY_BYTES_MAX:
+    if len(names.kv_key(entry.key).encode()) - len(names.KV) > CONSUL_KEY_BYTES_MAX:
         raise InvalidExport(f"key must be at most {CONSUL_KEY_BYTES_MAX} bytes")
 
 
-def batches(entries: Sequence[Entry]) -> Iterator[list[Entry]]:
+def batches(entries: Iterable[Entry]) -> Iterator[list[Entry]]:
     """Split entries into lists that each fit in one transaction."""
     batch: list[Entry] = []
     size = 0

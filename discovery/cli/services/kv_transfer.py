@@ -23,7 +23,6 @@ from discovery.client.problem import format_problem, printable
 from discovery.model import KeyRecord
 from discovery.system import user_files
 
-FILE_BYTES_MAX: Final = 4 * limits.KEYS_BYTES_MAX  # a full store in base64, with the JSON around each key
 _LINE_BYTES_MAX: Final = 2 * limits.CONSUL_STORED_VALUE_BYTES_MAX
 
 Keys = dict[str, tuple[bytes, bool]]
@@ -132,12 +131,17 @@ def import_(file: str, consul: bool, prefix: str, as_json: bool, **connection: A
     keys are kept. The keys are written in transactions of up to 128; if one fails, the import is safe to repeat.
     """
     file = file if os.path.exists(file) else file.removeprefix("@")  # Consul's spelling is @FILE
+    text = user_files.stream_text(
+        file, stdin=True, max_bytes=limits.KV_IMPORT_BYTES_MAX, errors="surrogateescape", utf16=True
+    )
     try:
-        entries = kv_file.parse(user_files.read_text(file, stdin=True, max_bytes=FILE_BYTES_MAX), prefix, consul)
+        entries = kv_file.Import(text, prefix, consul)
     except user_files.InvalidFile as error:
         output.fail(str(error))
     except kv_file.InvalidExport as error:
         output.fail(printable(f"{'stdin' if file == user_files.STDIN else file}: {error}"), hint="nothing was written")
+    for note in entries.notes():
+        output.note(printable(f"note: {note}"))
     with http.Client(**connection) as client, Progress("importing", len(entries), "keys") as progress:
         for batch in kv_file.batches(entries):
             hint = f"the first {progress.done} of {len(entries)} keys were written; the import is safe to repeat"
@@ -148,6 +152,8 @@ def import_(file: str, consul: bool, prefix: str, as_json: bool, **connection: A
             if not response.ok:
                 output.fail(_describe_error(response, consul), hint=hint)
             progress.done += len(batch)
+    if entries and not consul:
+        output.note("note: Consul clients (/v1/kv) cannot see native keys; to import keys for them, pass --consul")
     if as_json:
         output.print_json({"imported": len(entries)})
     else:

@@ -14,6 +14,7 @@ from typing import Final
 import click
 import msgspec
 
+from discovery import limits
 from discovery.cli.common import output
 from discovery.client.http import API, Client
 from discovery.core import join_token
@@ -77,7 +78,9 @@ def read(argument: str | None, file: str | None, variable: str, *, is_login: boo
     kind = join_token.LOGIN if is_login else "node"
     noun, source = "login token" if is_login else "join token", f"`{join_token.SOURCES[kind]}` on a node prints one"
     try:
-        text = user_files.read_text(file, stdin=True) if file else argument or os.environ.get(variable, "")
+        text = argument or os.environ.get(variable, "")
+        if file:
+            text = user_files.read_text(file, stdin=True, max_bytes=limits.TOKEN_FILE_BYTES_MAX)
         if not text.strip():
             raise click.UsageError(f"a {noun} is required; {source}")
         if is_login and "discovery-login-" not in "".join(text.split()):

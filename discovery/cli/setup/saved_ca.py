@@ -26,7 +26,7 @@ HEADER: Final = "Saved by discovery certs save, for discovery init --restore BAC
 CERT_NAME: Final = "ca.pem"
 KEY_NAME: Final = "ca-key.pem"
 _BASE64: Final = ("secret", "links", "former")
-_KEY: Final = re.compile(r"-----BEGIN ((?:[A-Z]+ )?PRIVATE KEY)-----.*?-----END \1-----\n", re.S)
+_KEY: Final = re.compile(r"-----BEGIN ((?:[A-Z]+ )?PRIVATE KEY)-----(?:-?[^-]++)*+-----END \1-----\n")
 _FIELD: Final = re.compile(r"^(zone|datacenter|cert-lifetime|secret|links|former): (\S+)$", re.M)
 
 

@@ -27,7 +27,7 @@ from discovery.security import client_tls
 from discovery.sync.engine.model import Owner, Source, SourceUnavailable
 from discovery.sync.engine.settings import Settings
 from discovery.sync.engine.work_queue import WorkQueue
-from discovery.system import log
+from discovery.system import log, user_files
 
 if TYPE_CHECKING:
     from discovery.sync.engine.adapter import Adapter
@@ -75,10 +75,9 @@ class SourceOptions:
         if self.token_file is None:
             return os.environ.get(variable, "").strip()
         try:
-            return self.token_file.read_text(encoding="utf-8-sig").strip()
-        except (OSError, UnicodeError) as error:
-            reason = error.strerror if isinstance(error, OSError) else "it is not UTF-8"
-            raise SourceUnavailable(f"cannot read --source-token-file {self.token_file}: {reason}") from None
+            return user_files.read_token(self.token_file)
+        except user_files.InvalidFile as error:
+            raise SourceUnavailable(f"--source-token-file {self.token_file} {error.reason}") from None
 
     def tls_context(self) -> ssl.SSLContext:
         """Return the context that verifies the source. Raises SourceUnavailable."""

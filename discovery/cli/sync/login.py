@@ -8,6 +8,7 @@ from typing import Final
 
 import click
 
+from discovery import limits
 from discovery.cli.common import options
 from discovery.cli.common.command import Sections
 from discovery.cli.sync.common import SOURCE_SECTION, Callback
@@ -44,12 +45,12 @@ def login_source(user: str, file: Path | None, password: str = "") -> Callable[[
         if file is None:
             return (user, password) if user else None
         try:
-            lines = [line for line in user_files.read_text(file).split("\n") if line.strip()]
+            text = user_files.read_text(file, max_bytes=limits.TOKEN_FILE_BYTES_MAX).strip()
         except user_files.InvalidFile as error:
             raise SourceUnavailable(f"--source-password-file {file} {error.reason}") from None
-        if len(lines) != 1:
+        if not text or "\n" in text:
             raise SourceUnavailable(f"--source-password-file {file} must contain one password and nothing else")
-        return user, lines[0].strip()
+        return user, text
 
     try:
         login()

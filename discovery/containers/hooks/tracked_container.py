@@ -18,6 +18,7 @@ from discovery.containers.hooks.records import Record, RecordDirectory
 from discovery.containers.linux import liveness, netns
 from discovery.containers.model import labels, services
 from discovery.core.server_list import ServerList
+from discovery.system import user_files
 from discovery.system.host import source_address
 
 IDLE_S: Final = 3600.0  # the delay when there is nothing to do
@@ -43,8 +44,8 @@ class ClientPool:
         clients: dict[tuple[tuple[str, ...], str], Client] = self._local.__dict__.setdefault("clients", {})
         if (servers, token_file) not in clients:
             try:
-                token = Path(token_file).read_text("ascii").strip() if token_file else ""
-            except (OSError, UnicodeDecodeError) as error:
+                token = user_files.read_token(token_file) if token_file else ""
+            except user_files.InvalidFile as error:
                 raise Unreachable(f"cannot read the token file: {error}") from error
             shared = self._servers.setdefault(servers, to_list(servers, learns=True))
             clients[servers, token_file] = Client(shared, token, token_file=Path(token_file) if token_file else None)

@@ -7,7 +7,6 @@ extended by the fields that lightkube would silently ignore. No error quotes a f
 from __future__ import annotations
 
 import base64
-import json
 import os
 import re
 import ssl
@@ -18,10 +17,10 @@ from urllib.parse import quote
 
 import httpx2
 import msgspec
-import yaml
 from lightkube.config import models
 
 from discovery.core import inputs
+from discovery.sync.kubernetes import go_yaml
 from discovery.sync.kubernetes.credentials import (
     PLUGIN_VERSIONS,
     CredentialError,
@@ -52,7 +51,13 @@ class _Cluster(models.Cluster):
     extensions: tuple[dict[str, Any], ...] = ()
 
 
+class _Variable(models.NameValue):
+    value: str = ""
+
+
 class _Exec(models.UserExec):
+    env: list[_Variable] | None = None  # type: ignore[assignment]
+    args: list[str | None] | None = None  # type: ignore[assignment]
     interactive_mode: str = msgspec.field(name="interactiveMode", default="")
     provide_cluster_info: bool = msgspec.field(name="provideClusterInfo", default=False)
 
@@ -76,9 +81,9 @@ class _Entry(msgspec.Struct):
 
 class _File(msgspec.Struct, rename="kebab"):
     current_context: str | None = None
-    clusters: list[_Entry] | None = None
-    contexts: list[_Entry] | None = None
-    users: list[_Entry] | None = None
+    clusters: tuple[_Entry | None, ...] = ()
+    contexts: tuple[_Entry | None, ...] = ()
+    users: tuple[_Entry | None, ...] = ()
 
 
 def find(
@@ -154,24 +159,19 @@ def _from_files(
 
 def _read(path: Path) -> _File:
     try:
-        text = user_files.read_text(path)
-        try:
-            document = json.loads(text)  # PyYAML rejects JSON that is indented with tabs
-        except ValueError:
-            document = yaml.safe_load(text)
+        document = go_yaml.load(user_files.read_text(path, utf16=True))
         return msgspec.convert({} if document is None else document, _File)
     except user_files.InvalidFile as error:
         reason = error.reason
     except msgspec.ValidationError as error:  # names types and fields, but no values
         reason = f"is not a kubeconfig: {error}"
-    except (yaml.YAMLError, ValueError, LookupError, AttributeError, RecursionError) as error:  # from tags and dates
-        mark = getattr(error, "problem_mark", None)
-        reason = "is not valid YAML or JSON" + (f" (line {mark.line + 1}, column {mark.column + 1})" if mark else "")
+    except go_yaml.InvalidYaml as error:
+        reason = str(error)
     raise KubeconfigError(f"cannot load kubeconfig: {path} {reason}")
 
 
 def _entries(file: _File, kind: str) -> list[_Entry]:
-    return getattr(file, f"{kind}s") or []
+    return list(filter(None, getattr(file, f"{kind}s")))
 
 
 def _choices(files: Mapping[Path, _File], kind: str) -> str:
@@ -184,9 +184,8 @@ def _select(files: Mapping[Path, _File], kind: str, name: str, model: type[_T]) 
     for path, file in files.items():
         for entry in _entries(file, kind):
             if entry.name == name:
-                fields = {key: value for key, value in (getattr(entry, kind) or {}).items() if value is not None}
                 try:
-                    return msgspec.convert(fields, model), user_files.expand(path).parent
+                    return msgspec.convert(getattr(entry, kind) or {}, model), user_files.expand(path).parent
                 except msgspec.ValidationError as error:
                     raise KubeconfigError(f"{kind} {name!r} is invalid: {error}") from None
     raise KubeconfigError(f"no {kind} is named {name!r} ({_choices(files, kind)})")
@@ -291,7 +290,7 @@ def _plugin(config: _Exec, directory: Path, cluster: _Cluster, ca: str | None) -
         "config": next(extensions, None),
     }
     return ExecPlugin(
-        [program, *(config.args or ())],
+        [program, *(argument or "" for argument in config.args or ())],
         config.apiVersion,
         env={variable.name: variable.value for variable in config.env or ()},
         cluster={name: value for name, value in description.items() if value} if config.provide_cluster_info else None,

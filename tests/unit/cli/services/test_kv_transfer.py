@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import random
 
@@ -23,7 +24,9 @@ def test_any_entries_survive_the_file_and_the_batches(seed: int) -> None:
         )
         for number in range(rng.randrange(400))
     )
-    assert kv_file.parse(kv_file.dump(entries), "", consul=True) == entries
+    text, size = kv_file.dump(entries), rng.randrange(1_000, 100_000)
+    parts = (text[start : start + size] for start in range(0, len(text), size))
+    assert list(kv_file.Import(parts, "", consul=True)) == entries
     batches = list(kv_file.batches(entries))
     assert [entry for batch in batches for entry in batch] == entries
     for batch in batches:
@@ -38,14 +41,15 @@ def test_any_entries_survive_the_file_and_the_batches(seed: int) -> None:
         ("7", "entry 301: must be an object"),
         ('{"key": "x", "value": "not base64!"}', "entry 301 ('x'): value must be a string in base64"),
         ('{"key": "x", "value": 7}', "value must be a string"),
-        ('{"key": "x", "valeu": ""}', "unsupported field 'valeu'"),
-        ('{"key": "x", "Key": "y"}', "same field twice"),
+        ('{"key": "x", "namespace": "team"}', "namespace must be default"),
+        ('{"key": "x"},', "invalid JSON"),
+        ('{"key": "x"} {"key": "y"}', "invalid JSON"),
+        ('{"key": "x"}] [', "invalid JSON: Extra data"),
+        pytest.param('{"key": "x", "y": ' + "[" * 100 + "]" * 100 + "}", "deeper than 100 levels", id="deep"),
         ('{"key": "x", "flags": -1}', "flags must be an integer"),
         ('{"key": "x", "flags": 1}', "pass --consul"),
         ('{"key": "consul/session/x"}', "belong to the Consul API"),
         ('{"key": "a/../b"}', "segment"),
-        ('{"key": "\\ud800"}', "UTF-8"),
-        ('{"key": "k0", "value": "MQ=="}', "an earlier entry has the same key"),
         pytest.param(json.dumps({"key": "x", "value": "AAAA" * 200_000}), "must be at most", id="large"),
     ],
 )
@@ -60,6 +64,50 @@ def test_import_accepts_a_windows_file_and_consuls_at_sign(cli, server, tmp_path
     (tmp_path / "a.json").write_bytes(b'\xef\xbb\xbf [\r\n{"Key": "a", "Flags": 0, "Value": "/w=="}\r\n]\r\n')
     assert cli("kv", "import", f"@{tmp_path}/a.json", "--prefix", "p/").stdout == "imported 1 native key\n"
     assert server.requests[0].json() == {"then": [{"put": {"key": "p/a", "value_base64": "/w=="}}]}
+
+
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
+def test_import_reads_utf16(cli, server, encoding: str) -> None:
+    assert cli("kv", "import", "-", input='\ufeff[\r\n{"key": "ü"}]\r\n'.encode(encoding)).exit_code == 0
+    assert server.requests[0].json() == {"then": [{"put": {"key": "ü", "value_base64": ""}}]}
+
+
+@pytest.mark.parametrize(
+    ("data", "stored", "note"),
+    [
+        (b"null", [], ""),
+        (b'[{"key": "a", "valeu": "MQ==", "X": {"y": [1e999]}}]', [Entry("a", b"")], "unknown fields: 'valeu', 'x'"),
+        (b'[{"key": "a", "Key": "b", "value": "MQ==", "value": null}]', [Entry("b", b"1")], ""),
+        (b'[{"key": "a", "value": "MQ=="}, {"key": "a", "value": "Mg=="}]', [Entry("a", b"2")], "the last of several"),
+        (b'[{"key": "a\xff\xe2\x82b\\ud800"}]', [Entry("a\ufffd\ufffd\ufffdb\ufffd", b"")], "invalid Unicode"),
+        (b'[{"key": "a/", "flags": 3, "value": "M\\nR=\\r="}]', [Entry("a/", b"1", 3)], ""),
+    ],
+)
+def test_import_stores_what_consul_stores(cli, server, data: bytes, stored: list[Entry], note: str) -> None:
+    """The expected entries are those of `consul kv import` 1.7.3."""
+    result = cli("kv", "import", "--consul", "-", input=data)
+    sent = [operation["KV"] for request in server.requests for operation in request.json()]
+    assert [Entry(kv["Key"], base64.b64decode(kv["Value"]), kv["Flags"]) for kv in sent] == stored
+    assert result.exit_code == 0
+    assert note in result.stderr if note else not result.stderr
+
+
+def test_native_import_notes_that_consul_clients_cannot_see_the_keys(cli, server) -> None:
+    assert "pass --consul" in cli("kv", "import", "-", input=b'[{"key": "a"}]').stderr
+
+
+def test_error_names_its_line_after_earlier_text_is_dropped(monkeypatch) -> None:
+    monkeypatch.setattr(limits, "KV_IMPORT_ENTRY_CHARS_MAX", 30)
+    text = "[\n" + '{"key": "a"},\n' * 50 + "{key}]"
+    with pytest.raises(kv_file.InvalidExport, match="line 52: invalid JSON"):
+        kv_file.Import(iter(text), "", consul=False)
+
+
+@pytest.mark.parametrize("limit", ["KEYS_MAX", "KEYS_BYTES_MAX"])
+def test_import_refuses_more_than_a_cluster_holds(monkeypatch, limit: str) -> None:
+    monkeypatch.setattr(limits, limit, 2)
+    with pytest.raises(kv_file.InvalidExport, match=r"entry 4 .*: a cluster holds at most"):
+        kv_file.Import([json.dumps([{"key": key} for key in "aabc"])], "", consul=False)
 
 
 def test_failed_import_says_how_many_keys_were_written(cli, server) -> None:

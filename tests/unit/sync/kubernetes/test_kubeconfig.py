@@ -154,10 +154,14 @@ def test_invalid_entry_error_names_the_problem_and_no_secret(
         (f"users:\n- token: {SECRET}: x", r"is not valid YAML or JSON \(line 2, column 16\)"),
         *(
             (f"token: {value}", "is not valid YAML or JSON")
-            for value in (f"*{SECRET}", f"!{SECRET} x", f"!!int {SECRET}", f"!!bool {SECRET}", "2000-13-13", "\x1b")
+            for value in (f"*{SECRET}", f"!!int {SECRET}", f"!!bool {SECRET}", "&a [*a]", "\x1b")
         ),
-        ("a: !!python/object/apply:os.getpid []", "is not valid YAML or JSON"),
-        pytest.param("[" * 2000, "is not valid YAML or JSON", id="nested"),
+        ("a: !!python/object/apply:sys.exit []", "current-context is not set"),
+        pytest.param("[" * 2000, "must not nest deeper than 100 levels", id="nested"),
+        pytest.param(f"- &a {'[' * 60}{']' * 60}\n- {'[' * 60}*a", "must not nest deeper", id="nested by alias"),
+        pytest.param(
+            "- &0 x\n" + "".join(f"- &{n + 1} [*{n}, *{n}]\n" for n in range(40)), "50000 values", id="aliases"
+        ),
         (SECRET, "is not a kubeconfig: Expected `object`"),
         (f"users: {SECRET}", "is not a kubeconfig: .*users"),
         ("", r"current-context is not set: pass --context \(there are no contexts\)"),
@@ -170,6 +174,38 @@ def test_invalid_file_error_quotes_no_text(tmp_path: Path, content: str, text: s
     with pytest.raises(KubeconfigError, match=text) as caught:
         load(tmp_path / "config")
     assert SECRET not in str(caught.value)
+
+
+YAML = """\
+current-context: c
+contexts: [{name: c, context: {cluster: k, user: u}}]
+clusters: [{name: k, cluster: {server: https://x.invalid}}]
+users:
+- name: u
+  user:
+    token: t
+"""
+
+
+@pytest.mark.parametrize(
+    ("content", "token"),
+    [
+        (YAML + "---\n", "t"),
+        (YAML + '---\ncurrent-context: [{: "', "t"),
+        (YAML.replace("token: t", "token:\tt\t"), "t"),
+        ("a: &a {token: merged}\n" + YAML + "    <<: *a\n", "merged"),
+        ("a: &a first\nb: &a second\n" + YAML.replace(": t", ": *a"), "second"),
+        (YAML + "    1: 2000-13-13\n- null\n- name:\n", "t"),
+        (YAML + "    exec: {command: x, apiVersion: v, args: [null], env: [{name: A}], interactiveMode: ~}\n", "t"),
+        *((YAML.replace(": t", f": {value}"), value) for value in ("2020-01-01", "12:30", "=", "<<", "1.2.3", "0x")),
+        *((YAML.replace(": t", f": {value}"), "1") for value in ("!other 1", "!!str 1", "!!binary MQ==", "'1'")),
+    ],
+)
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+def test_yaml_is_read_as_by_kubectl(tmp_path: Path, content: str, token: str, encoding: str) -> None:
+    """The expected tokens are those that `kubectl config view --raw` 1.34 prints."""
+    (tmp_path / "config").write_text(content, encoding)
+    assert load(tmp_path / "config").credentials.get().token == token
 
 
 def test_unused_entries_are_not_validated(tmp_path: Path) -> None:

@@ -1,0 +1,139 @@
+"""Each command refuses a file that is too large or too deep, quickly, in little memory, and names the limit.
+
+The bound on CPU time is generous, because the machine may be loaded. ``pytest -rP`` prints the time of each case.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+import shlex
+import subprocess
+import sys
+from collections.abc import Callable
+from typing import NamedTuple
+
+import pytest
+
+from discovery import limits
+
+pytestmark = pytest.mark.long
+
+MEMORY_BYTES_MAX = 512 * 1024 * 1024
+CPU_S_MAX = 10
+HUGE = 3 * 1024**3
+NOWHERE = "127.0.0.1:1"
+
+
+class Case(NamedTuple):
+    """A command and the file that it must refuse.
+
+    ``{file}`` and ``{dir}`` in the command stand for the file and its directory. The file is also on stdin.
+    """
+
+    command: str
+    content: int | Callable[[], str]  # a number is the size of a sparse file
+    message: str
+    name: str = "input"
+    env: tuple[tuple[str, str], ...] = ()
+
+
+def larger_than(size: int) -> str:
+    return f"larger than {size} bytes"
+
+
+def doubling_aliases(first: str, second: str) -> str:
+    return f"a0: &a0 {first}\n" + "".join(f"a{n + 1}: &a{n + 1} {second.replace('*', f'*a{n}')}\n" for n in range(40))
+
+
+IMPORT = "kv import {file}"
+KUBERNETES = "sync kubernetes --kubeconfig {file}"
+SOURCE = f"--source https://{NOWHERE} --dry-run"
+SERVE = "check-config --data-dir {dir}/data"
+TOO_DEEP = f"deeper than {limits.FILE_DEPTH_MAX} levels"
+LONG_ENTRY = f"entry 1: must not be longer than {limits.KV_IMPORT_ENTRY_CHARS_MAX} characters"
+MANY_VALUES = f"more than {limits.KUBECONFIG_VALUES_MAX} values"
+LARGE_FILE = larger_than(limits.FILE_BYTES_MAX)
+LARGE_TOKEN = larger_than(limits.TOKEN_FILE_BYTES_MAX)
+LARGE_PEM = larger_than(limits.PEM_FILE_BYTES_MAX)
+
+CASES = {
+    # Keys
+    "import-size": Case(IMPORT, HUGE, larger_than(limits.KV_IMPORT_BYTES_MAX)),
+    "import-size-stdin": Case("kv import -", HUGE, larger_than(limits.KV_IMPORT_BYTES_MAX)),
+    "import-endless": Case("kv import /dev/zero", 0, "must be a JSON list"),
+    "import-first-entry": Case(IMPORT, lambda: "[" + "{}," * 20_000_000 + "{}]", "entry 1: key must be"),
+    "import-long-value": Case(IMPORT, lambda: '[{"key": "a", "value": "' + "A" * 60_000_000 + '"}]', LONG_ENTRY),
+    "import-wide-entry": Case(IMPORT, lambda: '[{"key": "a", "b": [' + "{}," * 20_000_000 + "{}]}]", LONG_ENTRY),
+    "import-depth": Case(IMPORT, lambda: "[" * 60_000_000, TOO_DEEP),
+    "value-size": Case("kv put a --file {file}", HUGE, LARGE_FILE),
+    # Kubeconfigs
+    "kubeconfig-size": Case(KUBERNETES, HUGE, LARGE_FILE),
+    "kubeconfig-endless": Case("sync kubernetes --kubeconfig /dev/zero", 0, LARGE_FILE),
+    "kubeconfig-flow-depth": Case(KUBERNETES, lambda: "[" * 16_000_000, TOO_DEEP),
+    "kubeconfig-block-depth": Case(KUBERNETES, lambda: "- " * 8_000_000, TOO_DEEP),
+    "kubeconfig-yaml-values": Case(KUBERNETES, lambda: "- 1\n" * 4_000_000, MANY_VALUES),
+    "kubeconfig-json-values": Case(KUBERNETES, lambda: "[" + "{}," * 5_000_000 + "{}]", MANY_VALUES),
+    "kubeconfig-aliases": Case(KUBERNETES, lambda: doubling_aliases("x", "[*, *]"), MANY_VALUES),
+    "kubeconfig-merges": Case(KUBERNETES, lambda: doubling_aliases("{a: b}", "{<<: [*, *]}"), MANY_VALUES),
+    "kubeconfig-aliased-text": Case(KUBERNETES, lambda: doubling_aliases("x" * 1_000_000, "[*, *]"), LARGE_FILE),
+    "kubeconfig-directives": Case(
+        KUBERNETES, lambda: "".join(f"%TAG !t{n}! a\n" for n in range(500_000)), "more than 100 directives"
+    ),
+    # Tokens and secrets
+    "token-size": Case("status --token-file {file}", HUGE, LARGE_TOKEN),
+    "token-endless": Case("status --token-file /dev/zero", 0, LARGE_TOKEN),
+    "imported-token-size": Case("tokens create a --allow read --secret-file {file}", HUGE, LARGE_TOKEN),
+    "source-token-size": Case(f"sync cluster {SOURCE} --source-token-file {{file}}", HUGE, LARGE_TOKEN),
+    "consul-token-size": Case(f"sync consul {SOURCE} --source-token-file {{file}}", HUGE, LARGE_TOKEN),
+    "password-size": Case(f"sync etcd {SOURCE} --source-user a --source-password-file {{file}}", HUGE, LARGE_TOKEN),
+    "cluster-secret-size": Case(f"{SERVE} --raft-secret-file {{file}}", HUGE, LARGE_FILE),
+    "tsig-size": Case(f"{SERVE} --dns-tsig-key a={{file}}", HUGE, larger_than(limits.TSIG_FILE_BYTES_MAX)),
+    # Certificates
+    "client-ca-size": Case(f"status --server https://{NOWHERE} --ca-file {{file}}", HUGE, LARGE_PEM),
+    "source-ca-size": Case(f"sync etcd {SOURCE} --source-ca {{file}}", HUGE, LARGE_PEM),
+    "kubernetes-ca-size": Case(f"sync kubernetes --api https://{NOWHERE} --api-ca {{file}}", HUGE, LARGE_PEM),
+    "server-certificate-size": Case(f"{SERVE} --http-cert {{file}} --http-key {{file}}", HUGE, LARGE_PEM),
+    "inspected-certificate-size": Case("certs show {file}", HUGE, LARGE_PEM),
+    # Other files
+    "procfile-size": Case("dev --procfile {file}", HUGE, larger_than(limits.PROCFILE_BYTES_MAX)),
+    "profile-size": Case("status", HUGE, LARGE_FILE, "discovery/client.toml", (("DISCOVERY_SERVER", ""),)),
+    "drill-plan-size": Case("drill all --config {file}", HUGE, LARGE_FILE),
+}
+
+
+def limit_resources() -> None:
+    resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
+    resource.setrlimit(resource.RLIMIT_CPU, (CPU_S_MAX, CPU_S_MAX))
+
+
+def children_cpu_s() -> float:
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_file_past_a_limit_is_refused(name, tmp_path):
+    case = CASES[name]
+    file = tmp_path / case.name
+    file.parent.mkdir(exist_ok=True)
+    file.touch(0o600)
+    if isinstance(case.content, int):
+        os.truncate(file, case.content)
+    else:
+        file.write_text(case.content())
+    arguments = [word.format(file=file, dir=file.parent) for word in shlex.split(case.command)]
+    env = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "XDG_CONFIG_HOME": str(tmp_path)}
+    env |= {"DISCOVERY_SERVER": NOWHERE, **dict(case.env)}
+    before_s = children_cpu_s()
+    with file.open("rb") as stdin:
+        result = subprocess.run(
+            [sys.executable, "-P", "-m", "discovery", *arguments], stdin=stdin, stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT, text=True, env=env, cwd=tmp_path, preexec_fn=limit_resources, timeout=300,
+            check=False,
+        )  # fmt: skip
+    file.unlink()
+    print(f"{name}: {children_cpu_s() - before_s:.2f} s of CPU")
+    assert result.returncode in (1, 2), result.stdout
+    assert case.message in result.stdout
+    assert "Traceback" not in result.stdout
