@@ -100,7 +100,7 @@ class Prober:
     async def _http(
         self, check: Check, host: str, privileges: Privileges, redirects: bool, same_host: bool
     ) -> ProbeResult:
-        peer = ""
+        peer, deadline = "", asyncio.get_running_loop().time() + check.timeout_ms / 1000
 
         def connect(protocol: Callable[[], HttpProbe], address: str, port: int, **options: Any) -> Awaitable[Any]:
             nonlocal peer
@@ -108,7 +108,7 @@ class Prober:
             return asyncio.get_running_loop().create_connection(protocol, address, port, **options)
 
         for _ in range(REDIRECTS_MAX):
-            protocol = partial(HttpProbe, encode_request(check, host, self._user_agent))
+            protocol = partial(HttpProbe, encode_request(check, host, self._user_agent), deadline)
             transport, probe = await self._connect(partial(connect, protocol), check, host, privileges)
             try:
                 status, location = await probe.response()

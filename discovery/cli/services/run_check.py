@@ -17,11 +17,11 @@ from typing import Any, Final, Protocol
 from urllib.parse import urlsplit
 
 from discovery import __version__
+from discovery.checks.http_response import ResponseParser
 
 STARTUP_INTERVAL_S: Final = 0.25  # the longest check interval until the instance is first ready
-STATUS_LINE_BYTES_MAX: Final = 4096
+_READ_BYTES: Final = 4096
 _PORT_AND_PATH: Final = re.compile(r"([A-Za-z0-9_-]*)((?:/.*)?)")
-_STATUS_LINE: Final = re.compile(rb"HTTP/\d(?:\.\d)? (\d{3})(?: .*)?")
 
 
 class InvalidCheck(ValueError):
@@ -76,13 +76,11 @@ class HttpCheck:
             with connect(self.host, self.port, timeout_s) as plain, self._wrap_tls(plain, deadline) as sock:
                 sock.settimeout(_remaining_s(deadline))
                 sock.sendall(self._request())
-                line = _read_status_line(sock, deadline)
+                status = _read_status(sock, deadline)
         except (OSError, ValueError) as error:
             return _reason(error)
-        match = _STATUS_LINE.fullmatch(line)
-        if match is None:
+        if status is None:
             return "not an HTTP response"
-        status = int(match[1])
         return None if 200 <= status < 300 else f"{status}{_redirect_note(status)}"
 
     def _wrap_tls(self, sock: socket.socket, deadline: float) -> socket.socket:
@@ -134,16 +132,13 @@ def connect(host: str, port: int, timeout_s: float) -> socket.socket:
     return sock
 
 
-def _read_status_line(sock: socket.socket, deadline: float) -> bytes:
-    """Read the status line. The deadline applies to the entire line, even if it arrives one byte at a time."""
-    data = b""
-    while b"\n" not in data and len(data) < STATUS_LINE_BYTES_MAX:
+def _read_status(sock: socket.socket, deadline: float) -> int | None:
+    """Return the status, or ``None`` if the response is not HTTP. The deadline covers all reads together."""
+    parser = ResponseParser()
+    while parser.status is None and not parser.is_complete:
         sock.settimeout(_remaining_s(deadline))
-        chunk = sock.recv(STATUS_LINE_BYTES_MAX - len(data))
-        if not chunk:
-            break
-        data += chunk
-    return data.partition(b"\n")[0].rstrip(b"\r")
+        parser.feed(sock.recv(_READ_BYTES))
+    return parser.status
 
 
 def _remaining_s(deadline: float) -> float:

@@ -17,7 +17,7 @@ from h2.connection import H2Connection
 from h2.events import DataReceived, RequestReceived, StreamEnded
 
 from discovery import limits
-from discovery.checks import grpc_health, outputs
+from discovery.checks import grpc_health, http_probe, outputs
 from discovery.checks.allowlist import Allowlist, Privileges
 from discovery.checks.probes import Prober
 from discovery.checks.resolver import Resolver
@@ -120,7 +120,7 @@ async def test_redirect_fails_and_is_not_followed(prober):
         (b"HTTP/1.1 503 <script>\r\nContent-Length: 0\r\n\r\n", "status 503"),
         (b"SSH-2.0-OpenSSH_9.6\r\n\r\n", "invalid response"),
         (b"", "invalid response"),
-        (b"HTTP/2.0 200 OK\r\n\r\n", "invalid response"),
+        (b"HTTP/x 200 OK\r\n\r\n", "invalid response"),
         (b"HTTP/1.1 2000\r\n\r\n", "invalid response"),
         (HINTS, "invalid response"),
         (b"\0" * 1_000_000, "invalid response"),
@@ -152,7 +152,7 @@ async def test_status_line_is_parsed_byte_by_byte(prober):
         (OK, ""),
         (b"HTTP/1.1 204 No Content\r\n\r\n", ""),
         (b"HTTP/1.1 503 No\r\ncontent-length:0\r\n\r\n", "status 503"),
-        (b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nok", "timed out after 0.5 s"),
+        (b"HTTP/1.1 302 Found\r\nLocat", "timed out after 0.5 s"),
         (HINTS + OK, ""),
         (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n", ""),
         (b"HTTP/1.1 102\r\n\r\n" + HINTS + b"HTTP/1.1 503 No\r\nContent-Length: 0\r\n\r\n", "status 503"),
@@ -192,7 +192,7 @@ async def test_closed_port_fails_with_connection_refused(prober):
 
 
 async def trickle(reader, writer):
-    writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
+    writer.write(b"HTTP/1.1 200 OK")
     while True:
         writer.write(b".")
         await writer.drain()
@@ -212,6 +212,16 @@ async def test_hanging_or_trickling_server_times_out(prober, handler, kind):
         result = await attempt(prober, check, port)
         assert 0.15 < time.monotonic() - start < 10
     assert "timed out after 0.2 s" in result or (kind == "grpc" and handler is trickle)
+
+
+async def test_endless_slow_body_does_not_hold_the_probe(prober, monkeypatch):
+    async def stream(reader, writer):
+        writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
+        await trickle(reader, writer)
+
+    monkeypatch.setattr(http_probe, "DRAIN_S", 0.03)
+    async with server(stream) as port:
+        assert await attempt(prober, msgspec.structs.replace(HTTP, timeout_ms=30_000), port) == ""
 
 
 async def test_endless_response_is_read_only_up_to_limit(prober):
