@@ -19,6 +19,7 @@ from itertools import chain
 from typing import Final
 
 from discovery.core import consul_names
+from discovery.core.default_port import consul_port
 from discovery.dns.lookup import failover, prepared_query, selected
 from discovery.dns.lookup.records import NODATA, NXDOMAIN, LookupResult, address_records, external_cname, host_records
 from discovery.dns.protocol import codes, name
@@ -31,7 +32,7 @@ from discovery.dns.zone.selector import Pool
 from discovery.dns.zone.service import ServiceView
 from discovery.dns.zone.tag_index import PASSING, InstanceGroup
 from discovery.feed import consul_keys
-from discovery.model import OWN_SERVICE, Instance, Port
+from discovery.model import OWN_SERVICE, Instance
 
 _NAMESPACE: Final = consul_names.NAMESPACE.encode()
 # Catalog keys (namespace, service). The cluster's own nodes are a built-in service, which Consul clients know as
@@ -218,7 +219,7 @@ def _srv_records(
             target = (node and _node_name(catalog, node)) or _wire_name(catalog, (address[2:].hex().encode(), b"addr"))
             glue[target] = RRSet(_ADDRESS_TYPES[len(address) - 2], ttl, [address], target)
         priority = min(1 + spec.priority, _PRIORITY_MAX)  # Consul always uses priority 1
-        data[srv_rdata(priority, spec.weight, _port(spec.ports, is_server=is_servers), target)] = None
+        data[srv_rdata(priority, spec.weight, _port(spec, is_server=is_servers), target)] = None
     return RRSet(codes.SRV, ttl, list(data)), list(glue.values())
 
 
@@ -231,11 +232,11 @@ def _address_node(spec: Instance) -> str:
     return mirror.node if has_name and spec.addresses == (mirror.node_address,) else ""
 
 
-def _port(ports: tuple[Port, ...], *, is_server: bool) -> int:
-    """Return an instance's first port, as the Consul API does, or 0. For a cluster node, return its Raft port."""
-    if is_server:
-        ports = tuple(port for port in ports if port.name == _SERVER_PORT) or ports
-    return ports[0].port if ports else 0
+def _port(spec: Instance, *, is_server: bool) -> int:
+    """Return the port that the Consul API shows, or 0. For a cluster node, return its Raft port."""
+    raft = next((port for port in spec.ports if port.name == _SERVER_PORT), None) if is_server else None
+    port = raft or consul_port(spec)
+    return port.port if port else 0
 
 
 def _server_node(catalog: Catalog, server: PublishedInstance) -> str:

@@ -48,6 +48,7 @@ from discovery.api.request.context import new_lease_id, permission_error
 from discovery.command import Deregister, DeregisterReason, Register
 from discovery.core import acl, agents, consul_names, feature_levels
 from discovery.core.acl import Access, AccessTarget
+from discovery.core.default_port import pin_first
 from discovery.core.health import Hold
 from discovery.model import Instance, Port
 from discovery.store import Store
@@ -741,7 +742,9 @@ def _ports(registration: ServiceRegistration) -> tuple[Port, ...]:
     named = {item["Name"].lower(): item["Port"] for item in registration.record.extra.get("Ports", ())}
     ports = [Port(name, port) for name, port in named.items() if port and model.is_port_name(name)]
     default = next((port for port in ports if port.port == registration.port), Port(None, registration.port))
-    ordered = (default, *(port for port in ports if port is not default))
+    ordered: tuple[Port, ...] = (default, *(port for port in ports if port is not default))
+    if registration.record.node == names.CLUSTER_NODE:
+        ordered = pin_first(ordered)
     return ordered[: limits.PORTS_PER_INSTANCE_MAX] if registration.port else ()
 
 

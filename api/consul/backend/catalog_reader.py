@@ -41,7 +41,9 @@ from discovery.api.consul.protocol.request import ConsulRequest, local_address
 from discovery.config.validation import split_address
 from discovery.core import acl, consul_names, health
 from discovery.core.agents import LIVENESS_CHECK
-from discovery.model import Instance, InstanceRecord, is_host_name
+from discovery.core.default_port import consul_port
+from discovery.core.selection import Position
+from discovery.model import Instance, InstanceRecord, Port, is_host_name
 from discovery.raft.protocol.types import MemberStatus
 from discovery.registry import topics
 from discovery.registry.topics import Topic
@@ -91,9 +93,16 @@ class ServiceEntry(msgspec.Struct, frozen=True):
 
     @property
     def port(self) -> int:
-        """The first port, or 0 if there is none."""
-        ports = self.instance.spec.ports
-        return ports[0].port if ports else 0
+        """The default port, or 0 if there is none."""
+        spec = self.instance.spec
+        port = spec.ports[0] if self.record and spec.ports else consul_port(spec)
+        return port.port if port else 0
+
+    @property
+    def position(self) -> Position:
+        """Its host and locality."""
+        spec = self.instance.spec
+        return Position(spec.agent or self.node.name, spec.locality)
 
     @property
     def address(self) -> str:
@@ -491,6 +500,8 @@ def service_json(entry: ServiceEntry) -> dict[str, Any]:
         "ModifyIndex": max(entry.instance.mod_revision, entry.record_revision),
     }
     record, mirror = entry.record, entry.instance.spec.mirror
+    if record is None and len(entry.instance.spec.ports) > 1:
+        fields["Ports"] = _ports_json(entry.instance.spec)
     if record is None and mirror is None:
         return fields
     tagged = record.tagged_addresses if record else {}
@@ -498,6 +509,14 @@ def service_json(entry: ServiceEntry) -> dict[str, Any]:
         tagged = {tag: {"Address": entry.address, "Port": entry.port} for tag in _family_tags(entry.address)} | tagged
     extra = record.extra if record else {"Mirror": mirror and mirror.sync}
     return extra | fields | ({"TaggedAddresses": tagged} if tagged else {})
+
+
+def _ports_json(spec: Instance) -> list[dict[str, Any]]:
+    """Format the ports, the default one first. Consul needs unique names, so an unnamed port is named by its number."""
+    default, by_name = consul_port(spec), dict[str, Port]()
+    for port in sorted(spec.ports, key=lambda port: (port is not default, port.protocol != "tcp")):
+        by_name.setdefault(port.name or str(port.port), port)
+    return [{"Name": name, "Port": port.port, "Default": port is default} for name, port in by_name.items()]
 
 
 def catalog_json(reader: CatalogReader, entry: ServiceEntry) -> dict[str, Any]:
@@ -519,7 +538,7 @@ def catalog_json(reader: CatalogReader, entry: ServiceEntry) -> dict[str, Any]:
         "ServiceEnableTagOverride": service["EnableTagOverride"],
         "ServiceProxy": service["Proxy"],
         "ServiceConnect": service["Connect"],
-        **({"ServiceLocality": service["Locality"]} if "Locality" in service else {}),
+        **{f"Service{name}": service[name] for name in ("Locality", "Ports") if name in service},
         "CreateIndex": service["CreateIndex"],
         "ModifyIndex": service["ModifyIndex"],
     }

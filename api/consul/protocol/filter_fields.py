@@ -76,6 +76,7 @@ CATALOG: Final[dict[str, Any]] = {
     "ServiceTaggedAddresses": _ADDRESSES,
     "ServiceMeta": STRING_MAP,
     "ServicePort": int,
+    "ServicePorts": _PORTS,
     "ServiceWeights": _WEIGHTS,
     "ServiceEnableTagOverride": bool,
     "ServiceLocality": _LOCALITY,
@@ -83,3 +84,4 @@ CATALOG: Final[dict[str, Any]] = {
     "ServiceConnect": _CONNECT,
 }
 HEALTH: Final[dict[str, Any]] = {"Node": NODE, "Service": SERVICE, "Checks": ListOf(CHECK)}
+MEMBER: Final[dict[str, Any]] = {**_strings("Name Addr"), "Port": int, "Status": int, "Tags": STRING_MAP}

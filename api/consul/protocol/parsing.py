@@ -20,6 +20,7 @@ from discovery.api.consul.protocol.records import STATUSES, CheckRecord, NodeRec
 from discovery.api.consul.protocol.request import reject, string_field
 from discovery.core import consul_names, inputs, validation
 from discovery.core.agents import Caller
+from discovery.core.default_port import PREFERRED_NAME
 
 _WEIGHT_MAX: Final = 65_535
 _DEFAULT_WEIGHTS: Final = (1, 1)
@@ -76,11 +77,11 @@ def service(
         inherits_address=not own_address,
         extra=_extra_fields(fields, ports),
     )
-    default_port = next((item["Port"] for item in ports if item["Default"]), ports[0]["Port"] if ports else 0)
+    default = min(ports, key=lambda item: (not item["Default"], item["Name"].lower() != PREFERRED_NAME), default=None)
     return ServiceRegistration(
         record,
         address(own_address, "service address") if own_address else "",
-        integer_field(fields, "Port", validation.PORT_MAX) or default_port,
+        integer_field(fields, "Port", validation.PORT_MAX) or (default["Port"] if default else 0),
         _service_checks(record, fields, catalog=catalog),
     )
 
@@ -192,6 +193,7 @@ def check(
 def _check(
     node: str, fields: Mapping[str, Any], default_id: str, service: ServiceRecord | None, *, catalog: bool
 ) -> CheckRecord:
+    check_tenancy(fields)
     definition = check_definition.parse(fields, catalog=catalog)
     id = check_name("CheckID", string_field(fields, "CheckID") or string_field(fields, "ID")) or default_id
     initial_status = status(string_field(fields, "Status") or "critical")
@@ -222,14 +224,21 @@ def status(text: str) -> Status:
 
 
 def check_scope(fields: Mapping[str, Any], datacenter: str) -> None:
-    """Reject any other datacenter, any namespace or partition other than the default, and any peer."""
+    """Reject any other datacenter, and what :func:`check_tenancy` rejects."""
+    check_tenancy(fields)
+    if fields.get("datacenter") not in (None, "", datacenter):
+        reject("No path to datacenter", 500)
+
+
+def check_tenancy(fields: Mapping[str, Any]) -> None:
+    """Reject any namespace or partition other than the default, and any peer."""
     for name in ("namespace", "partition"):
         if fields.get(name) not in (None, "", "default"):
             reject(f"{name} must be default: no other value is supported")
-    if fields.get("datacenter") not in (None, "", datacenter):
-        reject("No path to datacenter", 500)
     if fields.get("peername"):
         reject("PeerName is not supported: cluster peering is not implemented")
+    if isinstance(nested := fields.get("enterprisemeta"), Mapping):
+        check_tenancy({**nested, "enterprisemeta": None})
 
 
 def is_empty(value: object) -> bool:
