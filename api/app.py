@@ -24,7 +24,7 @@ from discovery.api import caller as callers
 from discovery.api.auth import Authorizer, audited, make_authorizer
 from discovery.api.consul import routes as consul
 from discovery.api.consul.backend.catalog_index import CatalogIndex
-from discovery.api.consul.protocol import paths
+from discovery.api.consul.protocol import paths, unsupported
 from discovery.api.consul.protocol.request import TEXT, problem_text
 from discovery.api.consul_origin import consul_view
 from discovery.api.edge.forwarder import Forwarder, Link
@@ -246,6 +246,9 @@ class App:
         endpoint = route.methods.get("GET" if method == "HEAD" else method)
         if endpoint is None or (endpoint.kind == "stream" and method == "HEAD"):
             return self._other_method(request, route)
+        is_consul = route.pattern.startswith(consul.PREFIX)
+        if is_consul:  # before an edge forwards the request, or an agent accepts it without a quorum
+            unsupported.check(route.pattern, query, request.headers)
         if self.registry.removal and route.pattern.startswith(_API_PREFIXES):
             raise Unavailable(self.registry.removal)
         if not self.registry.store.history and self._is_member:  # no history ID: the node has no state yet
@@ -283,7 +286,7 @@ class App:
             self.member_news.add(call, response)
         if endpoint.permission == "read" and method != "HEAD" and is_large(response):
             return await self.transfers.send(request, response)
-        return self._serialized(request, response) if route.pattern.startswith(consul.PREFIX) else response
+        return self._serialized(request, response) if is_consul else response
 
     def _serialized(self, request: web.BaseRequest, response: web.StreamResponse) -> web.StreamResponse:
         """Serialize a small 200 response, which is cheaper than letting aiohttp send it. Return any other as it is."""

@@ -18,6 +18,7 @@ import msgspec
 from aiohttp import web
 
 from discovery.api.consul.agent import catalog_writer
+from discovery.api.consul.backend import nearness
 from discovery.api.consul.backend.catalog_cache import ListedInstance, ShortResponse
 from discovery.api.consul.backend.catalog_index import ALL_NODES, ALL_SERVICES, node_topics
 from discovery.api.consul.backend.catalog_lists import CatalogLists, Format, cache_response, cached_response, listed
@@ -142,6 +143,9 @@ async def list_service(
     selected = instances = await _instances(request, lists, label, format)
     if request.has("tag") or request.has("node-meta"):
         selected = [item async for item in in_slices(instances) if _matches(request, item.tags, item.node_meta)]
+    if request.has("near"):
+        ordered = nearness.nearest_first(selected, await nearness.origin(request), lambda item: item.position)
+        selected = [item async for item in in_slices(ordered)]
     parts = [item.json for item in selected if item.passing or not only_passing]
     if request.has("filter"):
         parts = [part async for part in in_slices(parts) if predicate(msgspec.json.decode(part))]
@@ -174,9 +178,10 @@ async def nodes(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/catalog/nodes``."""
     index = await wait_for_index(request, *list_topics(request, ALL_NODES))
     predicate = parse(request.param("filter"), NODE)
-    catalog = await CatalogNodes.for_request(request)
+    origin, catalog = await nearness.origin(request), await CatalogNodes.for_request(request)
     items = (
-        node_json(node, request.datacenter) if node_matches(request, node.meta) else None for node in catalog.nodes()
+        node_json(node, request.datacenter) if node and node_matches(request, node.meta) else None
+        for node in nearness.nearest_first(catalog.nodes(), origin, nearness.node_position)
     )
     return await request.respond_list(filter_items(predicate, items), index=index)
 
@@ -312,6 +317,7 @@ def _check_service(
 async def deregister(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/catalog/deregister``: remove a service, a check, or a node with its services and checks."""
     fields = await request.body(known=known_fields.CATALOG_DEREGISTRATION)
+    parsing.check_tenancy(fields)
     node, service, check = (string_field(fields, name) for name in ("Node", "ServiceID", "CheckID"))
     request.require_own_datacenter(string_field(fields, "Datacenter"))
     if not node:

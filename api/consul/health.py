@@ -5,11 +5,13 @@ The generators here yield ``None`` where a long scan may pause; responses omit t
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from aiohttp import web
 
+from discovery.api.consul.backend import nearness
 from discovery.api.consul.backend.catalog_index import ALL_CHECKS, node_topics
 from discovery.api.consul.backend.catalog_nodes import CatalogNodes
 from discovery.api.consul.backend.catalog_reader import (
@@ -26,6 +28,7 @@ from discovery.api.consul.protocol.filter import parse
 from discovery.api.consul.protocol.filter_fields import CHECK, HEALTH
 from discovery.api.consul.protocol.records import STATUSES, CheckRecord, NodeRecord
 from discovery.api.consul.protocol.request import ConsulRequest, filter_items, reject
+from discovery.core.selection import Position
 
 ANY: Final = "any"
 
@@ -62,6 +65,15 @@ async def checks(request: ConsulRequest) -> web.Response:
 
 async def _checks_response(request: ConsulRequest, items: Iterable[dict[str, Any] | None], index: int) -> web.Response:
     predicate = parse(request.param("filter"), CHECK)
+    if (origin := await nearness.origin(request)) is not None:
+        catalog = await CatalogNodes.for_request(request)
+
+        @functools.cache
+        def position(name: str) -> Position:
+            record = catalog.node(name)
+            return Position(name) if record is None else nearness.node_position(record)
+
+        items = nearness.nearest_first(items, origin, lambda check: position(check["Node"]))
     return await request.respond_list(filter_items(predicate, items), index=index)
 
 

@@ -195,7 +195,7 @@ def _check_response_size(keys: list[str], value_bytes: int = 0) -> None:
 
 
 async def _list_keys(request: ConsulRequest, prefix: str, watched: list[Topic]) -> web.Response:
-    separator, index = request.param("separator"), request.index(*watched)
+    separator, index = request.param("separator") or request.param("seperator"), request.index(*watched)
     keys = [
         stored
         for stored_prefix in names.kv_prefixes(prefix)

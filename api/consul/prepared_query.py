@@ -17,6 +17,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from discovery import limits
+from discovery.api.consul.backend import nearness
 from discovery.api.consul.backend.catalog_reader import (
     SERVER_SERVICE,
     CatalogReader,
@@ -35,6 +36,7 @@ from discovery.command import Delete
 from discovery.core import consul_names, feature_levels, health
 from discovery.core.acl import AccessTarget
 from discovery.core.regexp import Regexp, RegexpError
+from discovery.core.selection import Position
 from discovery.registry import topics
 from discovery.registry.topics import Topic
 from discovery.store import Store
@@ -115,6 +117,9 @@ def parse_query(id: str, fields: Mapping[str, Any]) -> QueryRecord:
     if string_field(template, "Type") != _TEMPLATE_TYPE and not parsing.is_empty(template):
         reject(f"Invalid Template.Type: must be {_TEMPLATE_TYPE}")
     failover = parsing.object_field(service, "Failover")
+    for target in parsing.object_list(failover, "Targets"):
+        if not target.get("peer"):  # a peer is never tried
+            parsing.check_tenancy(target)
     query = QueryRecord(
         id=id,
         name=parsing.check_name("Name", string_field(fields, "Name")),
@@ -286,14 +291,14 @@ async def execute(request: ConsulRequest) -> web.Response:
     Instances with a warning are included unless the query has ``OnlyPassing``.
     """
     limit = request.number("limit")
-    await request.admit(consistent=request.flag("consistent"))
+    await request.admit(consistent=request.needs_leader())
     query = _resolve(request.call.store, request.call.parameters["id"])
     if query is None or not (
         query.service == SERVER_SERVICE
         or request.call.can_read(names.NAMESPACE, _label(request.call.store, names.NAMESPACE, query.service))
     ):
         reject("Query not found", 404)
-    failovers = 0
+    failovers, origin = 0, await nearness.origin(request, query.near)
     for site in _failover_sites(request, query):
         if await _has_results(request, query):
             break
@@ -301,7 +306,7 @@ async def execute(request: ConsulRequest) -> web.Response:
     watched = service_topics(request, query.service)
     head = {"Service": query.service, "DNS": _dns_json(query), "Datacenter": request.datacenter, "Failovers": failovers}
     envelope = head | request.query_meta(request.index(*watched), _consistency(request)), "Nodes"
-    nodes = _results(request, query, limit)
+    nodes = _results(request, query, limit, origin)
     return await request.respond_list(nodes, *watched, envelope=envelope)
 
 
@@ -339,15 +344,21 @@ def _label(store: Store, namespace: str, name: str) -> str:
     return own if is_in_dns else native[0]
 
 
-def _results(request: ConsulRequest, query: QueryRecord, limit: int | None) -> Iterator[dict[str, Any] | None]:
-    """Yield ``limit`` random matching instances (0 or ``None``: all), and ``None`` for each one skipped."""
+def _results(
+    request: ConsulRequest, query: QueryRecord, limit: int | None, origin: Position | None = None
+) -> Iterator[dict[str, Any] | None]:
+    """Yield ``limit`` matching instances (0 or ``None``: all), and ``None`` for each one skipped.
+
+    Those nearest to ``origin`` come first. Among equally near ones, a limit selects at random.
+    """
     store, reader = request.call.store, CatalogReader.for_request(request)
     label = _label(store, request.namespace, query.service)
     publish_not_ready = _publishes_not_ready(store, request.namespace, label)
     servers = server_entries(reader) if query.service == SERVER_SERVICE else ()
     count = 0
-    for entry in itertools.chain(servers, reader.entries_of(label, shuffled=bool(limit))):
-        if not (_matches(query, entry) and _is_healthy(query, reader, entry, publish_not_ready)):
+    entries = itertools.chain(servers, reader.entries_of(label, shuffled=bool(limit)))
+    for entry in nearness.nearest_first(entries, origin, lambda entry: entry.position):
+        if entry is None or not (_matches(query, entry) and _is_healthy(query, reader, entry, publish_not_ready)):
             yield None
             continue
         yield health_json(reader, entry)

@@ -23,7 +23,7 @@ from discovery.api.consul.backend.plan import Plan
 from discovery.api.consul.backend.session_invalidation import SessionInvalidator
 from discovery.api.consul.backend.txn_executor import ATTEMPTS_MAX
 from discovery.api.consul.kv import wait_consistent
-from discovery.api.consul.protocol import known_fields, names
+from discovery.api.consul.protocol import known_fields, names, parsing
 from discovery.api.consul.protocol.records import LOCK_DELAY_MS_MAX, SessionRecord, encode, session_at
 from discovery.api.consul.protocol.request import ConsulRequest, duration_ms, fold, reject, string_field
 from discovery.api.request.context import new_lease_id
@@ -70,6 +70,8 @@ def _session_json(session: SessionRecord) -> dict[str, Any]:
 async def create(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/session/create``. The body may be empty."""
     fields = await request.body(known=known_fields.SESSION)
+    parsing.check_tenancy(fields)
+    request.require_own_datacenter(string_field(fields, "Datacenter"))
     ttl_ms, parsed = _parse_ttl_ms(fields), _parse_session(fields)
     await request.call.registry.barrier()  # the node and the checks may just have been registered elsewhere
     for _ in range(ATTEMPTS_MAX):
@@ -143,6 +145,9 @@ def _check_ids(fields: Mapping[str, Any], name: str) -> list[str]:
     items = fields.get(fold(name)) or []
     if not isinstance(items, list) or len(items) > limits.CONSUL_LIST_MAX:
         reject(f"Request decode failed: {name} must be a list of at most {limits.CONSUL_LIST_MAX} items")
+    for item in items:
+        if isinstance(item, Mapping):
+            parsing.check_tenancy(item)
     ids = [item.get("id") if isinstance(item, Mapping) else item for item in items]
     valid_ids = [id for id in ids if isinstance(id, str) and id]
     if len(valid_ids) < len(ids):

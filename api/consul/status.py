@@ -14,6 +14,8 @@ from aiohttp import web
 import discovery
 from discovery.api.consul.backend import agent_membership
 from discovery.api.consul.protocol import names
+from discovery.api.consul.protocol.filter import parse
+from discovery.api.consul.protocol.filter_fields import MEMBER
 from discovery.api.consul.protocol.names import node_id
 from discovery.api.consul.protocol.records import NodeRecord
 from discovery.api.consul.protocol.request import ConsulRequest, local_address, reject
@@ -92,10 +94,10 @@ async def members(request: ConsulRequest) -> web.Response:
     call = request.call
     await request.admit()
     servers = {member.id: _server_member(request, member) for member in call.registry.status().members}
+    predicate = parse(request.param("filter"), MEMBER)
     if request.flag("wan"):
-        return request.respond_json(
-            [{**item, "Name": f"{name}.{request.datacenter}"} for name, item in servers.items()]
-        )
+        wan = ({**item, "Name": f"{name}.{request.datacenter}"} for name, item in servers.items())
+        return request.respond_json(list(filter(predicate, wan)))
     agents = agent_membership.all_agents(call.store) if call.access.allows_any_in("read", names.NAMESPACE) else ()
     clients = [
         _client_member(request, agent, alive=agent_membership.is_alive(call.store, agent.name))
@@ -104,7 +106,7 @@ async def members(request: ConsulRequest) -> web.Response:
     ]
     if not call.agent_scoped:
         clients.append(_client_member(request, _own_node(request), alive=True))
-    return request.respond_json([*servers.values(), *clients])
+    return request.respond_json([item async for item in in_slices([*servers.values(), *clients]) if predicate(item)])
 
 
 async def agent_self(request: ConsulRequest) -> web.Response:

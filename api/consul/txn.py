@@ -35,7 +35,7 @@ async def transact(request: ConsulRequest) -> web.Response:
     if not isinstance(body, list):
         reject("Request decode failed: must be a JSON list")
     if len(body) > limits.TXN_OPS_MAX:
-        reject(f"Transaction contains too many operations ({len(body)} > {limits.TXN_OPS_MAX})", 413)
+        reject(f"Transaction is too large: it contains too many operations ({len(body)} > {limits.TXN_OPS_MAX})", 413)
     ops = [_parse_op(item, request.datacenter) for item in body]
     key_ops = [op for op in ops if isinstance(op, Op)]
     if key_ops or not ops:

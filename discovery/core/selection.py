@@ -153,10 +153,11 @@ def profile(instance: Candidate, rules: Rules | None, position: Position) -> Pro
     if rules is None:
         return Profile((), 0, 0)
     tags = tuple([tag for tag, share in rules.split if share and tag in instance.tags])
-    return Profile(tags, instance.priority if rules.use_priority else 0, _distance(instance, rules.prefer, position))
+    return Profile(tags, instance.priority if rules.use_priority else 0, distance(instance, rules.prefer, position))
 
 
-def _distance(instance: Candidate, tiers: Sequence[str], position: Position) -> int:
+def distance(instance: Candidate | Position, tiers: Sequence[str], position: Position) -> int:
+    """Return the index of the first tier around ``position`` that contains the instance, or the number of tiers."""
     for index, tier in enumerate(tiers):
         if tier == "host":
             is_inside = bool(position.agent) and instance.agent == position.agent

@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 
 from discovery import limits
+from discovery.core.selection import Position
 
 _ENTRY_BYTES: Final = 250  # an instance or a name, with its place in a dictionary
 _VIEW_BYTES: Final = 800  # the dictionaries of a service
@@ -46,6 +47,7 @@ class ListedInstance(msgspec.Struct, frozen=True, gc=False):
     tags: tuple[str, ...]
     node: str
     node_meta: dict[str, str]
+    position: Position
     passing: bool
     json: bytes
     unless_member: bool
@@ -176,7 +178,8 @@ class CatalogCache:
 
 def _size(instance: ListedInstance) -> int:
     meta = instance.node_meta
-    parts = (instance.name, instance.tags, instance.node, meta, instance.json, *instance.tags, *meta, *meta.values())
+    texts = (instance.name, instance.node, instance.json, *instance.tags, *meta, *meta.values())
+    parts = (instance.tags, meta, instance.position, *texts)
     return _ENTRY_BYTES + len(instance.mirrored_id) + sum(map(getsizeof, parts))
 
 

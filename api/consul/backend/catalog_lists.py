@@ -23,7 +23,8 @@ from discovery.registry import topics
 from discovery.store import Store
 
 _RESCANNED_INSTANCES_MAX: Final = 32  # the tags of a larger service are also cached by instance
-_SLOW_PARAMETERS: Final = ("index", "wait", "consistent", "pretty")  # these wait, or format the body again
+_UNCACHED_PARAMETERS: Final = ("index", "wait", "consistent", "leader", "max_stale", "near", "pretty")
+"""These wait, depend on more than the service, or format the body again."""
 _encode: Final = msgspec.json.Encoder().encode
 
 Format = Callable[[CatalogReader, ServiceEntry], dict[str, Any]]
@@ -38,6 +39,7 @@ def listed(reader: CatalogReader, entry: ServiceEntry, format: Format | None) ->
         tags=tuple(entry.tags),
         node=entry.node.name,
         node_meta=entry.node.meta,
+        position=entry.position,
         passing=all(check["Status"] == "passing" for check in fields.get("Checks", ())),
         json=_encode(fields) if format else b"",
         unless_member=entry.node.name in reader.possible_members,
@@ -60,7 +62,7 @@ def cached_response(request: ConsulRequest, label: str, format: Format) -> Short
 
 def cache_response(request: ConsulRequest, label: str, format: Format, response: ShortResponse) -> None:
     """Cache a response that was built from the current revision, unless serving it again would not be cheap."""
-    if len(response.body) <= SINGLE_WRITE_BYTES and not any(map(request.has, _SLOW_PARAMETERS)):
+    if len(response.body) <= SINGLE_WRITE_BYTES and not any(map(request.has, _UNCACHED_PARAMETERS)):
         cache = CatalogIndex.of(request.call.registry.waiting).cache
         cache.put_response(cache_key(label, request.site), _query(request, format), response)
 

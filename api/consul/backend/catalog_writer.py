@@ -21,8 +21,9 @@ from discovery import limits
 from discovery.api.consul.backend.catalog_plan import CatalogPlan
 from discovery.api.consul.backend.plan import separate_commands
 from discovery.api.consul.backend.write_locks import WriteLocks
+from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.request import ConsulError
-from discovery.command import Batch, Command, TxnDone, Written, encode
+from discovery.command import Batch, Command, Register, TxnDone, Written, encode
 from discovery.core import acl, consul_names, feature_levels
 from discovery.core.failure_text import to_exception
 from discovery.errors import (
@@ -257,7 +258,7 @@ class CatalogWriter:
 
     def _validate(self, batch: Batch) -> None:
         if len(encode(batch, None, self._actor)) > limits.COMMAND_BYTES_MAX:
-            raise TooLarge(f"the request writes more than {limits.COMMAND_BYTES_MAX} bytes: send fewer checks at once")
+            raise TooLarge(f"the request writes more than {limits.COMMAND_BYTES_MAX} bytes: {_size_remedy(batch)}")
         if failure := self._registry.store.refusal(batch, self._actor, self._registry.level):
             raise to_exception(failure)
 
@@ -287,3 +288,14 @@ class CatalogWriter:
         for lease in catalog.renewals - self._renewed:
             await self._registry.renew_lease(lease)
             self._renewed.add(lease)
+
+
+def _size_remedy(batch: Batch) -> str:
+    """Name the largest part of a batch. Tags and metadata are stored twice: in the instance and in its record."""
+    specs = [change.instance for change in batch.instances if isinstance(change, Register)]
+    sizes = {
+        "send fewer checks at once": sum(len(put.value) for put in batch.puts if put.key.startswith(names.CHECKS)),
+        "send fewer or shorter tags": 2 * sum(len(msgspec.json.encode(spec.tags)) for spec in specs),
+        "send less metadata": 2 * sum(len(msgspec.json.encode(spec.meta)) for spec in specs),
+    }
+    return max(sizes, key=sizes.__getitem__)

@@ -291,7 +291,8 @@ class TxnPlan:
             remaining -= len(plan.store.keys(prefix, None, remaining + 1))
             if remaining < 0:
                 limit = limits.DELETIONS_PER_COMMAND_MAX
-                reject(f"Transaction deletes more than {limit} keys: delete the tree first with DELETE ?recurse", 413)
+                remedy = "delete the tree first with DELETE ?recurse"
+                reject(f"Transaction is too large: it deletes more than {limit} keys; {remedy}", 413)
             for key, _ in plan.keys(prefix):
                 plan.delete(key)
         for write in self._key_writes():

@@ -37,7 +37,7 @@ from discovery.api.request.pagination import in_slices
 from discovery.api.schema.codec import has_too_many_values
 from discovery.command import Command, Written
 from discovery.core import consul_names, inputs, sites, sync_keys
-from discovery.errors import RegistryError
+from discovery.errors import RegistryError, TooLarge
 from discovery.registry.topics import Topic
 
 TEXT: Final = "text/plain; charset=utf-8"
@@ -50,7 +50,7 @@ _ANY_DATACENTER_PATHS: Final = (_AGENT_PATHS, "/v1/catalog/datacenters", "/v1/co
 _MIRRORED_PATHS: Final = ("/v1/catalog/", "/v1/health/")
 _REQUIRED_PARAMETERS: Final = {"id": "ID", "name": "name", "node": "node name", "state": "check state"}
 _BLOCKING_PARAMETERS: Final = frozenset({"index", "wait"})
-_WAIT_PARAMETERS: Final = _BLOCKING_PARAMETERS | {"consistent"}
+_WAIT_PARAMETERS: Final = _BLOCKING_PARAMETERS | {"consistent", "leader", "max_stale"}
 _encode: Final = msgspec.json.Encoder().encode
 
 
@@ -147,7 +147,7 @@ class ConsulRequest:
 
     def check_datacenter(self) -> None:
         """Set :attr:`site` from ``?dc=``. As in Consul, endpoints of the agent itself ignore that parameter."""
-        name, request = self.param("dc"), self.call.request
+        name, request = self.param("dc") or self.param("datacenter"), self.call.request
         if not name or name == self.datacenter or request.path.startswith(_ANY_DATACENTER_PATHS):
             return
         is_read = request.method in ("GET", "HEAD") and request.path.startswith(_MIRRORED_PATHS)
@@ -206,7 +206,7 @@ class ConsulRequest:
         index, wait_s = self.known_index, self._wait_s()
         if self.flag("consistent") and self.present("stale"):
             reject("Cannot specify ?stale with ?consistent, conflicting semantics.")
-        consistent = self.flag("consistent") or consistent
+        consistent = self.needs_leader() or consistent
         woken = False
         async with self._quorum():
             if index:
@@ -215,9 +215,16 @@ class ConsulRequest:
                     self.call, watched, index, wait_s, key
                 )
                 self.call.app.recheck_token(self.call)
-            if consistent:
+            if consistent or self.needs_leader():  # the copy may have aged during the wait
                 await self.call.registry.barrier()
         await self.admit(woken=woken and not consistent)
+
+    def needs_leader(self) -> bool:
+        """Return whether the request has ``?consistent`` or ``?leader``, or the state is older than ``?max_stale=``."""
+        if self.flag("consistent") or self.present("leader"):
+            return True
+        bound = self.param("max_stale")
+        return bool(bound) and self.call.registry.staleness_ms() > duration_ms("max_stale", bound)
 
     def _quorum(self) -> contextlib.AbstractAsyncContextManager[None]:
         """Return a context in which a ``?consistent`` read fails soon after the quorum is lost."""
@@ -444,9 +451,11 @@ _STATUS: Final[Mapping[int, int]] = {401: 403, 503: 500, 504: 500}
 
 
 def problem_text(error: RegistryError) -> bytes:
-    """Format a registry error as one line."""
+    """Format a registry error as one line. Terraform and Vault recognize a 413 only by the words ``is too large``."""
     fields = "; ".join(f"{item.field} {item.rule}" for item in error.errors)
     text = error.detail if not fields or fields in error.detail else f"{error.detail}: {fields}"
+    if isinstance(error, TooLarge) and "is too large" not in text:
+        text = f"Request is too large: {text}"
     return text.encode("utf-8", "replace")
 
 

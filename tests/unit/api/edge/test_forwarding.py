@@ -480,3 +480,13 @@ async def test_renewals_are_batched_with_the_results_of_single_requests(registry
         assert local.server.app.link.upstream.requests < len(good) / 2
         assert await results(local, good + bad) == await results(closed, good + bad)
         assert [status for status, _ in await results(local, bad)] == [403, 401, 403, 401, 404, 409, 404, 400]
+
+
+async def test_edge_refuses_other_namespaces_and_oversized_bodies_itself(edge: Any) -> None:
+    async with scripted_node(OK) as node, edge(url(node)) as client:
+        assert (await client.request("PUT", "/v1/kv/a", b"1", {"X-Consul-Namespace": "team-a"})).status == 400
+        assert (await client.request("PUT", "/v1/kv/a?ns=team-a", b"1")).status == 400
+        assert (await client.request("GET", "/v1/health/service/web?peer=other")).status == 400
+        response = await client.request("PUT", "/v1/txn", bytes(5 * 2**20))
+        assert (response.status, b"is too large" in response.body) == (413, True)
+    assert node.heads == []
