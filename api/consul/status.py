@@ -26,6 +26,7 @@ from discovery.registry import topics
 
 VERSION: Final = "1.20.0"
 """The Consul version whose API is implemented. Clients check it before they use newer features."""
+_BUILD: Final = f"{VERSION}:{discovery.__version__}"  # Nomad needs the colon to find the version
 SERF_PORT: Final = 8301
 _SERF_VERSIONS: Final = {
     name: number
@@ -73,7 +74,7 @@ def _client_member(request: ConsulRequest, node: NodeRecord, *, alive: bool) -> 
 def _member_json(
     request: ConsulRequest, name: str, address: str, port: int, tags: Mapping[str, str], *, alive: bool
 ) -> dict[str, Any]:
-    all_tags = {**tags, "dc": request.datacenter, "build": VERSION, "segment": "", **_PROTOCOL_TAGS}
+    all_tags = {**tags, "dc": request.datacenter, "build": _BUILD, "segment": "", **_PROTOCOL_TAGS}
     state = _ALIVE if alive else _FAILED
     return {"Name": name, "Addr": address, "Port": port, "Tags": all_tags, "Status": state, **_SERF_VERSIONS}
 

@@ -33,7 +33,9 @@ async def test_members_list_edges_as_clients(
 
 async def test_agent_self_has_what_nomad_fingerprints(registry: Any) -> None:
     async with serving(registry, dns_addresses=("127.0.0.1:8600", "[fd00::4]:53")) as client:
-        config = (await get(client, "agent/self"))["DebugConfig"]
+        described = await get(client, "agent/self")
+    assert described["Member"]["Tags"]["build"].startswith("1.20.0:")
+    config = described["DebugConfig"]
     assert [config[name] for name in ("ConnectEnabled", "GRPCPort", "GRPCTLSPort", "DNSPort")] == [False, -1, -1, 53]
     assert config["DNSAddrs"] == [
         "tcp://[fd00::4]:53", "tcp://127.0.0.1:8600", "udp://[fd00::4]:53", "udp://127.0.0.1:8600"
