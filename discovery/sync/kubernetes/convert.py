@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Sequence
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 from discovery import limits, model
 from discovery.core import validation
@@ -27,11 +27,20 @@ from discovery.sync.kubernetes.objects import Endpoint, EndpointPort, EndpointSl
 AnswerMode = Literal["endpoints", "cluster-ip", "load-balancer"]
 ANSWER_MODES: Final[tuple[AnswerMode, ...]] = ("endpoints", "cluster-ip", "load-balancer")
 
-"""The ``meta`` key that identifies the instances synced from a cluster."""
 _NODE_META_KEY: Final = "kubernetes-node"
 _ZONE_META_KEY: Final = "kubernetes-zone"
 _FAMILIES: Final = ("IPv4", "IPv6")
 _PROTOCOLS: Final = ("tcp", "udp", "sctp")
+_PREFERENCE: Final = ("not_ready", "draining", "ready")
+
+
+class _Listing(NamedTuple):
+    """A pod as one slice lists it. ``version`` orders the slices by their last write."""
+
+    body: Body
+    family: str
+    uid: str
+    version: int
 
 
 def desired_state(
@@ -126,18 +135,21 @@ def _instances(
     cluster: str, slices: Sequence[EndpointSlice], long_port_names: bool, warnings: list[str]
 ) -> dict[str, Body]:
     """Return one body per endpoint. A pod that appears in an IPv4 and an IPv6 slice gets both addresses."""
-    bodies: dict[str, Body] = {}
+    listings: dict[str, list[_Listing]] = {}
     for endpoint_slice in slices:
         if endpoint_slice.address_type not in _FAMILIES:
             name, address_type = endpoint_slice.metadata.name, endpoint_slice.address_type
             warnings.append(f"skipping EndpointSlice {name}: address type {address_type} is not supported")
             continue
+        text = endpoint_slice.metadata.resource_version
+        version = int(text) if text.isdecimal() and len(text) < 100 else 0
         for endpoint in endpoint_slice.endpoints or ():
             if endpoint.addresses:
-                name = instance_id(cluster, endpoint)
                 body = _body(cluster, endpoint, endpoint_slice.ports or (), long_port_names, warnings)
-                bodies[name] = _merge(bodies[name], body) if name in bodies else body
-    return bodies
+                uid = endpoint.target_ref.uid if endpoint.target_ref else ""
+                listing = _Listing(body, endpoint_slice.address_type, uid, version)
+                listings.setdefault(instance_id(cluster, endpoint), []).append(listing)
+    return {id: _merge(found) if len(found) > 1 else found[0].body for id, found in listings.items()}
 
 
 def instance_id(cluster: str, endpoint: Endpoint) -> str:
@@ -179,12 +191,30 @@ def _body(
     }
 
 
-def _merge(first: Body, second: Body) -> Body:
-    """Merge the bodies of a pod that is in two slices: one per address family, or while it moves between slices."""
-    unique: dict[tuple[object, str], Body] = {}  # the registry rejects a name with two numbers
-    for port in [*first["ports"], *second["ports"]]:
-        unique.setdefault((port.get("name", port["port"]), port["protocol"]), port)
-    ports = list(unique.values())[: limits.PORTS_PER_INSTANCE_MAX]
-    ready = "ready" if "ready" in (first["status"], second["status"]) else first["status"]
-    addresses = list(dict.fromkeys([*first["addresses"], *second["addresses"]]))
-    return {**second, **first, "addresses": addresses, "ports": ports, "status": ready}
+def _merge(listings: Sequence[_Listing]) -> Body:
+    """Return the body of a pod that is in several slices: one per address family, or while it moves between slices.
+
+    A StatefulSet's new pod has the name of the old one, which another slice may still list. So the slice that was
+    written last decides which pod it is, and the last of each family gives its address and status. An instance has
+    one status, so an address whose status is worse is left out.
+    """
+    newest_first = sorted(listings, key=lambda item: (item.version, _rank(item)), reverse=True)
+    uid = next((item.uid for item in newest_first if item.uid), "")
+    newest_first = [item for item in newest_first if item.uid in (uid, "")]
+    latest = {item.family: item for item in reversed(newest_first)}.values()
+    best = max(map(_rank, latest))
+    served = [item.body["addresses"] for item in latest if _rank(item) == best]
+    current = [item for item in newest_first if item.body["addresses"] in served]
+    bodies = [item.body for item in listings if item in current]  # an order that a write to a slice does not change
+    ports: dict[tuple[object, str], Body] = {}  # the registry rejects a name with two numbers
+    for body in [*bodies, *(item.body for item in reversed(current))]:
+        ports |= {(port.get("name", port["port"]), port["protocol"]): port for port in body["ports"]}
+    return bodies[0] | {
+        "addresses": list(dict.fromkeys(body["addresses"][0] for body in bodies)),
+        "ports": list(ports.values())[: limits.PORTS_PER_INSTANCE_MAX],
+        "status": _PREFERENCE[best],
+    }
+
+
+def _rank(listing: _Listing) -> int:
+    return _PREFERENCE.index(listing.body["status"])

@@ -164,6 +164,46 @@ def test_pod_in_two_slices_keeps_one_number_per_port_name() -> None:
     assert [port["port"] for port in convert(service(), old, new).instances["blue:web-0"]["ports"]] == [8080]
 
 
+def listed(name: str, version: int, address: str, uid: str, ready: bool, **more: Any) -> EndpointSlice:
+    """Return a slice that lists the pod web-0."""
+    target = {"kind": "Pod", "name": "web-0", "uid": uid}
+    endpoint = {"addresses": [address], "conditions": {"ready": ready}, "targetRef": target, "nodeName": uid}
+    metadata = {"name": name, "resourceVersion": str(version)}
+    return slice_of(endpoint, metadata=metadata, addressType="IPv6" if ":" in address else "IPv4", **more)
+
+
+@pytest.mark.parametrize("names", ["ab", "ba"])
+@pytest.mark.parametrize(
+    ("old", "new", "addresses", "status"),
+    [
+        pytest.param(("10.0.0.7", "k1", False), ("10.0.0.8", "k2", True), ["10.0.0.8"], "ready", id="replaced"),
+        pytest.param(("10.0.0.7", "k1", True), ("10.0.0.8", "k2", False), ["10.0.0.8"], "not_ready", id="starting"),
+        pytest.param(("10.0.0.7", "k1", True), ("10.0.0.8", "k1", True), ["10.0.0.8"], "ready", id="new address"),
+        pytest.param(("10.0.0.7", "k1", True), ("10.0.0.7", "k1", False), ["10.0.0.7"], "not_ready", id="failed"),
+        pytest.param(("fd00::7", "k1", True), ("10.0.0.8", "k2", True), ["10.0.0.8"], "ready", id="other family"),
+        pytest.param(("fd00::7", "k1", True), ("10.0.0.7", "k1", False), ["fd00::7"], "ready", id="one family ready"),
+    ],
+)
+def test_pod_in_two_slices_is_as_the_newer_one_says(
+    names: str, old: Any, new: Any, addresses: list[str], status: str
+) -> None:
+    body = convert(service(), listed(names[0], 9, *old), listed(names[1], 10, *new)).instances["blue:web-0"]
+    assert (body["addresses"], body["status"], body["meta"]["kubernetes-node"]) == (addresses, status, new[1])
+
+
+@pytest.mark.parametrize("names", ["ab", "ba"])
+def test_pod_in_two_slices_has_the_newer_number_of_a_port(names: str) -> None:
+    old = listed(names[0], 9, "10.0.0.7", "k1", True)
+    new = listed(names[1], 10, "10.0.0.7", "k1", True, ports=[{**HTTP, "port": 9090}])
+    assert [port["port"] for port in convert(service(), old, new).instances["blue:web-0"]["ports"]] == [9090]
+
+
+def test_dual_stack_pod_does_not_change_when_a_slice_is_rewritten() -> None:
+    six = listed("b", 10, "fd00::7", "k1", True)
+    before, after = (convert(service(), listed("a", version, "10.0.0.7", "k1", True), six) for version in (9, 11))
+    assert before == after
+
+
 def test_ports_that_cannot_be_registered_are_reported() -> None:
     ports = [{"port": 1, "protocol": "QUIC"}, {"port": 0}, *({"port": number} for number in range(2, 200))]
     desired = convert(service(clusterIP="10.96.0.7", ports=ports), mode="cluster-ip")
