@@ -15,7 +15,7 @@ def pins(name):
     return set(re.findall(r"^[\w-]+==\S+", (LOCKS / name).read_text(), re.M))
 
 
-@pytest.mark.parametrize("name", sorted(path.name for path in LOCKS.glob("*.txt") if path.stem != "conda"))
+@pytest.mark.parametrize("name", sorted(path.name for path in LOCKS.glob("*.txt") if "conda" not in path.stem))
 def test_lock_has_only_versions_and_hashes(name):
     lines = (LOCKS / name).read_text().splitlines()
     allowed = re.compile(r"[a-z0-9-]+==[^ ]+( ; [^\\]+)? \\|    --hash=sha256:[0-9a-f]{64}( \\)?")
