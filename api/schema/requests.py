@@ -195,7 +195,7 @@ INSTANCE: Final = Body(
         "weight": Field(integer_range(0, validation.UINT16_MAX), "SRV weight (default 1)"),
         "priority": Field(integer_range(0, validation.UINT16_MAX), "SRV priority (default 0)"),
         "dns_ttl": Field(nullable(DNS_TTL)),
-        "tags": Field(list_of(TEXT, limits.TAGS_PER_INSTANCE_MAX), "With mirror, the higher limits of Consul apply"),
+        "tags": Field(list_of(TEXT, limits.CONSUL_TAGS_MAX)),
         "meta": Field(map_of(TEXT, limits.META_PAIRS_MAX)),
         "status": Field(STATUS, "If omitted: ready for a new instance, unchanged for an existing one"),
         "checks": Field(
@@ -217,8 +217,6 @@ INSTANCE: Final = Body(
         }
     },
 )
-_MIRRORED_INSTANCE: Final = Body({**INSTANCE.fields, "tags": Field(list_of(TEXT, limits.CONSUL_TAGS_MAX))})
-"""A mirrored instance may have all the tags that Consul allows."""
 SET_STATUS: Final = Body({"status": Field(STATUS, required=True)})
 SERVICE: Final = Body(
     {
@@ -394,7 +392,7 @@ def _parse_strict(
     can_complete: bool = False,
 ) -> Registration:
     values = codec.decode_object(body, INSTANCE.names, INSTANCE.reserved)
-    fields = (INSTANCE if values.get("mirror") is None else _MIRRORED_INSTANCE).read_object("", values)
+    fields = INSTANCE.read_object("", values)
     if "id" in fields or "service" in fields or "namespace" in fields:
         _check_path(fields, namespace=namespace, service=service, id=instance_id)
     ttl_ms, ttl_given, join = _lease(fields)

@@ -34,6 +34,8 @@ ALIVE: Final = "consul/alive/"
 """Prefix of the keys ``SERVICE/INSTANCE/CHECK`` that exist while the lease of a TTL check lives."""
 SETTINGS: Final = "consul/settings"
 """The key of :class:`discovery.core.agents.ClusterSettings`."""
+SPELLING_META: Final = "container.service"
+"""The metadata key with the Consul name of a native instance whose service name is a :func:`label` with a digest."""
 
 _DIGEST_CHARS: Final = 8
 _INVALID_LABEL_CHARS: Final = re.compile(r"[^a-z0-9]+")

@@ -373,15 +373,17 @@ def locality(text: str, field: str = "locality") -> list[FieldError]:
     return [] if all(map(is_label, text.split("/", 1))) else [_error(field, LOCALITY_RULE, text)]
 
 
-def tags(tags: tuple[str, ...]) -> list[FieldError]:
-    """Validate the number and length of an instance's tags."""
-    errors = _check_count("tags", tags, limits.TAGS_PER_INSTANCE_MAX)
-    rule = f"must be 1..{limits.TAG_CHARS_MAX} characters"
+def tags(
+    tags: tuple[str, ...], count_max: int = limits.TAGS_PER_INSTANCE_MAX, chars_max: int = limits.TAG_CHARS_MAX
+) -> list[FieldError]:
+    """Validate the number and length of an instance's tags. The default limits are those below feature level 8."""
+    errors = _check_count("tags", tags, count_max)
+    rule = f"must be 1..{chars_max} characters"
     if not errors:
         errors.extend(
             _error(f"tags[{position}]", rule, tag)
             for position, tag in enumerate(tags)
-            if not 1 <= len(tag) <= limits.TAG_CHARS_MAX
+            if not 1 <= len(tag) <= chars_max
         )
     return errors
 
@@ -476,7 +478,10 @@ def label(text: str, field: str) -> list[FieldError]:
 
 def instance(spec: Instance) -> list[FieldError]:
     """Validate a complete instance. Errors use the field names of the API."""
-    lists = hosts(spec.addresses) + ports(spec.ports) + (stored_tags if spec.mirror else tags)(spec.tags)
+    lists = hosts(spec.addresses) + ports(spec.ports)
+    lists += (
+        stored_tags(spec.tags) if spec.mirror else tags(spec.tags, limits.CONSUL_TAGS_MAX, limits.CONSUL_TAG_CHARS_MAX)
+    )
     lists += meta(spec.meta) + node(spec.node)
     lists += (host(spec.host) if spec.host else []) + (locality(spec.locality) if spec.locality else [])
     lists += mirror(spec.mirror) if spec.mirror else []

@@ -7,6 +7,7 @@ import json
 import os
 import shlex
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -97,7 +98,7 @@ def test_compose_project_is_registered_without_labels(
 def test_registrator_variables_are_read_and_secrets_are_not(
     nodes: Cluster, engine: Engine, tmp_path: Path, kind: str
 ) -> None:
-    variables = [f"SERVICE_80_NAME={kind}", "SERVICE_TAGS=a,b", "SERVICE_443_IGNORE=1", "SERVICE_80_CHECK_TCP=true"]
+    variables = [f"SERVICE_80_NAME={kind}", "SERVICE_TAGS=a,b", "SERVICE_443_IGNORE=1", "SERVICE_80_CHECK_TTL=30s"]
     variables += ["SERVICE_TOKEN=hunter2", "PASSWORD=hunter2"]
     bindings = {"80/tcp": [{"HostPort": "8000"}], "443/tcp": [{"HostPort": "4443"}]}
     with contextlib.ExitStack() as stack:
@@ -110,12 +111,52 @@ def test_registrator_variables_are_read_and_secrets_are_not(
         [instance] = wait_for_instances(nodes, kind)
         assert (instance["addresses"], ports(instance), instance["tags"]) == ([HOST_ADDRESS], ["8000/tcp"], ["a", "b"])
         assert instance["meta"]["region"] == "us2"
-        assert env.agent.has_logged("WARNING", "SERVICE_80_CHECK_TCP", "not supported")
+        assert env.agent.has_logged("WARNING", "SERVICE_80_CHECK_TTL", "are supported")
         assert "hunter2" not in f"{instance} {env.agent.log()}"
         engine.run("single", labels={"discovery.service": f"single-{kind}"}, ExposedPorts={"8080/tcp": {}})
         assert ports(wait_for_instances(nodes, f"single-{kind}")[0]) == ["8080/tcp"]
         web.kill()
         wait_for_instances(nodes, kind, count=0)
+
+
+@pytest.mark.long
+def test_registrator_service_keeps_its_name_tags_and_check(nodes: Cluster, engine: Engine, tmp_path: Path) -> None:
+    node, rule = nodes.running[0], "rule=" + "x" * 400
+
+    def passing() -> list[tuple[str, list[str]]]:
+        entries = node.request("GET", "/v1/health/service/shop.api?passing").json()
+        return [(entry["Service"]["Service"], entry["Service"]["Tags"]) for entry in entries]
+
+    # The engine has its own network, so this socket stands in for the published port.
+    with socket.create_server(("127.0.0.1", 0)) as port, running_agent(nodes, engine, tmp_path, OPTIONS) as env:
+        bindings = {"80/tcp": [{"HostIp": "127.0.0.1", "HostPort": str(port.getsockname()[1])}]}
+        variables = ["NAME=Shop.API", f"TAGS={rule}", "CHECK_TCP=true", "CHECK_INTERVAL=1s"]
+        variables = [f"SERVICE_{variable}" for variable in variables]
+        engine.run("shop", host={"PortBindings": bindings}, Env=variables, ExposedPorts={"80/tcp": {}})
+        assert eventually(passing, TIMEOUT_S, "the service") == [("Shop.API", [rule])]
+        assert node.request("GET", "/v1/catalog/services").json()["Shop.API"] == [rule]
+        env.agent.kill()
+        env.agent.start()
+        eventually(lambda: env.agent.has_logged("updated"), TIMEOUT_S, "the adoption")
+        assert "not_ready" not in node.request("GET", "events").body.decode()
+        port.close()
+        eventually(lambda: not passing(), TIMEOUT_S, "the failed check")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["docker", "podman"])
+def test_shared_network_ends_with_its_owner(nodes: Cluster, engine: Engine, tmp_path: Path, kind: str) -> None:
+    with contextlib.ExitStack() as stack:
+        engine = engine if kind == "docker" else stack.enter_context(podman())
+        env = stack.enter_context(running_agent(nodes, engine, tmp_path))
+        vpn = engine.run("vpn")
+        guest = env.run("guest", service=f"guest-{kind}", network="container:vpn")
+        assert wait_for_instances(nodes, f"guest-{kind}")[0]["addresses"] == [vpn.address()]
+        vpn.restart()
+        wait_for_instances(nodes, f"guest-{kind}", count=0)
+        assert "eth0" not in engine.sandbox.run("cat", f"/proc/{guest.pid}/net/dev")
+        guest.restart()
+        assert wait_for_instances(nodes, f"guest-{kind}")[0]["addresses"] == [vpn.address()]
 
 
 def test_agent_with_new_host_name_adopts_registrations(nodes: Cluster, engine: Engine, tmp_path: Path) -> None:

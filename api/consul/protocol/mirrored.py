@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.records import LIVENESS_OUTPUT, MAINTENANCE, CheckRecord, NodeRecord, Status
-from discovery.core import sites
+from discovery.core import consul_names, sites
 from discovery.core.agents import LIVENESS_CHECK
 from discovery.model import Instance, Mirror
 
@@ -71,7 +71,10 @@ def node(spec: Instance) -> MirroredNode:
 
 def service_name(spec: Instance) -> str:
     """Return the service name as the source spells it."""
-    return (spec.mirror or UNKNOWN).name or spec.service
+    if spec.mirror is not None and spec.mirror.name:
+        return spec.mirror.name
+    name = dict(spec.meta).get(consul_names.SPELLING_META) if spec.meta else None
+    return name if name and consul_names.label(name) == spec.service else spec.service
 
 
 def service_id(spec: Instance) -> str:

@@ -172,20 +172,14 @@ class Engine:
 
         A container that shares another container's network gets that container's addresses.
         """
-        result = await self._inspect(id)
-        owner, depth = result, 0
-        while (
-            result is not None
-            and owner is not None
-            and not result.networks
-            and owner.network_owner
-            and depth < SHARED_NETWORK_DEPTH_MAX
-        ):
-            owner, depth = await self._inspect(owner.network_owner), depth + 1
-            if owner is not None and (owner.networks or owner.network_mode == "host"):
-                mode = owner.network_mode if owner.network_mode == "host" else result.network_mode
-                result = msgspec.structs.replace(result, networks=owner.networks, network_mode=mode)
-        return result and await self._mark_ingress(result)
+        if (result := await self._inspect(id)) is None:
+            return None
+        chain = [result]
+        while chain[-1].network_owner and len(chain) <= SHARED_NETWORK_DEPTH_MAX:
+            if (owner := await self._inspect(chain[-1].network_owner)) is None:
+                break
+            chain.append(owner)
+        return await self._mark_ingress(container.with_shared_network(chain))
 
     async def _mark_ingress(self, task: Container) -> Container:
         """Mark the ingress network of a Swarm task if it does not have the default name."""

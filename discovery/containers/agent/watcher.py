@@ -22,6 +22,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Final
 
 from discovery.containers.agent import pid_trust
+from discovery.containers.agent.checker import ClaimChecker
 from discovery.containers.agent.engine import Engine, EngineUnavailable, Event
 from discovery.containers.agent.plan import DIED, Cause
 from discovery.containers.agent.reconciler import Reconciler, backoff_s
@@ -76,7 +77,7 @@ class EngineWatcher:
         self.running: dict[str, Container] = {}
         self.synced = False
         self._failures = 0
-        self._reconciler = reconciler
+        self._checker = ClaimChecker(reconciler, options.host, telemetry, tasks)
         self._options = options
         self._telemetry = telemetry
         self._on_resync = on_resync
@@ -160,6 +161,10 @@ class EngineWatcher:
 
     def _on_event(self, event: Event) -> None:
         action = event.action.partition(":")[0]
+        if action in _INSPECT_ACTIONS:
+            for guest in self.running.values():
+                if event.id in guest.network_owners:
+                    self._schedule_inspection(guest.id)
         container = self.running.get(event.id)
         if container is None and event.id not in self._inspecting:
             if event.attributes is None:
@@ -383,7 +388,7 @@ class EngineWatcher:
             self._telemetry.report_refusal(container.id, container.name, INVALID_LABELS, *errors)
         else:
             self._telemetry.clear_refusals(container.id, INVALID_LABELS)
-        self._reconciler.set_claims(container.id, desired.claims, Cause(detail="; ".join(errors) or desired.skipped))
+        self._checker.set_claims(container.id, desired.claims, Cause(detail="; ".join(errors) or desired.skipped))
 
     def _on_not_running(self, id: str, inspection: Container | None) -> None:
         """Handle a container that the engine reports as stopped or missing."""
@@ -438,7 +443,7 @@ class EngineWatcher:
         self._stopping.pop(container.id, None)
         self._telemetry.container_died(self.engine.path, source, container.name, detail)
         self._telemetry.clear_refusals(container.id, INVALID_LABELS, ID_TAKEN, REJECTED_BY_REGISTRY)
-        self._reconciler.set_claims(container.id, (), Cause(DIED, detail))
+        self._checker.set_claims(container.id, (), Cause(DIED, detail))
 
     async def is_running(self, id: str) -> bool:
         """Return whether a container may be running. That includes the case that the engine cannot be asked."""

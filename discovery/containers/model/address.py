@@ -12,11 +12,11 @@ import ipaddress
 import msgspec
 
 from discovery.containers.model import compose
-from discovery.containers.model.container import Container, Network
+from discovery.containers.model.container import Binding, Container, Network
 from discovery.containers.model.labels import HOST, PREFIX, PUBLISHED, ServiceSpec
 from discovery.core import validation
 from discovery.errors import FieldError
-from discovery.model import Port
+from discovery.model import Port, is_host_name
 
 _WILDCARD_ADDRESSES = ("", "0.0.0.0", "::")  # noqa: S104 -- compared against, not bound
 _DEFAULT_MODES = ("default", "bridge", "")
@@ -65,9 +65,11 @@ def _published_endpoint(container: Container, spec: ServiceSpec, options: Option
     """Return the published ports. Ports published on a specific host address are registered at that address."""
     ports, hosts = [], set()
     for port in spec.ports:
-        bindings = sorted(container.bindings(port), key=lambda binding: _is_loopback(binding.host_ip))
+        bindings = _usable_bindings(container.bindings(port), options.host_address)
         if not bindings:
             rule = "must name a port that the container publishes"
+            if container.bindings(port):
+                rule = "is published only on IPv6, but --host-address is IPv4: publish it on 0.0.0.0 too"
             return FieldError(f"{PREFIX}port", rule, f"{port.port}/{port.protocol}")
         ports.append(msgspec.structs.replace(port, port=bindings[0].host_port))
         hosts.add("" if bindings[0].host_ip in _WILDCARD_ADDRESSES else bindings[0].host_ip)
@@ -80,6 +82,14 @@ def _published_endpoint(container: Container, spec: ServiceSpec, options: Option
         return _host_endpoint(tuple(ports), options)
     warning = f"its ports are published on {host_ip}, which other hosts and containers cannot reach"
     return Endpoint((validation.canonical_address(host_ip),), tuple(ports), warning if _is_loopback(host_ip) else "")
+
+
+def _usable_bindings(bindings: tuple[Binding, ...], host_address: str) -> list[Binding]:
+    """Return the bindings that clients can reach, the best first. Some engines report both families as 0.0.0.0."""
+    is_ipv6 = ":" in host_address
+    is_ipv4 = bool(host_address) and not is_ipv6 and not is_host_name(host_address)
+    usable = [binding for binding in bindings if not (is_ipv4 and binding.host_ip == "::")]
+    return sorted(usable, key=lambda binding: (_is_loopback(binding.host_ip), (":" in binding.host_ip) != is_ipv6))
 
 
 def _is_loopback(text: str) -> bool:
@@ -110,6 +120,9 @@ def _select_network(container: Container, spec: ServiceSpec, options: Options) -
             f"{PREFIX}network", f"must be one of the container's networks ({available})", spec.network
         )
     attached = {name: network for name, network in by_name.items() if network.ipv4 or network.ipv6}
+    if not attached and container.network_owner:
+        rule = "is missing: the container whose network it shares has none, or has stopped since it started"
+        return FieldError(f"{PREFIX}address", f"{rule}; start that one, then restart this container")
     if not attached:
         rule = (
             f"is required: the container has no address of its own (network mode {container.network_mode or 'unknown'})"

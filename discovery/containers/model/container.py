@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import re
 import signal
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final, cast
 
@@ -74,6 +74,7 @@ class Container(msgspec.Struct, frozen=True):
         exposed: the ports that the image or the container exposes or publishes.
         runs_discovery: whether its command is a discovery daemon.
         variables: its ``SERVICE_*`` variables, if requested; see :mod:`discovery.containers.model.environment`.
+        network_owners: the ids of the containers through which it shares a network.
     """
 
     engine: str
@@ -98,6 +99,7 @@ class Container(msgspec.Struct, frozen=True):
     exposed: tuple[Port, ...] = ()
     runs_discovery: bool = False
     variables: Mapping[str, str | None] = {}
+    network_owners: tuple[str, ...] = ()
 
     @property
     def short_id(self) -> str:
@@ -132,6 +134,22 @@ class Container(msgspec.Struct, frozen=True):
     def describe_exit(self, exit_code: int | None, *, oom: bool = False) -> str:
         """Return the event detail for an exit: ``exit 137, OOM killed; container web-1``."""
         return f"{format_exit(exit_code, oom=oom)}; container {self.name or self.short_id}"
+
+
+def with_shared_network(chain: Sequence[Container]) -> Container:
+    """Return the first container with the network of the last. Each shares the network of the next.
+
+    A container stays in the network namespace that it joined at its start. That namespace loses its addresses when its
+    owner stops, and a restarted owner gets a new one. Podman nevertheless reports the owner's new addresses for both.
+    """
+    guest, owner = chain[0], chain[-1]
+    if guest is owner:
+        return guest
+    if owner.network_mode == "host":
+        return msgspec.structs.replace(guest, networks=owner.networks, network_mode="host")
+    is_current = owner.alive and _timestamp(owner.started_at) <= _timestamp(guest.started_at)
+    networks = (guest.networks or owner.networks) if is_current else ()
+    return msgspec.structs.replace(guest, networks=networks, network_owners=tuple(other.id for other in chain[1:]))
 
 
 def format_exit(exit_code: int | None, *, oom: bool = False) -> str:
@@ -246,8 +264,12 @@ def _exposed(keys: list[str]) -> tuple[Port, ...]:
 
 def _checked_at(log: Any) -> float:
     end_times = [_as_str(_as_dict(entry).get("End")) for entry in log] if isinstance(log, list) else []
+    return _timestamp(end_times[-1]) if end_times else 0.0
+
+
+def _timestamp(text: str) -> float:
     try:
-        return datetime.fromisoformat(end_times[-1]).timestamp() if end_times else 0.0
+        return datetime.fromisoformat(text).timestamp()
     except (ValueError, OverflowError):
         return 0.0
 

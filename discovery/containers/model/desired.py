@@ -17,7 +17,7 @@ from discovery.containers.model.container import Container
 from discovery.containers.model.labels import ServiceSpec
 from discovery.containers.model.selection import Sources, select_services
 from discovery.errors import FieldError
-from discovery.model import Status, is_label
+from discovery.model import Check, Status, is_label
 
 Key = tuple[str, str, str]
 """Namespace, service and id of an instance."""
@@ -49,6 +49,7 @@ class Claim(msgspec.Struct, frozen=True):
         container: the full container id.
         name: the container's name, for messages.
         body: the body of the registration request, without the status.
+        check: a probe that must also pass for the instance to be ready.
     """
 
     key: Key
@@ -57,6 +58,7 @@ class Claim(msgspec.Struct, frozen=True):
     started_at: str
     body: Mapping[str, object]
     status: Status
+    check: Check | None = None
 
 
 class DesiredState(msgspec.Struct, frozen=True):
@@ -116,7 +118,11 @@ def _build_claim(
         ttl_ms=spec.ttl_ms or options.ttl_ms,
     )
     key = (spec.namespace, spec.service, spec.id or container.short_id)
-    return Claim(key, container.id, container.name or container.short_id, container.started_at, resolved.body(), status)
+    check = spec.check and msgspec.structs.replace(
+        spec.check, target=endpoint.addresses[0], port=endpoint.ports[0].port
+    )
+    name = container.name or container.short_id
+    return Claim(key, container.id, name, container.started_at, resolved.body(), status, check)
 
 
 def _hostname(container: Container, spec: ServiceSpec) -> str | None:

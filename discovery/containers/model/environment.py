@@ -9,15 +9,25 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from discovery.model import CheckType
+
 VARIABLE: Final = re.compile(r"SERVICE_(?:([0-9]{1,5})_)?([A-Za-z0-9_.-]{1,128})")
 """The name of a Registrator variable or label. The groups are the port, if any, and the setting."""
 
 CHECK_PREFIX: Final = "check_"
+CHECK_TYPES: Final[tuple[CheckType, ...]] = ("http", "https", "tcp", "grpc")  # in Registrator's order of preference
+_CHECK_OPTIONS: Final = (
+    "interval", "timeout", "http_method", "https_method", "grpc_use_tls", "tls_skip_verify", "initial_status",
+    "deregister_after",
+)  # fmt: skip
+FIELDS: Final = frozenset(
+    {"name", "id", "tags", "ignore", *(CHECK_PREFIX + key for key in CHECK_TYPES + _CHECK_OPTIONS)}
+)
+"""The settings that the agent uses for anything but metadata."""
 _SECRET_NAME: Final = re.compile(r"auth|base64|cert|cookie|cred|dsn|jwt|key|pass|private|pw|salt|secret|sign|token")
 _SECRET_VALUE: Final = re.compile(r"[^\s/@]:[^\s@]*@|-----BEGIN|(?:pass|pwd|secret|token|key)\w*\"?\s*[=:]", re.I)
-_VALUE_CHARS_MAX: Final = 16_384  # more than the longest valid list of tags
+_VALUE_CHARS_MAX: Final = 131_072  # Linux starts no program with a longer variable
 _SCANNED_CHARS_MAX: Final = 1_024  # the longest valid metadata value
-_PLAIN_SETTINGS: Final = frozenset({"name", "id", "tags", "ignore"})
 
 
 def service_variables(environment: object) -> dict[str, str | None]:
@@ -31,7 +41,7 @@ def service_variables(environment: object) -> dict[str, str | None]:
 
 
 def _is_safe_to_keep(setting: str, value: str) -> bool:
-    if setting in _PLAIN_SETTINGS:
+    if setting in FIELDS:
         return len(value) <= _VALUE_CHARS_MAX
     if setting.startswith(CHECK_PREFIX) or len(value) > _SCANNED_CHARS_MAX:
         return False

@@ -34,7 +34,7 @@ from typing import Any, Final, cast
 
 from discovery.core import inputs, validation
 from discovery.errors import FieldError
-from discovery.model import Instance, Port, Protocol
+from discovery.model import Check, Instance, Port, Protocol
 
 PREFIX: Final = "discovery."
 SERVICE: Final = f"{PREFIX}service"
@@ -66,6 +66,7 @@ class ServiceSpec:
         address_mode: ``host``, ``published``, or ``None`` for the container's own addresses.
         host, locality: where the container runs, or ``None`` to inherit it.
         require_healthy: whether the instance is ready only while the health check passes.
+        check: what the container agent probes, without its port and target.
     """
 
     service: str
@@ -85,6 +86,7 @@ class ServiceSpec:
     require_healthy: bool = True
     host: str | None = None
     locality: str | None = None
+    check: Check | None = None
 
     def body(self, addresses: tuple[str, ...] = ()) -> dict[str, Any]:
         """Return the body of the registration request. ``addresses`` is used if the labels specify none."""

@@ -9,14 +9,17 @@ from __future__ import annotations
 
 import dataclasses
 import re
+import string
 from collections.abc import Mapping
 from typing import Final, NamedTuple
+from urllib.parse import quote
 
 from discovery import limits
 from discovery.containers.model import compose
 from discovery.containers.model.container import Container
-from discovery.containers.model.environment import CHECK_PREFIX, VARIABLE
+from discovery.containers.model.environment import CHECK_PREFIX, CHECK_TYPES, FIELDS, VARIABLE
 from discovery.containers.model.labels import (
+    HOST,
     PREFIX,
     PUBLISHED,
     RESERVED_META_PREFIX,
@@ -25,12 +28,13 @@ from discovery.containers.model.labels import (
     ServiceSpec,
 )
 from discovery.containers.model.services import Declared, parse_services
-from discovery.core import validation
+from discovery.core import consul_names, inputs, validation
 from discovery.errors import FieldError
-from discovery.model import Port
+from discovery.model import Check, Port, is_name
 
 _UNESCAPED_COMMA: Final = re.compile(r"(?<!\\),")
-_FIELDS: Final = ("name", "id", "tags", "ignore")
+_IMAGE_ID: Final = re.compile(r"(sha256:)?[0-9a-f]{12,64}|")
+_CHECK_DEFAULT_MS: Final = 10_000  # Registrator's interval, and Consul's timeout
 _META_PAIRS_MAX: Final = limits.META_PAIRS_MAX - 4  # the agent adds four keys
 
 
@@ -71,6 +75,11 @@ def declared_services(container: Container, labels: Mapping[str, str], namespace
         except InvalidLabels as invalid:
             errors += [error for error in invalid.errors if error not in errors]
     warnings = {_warning(setting) for own in wanted.values() for setting in own.values()} - {""}
+    for position, spec in enumerate(specs):
+        # Labels can come from the image, whose author must not choose what the agent connects to.
+        if spec.check and (spec.addresses or spec.address_mode == HOST):
+            warnings.add(f"ignoring SERVICE_CHECK_*: {PREFIX}address names an address that is not the container's")
+            specs[position] = dataclasses.replace(spec, check=None)
     return Declared(tuple(specs), tuple(errors), tuple(sorted(warnings)))
 
 
@@ -101,40 +110,85 @@ def _spec(
 ) -> ServiceSpec:
     """Return the service of one port. Raises :class:`InvalidLabels`."""
     values = {key: setting.value for key, setting in settings.items() if setting.value and not _warning(setting)}
-    name = values.get("name") or compose.dns_name(re.split("[:@]", container.image.rpartition("/")[2])[0])
+    name = values.get("name") or _default_name(container)
     if several and not ("name" in values and settings["name"].port):
         name = f"{name}-{port.port}"
+    if len(name) > limits.INSTANCE_NODE_CHARS_MAX:
+        rule = f"must be at most {limits.INSTANCE_NODE_CHARS_MAX} characters"
+        raise InvalidLabels((FieldError(settings["name"].variable, rule),))
     protocol = () if port.protocol == "tcp" else (port.protocol,)
-    id = values.get("id") or ":".join((container.short_id, str(port.port), *protocol))
+    id = consul_names.plain_id(values.get("id") or ":".join((container.short_id, str(port.port), *protocol)))
     tags = (*(tag.replace("\\,", ",") for tag in _UNESCAPED_COMMA.split(values.get("tags", "")) if tag), *protocol)
-    errors = validation.names("default", name.lower(), id) + validation.tags(tags)
-    if errors:
-        raise InvalidLabels(tuple(_under_variable_name(error, settings) for error in errors))
-    derived = {SERVICE: name, f"{PREFIX}id": id, f"{PREFIX}port": f"{port.port}/{port.protocol}"}
+    if errors := validation.stored_tags(tags):
+        raise InvalidLabels((FieldError(settings["tags"].variable, errors[0].rule),))
+    service = name.lower() if is_name(name.lower()) else consul_names.label(name)
+    derived = {SERVICE: service, f"{PREFIX}id": id, f"{PREFIX}port": f"{port.port}/{port.protocol}"}
     [spec] = parse_services({**derived, **labels}, namespace)
-    meta = {key: value for key, value in values.items() if key not in _FIELDS} | dict(spec.meta)
+    meta = {key: value for key, value in values.items() if key not in FIELDS} | dict(spec.meta)
+    meta |= {} if service == name.lower() else {consul_names.SPELLING_META: name}
     if len(meta) > _META_PAIRS_MAX:
         raise InvalidLabels((FieldError("SERVICE_*", f"must be at most {_META_PAIRS_MAX} metadata entries"),))
     ports = tuple(
         named for named in spec.ports if named.name and (named.port, named.protocol) == (port.port, port.protocol)
     )
-    return dataclasses.replace(spec, ports=ports or (port,), tags=spec.tags or tags, meta=tuple(sorted(meta.items())))
+    pairs, check = tuple(sorted(meta.items())), _check(values, settings)
+    return dataclasses.replace(spec, ports=ports or (port,), tags=spec.tags or tags, meta=pairs, check=check)
 
 
-def _under_variable_name(error: FieldError, settings: Mapping[str, _Setting]) -> FieldError:
-    key = {"service": "name"}.get(error.field, error.field.partition("[")[0])
-    return FieldError(settings[key].variable if key in settings else f"SERVICE_{key.upper()}", error.rule)
+def _default_name(container: Container) -> str:
+    """Return the base name of the image. If the image has no name, return the Compose service or the container's."""
+    if not _IMAGE_ID.fullmatch(container.image):
+        return compose.dns_name(re.split("[:@]", container.image.rpartition("/")[2])[0])
+    member = compose.service_of(container.labels)
+    return member[1] if member else compose.dns_name(container.name or container.short_id)
+
+
+def _check(values: Mapping[str, str], settings: Mapping[str, _Setting]) -> Check | None:
+    """Return the check of one port, with Consul's defaults and bounds. Raises :class:`InvalidLabels`."""
+    own = {key.removeprefix(CHECK_PREFIX): value for key, value in values.items() if key.startswith(CHECK_PREFIX)}
+    kind = next((kind for kind in CHECK_TYPES if kind in own), None)
+    if kind is None:
+        return None
+
+    def invalid(key: str, rule: str) -> InvalidLabels:
+        return InvalidLabels((FieldError(settings[CHECK_PREFIX + key].variable, rule),))
+
+    def milliseconds(key: str, low: int, high: int) -> int:
+        try:
+            return min(max(inputs.duration_ms(own.get(key, 0)) or _CHECK_DEFAULT_MS, low), high)
+        except inputs.InvalidValue:
+            raise invalid(key, "must be a duration, such as 15s") from None
+
+    is_http, method = kind in ("http", "https"), own.get(f"{kind}_method", "")
+    if not re.fullmatch("[A-Za-z-]*", method):
+        raise invalid(f"{kind}_method", "must be an HTTP method, such as HEAD")
+    path = quote(own[kind].partition("#")[0].removeprefix("/"), string.punctuation, errors="replace")
+    return Check(
+        kind,
+        0,
+        path=f"/{path}" if is_http else "",
+        interval_ms=milliseconds("interval", limits.CHECK_INTERVAL_MS_MIN, limits.CHECK_INTERVAL_MS_MAX),
+        timeout_ms=milliseconds("timeout", limits.CHECK_TIMEOUT_MS_MIN, limits.CHECK_TIMEOUT_MS_MAX),
+        method=method.upper(),
+        tls=kind == "grpc" and _is_on(own.get("grpc_use_tls")),
+        tls_skip_verify=_is_on(own.get("tls_skip_verify")),
+        warning_statuses=(429,) if is_http else (),
+    )
+
+
+def _is_on(value: str | None) -> bool:
+    return value is not None and value.lower() not in ("false", "0", "no", "off")
 
 
 def _warning(setting: _Setting) -> str:
     """Return a message if the setting cannot be used, or an empty string."""
-    if setting.key.startswith(CHECK_PREFIX):
-        reason = "Registrator's checks are not supported; give the container a HEALTHCHECK"
+    if setting.key.startswith(CHECK_PREFIX) and setting.key not in FIELDS:
+        reason = "only HTTP, HTTPS, TCP and gRPC checks are supported; use one of them, or a HEALTHCHECK"
     elif setting.key.startswith(RESERVED_META_PREFIX):
         reason = f"the metadata prefix {RESERVED_META_PREFIX!r} is reserved"
     elif setting.value is None:
         reason = "it may hold a secret, or is too long; use a label to publish it"
-    elif setting.key not in _FIELDS and len(setting.value) > limits.META_VALUE_CHARS_MAX:
+    elif setting.key not in FIELDS and len(setting.value) > limits.META_VALUE_CHARS_MAX:
         reason = f"metadata must be at most {limits.META_VALUE_CHARS_MAX} characters"
     else:
         return ""

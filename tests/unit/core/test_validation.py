@@ -107,8 +107,8 @@ def test_address_rule_rejects_non_addresses(text):
         ({"weight": -1}, "weight", "must be 0..65535"),
         ({"priority": 65_536}, "priority", "must be 0..65535"),
         ({"dns_ttl": 2**31}, "dns_ttl", "must be 0..2147483647"),
-        ({"tags": ("ok", "x" * 256)}, "tags[1]", "must be 1..255 characters"),
-        ({"tags": ("t",) * 65}, "tags", "must be at most 64 entries"),
+        ({"tags": ("ok", "x" * 16_385)}, "tags[1]", "must be 1..16384 characters"),
+        ({"tags": ("t",) * 1025}, "tags", "must be at most 1024 entries"),
         ({"meta": (("", "v"),)}, "meta", "keys must be 1..128 characters"),
         ({"meta": (("k", "v" * 1025),)}, "meta.k", "must be at most 1024 characters"),
         ({"meta": (("a", ""), ("a", ""))}, "meta", "must be sorted by key, each key once"),
@@ -126,7 +126,7 @@ def test_invalid_instance_reports_field_and_rule(fields, field, rule):
         {"id": "A.b_c:d-9"},
         {"ports": (Port("http", 80), Port("http", 80, "udp"), Port(None, 1), Port(None, 1))},
         {"hostname": "0", "weight": 0, "priority": 65_535, "dns_ttl": 0},
-        {"tags": ("x" * 255,), "meta": (("a", ""), ("b", "v" * 1024))},
+        {"tags": ("x" * 16_384,), "meta": (("a", ""), ("b", "v" * 1024))},
     ],
 )
 def test_valid_instance_has_no_errors(fields):

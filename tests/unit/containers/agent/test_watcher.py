@@ -359,6 +359,24 @@ async def test_shared_network_uses_owner_address(env: WatcherEnv) -> None:
     assert env.reconciler.addresses[ID] == ["172.17.0.2"]
 
 
+@pytest.mark.parametrize(
+    ("action", "state"), [("die", {"Status": "exited", "Pid": 0}), ("start", {"StartedAt": "2026-01-01T00:00:09Z"})]
+)
+async def test_shared_network_ends_with_its_owner(env: WatcherEnv, action: str, state: dict[str, Any]) -> None:
+    owner = "f" * 64
+    env.add_container(owner, StartedAt="2026-01-01T00:00:01.123456789Z")
+    env.add_container(StartedAt="2026-01-01T00:00:01.2Z")
+    env.engine.containers[owner]["Config"]["Labels"] = {}
+    env.engine.containers[ID]["HostConfig"] = {"NetworkMode": f"container:{owner}"}
+    env.engine.containers[ID]["NetworkSettings"] = {"Networks": {}}
+    await env.start()
+    assert env.reconciler.states[ID] == "ready"
+    env.change(owner, **state)
+    await env.engine.emit(action, owner)
+    await env.wait_for_state("deregistered")
+    assert (env.resyncs, "restart this container" in env.reconciler.states[ID]) == (1, True)
+
+
 async def test_invalid_labels_are_reported_once_and_affect_no_other_container(env: WatcherEnv) -> None:
     other = "f" * 64
     env.add_container()
@@ -579,6 +597,32 @@ async def test_reason_for_skipping_is_logged_once_and_forgotten_with_the_contain
     del env.engine.containers[ID]
     await env.watcher._resync()
     assert not env.telemetry._notices
+
+
+async def test_registrator_check_decides_the_status_and_stops_with_the_container(env: WatcherEnv) -> None:
+    statuses: asyncio.Queue[int] = asyncio.Queue()
+
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if await reader.readline() == b"GET /health HTTP/1.1\r\n":
+            writer.write(b"HTTP/1.1 %d X\r\nContent-Length: 0\r\n\r\n" % await statuses.get())
+        writer.close()
+
+    async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
+        binding = {"HostIp": "127.0.0.1", "HostPort": str(server.sockets[0].getsockname()[1])}
+        env.use(env.engine.url, registrator=True)
+        env.add_container()
+        variables = ["SERVICE_CHECK_HTTP=/health", "SERVICE_CHECK_INTERVAL=1s", "SERVICE_CHECK_TIMEOUT=1m"]
+        env.engine.containers[ID]["Config"] = {"Labels": {}, "Env": variables}
+        env.engine.containers[ID]["NetworkSettings"] = {"Ports": {"80/tcp": [binding]}}
+        await env.start()
+        assert env.reconciler.addresses == {}  # so a restarted agent changes no status before it has a result
+        for status, state in ((200, "ready"), (503, "not_ready")):
+            statuses.put_nowait(status)
+            await env.wait_for_state(state)
+        assert "check failed: status 503" in env.events("warning")[-1]["detail"]
+        env.processes[0].kill()
+        await env.wait_for_state("container_died")
+        assert not env.watcher._checker._probes
 
 
 async def test_environment_is_not_kept_or_logged(env: WatcherEnv, caplog: pytest.LogCaptureFixture) -> None:

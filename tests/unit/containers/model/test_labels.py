@@ -99,7 +99,7 @@ def test_all_labels_are_parsed() -> None:
         ({"hostname": "a.b"}, "discovery.hostname"),
         ({"address": "localhost"}, "discovery.address"),
         ({"address": "0.0.0.0"}, "discovery.address"),
-        ({"tags": "x" * 5000}, "discovery.tags[0]"),
+        ({"tags": "x" * 20_000}, "discovery.tags[0]"),
         ({"meta_k": "v" * 70_000}, "discovery.meta.k"),
         ({"prot.http": "80"}, "discovery.prot.http"),
         ({"service_x": "80"}, "discovery.service.x"),

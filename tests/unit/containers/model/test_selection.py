@@ -12,7 +12,8 @@ from discovery.containers.model import address, compose
 from discovery.containers.model.container import parse_inspection
 from discovery.containers.model.desired import DesiredState, Options, desired_state
 from discovery.containers.model.selection import Sources, is_candidate
-from discovery.model import is_name
+from discovery.core import consul_names
+from discovery.model import Check, is_name
 from harness.containers.samples import ID, inspection
 
 OFF, COMPOSE, REGISTRATOR = Sources(), Sources(compose=True), Sources(registrator=True)
@@ -36,7 +37,7 @@ def state(
     """Return the desired state of a container. ``ports`` has words of the form ``[[IP:]HOST_PORT:]PORT/PROTOCOL``."""
     bindings: dict[str, list[dict[str, str]]] = {}
     for word in ports.split():
-        ip, host_port, port = ["", "", *word.split(":")][-3:]
+        ip, host_port, port = ["", "", *word.rsplit(":", 2)][-3:]
         bindings.setdefault(port, []).extend([{"HostIp": ip, "HostPort": host_port}] if host_port else [])
     attached = {name: {"IPAddress": ip} for name, ip in (networks or {"bridge": OWN}).items()}
     config = {"Labels": labels, "Env": env.split(), "Image": "hub:5000/progrium/redis:7", **config}
@@ -253,7 +254,8 @@ def test_compose_and_registrator_are_independent() -> None:
         "SERVICE_URL=redis://:hunter2@db",
         "SERVICE_URL=https://db/?api_key=hunter2",
         'SERVICE_CONFIG={"password":"hunter2"}',
-        "SERVICE_CHECK_HTTP=/hunter2",
+        "SERVICE_CHECK_SCRIPT=/hunter2",
+        "SERVICE_CHECK_HTPP=/hunter2",
         "SERVICE_CONTAINER.ID=hunter2",
         f"SERVICE_BLOB={'hunter2' * 200}",
     ],
@@ -267,11 +269,60 @@ def test_unusable_variable_is_ignored_with_a_warning_that_omits_its_value(variab
     assert "hunter2" not in repr(desired)
 
 
-@pytest.mark.parametrize("variable", ["SERVICE_NAME", "SERVICE_80_NAME", "SERVICE_ID", "SERVICE_TAGS"])
+@pytest.mark.parametrize(
+    "variable", ["SERVICE_NAME", "SERVICE_80_NAME", "SERVICE_CHECK_INTERVAL", "SERVICE_CHECK_HTTP_METHOD"]
+)
 def test_invalid_variable_is_named_without_its_value(variable: str) -> None:
-    desired = state(INTERNAL, {}, "80/tcp", f"{variable}={'hunter2!' * 40}")
+    desired = state(INTERNAL, {}, "80/tcp", f"SERVICE_CHECK_HTTP=/ {variable}={'hunter2/' * 200}")
     assert (desired.claims, [error.field for error in desired.errors]) == ((), [variable])
     assert "hunter2" not in repr(desired)
+
+
+def test_registrator_accepts_the_names_ids_and_tags_that_consul_accepts() -> None:
+    rule = "traefik.http.routers.shop.rule=" + "||".join(f"Host(`shop{n}.example.com`)" for n in range(12))
+    desired = state(INTERNAL, {}, "80/tcp", f"SERVICE_NAME=Shop.API SERVICE_ID=shop/one SERVICE_TAGS={rule}{',t' * 99}")
+    [claim] = desired.claims
+    assert claim.key[1:] == (consul_names.label("shop.api"), consul_names.plain_id("shop/one"))
+    assert claim.body["tags"] == [rule, *"t" * 99]
+    assert claim.body["meta"]["container.service"] == "Shop.API"
+
+
+@pytest.mark.parametrize("image", [f"sha256:{'ab' * 32}", "ab" * 32, "3f2a1b9c8d7e", ""])
+def test_container_that_was_started_by_image_id_is_named_after_itself(image: str) -> None:
+    assert services(state(INTERNAL, {}, "80/tcp", Image=image)) == [f"web-1.default {OWN} 80/tcp"]
+    assert services(state(INTERNAL, MEMBER, "80/tcp", Image=image)) == [f"web.default {OWN} 80/tcp"]
+
+
+@pytest.mark.parametrize(
+    ("env", "fields"),
+    [
+        ("HTTP=/health?full=1", {"type": "http", "path": "/health?full=1"}),
+        ("HTTP=état HTTP_METHOD=head", {"type": "http", "path": "/%C3%A9tat", "method": "HEAD"}),
+        ("HTTPS=/ TLS_SKIP_VERIFY=true", {"type": "https", "path": "/", "tls_skip_verify": True}),
+        ("TCP=true INTERVAL=15s TIMEOUT=3s", {"type": "tcp", "interval_ms": 15_000, "timeout_ms": 3_000}),
+        ("TCP=1 INTERVAL=1ms INITIAL_STATUS=passing DEREGISTER_AFTER=1m", {"type": "tcp", "interval_ms": 1_000}),
+        ("GRPC=true GRPC_USE_TLS=true", {"type": "grpc", "tls": True}),
+    ],
+)
+def test_registrator_check_probes_the_published_port(env: str, fields: dict[str, Any]) -> None:
+    desired = state(REGISTRATOR, {}, "8000:80/tcp 81:81/tcp", " ".join(f"SERVICE_80_CHECK_{v}" for v in env.split()))
+    statuses = (429,) if "HTTP" in env else ()
+    check = Check(**{"port": 8000, "target": HOST, "timeout_ms": 10_000, "warning_statuses": statuses, **fields})
+    assert ([claim.check for claim in desired.claims], desired.warnings, meta(desired)) == ([check, None], (), {})
+
+
+@pytest.mark.parametrize("address", ["10.0.0.7", "host"])
+def test_labels_cannot_direct_a_check_away_from_the_container(address: str) -> None:
+    desired = state(INTERNAL, {"discovery.address": address}, "80/tcp", "SERVICE_CHECK_TCP=true")
+    assert desired.claims[0].check is None
+    assert "SERVICE_CHECK" in desired.warnings[0]
+
+
+def test_port_is_registered_only_for_an_address_family_that_it_is_published_on() -> None:
+    assert services(state(REGISTRATOR, {}, ":::8001:80/tcp 0.0.0.0:8000:80/tcp")) == [f"redis.default {HOST} 8000/tcp"]
+    desired = state(REGISTRATOR, {}, ":::8001:80/tcp")
+    assert desired.claims == ()
+    assert "only on IPv6" in desired.errors[0].rule
 
 
 def test_environment_is_discarded_unless_requested() -> None:

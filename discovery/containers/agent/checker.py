@@ -1,0 +1,85 @@
+"""Run the checks of claims, and pass the claims on with the status that the checks give them.
+
+The agent probes because it may be the only one that can reach a container, and because it also combines the result with
+the container's own health. A claim is held back until its check has a result. An instance therefore never appears
+unchecked, and a restarted agent adopts a registration without changing its status.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from discovery.checks.allowlist import Allowlist, Privileges
+from discovery.checks.probes import Prober
+from discovery.client.protocol import retry_delay_s
+from discovery.containers.agent.plan import Cause
+from discovery.containers.agent.reconciler import Reconciler
+from discovery.containers.agent.tasks import BackgroundTasks
+from discovery.containers.agent.telemetry import Telemetry
+from discovery.containers.model.desired import Claim
+from discovery.model import Check, is_host_name
+
+_STARTING_DELAY_S_MAX: Final = 30.0
+_Subject = tuple[str, Check]
+"""The start time of a container, and one of its checks."""
+
+
+class ClaimChecker:
+    """The checks of one engine's containers. ``host`` is the agent's name in ``User-Agent``."""
+
+    def __init__(self, reconciler: Reconciler, host: str, telemetry: Telemetry, tasks: BackgroundTasks) -> None:
+        self._reconciler: Final = reconciler
+        self._prober: Final = Prober(host, Allowlist())
+        self._telemetry: Final = telemetry
+        self._tasks: Final = tasks
+        self._claims: dict[str, tuple[Sequence[Claim], Cause]] = {}
+        self._probes: dict[str, dict[_Subject, asyncio.Task[None]]] = {}
+        self._passing: dict[tuple[str, _Subject], bool] = {}
+
+    def set_claims(self, container: str, claims: Sequence[Claim], cause: Cause) -> None:
+        """Replace a container's claims, and start and stop its checks accordingly."""
+        wanted = {(claim.started_at, claim.check): claim for claim in claims if claim.check is not None}
+        running = self._probes.pop(container, {})
+        for subject in running.keys() - wanted.keys():
+            running.pop(subject).cancel()
+            self._passing.pop((container, subject), None)
+        for subject in wanted.keys() - running.keys():
+            running[subject] = self._tasks.start(self._probe(wanted[subject], subject[1]))
+        self._claims.pop(container, None)
+        if running:
+            self._probes[container], self._claims[container] = running, (claims, cause)
+        self._publish(container, claims, cause)
+
+    def _publish(self, container: str, claims: Sequence[Claim], cause: Cause) -> None:
+        checked = []
+        for claim in claims:
+            passes = True if claim.check is None else self._passing.get((container, (claim.started_at, claim.check)))
+            if passes is not None:
+                checked.append(claim if passes or claim.status != "ready" else replace(claim, status="not_ready"))
+        self._reconciler.set_claims(container, checked, cause)
+
+    async def _probe(self, claim: Claim, check: Check) -> None:
+        """Probe at the check's interval, and more often while the application may still be starting."""
+        key, interval_s = (claim.container, (claim.started_at, check)), check.interval_ms / 1000
+        # Other ports on loopback belong to the host, so a redirect must not lead there.
+        is_loopback = not is_host_name(check.target) and ipaddress.ip_address(check.target).is_loopback
+        privileges = Privileges(is_loopback, check.target)
+        attempts, is_starting = 0, True
+        while True:
+            result = await self._prober.attempt(check, check.target, privileges, redirects=not is_loopback)
+            attempts, passes = attempts + 1, result.status != "critical"
+            delay_s = retry_delay_s(attempts + 1, interval_s)
+            is_starting = is_starting and not passes and delay_s < min(interval_s, _STARTING_DELAY_S_MAX)
+            if not (passes or is_starting):
+                reason = result.error or f"status {result.http_status}"
+                message = f"{claim.key[1]} is not ready, because its {check.type} check failed: {reason}"
+                self._telemetry.container_warning(claim.container, claim.name, message)
+            if self._passing.get(key) != passes:
+                self._passing[key] = passes
+                self._publish(claim.container, *self._claims[claim.container])
+            await asyncio.sleep(delay_s if is_starting else interval_s)
