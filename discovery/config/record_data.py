@@ -16,19 +16,27 @@ from typing import Any, Final
 import dnslib
 
 from discovery import limits
+from discovery.core import name_text
 
 DATA_BYTES_MAX: Final = limits.DNS_STATIC_RECORD_BYTES_MAX
-_NAME_CHARS_MAX: Final = 253
-_LABEL: Final = re.compile(r"[a-z0-9_/-]{1,63}|\*")  # "/" occurs in classless reverse zones (RFC 2317)
-_MAILBOX: Final = re.compile(r"((?:[!-\-/-\[\]-~]|\\\.){1,63})\.(.+)")
-_ESCAPE: Final = re.compile(rb"\\([0-9]{1,3}|.)", re.DOTALL)
+NAME_CHARS_MAX: Final = 253
+_LABEL_BYTES_MAX: Final = 63
+_BROWSED_NAME: Final = re.compile(r"(?:[^.\\]|\\.)++\._[a-z0-9-]+\._(tcp|udp)(\..*)?", re.IGNORECASE | re.ASCII)
+_LOCATION: Final = re.compile(
+    r"(\d{1,2})(?: (\d\d?)(?: (\d\d?(?:\.\d{1,3})?))?)? ([NS]) "
+    r"(\d{1,3})(?: (\d\d?)(?: (\d\d?(?:\.\d{1,3})?))?)? ([EW]) "
+    r"(-?\d{1,8}(?:\.\d\d?)?)m?((?: \d{1,8}(?:\.\d\d?)?m?){0,3})",
+    re.ASCII,
+)
 _UNIT_S: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
 _DURATION: Final = re.compile(r"[0-9]{1,10}|([0-9]{1,10}[smhdw])+")
 _GENERIC_TYPE: Final = re.compile(r"TYPE([0-9]{1,5})")
-_NUMBERS: Final[dict[str, int]] = {**dnslib.QTYPE.reverse, "SVCB": 64, "HTTPS": 65}
-# DNAME and the DNSSEC types change how a server must answer. OPT and 128 to 255 are not zone data (RFC 6895). In the
+_NUMBERS: Final[dict[str, int]] = {**dnslib.QTYPE.reverse, "SMIMEA": 53, "SVCB": 64, "HTTPS": 65}
+# DNAME and signatures change how a server must answer. OPT and 128 to 255 are not zone data (RFC 6895). In the
 # obsolete mail types of RFC 1035, clients would take arbitrary data for compressed names.
-_REFUSED_TYPES: Final = frozenset({0, 3, 4, 7, 8, 9, 14, 39, 41, 43, 46, 47, 48, 50, 51, *range(128, 256)})
+_REFUSED_TYPES: Final = frozenset({0, 3, 4, 7, 8, 9, 14, 39, 41, 46, 47, 50, *range(128, 256)})
+KEY_TYPES: Final = {43: "DS", 48: "DNSKEY", 51: "NSEC3PARAM"}
+"""The DNSSEC types that also occur in unsigned zones, where they have no effect. Their data is not parsed."""
 _SERVICE_KEYS: Final = ("mandatory", "alpn", "no-default-alpn", "port", "ipv4hint", "ech", "ipv6hint", "dohpath")
 _MANDATORY, _ALPN, _NO_DEFAULT_ALPN = range(3)
 _GENERIC_KEY: Final = re.compile(r"key([0-9]{1,5})")
@@ -49,32 +57,45 @@ def quoted(text: str) -> str:
     return repr(text if len(text) <= 80 else f"{text[:80]}...")
 
 
+def unquoted(text: str) -> str:
+    """Return a field without its quotes, if it has any."""
+    return text[1:-1] if text.startswith('"') else text
+
+
 def domain(text: str, origin: str | None) -> str:
-    """Return a name in lower case and without the final dot. The root is the empty string.
+    """Return a name in lower case, as :func:`discovery.core.name_text.join` writes it. The root is the empty string.
 
     Args:
         origin: completes ``@`` and a name without a final dot. If it is ``None``, those are errors.
     """
-    if not text.isascii():
+    return name_text.join(_labels(text, origin)).lower()
+
+
+def _labels(text: str, origin: str | None) -> list[bytes]:
+    """Return the labels of a name. Only the name of a DNS-SD instance keeps its case, and may be in UTF-8."""
+    text = unquoted(text)
+    is_browsed = "._" in text and _BROWSED_NAME.fullmatch(text) is not None
+    if not text.isascii() and not is_browsed:
         raise InvalidRecord(f"the name {quoted(text)} is not ASCII; replace any special spaces, or use its xn-- form")
     if text == ".":
-        return ""
-    if text.endswith("."):
-        name = text[:-1].lower()
+        return []
+    written = [] if text == "@" else name_text.split(text)
+    labels = [label if is_browsed and not index else label.lower() for index, label in enumerate(written)]
+    if len(labels) > 1 and not labels[-1]:
+        labels.pop()
     elif origin is None:
         raise InvalidRecord(
             f"the name {quoted(text)} is relative, but there is no origin; add $ORIGIN, or give the file as ZONE=FILE"
         )
-    elif text == "@":
-        return origin
-    else:
-        name = f"{text.lower()}.{origin}" if origin else text.lower()
-    if len(name) > _NAME_CHARS_MAX or not all(map(_LABEL.fullmatch, name.split("."))):
+    elif origin:
+        labels += name_text.split(origin)
+    is_too_long = len(b".".join(labels)) > NAME_CHARS_MAX or max(map(len, labels), default=0) > _LABEL_BYTES_MAX
+    if is_too_long or not all(labels) or not (is_browsed or text.isprintable()):
         raise InvalidRecord(
-            f"invalid name {quoted(text)}: use labels of 1 to 63 letters, digits, hyphens or underscores, "
-            f"and at most {_NAME_CHARS_MAX} characters in all"
+            f"invalid name {quoted(text)}: use labels of 1 to {_LABEL_BYTES_MAX} printable characters, "
+            f"and at most {NAME_CHARS_MAX} characters in all"
         )
-    return name
+    return labels
 
 
 def duration_s(text: str) -> int:
@@ -88,25 +109,17 @@ def duration_s(text: str) -> int:
 
 def name_data(name: str) -> bytes:
     """Return the data of a record that points to a result of :func:`domain`."""
-    return _pack(dnslib.PTR(_label(name)))
+    return _wire(name_text.split(name))
 
 
-def _label(name: str) -> Any:
-    return dnslib.DNSLabel(name.encode().split(b".") if name else [])
+def _wire(labels: Sequence[bytes]) -> bytes:
+    return b"".join([bytes((len(label),)) + label for label in labels]) + b"\0"
 
 
 def _pack(record: Any) -> bytes:
     buffer = _UncompressedBuffer()
     record.pack(buffer)
     return bytes(buffer.data)
-
-
-def _unescape(match: re.Match[bytes]) -> bytes:
-    if not match[1].isdigit():
-        return match[1]
-    if len(match[1]) != 3 or int(match[1]) > 255:
-        raise InvalidRecord(f"invalid escape \\{match[1].decode()}: use three decimal digits, from \\000 to \\255")
-    return bytes((int(match[1]),))
 
 
 class _Fields:
@@ -145,20 +158,11 @@ class _Fields:
 
     def name(self, what: str = "target") -> Any:
         """Return a name as a dnslib label."""
-        return _label(domain(self.take(what), self._origin))
-
-    def mailbox(self) -> Any:
-        """Return the name of a mailbox, whose first label may contain any character and escaped dots."""
-        text = self.take("mailbox")
-        parts = _MAILBOX.fullmatch(text)
-        if parts is None or "@" in text:
-            return _label(domain(text, self._origin))
-        return dnslib.DNSLabel([parts[1].replace("\\.", ".").encode(), *_label(domain(parts[2], self._origin)).label])
+        return dnslib.DNSLabel(_labels(self.take(what), self._origin))
 
     def string(self, what: str, bytes_max: int = 255) -> bytes:
         """Return a character string, without its quotes and escapes (RFC 1035 section 5.1)."""
-        text = self.take(what)
-        data = _ESCAPE.sub(_unescape, (text[1:-1] if text[0] == '"' else text).encode("utf-8", "surrogateescape"))
+        data = name_text.unescape(unquoted(self.take(what)))
         if len(data) > bytes_max:
             remedy = "; split it into several quoted strings" if self._rtype == "TXT" else ""
             raise InvalidRecord(f"the {what} has {len(data)} bytes, but the limit is {bytes_max}{remedy}")
@@ -168,9 +172,21 @@ class _Fields:
         """Return all remaining fields, at least one, as character strings."""
         return [self.string("text") for _ in range(max(1, len(self.remaining)))]
 
+    def joined(self, what: str, separator: str = "") -> str:
+        """Return all remaining fields, at least one, as one."""
+        return separator.join([self.take(what) for _ in range(max(1, len(self.remaining)))])
+
+    def base64(self, what: str) -> bytes:
+        """Return all remaining fields, at least one, as one Base64 string."""
+        text = self.joined(what)
+        try:
+            return base64.b64decode(text, validate=True)
+        except ValueError:
+            raise InvalidRecord(f"invalid {what} {quoted(text)}: use Base64") from None
+
     def hexadecimal(self, what: str) -> bytes:
         """Return all remaining fields, at least one, as one hexadecimal string."""
-        text = "".join([self.take(what) for _ in range(max(1, len(self.remaining)))])
+        text = self.joined(what)
         try:
             return bytes.fromhex(text)
         except ValueError:
@@ -178,7 +194,7 @@ class _Fields:
 
 
 def _soa(fields: _Fields) -> Any:
-    server, mailbox, serial = fields.name("name server"), fields.mailbox(), fields.number("serial", 32)
+    server, mailbox, serial = fields.name("name server"), fields.name("mailbox"), fields.number("serial", 32)
     times = [duration_s(fields.take(f"{what} time")) for what in ("refresh", "retry", "expire", "minimum")]
     return dnslib.SOA(server, mailbox, (serial, *times))
 
@@ -199,6 +215,35 @@ def _caa(fields: _Fields) -> Any:
 def _uri(fields: _Fields) -> Any:
     numbers = struct.pack("!HH", fields.number("priority"), fields.number("weight"))
     return dnslib.RD(numbers + fields.string("target", DATA_BYTES_MAX))
+
+
+def _location(fields: _Fields) -> Any:
+    """Parse a LOC record (RFC 1876 section 3)."""
+    text = fields.joined("position", " ")
+    if parts := _LOCATION.fullmatch(text):
+        north, east = _angle(*parts.group(1, 2, 3, 4)), _angle(*parts.group(5, 6, 7, 8))
+        altitude = round(float(parts[9]) * 100) + 10_000_000
+        sizes = [str(round(float(size.rstrip("m")) * 100)) for size in parts[10].split()]
+        sizes += ["100", "1000000", "1000"][len(sizes) :]
+        if abs(north) <= 90 * 3_600_000 and abs(east) <= 180 * 3_600_000 and 0 <= altitude < 1 << 32:
+            powers = [int(size[0]) << 4 | len(size) - 1 for size in sizes]
+            return dnslib.RD(struct.pack("!4B3I", 0, *powers, (1 << 31) + north, (1 << 31) + east, altitude))
+    raise InvalidRecord(f"invalid position {quoted(text)}: use a form like 52 22 23.0 N 4 53 32.0 E 2m")
+
+
+def _angle(degrees: str, minutes: str | None, seconds: str | None, direction: str) -> int:
+    """Return an angle in thousandths of a second of arc."""
+    size = (int(degrees) * 60 + int(minutes or 0)) * 60_000 + round(float(seconds or 0) * 1000)
+    return -size if direction in "SW" else size
+
+
+def _certificate_association(fields: _Fields) -> Any:
+    numbers = [fields.number(what, 8) for what in ("usage", "selector", "matching type")]
+    return dnslib.TLSA(*numbers, fields.hexadecimal("data"))
+
+
+def _preference_and_name(fields: _Fields) -> Any:
+    return dnslib.MX(preference=fields.number("preference"), label=fields.name())
 
 
 def _service_binding(fields: _Fields) -> Any:
@@ -264,7 +309,7 @@ _PARSERS: Final[dict[str, Callable[[_Fields], Any]]] = {
     "CNAME": lambda fields: dnslib.CNAME(fields.name()),
     "HINFO": lambda fields: dnslib.TXT([fields.string("CPU"), fields.string("operating system")]),
     "HTTPS": _service_binding,
-    "MX": lambda fields: dnslib.MX(preference=fields.number("preference"), label=fields.name()),
+    "MX": _preference_and_name,
     "NAPTR": _naptr,
     "NS": lambda fields: dnslib.NS(fields.name()),
     "PTR": lambda fields: dnslib.PTR(fields.name()),
@@ -275,13 +320,21 @@ _PARSERS: Final[dict[str, Callable[[_Fields], Any]]] = {
         fields.number("algorithm", 8), fields.number("fingerprint type", 8), fields.hexadecimal("fingerprint")
     ),
     "SVCB": _service_binding,
-    "TLSA": lambda fields: dnslib.TLSA(
-        *[fields.number(what, 8) for what in ("usage", "selector", "matching type")], fields.hexadecimal("data")
-    ),
+    "TLSA": _certificate_association,
     "TXT": lambda fields: dnslib.TXT(fields.strings()),
     "URI": _uri,
 }
-_NAMED_TYPES: Final = {_NUMBERS[text]: text for text in _PARSERS}
+_OPAQUE_PARSERS: Final[dict[str, Callable[[_Fields], Any]]] = {
+    "AFSDB": _preference_and_name,
+    "DHCID": lambda fields: dnslib.RD(fields.base64("identifier")),
+    "KX": _preference_and_name,
+    "LOC": _location,
+    "OPENPGPKEY": lambda fields: dnslib.RD(fields.base64("key")),
+    "RP": lambda fields: dnslib.RD(_wire(fields.name("mailbox").label) + _wire(fields.name().label)),
+    "SMIMEA": _certificate_association,
+}
+"""The types whose data the server never decodes, so that the generic form is safe for them too."""
+_NAMED_TYPES: Final = {_NUMBERS[text]: text for text in (*_PARSERS, *_OPAQUE_PARSERS)}
 
 
 def _generic(fields: _Fields) -> Any:
@@ -295,7 +348,7 @@ def _generic(fields: _Fields) -> Any:
 
 
 def parse(rtype: str, tokens: Sequence[str], origin: str | None) -> tuple[int, bytes]:
-    """Return the number of a type and the RDATA of a record. Raises InvalidRecord.
+    """Return the number of a type and the RDATA of a record. Raises InvalidRecord, InvalidEscape.
 
     Args:
         tokens: the fields after the type, with their quotes and escapes.
@@ -306,12 +359,14 @@ def parse(rtype: str, tokens: Sequence[str], origin: str | None) -> tuple[int, b
         raise InvalidRecord(f"unknown type {quoted(rtype)}: write each record as NAME [TTL] [IN] TYPE DATA")
     if number in _REFUSED_TYPES:
         raise InvalidRecord(f"{text} records are not supported; remove them, or forward the zone with --dns-forward")
+    if number in KEY_TYPES:
+        return number, b""
     text, is_generic = _NAMED_TYPES.get(number, text), list(tokens[:1]) == ["\\#"]
-    if is_generic == (text in _PARSERS):
+    if is_generic == (text in _PARSERS) and text not in _OPAQUE_PARSERS:
         form = "its usual form, not as \\#" if is_generic else f"the generic form, TYPE{number} \\# LENGTH HEX"
         raise InvalidRecord(f"write the {text} record in {form}")
     fields = _Fields(text, tokens, origin)
-    data = _pack(_PARSERS.get(text, _generic)(fields))
+    data = _pack((_generic if is_generic else _PARSERS.get(text) or _OPAQUE_PARSERS[text])(fields))
     if fields.remaining:
         raise InvalidRecord(f"unexpected {quoted(fields.take(''))} after the {text} record; a comment starts with ;")
     if len(data) > DATA_BYTES_MAX:

@@ -17,7 +17,6 @@ NS: Final = 2
 CNAME: Final = 5
 SOA: Final = 6
 PTR: Final = 12
-TXT: Final = 16
 AAAA: Final = 28
 
 
@@ -44,7 +43,7 @@ class StaticRecords(msgspec.Struct, frozen=True):
     """The records of all files.
 
     Args:
-        names: the record sets by owner and type. An owner is in lower case and has no final dot.
+        names: the record sets by owner and type. An owner is in lower case, as ``name_text.join`` writes it.
         zones: the owners of the SOA records.
         mirrored: the owners spelled backward and sorted, which puts the names below any name next to each other.
     """

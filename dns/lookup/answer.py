@@ -79,10 +79,7 @@ def try_resolve(catalog: Catalog, labels: Labels, rtype: int) -> Response:
     if origin is not None:  # 1
         return _resolve_in_zone(catalog, origin, labels, rtype)
     if reverse.is_reverse(labels):  # 2
-        response = _resolve_reverse(catalog, labels, rtype)
-        if catalog.origin.static.names:
-            return free_names.with_static_reverse(catalog.origin, labels, rtype, response)
-        return response
+        return _resolve_reverse_chain(catalog, labels, rtype)
     return _resolve_out_of_zone(catalog.origin, labels)  # 3
 
 
@@ -375,6 +372,34 @@ def _headless_srv(catalog: Catalog, view: ServiceView, key: tuple[bytes, bytes] 
     rotation = view.with_ports if key is None else view.ports[key[0]][key[1]]
     data, additional = srv_records(view, rotation.select_by_priority(count_max), key, ttl, count_max)
     return LookupResult(rrset=RRSet(codes.SRV, rotation.ttls.minimum(ttl), data), additional=additional, view=view)
+
+
+def _resolve_reverse_chain(catalog: Catalog, labels: Labels, rtype: int, depth: int = 0) -> Response:
+    """Resolve a reverse name from the registry and the static records, and follow a local CNAME (RFC 2317)."""
+    main, response = catalog.origin, _resolve_reverse(catalog, labels, rtype)
+    if not main.static.names:
+        return response
+    response = free_names.with_static_reverse(main, labels, rtype, response)
+    if rtype in (codes.CNAME, codes.ANY) or not response.answer or response.answer[0].rtype != codes.CNAME:
+        return response
+    if depth == limits.CNAME_CHAIN_MAX:
+        return Response(rcode=codes.SERVFAIL, authoritative=False)
+    owner = response.answer[0].data[0][2:]
+    target = name.from_wire(owner)
+    if (zone := main.enclosing_zone(target)) is not None:
+        rest = _resolve_in_zone(catalog, zone, target, rtype)
+    elif reverse.is_reverse(target):
+        rest = _resolve_reverse_chain(catalog, target, rtype, depth + 1)
+        is_forwarded = free_names.is_delegated(main, target)
+        if not rest.answer and rest.rcode != codes.SERVFAIL and (is_forwarded or not rest.authority):
+            return response
+    else:
+        return response
+    if rest.rcode not in (codes.NOERROR, codes.NXDOMAIN):
+        return rest
+    for rrset in rest.answer:
+        rrset.owner = rrset.owner or owner
+    return Response(rest.rcode, [*response.answer, *rest.answer], rest.authority)
 
 
 def _resolve_reverse(catalog: Catalog, labels: Labels, rtype: int) -> Response:

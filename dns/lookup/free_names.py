@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
 from discovery.core.static_records import RecordSet
-from discovery.core.zones import RESERVED_LABELS, ancestors
+from discovery.core.zones import RESERVED_LABELS, ancestors, forward_zones, is_within
 from discovery.dns.lookup.records import NODATA, NXDOMAIN, LookupResult
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.name import Kind, Labels, ParsedName, to_wire
@@ -167,8 +167,14 @@ def with_static_reverse(main: Origin, labels: Labels, rtype: int, response: Resp
     if apex is not None and response.authority and (soa := _negative_soa(main, key_of(apex), to_wire(apex))):
         response.authority = [soa]
     sets = main.static.names.get(key_of(labels))
+    if sets is None and apex is not None and response.rcode == codes.NXDOMAIN:
+        sets = _reverse_wildcard(main, labels, apex)
     if sets is None:
         return response
+    if codes.CNAME in sets:  # as in a classless delegation (RFC 2317)
+        if response.answer:
+            return response
+        rtype = codes.CNAME
     rrset = static_rrset(main, sets, next(iter(sets)) if rtype == codes.ANY else rtype)
     if rrset is None:
         return response if response.rcode == codes.NOERROR else Response(authority=response.authority, negative=True)
@@ -176,3 +182,19 @@ def with_static_reverse(main: Origin, labels: Labels, rtype: int, response: Resp
         data = list(dict.fromkeys(registered.data + rrset.data))[: main.settings.max_answers]
         rrset = RRSet(codes.PTR, min(registered.ttl, rrset.ttl), data)
     return Response(answer=[rrset])
+
+
+def is_delegated(main: Origin, labels: Labels) -> bool:
+    """Return whether a forward zone has a reverse name, rather than a local reverse zone around that forward zone."""
+    apex, name = key_of(main.reverse_zone(labels) or ()), key_of(labels)
+    return any(len(zone) >= len(apex) and is_within(name, zone) for zone in forward_zones(main.settings.forward))
+
+
+def _reverse_wildcard(main: Origin, labels: Labels, apex: Labels) -> Mapping[int, RecordSet] | None:
+    """Return the records of the wildcard below the closest static ancestor of a name in a reverse zone."""
+    for start in range(1, len(labels) - len(apex) + 1):
+        encloser = key_of(labels[start:])
+        if encloser in main.static.names or main.static.has_below(encloser):
+            sets = main.static.names.get(f"*.{encloser}")
+            return None if sets is None or is_delegated(main, labels) else sets
+    return None

@@ -16,6 +16,7 @@ from typing import Final
 import msgspec
 
 from discovery import model
+from discovery.core import name_text
 
 Labels = tuple[bytes, ...]
 TagReadings = frozenset[frozenset[bytes]]
@@ -24,7 +25,6 @@ TagReadings = frozenset[frozenset[bytes]]
 NAME_BYTES_MAX: Final = 255  # RFC 1035 section 2.3.4; includes the length octets and the root
 LABEL_BYTES_MAX: Final = 63
 _POINTERS_MAX: Final = 127  # one for each label of the longest name
-_UNESCAPED: Final = frozenset(range(0x21, 0x7F)) - frozenset(b'.\\"();@$')
 UNIQUE_PREFIX: Final = "i-"
 UNIQUE_HEX_CHARS: Final = 8
 
@@ -118,15 +118,14 @@ def from_wire(name: bytes) -> Labels:
 
 
 def from_text(text: str) -> Labels:
-    """Parse a name with or without its final dot; ``.`` is the root. Raise :class:`BadName` if it is invalid.
-
-    Escapes (RFC 1035 section 5.1) are not supported, because no name in the zone needs them.
-    """
-    text = text.removesuffix(".")
+    """Parse a name with or without its final dot; ``.`` is the root. Raise :class:`BadName` if it is invalid."""
+    if not text.isascii():
+        raise BadName("not ASCII; write an internationalized name in its xn-- form")
     try:
-        labels = tuple(text.lower().encode("ascii").split(b".")) if text else ()
-    except UnicodeEncodeError:
-        raise BadName("not ASCII; write an internationalized name in its xn-- form") from None
+        written = name_text.split(text) if text != "." else [b""]
+    except name_text.InvalidEscape as error:
+        raise BadName(str(error)) from None
+    labels = tuple(label.lower() for label in (written if written[-1] else written[:-1]))
     if any(not 1 <= len(label) <= LABEL_BYTES_MAX for label in labels):
         raise BadName("every label must have 1 to 63 characters")
     if sum(map(len, labels)) + len(labels) + 1 > NAME_BYTES_MAX:
@@ -136,11 +135,7 @@ def from_text(text: str) -> Labels:
 
 def to_text(labels: Labels) -> str:
     """Return a name in presentation format, with its final dot. Special bytes get decimal escapes (RFC 4343)."""
-    return ".".join(map(_escaped, labels)) + "."
-
-
-def _escaped(label: bytes) -> str:
-    return "".join(chr(byte) if byte in _UNESCAPED else f"\\{byte:03d}" for byte in label)
+    return name_text.join(labels) + "."
 
 
 class Kind(Enum):

@@ -1,34 +1,42 @@
 """Record data in presentation format (RFC 1035 section 5.1), for the HTTP API and the CLI. No I/O.
 
-The input is RDATA that this server encoded itself: it is well-formed and uncompressed, and its names need no escapes.
-dnslib decodes it, and also formats every type for which its text is the text that the API specifies.
-``docs/decisions/035-dns-codec.md`` lists the exceptions.
+The input is RDATA that this server encoded itself: it is well-formed and uncompressed.
+dnslib splits some types into fields, but its text is not the text that the API specifies
+(``docs/decisions/035-dns-codec.md``).
 """
 
 from __future__ import annotations
 
 import base64
 import ipaddress
+import struct
 from collections.abc import Callable
 from typing import Any, Final
 
 import dnslib
 
-from discovery.dns.protocol import codes
-
-_FORMATTED_BY_DNSLIB: Final = {
-    codes.A: dnslib.A,
-    codes.CNAME: dnslib.CNAME,
-    codes.TYPES["MX"]: dnslib.MX,
-    codes.NS: dnslib.NS,
-    codes.PTR: dnslib.PTR,
-    codes.SOA: dnslib.SOA,
-    codes.SRV: dnslib.SRV,
-}
+from discovery.dns.protocol import codes, name
 
 
 def _parse(record_class: Any, data: bytes) -> Any:
     return record_class.parse(dnslib.DNSBuffer(data), len(data))
+
+
+def _names(data: bytes) -> str:
+    """Format one or more names, and keep their case. dnslib rejects some bytes, and does not escape a dot."""
+    texts, labels, offset = [], [], 0
+    while offset < len(data):
+        if size := data[offset]:
+            labels.append(data[offset + 1 : offset + 1 + size])
+        else:
+            texts.append(name.to_text(tuple(labels)))
+            labels.clear()
+        offset += 1 + size
+    return " ".join(texts)
+
+
+def _numbers(layout: str, data: bytes) -> str:
+    return " ".join(map(str, struct.unpack(layout, data)))
 
 
 def _address(data: bytes) -> str:
@@ -65,8 +73,8 @@ def _escape(char: str) -> str:
 def _service_binding(data: bytes) -> str:
     """Format SVCB or HTTPS (RFC 9460 sections 2.1 and 7). dnslib's text differs in ``ipv6hint`` and ``alpn``."""
     record = _parse(dnslib.HTTPS, data)
-    target = dnslib.DNSLabel([bytes(label) for label in record.target])
-    return " ".join([str(record.priority), str(target), *(_param(key, bytes(value)) for key, value in record.params)])
+    target = name.to_text(tuple(map(bytes, record.target)))
+    return " ".join([str(record.priority), target, *(_param(key, bytes(value)) for key, value in record.params)])
 
 
 def _param(key: int, value: bytes) -> str:
@@ -94,7 +102,11 @@ _PARAMS: Final[dict[int, tuple[str, Callable[[bytes], str]]]] = {
 }
 
 _FORMATTERS: Final[dict[int, Callable[[bytes], str]]] = {
-    codes.AAAA: _address,
+    **dict.fromkeys((codes.A, codes.AAAA), _address),
+    **dict.fromkeys((codes.CNAME, codes.NS, codes.PTR), _names),
+    codes.TYPES["MX"]: lambda data: f"{_numbers('!H', data[:2])} {_names(data[2:])}",
+    codes.SRV: lambda data: f"{_numbers('!3H', data[:6])} {_names(data[6:])}",
+    codes.SOA: lambda data: f"{_names(data[:-20])} {_numbers('!5I', data[-20:])}",
     codes.TXT: _quoted_strings,
     codes.HINFO: _quoted_strings,
     codes.TYPES["CAA"]: _authorization,
@@ -105,8 +117,6 @@ _FORMATTERS: Final[dict[int, Callable[[bytes], str]]] = {
 
 def rdata(rtype: int, data: bytes) -> str:
     """Format RDATA, given without its length prefix. Unknown types use the generic form of RFC 3597 section 5."""
-    if rtype in _FORMATTED_BY_DNSLIB:
-        return str(_parse(_FORMATTED_BY_DNSLIB[rtype], data))
     if rtype in _FORMATTERS:
         return _FORMATTERS[rtype](data)
     return str(dnslib.RD(data)).lower()

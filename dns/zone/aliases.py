@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Container, Iterable
 from typing import Final, Protocol
 
+from discovery.core import name_text
 from discovery.core.zones import AliasIndex, Zones, ancestors, is_within
 
 ServiceKey = tuple[str, str]
@@ -26,7 +27,8 @@ class Aliases(Protocol):
 
 def top_label(name: str, zone: str) -> bytes | None:
     """Return the label of a name that is directly below the apex of a zone, or ``None`` if it has none."""
-    return name[: -len(zone) - 1].rpartition(".")[2].encode() if name != zone and is_within(name, zone) else None
+    is_below = name != zone and is_within(name, zone)
+    return name_text.unescape(name[: -len(zone) - 1].rpartition(".")[2]) if is_below else None
 
 
 class AliasTable(AliasIndex):

@@ -20,7 +20,7 @@ from typing import Final, Protocol
 from msgspec.structs import replace
 
 from discovery import limits
-from discovery.core import consul_names, sites, static_records, sync_keys
+from discovery.core import consul_names, name_text, sites, static_records, sync_keys
 from discovery.core.selection import Position
 from discovery.core.static_records import StaticRecords
 from discovery.core.zones import Zones, ancestors, forward_zones, is_reverse, is_within
@@ -62,8 +62,8 @@ CONSUL_LABELS: Final = (b"service", b"node", b"addr", b"query", b"dc", *name.CON
 
 
 def key_of(labels: Labels) -> str:
-    """Return the text under which aliases and static records are indexed. A label with a dot in it matches none."""
-    return b".".join([label.replace(b".", b"?") for label in labels]).decode("latin-1")
+    """Return the text under which aliases and static records are indexed."""
+    return name_text.join(labels)
 
 
 class Origin:
