@@ -19,7 +19,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery import limits
-from discovery.dns.lookup import clusterset, consul, dnssd, failover, free_names, selected, svcb
+from discovery.dns.lookup import clusterset, cname_chain, consul, dnssd, failover, free_names, selected, svcb
 from discovery.dns.lookup.records import (
     NODATA,
     NXDOMAIN,
@@ -89,23 +89,23 @@ def is_in_zone(origin: Origin, labels: Labels) -> bool:
 
 
 def _resolve_in_zone(catalog: Catalog, origin: Origin, labels: Labels, rtype: int) -> Response:
-    """Resolve a name, following up to ``CNAME_CHAIN_MAX`` CNAMEs within the local zones.
+    """Resolve a name, following CNAMEs within the local zones. A chain without an end gets SERVFAIL.
 
-    For a longer chain or a loop, return the CNAMEs found so far. A resolver can continue from there.
+    The response has up to ``CNAME_CHAIN_MAX`` CNAMEs. A resolver can continue from there.
     """
+    result, has_records = _find(catalog, origin, labels, rtype)
+    if result.cname is None:
+        return _build_response(catalog, origin, result, rtype, [], None, has_records)
+    links = cname_chain.follow(catalog, cname_chain.Link(labels, origin, result, has_records), rtype, _find)
+    if links is None:
+        return Response(rcode=codes.SERVFAIL, authoritative=False, ede=codes.EDE_OTHER)
     chain: list[RRSet] = []
     owner = None
-    while len(chain) < limits.CNAME_CHAIN_MAX:
-        result, has_records = _find(catalog, origin, labels, rtype)
-        if result.cname is None:
-            return _build_response(catalog, origin, result, rtype, chain, owner, has_records)
-        labels = name.from_wire(result.cname)
-        chain.append(RRSet(codes.CNAME, result.cname_ttl, [rdata(result.cname)], owner))
-        owner = result.cname
-        target_zone = catalog.origin.enclosing_zone(labels)
-        if rtype in (codes.CNAME, codes.ANY) or target_zone is None:
-            break
-        origin = target_zone
+    for link in links[: 1 if rtype in (codes.CNAME, codes.ANY) else limits.CNAME_CHAIN_MAX]:
+        if link.result.cname is None:
+            return _build_response(catalog, link.origin, link.result, rtype, chain, owner, link.has_records)
+        chain.append(RRSet(codes.CNAME, link.result.cname_ttl, [rdata(link.result.cname)], owner))
+        owner = link.result.cname
     return Response(answer=chain)
 
 

@@ -94,7 +94,8 @@ class _Service:
         settings, ttl = self._origin.settings, self._ttl_cap(views)
         addresses = [view.addresses for view in views.values()]
         if all(records.is_alias() for records in addresses):
-            return address_records(settings, addresses[self._next_turn(rtype) % len(addresses)], rtype, ttl, None)
+            view = list(views.values())[self._next_turn(rtype) % len(views)]
+            return address_records(settings, view.addresses, rtype, ttl, view)
         families = [records.of_type(rtype) for records in addresses] if rtype in ADDRESS_TYPES else []
         rotations = [rotation for rotation in families if rotation]
         if not rotations:

@@ -20,17 +20,17 @@ from typing import Final
 
 from discovery.core import consul_names
 from discovery.core.default_port import consul_port
-from discovery.dns.lookup import failover, prepared_query, selected
+from discovery.dns.lookup import cname_chain, failover, prepared_query, selected
 from discovery.dns.lookup.records import NODATA, NXDOMAIN, LookupResult, address_records, external_cname, host_records
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Labels
 from discovery.dns.protocol.sections import RRSet
-from discovery.dns.zone.catalog import CONSUL_LABELS, Catalog
+from discovery.dns.zone.catalog import CONSUL_LABELS, Catalog, key_of
 from discovery.dns.zone.instance import HostGroup, PublishedInstance, rdata, srv_rdata
 from discovery.dns.zone.mirrors import SiteView, node_label
 from discovery.dns.zone.selector import Pool
 from discovery.dns.zone.service import ServiceView
-from discovery.dns.zone.tag_index import PASSING, InstanceGroup
+from discovery.dns.zone.tag_index import PASSING, InstanceGroup, lower_tags
 from discovery.feed import consul_keys
 from discovery.model import OWN_SERVICE, Instance
 
@@ -47,6 +47,7 @@ _NO_TYPE: Final = 0
 _RAW_TXT_PREFIX: Final = "rfc1035-"
 _STRING_BYTES_MAX: Final = 255  # RFC 1035 section 3.3
 _TXT_BYTES_MAX: Final = 4096
+_ALIASES_TESTED_MAX: Final = 64
 
 
 def find(catalog: Catalog, relative: Labels, rtype: int) -> LookupResult:
@@ -174,7 +175,7 @@ def _selected_records(catalog: Catalog, view: ServiceView, pool: Pool, rtype: in
         return LookupResult() if rtype == _NO_TYPE else selected.addresses(settings, view, pool, rtype)
     ttl = plan.ttl_below(view.ttl_cap(settings.ttl))
     result = selected.next_answer(view, plan, lambda _, instances: _srv_records(catalog, view, instances, ttl))
-    result.view = _srv_dependency(view)
+    result.view = _srv_dependency(catalog, view)
     return result
 
 
@@ -186,18 +187,25 @@ def _group_records(
     if rtype == codes.SRV:
         return _srv(catalog, view, group, ttl)
     addresses = view.virtual if is_unfiltered and view.is_virtual() else group.addresses
-    return address_records(settings, addresses, rtype, ttl, view)
+    instances = partial(group.instances.select_by_priority, settings.max_answers)
+    return address_records(settings, addresses, rtype, ttl, view, instances)
 
 
 def _srv(catalog: Catalog, view: ServiceView, group: InstanceGroup, ttl_cap: int) -> LookupResult:
     instances = group.instances.select_by_priority(catalog.origin.settings.max_answers)
     rrset, additional = _srv_records(catalog, view, instances, group.instances.ttls.minimum(ttl_cap))
-    return LookupResult(rrset=rrset, additional=additional, view=_srv_dependency(view))
+    return LookupResult(rrset=rrset, additional=additional, view=_srv_dependency(catalog, view))
 
 
-def _srv_dependency(view: ServiceView) -> ServiceView | None:
-    """Return the view to cache SRV records under. Those of the servers depend on their agents too."""
-    return None if (view.namespace, view.name) == _SERVERS else view
+def _srv_dependency(catalog: Catalog, view: ServiceView) -> ServiceView | None:
+    """Return the view to cache SRV records under, or ``None`` if they may depend on nodes too.
+
+    Those of the servers do, and those of instances whose addresses are names in a local zone.
+    """
+    aliases = view.addresses.aliases.elements
+    if (view.namespace, view.name) == _SERVERS or len(aliases) > _ALIASES_TESTED_MAX:
+        return None
+    return None if any(catalog.origin.enclosing_zone(name.from_wire(alias)) for alias in aliases) else view
 
 
 def _srv_records(
@@ -206,21 +214,40 @@ def _srv_records(
     """Return one SRV record per instance, and the addresses of the targets.
 
     The target is the instance's alias, else the name of the node whose address it inherits, else a name that encodes
-    its first address, such as ``0a000007.addr.dc1``. The nodes of other sites have no names here.
+    its first address, such as ``0a000007.addr.dc1``. The nodes of other sites have no names here. If the alias is a
+    name of the instance itself, its node is the target.
     """
     is_servers, is_remote = (view.namespace, view.name) == _SERVERS, isinstance(view, SiteView)
     data: dict[bytes, None] = {}
     glue: dict[bytes, RRSet] = {}
     for instance in instances:
         spec, target = instance.spec, instance.alias
-        if not target:
-            address = instance.addresses[0]
-            node = "" if is_remote else _server_node(catalog, instance) if is_servers else _address_node(spec)
+        host = cname_chain.node_of(catalog, spec) if target and _is_own_name(catalog, view, instance) else None
+        if host is not None and host.alias:
+            target = host.alias
+        elif addresses := (host or instance).addresses:
+            address = addresses[0]
+            if host is not None:
+                node = host.host.decode()
+            else:
+                node = "" if is_remote else _server_node(catalog, instance) if is_servers else _address_node(spec)
             target = (node and _node_name(catalog, node)) or _wire_name(catalog, (address[2:].hex().encode(), b"addr"))
             glue[target] = RRSet(_ADDRESS_TYPES[len(address) - 2], ttl, [address], target)
         priority = min(1 + spec.priority, _PRIORITY_MAX)  # Consul always uses priority 1
         data[srv_rdata(priority, spec.weight, _port(spec, is_server=is_servers), target)] = None
     return RRSet(codes.SRV, ttl, list(data)), list(glue.values())
+
+
+def _is_own_name(catalog: Catalog, view: ServiceView, instance: PublishedInstance) -> bool:
+    """Return whether an instance's address is a name or an alias of its service, with no tag or one of its own."""
+    labels = name.from_wire(instance.alias)
+    zone = catalog.origin.enclosing_zone(labels)
+    if zone is None or zone is not catalog.origin.consul or labels == zone.labels:
+        return instance.alias == view.wire or catalog.aliases.owner(key_of(labels)) == view.key
+    labels, site = _split_datacenter(catalog, labels[: -zone.label_count])
+    if len(labels) < 2 or labels[-1] != b"service" or _find_service(catalog, labels[-2], site) is not view:
+        return False
+    return len(labels) == 2 or b".".join(labels[:-2]) in lower_tags(instance)
 
 
 def _address_node(spec: Instance) -> str:

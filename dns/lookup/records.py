@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import partial
+from itertools import islice
 from typing import Final
 
 import msgspec
@@ -14,6 +16,9 @@ from discovery.dns.zone.instance import Addresses, HostGroup, PublishedInstance,
 from discovery.dns.zone.service import ServiceView
 from discovery.dns.zone.settings import Settings
 
+Instances = Callable[[], list[PublishedInstance]]
+"""Returns one answer's worth of the instances that a name stands for."""
+
 
 class LookupResult(msgspec.Struct):
     """The result of looking up one name and type.
@@ -22,6 +27,7 @@ class LookupResult(msgspec.Struct):
         exists: false for NXDOMAIN.
         rrset: the records of the queried type.
         cname: the target as a wire name, if the name is an alias.
+        instances: the instances whose host names the CNAME was chosen from. Only a loop needs them.
         refused: the worker lacks the data to answer.
         is_free_name: see :class:`discovery.dns.protocol.sections.Response`.
         view: the indexed service, if the result depends on only one. Other results are not cached.
@@ -32,6 +38,7 @@ class LookupResult(msgspec.Struct):
     additional: list[RRSet] = []
     cname: bytes | None = None
     cname_ttl: int = 0
+    instances: Instances | None = None
     refused: bool = False
     view: ServiceView | None = None
     is_free_name: bool = False
@@ -52,14 +59,17 @@ def instance_addresses(instance: PublishedInstance, rtype: int, ttl_cap: int, ow
 
 
 def address_records(
-    settings: Settings, addresses: Addresses, rtype: int, ttl_cap: int, view: ServiceView | None
-) -> LookupResult:
+    settings: Settings, addresses: Addresses, rtype: int, ttl_cap: int, view: ServiceView | None,
+    instances: Instances | None = None,
+) -> LookupResult:  # fmt: skip
     """Return the A or AAAA records in ``addresses``, or NODATA for any other type.
 
-    If there are only aliases, return a CNAME to one of those with the best priority.
+    If there are only aliases, return a CNAME to one of those with the best priority. They belong to ``instances``,
+    which by default are all instances of ``view``.
     """
     if addresses.is_alias():
-        return LookupResult(cname=addresses.aliases.best().pick(), cname_ttl=addresses.aliases.ttls.minimum(ttl_cap))
+        cname, ttl = addresses.aliases.best().pick(), addresses.aliases.ttls.minimum(ttl_cap)
+        return LookupResult(cname=cname, cname_ttl=ttl, instances=instances or partial(some_instances, settings, view))
     rotation = addresses.of_type(rtype)
     if rotation is None:
         return LookupResult(view=view)
@@ -67,6 +77,12 @@ def address_records(
     if rotation.has_mixed_priorities and len(rrset.data) == len(rotation):
         rrset.by_priority = rotation.select_by_priority
     return LookupResult(rrset=rrset, view=view)
+
+
+def some_instances(settings: Settings, view: ServiceView | None) -> list[PublishedInstance]:
+    """Return the next ``max_answers`` instances of a service, best priority first."""
+    group = None if view is None else view.index().with_tag(b"")
+    return [] if group is None else group.instances.select_by_priority(settings.max_answers)
 
 
 def external_cname(target: str, ttl: int) -> LookupResult:
@@ -79,7 +95,9 @@ def host_records(
 ) -> LookupResult:
     """Return the A or AAAA records or the CNAME of an instance, or of all instances that share a hostname."""
     if isinstance(host, HostGroup):
-        return address_records(settings, host.addresses, rtype, ttl_cap, view)
+        return address_records(
+            settings, host.addresses, rtype, ttl_cap, view, lambda: list(islice(host.instances, settings.max_answers))
+        )
     return LookupResult(rrset=instance_addresses(host, rtype, ttl_cap, None), view=view)
 
 

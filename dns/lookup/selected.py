@@ -41,7 +41,8 @@ def addresses(settings: Settings, view: ServiceView, pool: Pool, rtype: int) -> 
     """Return A or AAAA records, or NODATA for any other type. If only host names are selected, return a CNAME."""
     ttl_cap = view.ttl_cap(settings.ttl)
     if (names := pool.addresses(codes.CNAME)) is not None:
-        return LookupResult(cname=names.pick().select()[0], cname_ttl=names.ttl_below(ttl_cap))
+        cname = names.pick().select()[0]
+        return LookupResult(cname=cname, cname_ttl=names.ttl_below(ttl_cap), instances=lambda: _next_instances(pool))
     plan = pool.addresses(rtype) if rtype in ADDRESS_TYPES else None
     if plan is None:
         return LookupResult(view=view)
@@ -51,6 +52,11 @@ def addresses(settings: Settings, view: ServiceView, pool: Pool, rtype: int) -> 
         return RRSet(rtype, ttl, data, by_priority=group.select_by_priority if group.can_rank else None), []
 
     return next_answer(view, plan, build)
+
+
+def _next_instances(pool: Pool) -> list[PublishedInstance]:
+    plan = pool.instances(codes.SRV, None)
+    return [] if plan is None else plan.pick().select()
 
 
 def _port_records(

@@ -78,8 +78,8 @@ def service_records(origin: Origin, view: ServiceView) -> Iterator[RRSet | None]
     labels = (view.name, view.namespace, b"svc", *origin.labels)
     ttl = view.ttl_cap(origin.settings.ttl)
     yield from _alias_records(origin, view, ttl)
-    if view.external_name() is not None:
-        yield from _resolved(zone, labels, Kind.SERVICE)
+    if (target := view.external_name()) is not None:
+        yield from _cname(view.wire, ttl, name.to_wire(name.from_text(target)))
         return
     yield from _hosts(view, ttl)
     if view.is_virtual():
@@ -107,8 +107,12 @@ def _resolved(zone: SingleServiceZone, labels: Labels, kind: Kind) -> Iterator[R
     for rtype in _TYPES_AT[kind]:
         for rrset in resolve(zone, labels, rtype).answer[:1]:
             yield replace(rrset, owner=owner)
-            if rrset.rtype == codes.CNAME:
-                return
+
+
+def _cname(owner: bytes, ttl: int, target: bytes) -> Iterator[RRSet]:
+    """Yield a CNAME, unless it would point to itself."""
+    if target != owner:
+        yield RRSet(codes.CNAME, ttl, [rdata(target)], owner)
 
 
 def _hosts(view: ServiceView, ttl: int) -> Iterator[RRSet]:
@@ -124,7 +128,8 @@ def _hosts(view: ServiceView, ttl: int) -> Iterator[RRSet]:
 def _addresses(addresses: Addresses, ttl: int, owner: bytes) -> Iterator[RRSet]:
     """Yield the A and AAAA records of a name, or a CNAME that depends only on its set of aliases."""
     if addresses.is_alias():
-        yield RRSet(codes.CNAME, addresses.aliases.ttls.minimum(ttl), [rdata(min(addresses.aliases.best()))], owner)
+        target = min(addresses.aliases.best(), key=lambda alias: (alias == owner, alias))
+        yield from _cname(owner, addresses.aliases.ttls.minimum(ttl), target)
     for rtype in ADDRESS_TYPES:
         rotation = addresses.of_type(rtype)
         if rotation:

@@ -195,6 +195,9 @@ def _about_name(facts: Facts, resolves: bool | None, names: list[str]) -> Iterat
     elif facts.rcode == "REFUSED" and target.kind == "query":
         remedy = "Remove IgnoreCheckIDs from it, upgrade all nodes, or use GET /v1/query/NAME/execute."
         yield Finding("error", "query_refused", "The prepared query has an option that DNS cannot apply.", remedy)
+    elif facts.rcode == "SERVFAIL" and any("zone" in response for response in facts.responses.values()):
+        remedy = "Change the instance address, external name or static record that leads back to the name."
+        yield Finding("error", "cname_loop", "The name leads into a loop of CNAMEs.", remedy)
     elif facts.rcode == "SERVFAIL":
         yield Finding("error", "servfail", "The server has not loaded the registry.", "Run discovery status.")
     if facts.subject_missing:

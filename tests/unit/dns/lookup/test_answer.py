@@ -315,11 +315,11 @@ def test_cname_chain_is_followed_up_to_eight() -> None:
     check(longer, Case("a0.default.svc.cluster.local. A", "\n".join(eight)))
 
 
-def test_cname_loop_terminates() -> None:
+def test_cname_loop_gets_servfail() -> None:
     server = responder(chain(1, "a0.default.svc.cluster.local"))
     reply = server.handle_message(b"\0\1\0\0\0\1\0\0\0\0\0\0\2a0\7default\3svc\7cluster\5local\0\0\1\0\1")
     assert reply is not None
-    assert reply[3] & 15 == 0
+    assert (reply[3] & 15, reply[6:8]) == (2, b"\0\0")
 
 
 def test_ptr_returns_first_eight_names() -> None:

@@ -211,7 +211,7 @@ def test_cname_chain_leads_through_static_records_and_aliases() -> None:
     server = Server(WEB, aliased("web", "*.shop.cluster.local"), external, static=static)
     assert server.ask("old.cluster.local") == ("NOERROR", ["10.0.0.1", "a.shop.cluster.local.", "ext.corp.internal."])
     assert server.ask("store.cluster.local") == ("NOERROR", ["10.0.0.5", "nas."])
-    assert len(server.ask("loop.cluster.local")[1]) == limits.CNAME_CHAIN_MAX
+    assert server.ask("loop.cluster.local") == ("SERVFAIL", [])
 
 
 def test_zone_file_keeps_its_own_soa_in_cached_negative_responses() -> None:

@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery import limits
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.primary import transfer
 from discovery.dns.protocol import codes, name
@@ -96,12 +95,6 @@ def test_host_name_that_starts_like_address_makes_no_reverse_name() -> None:
         Resolver("cluster.local", SETTINGS, lambda: registry, bool).query("1.10.in-addr.arpa", "PTR")["rcode"]
         == "NXDOMAIN"
     )
-
-
-def test_cname_loop_is_bounded() -> None:
-    registry = Registry().put(instance("a", "a", "b.service.consul"), instance("b", "a", f"a.{SVC}"))
-    reply = responder(registry, SETTINGS).handle_message(query_packet(f"a.{SVC}"))
-    assert len(content(reply)[1]) == limits.CNAME_CHAIN_MAX
 
 
 @pytest.mark.parametrize("count", [2, 3, 4])
