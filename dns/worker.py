@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 import discovery
+from discovery.core.private_names import SHARED_RANGE
 from discovery.dns.forward.handler import ForwardHandler
 from discovery.dns.primary.handler import TsigHandler
 from discovery.dns.primary.journal import JournaledZone
@@ -42,9 +43,9 @@ from discovery.dns.transport.tcp import TcpServer
 from discovery.dns.transport.udp import Server, UdpSocket
 from discovery.dns.zone import static_file
 from discovery.dns.zone.catalog import Origin, Zone
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import FORWARD_CLIENTS, Settings
 from discovery.feed import frames
-from discovery.system import liveness, process
+from discovery.system import liveness, process, shared_range
 from discovery.system import log as logs
 
 if TYPE_CHECKING:
@@ -84,6 +85,8 @@ class Worker:
         self.forwarding: ForwardHandler | None = None
         if settings.forward:
             self.forwarding = ForwardHandler(self.loop, self.responder, origin, options.listen, time.monotonic)
+        self._is_in_shared_range = False
+        self._follow_shared_range()
         self._waiter = IndexWaiter(self.responder, self.forwarding, time.monotonic)
         self.tcp.defer = self._waiter.handle_stream
         self.tsig_handler: TsigHandler | None = None
@@ -169,6 +172,7 @@ class Worker:
             self._liveness.touch()
             self._stopping = self._stopping or os.getppid() != self._parent
             self.tcp.tick()
+            self._follow_shared_range()
             if self.tsig_handler is not None and self.keys.reload():
                 self.tsig_handler.set_keys(self.keys.keys)
             if self.forwarding is not None:
@@ -176,6 +180,18 @@ class Worker:
             if self.encrypted is not None:
                 self.encrypted.tick()
             self.feed.report(self._samples())
+
+    def _follow_shared_range(self) -> None:
+        """Include 100.64.0.0/10 in the default lists of private clients while this host is in that range."""
+        if (is_inside := shared_range.has_host()) == self._is_in_shared_range:
+            return
+        self._is_in_shared_range = is_inside
+        settings = self.responder.settings
+        private = (*FORWARD_CLIENTS, str(SHARED_RANGE)) if is_inside else FORWARD_CLIENTS
+        if settings.rate_exempt == FORWARD_CLIENTS:
+            self._limiter.set_exempt(private)
+        if self.forwarding is not None and settings.forward_clients == FORWARD_CLIENTS:
+            self.forwarding.set_clients(private)
 
     def _start_listening(self) -> None:
         """Bind the UDP ports and accept on the inherited listeners. Do nothing if already listening."""

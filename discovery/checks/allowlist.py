@@ -9,13 +9,14 @@ reach them. Loopback is reserved for clients that could connect to it themselves
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import msgspec
 
 from discovery.config.schema import CHECKS_ALLOW
 from discovery.core.agents import Caller
+from discovery.core.private_names import SHARED_RANGE
 from discovery.model import is_host_name
 
 LOOPBACK_ADDRESSES: Final = ("127.0.0.1", "::1")
@@ -42,6 +43,8 @@ _FORBIDDEN: Final[tuple[tuple[str, str], ...]] = (
     ("64:ff9b:1::/48", _EMBEDDED),  # RFC 8215
     ("2002::/16", _EMBEDDED),  # RFC 3056
 )
+# Services that trust their clients, at addresses that pods have elsewhere. Only an explicit list allows them.
+_SHARED_RANGE_SERVICES: Final = ("100.96.0.96", "100.100.100.100")  # Volcengine's metadata, Tailscale's local service
 
 
 class Privileges(msgspec.Struct, frozen=True, gc=False):
@@ -70,10 +73,16 @@ class Allowlist:
     Args:
         networks: the allowed networks in CIDR notation.
         loopback: whether this is a node that listens only on loopback. Its clients and peers are then on its host.
+        is_in_shared_range: returns whether this host is in 100.64.0.0/10. The default list then includes that range.
     """
 
-    def __init__(self, networks: Iterable[str] = CHECKS_ALLOW, *, loopback: bool = False) -> None:
+    def __init__(
+        self, networks: Iterable[str] = CHECKS_ALLOW, *, loopback: bool = False,
+        is_in_shared_range: Callable[[], bool] = bool,
+    ) -> None:  # fmt: skip
+        networks = tuple(networks)
         self._networks: Final = tuple(map(ipaddress.ip_network, networks))
+        self._allows_shared_range: Final = is_in_shared_range if networks == CHECKS_ALLOW else bool
         self.loopback_only: Final = loopback
         self._forbidden: Final = tuple((ipaddress.ip_network(network), rule) for network, rule in _FORBIDDEN)
 
@@ -85,9 +94,12 @@ class Allowlist:
                 return _LOOPBACK
         elif (rule := next((rule for network, rule in self._forbidden if ip in network), None)) is not None:
             return rule
-        elif address == privileges.own_address:
+        elif address == privileges.own_address or self._is_shared_neighbor(ip):
             return None
         return None if any(ip in network for network in self._networks) else _UNLISTED
+
+    def _is_shared_neighbor(self, ip: ipaddress.IPv4Address | ipaddress.IPv6Address) -> bool:
+        return ip in SHARED_RANGE and str(ip) not in _SHARED_RANGE_SERVICES and self._allows_shared_range()
 
     def registration_violation(self, host: str, caller: Caller, own_agent: str) -> str | None:
         """Return the rule that a client's check of ``host`` would violate, as far as that is known before a probe.

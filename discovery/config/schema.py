@@ -160,7 +160,7 @@ OPTIONS: Final[tuple[Option, ...]] = (
            "Send a truncated (TC) response to every Nth query over the rate limit; 0 drops all"),
     Option("dns.rate_exempt", "list", DNS, "CIDR", "Client network that is exempt from the rate limit"),
     Option("dns.forward", "list", FORWARDING, "UPSTREAM",
-           "Upstream server for names outside the zone: IP, IP:PORT, ZONE=IP, or the path of a resolv.conf"),
+           "Upstream for names outside the zone: IP, IP:PORT or the path of a resolv.conf. ZONE= in front limits it"),
     Option("dns.forward_clients", "list", FORWARDING, "CIDR", "Client network that may use forwarding"),
     Option("dns.reverse_zones", "list", DNS, "CIDR", "Network for which reverse (PTR) queries are answered"),
     Option("dns.tsig_keys", "table", TRANSFERS, "NAME=FILE", "Name and file of a TSIG key that may transfer the zone",

@@ -101,14 +101,21 @@ def _path(text: str, key: str, raw: RawConfig) -> str:
 def _upstream(text: str) -> str:
     """Make the path of a resolv.conf absolute, which is how the DNS workers tell it from an address."""
     entry = text.strip()
+    zone, equals, source = entry.partition("=")
+    if not equals or entry.startswith(("/", "./", "../", "~")) or os.path.isfile(entry):
+        return _upstream_source(entry)
+    return f"{zone}={_upstream_source(source.strip())}"
+
+
+def _upstream_source(source: str) -> str:
     try:
-        if entry.startswith(("./", "../", "~")):
-            return str(user_files.expand(entry))
-        if not entry.startswith("/"):
-            upstreams.parse(entry)
+        if source.startswith(("./", "../", "~")):
+            return str(user_files.expand(source))
+        if not source.startswith("/"):
+            upstreams.parse(source)
     except upstreams.InvalidTarget:
-        return os.path.abspath(entry) if os.path.isfile(entry) else entry
-    return entry
+        return os.path.abspath(source) if os.path.isfile(source) else source
+    return source
 
 
 def _node_url(text: str) -> str:

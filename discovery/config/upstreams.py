@@ -1,7 +1,7 @@
 """Parse ``--dns-forward``: the upstream servers for queries outside the zone.
 
-``ADDRESS``, ``ADDRESS:PORT`` and ``[IPv6]:PORT`` serve all such names, and ``ZONE=ADDRESS`` serves one zone. An
-absolute path names a resolv.conf(5) file, whose ``nameserver`` lines are used.
+``ADDRESS``, ``ADDRESS:PORT`` and ``[IPv6]:PORT`` serve all such names. An absolute path names a resolv.conf(5) file,
+whose ``nameserver`` lines are used. With ``ZONE=`` in front, either serves one zone.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from typing import Final
 
 import msgspec
 
-from discovery.core import inputs
+from discovery.core import inputs, private_names
 from discovery.system import user_files
 from discovery.system.host import has_address
 
 DNS_PORT: Final = 53
-FORWARD_RULE: Final = "must be an IP address with or without port, ZONE=ADDRESS, or the path of a resolv.conf"
+FORWARD_RULE: Final = "must be an IP address with or without port, ZONE=ADDRESS, ZONE=FILE or the path of a resolv.conf"
 _PORT_RULE: Final = "must have a port of 1..65535"
 _WARNINGS_MAX: Final = 10
 
@@ -38,21 +38,41 @@ class NoNameServers(InvalidTarget):
     """A resolv.conf lists no usable server, as is normal until the network is up."""
 
 
+def split(entry: str) -> tuple[str, str]:
+    """Return the zone of an entry, which may be empty, and its address or path. Raises :class:`InvalidTarget`."""
+    zone, equals, source = entry.partition("=")
+    if not equals or entry.startswith("/"):
+        return "", entry
+    if not zone.strip(". "):
+        raise InvalidTarget("must name a zone before =, such as corp.example=10.0.0.1")
+    return inputs.name(zone), source.strip()
+
+
+def resolv_conf(entry: str) -> str | None:
+    """Return the path of the file that an entry follows, or ``None`` if it has an address."""
+    source = entry if entry.startswith("/") else entry.partition("=")[2].strip()
+    return source if source.startswith("/") else None
+
+
 def parse(entry: str) -> list[Target]:
     """Return the servers of one entry. A file is read now.
+
+    A zone of site names takes only the private servers of a file, which may list a public resolver at any time.
 
     Raises:
         InvalidTarget: the message is the violated rule.
     """
-    if entry.startswith("/"):
-        hosts, _ = read_resolv_conf(entry)
-        if not hosts:
-            raise NoNameServers("has no nameserver line")
-        return [Target("", host, DNS_PORT) for host in hosts]
-    zone, equals, address = entry.rpartition("=")
-    if equals and not zone.strip("."):
-        raise InvalidTarget("must name a zone before =, such as corp.example=10.0.0.1")
-    return [Target(inputs.name(zone), *_parse_address(address))]
+    zone, source = split(entry)
+    if not source.startswith("/"):
+        return [Target(zone, *_parse_address(source))]
+    hosts, _ = read_resolv_conf(source)
+    if not hosts:
+        raise NoNameServers("has no usable nameserver line")
+    if private_names.is_site_name(zone):
+        hosts = list(filter(private_names.is_private_server, hosts))
+    if not hosts:
+        raise NoNameServers("has no nameserver with a private address")
+    return [Target(zone, host, DNS_PORT) for host in hosts]
 
 
 def read_resolv_conf(path: str) -> tuple[list[str], list[str]]:

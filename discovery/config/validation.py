@@ -26,7 +26,7 @@ from discovery.config.schema import AUTO, OPTIONS, Config, RawConfig, value_of, 
 from discovery.core.acl import INHERIT
 from discovery.core.agents import LOCALITY_RULE, is_locality
 from discovery.core.validation import canonical_host, host_rule
-from discovery.core.zones import is_reverse
+from discovery.core.zones import is_reverse, is_within
 from discovery.errors import ConfigError
 from discovery.security import client_tls, server_tls, tsig_keyfile
 from discovery.system import user_files
@@ -462,22 +462,23 @@ def _json_size(value: object) -> int:
 def _check_forward(config: Config, raw: RawConfig) -> None:
     """Check the DNS upstreams. None may be this server itself."""
     own = [address for text in config.dns.listen if (address := listen_address(text))]
+    served = [_canonical(zone) for zone in (config.zone, _named_consul_zone(config))]
     targets = []
     for entry in config.dns.forward:
         try:
-            if entry.startswith("/"):
-                raw.warnings += upstreams.read_resolv_conf(entry)[1]
+            zone = upstreams.split(entry)[0]
+            if any(is_within(zone, own_zone) for own_zone in served):
+                raw.reject("dns.forward", "must not forward a zone that this server serves, or part of one", zone)
+            host_name = zone.replace("/", "-") if is_reverse(zone) else zone  # RFC 2317
+            if zone and (len(zone) > 253 or not HOST_NAME.fullmatch(host_name)):
+                raw.reject("dns.forward", "must name a zone before =, such as corp.example=10.0.0.1", zone)
+            if path := upstreams.resolv_conf(entry):
+                raw.warnings += upstreams.read_resolv_conf(path)[1]
             targets += upstreams.parse_excluding_self(entry, own)
-        except upstreams.NoNameServers:
-            raw.warnings.append(f"{entry} has no usable nameserver line; forwarding starts when it has one")
+        except upstreams.NoNameServers as error:
+            raw.warnings.append(f"{entry} {error}; forwarding starts when it has one")
         except upstreams.InvalidTarget as error:
             raw.reject("dns.forward", str(error), entry)
-    zones = [f".{_canonical(zone)}" for zone in (config.zone, _named_consul_zone(config)) if zone]
-    for target in targets:
-        if f".{target.zone}".endswith(tuple(zones)):
-            raw.reject("dns.forward", "must not forward a zone that this server serves, or part of one", target.zone)
-        if target.zone and (len(target.zone) > 253 or not HOST_NAME.fullmatch(target.zone)):
-            raw.reject("dns.forward", "must name a zone before =, such as corp.example=10.0.0.1", target.zone)
     if len({(target.host, target.port) for target in targets}) > limits.DNS_FORWARD_UPSTREAMS_MAX:
         raw.reject("dns.forward", f"must list at most {limits.DNS_FORWARD_UPSTREAMS_MAX} servers")
 

@@ -25,8 +25,8 @@ def is_reverse(name: str) -> bool:
 
 def forward_zones(entries: Iterable[str]) -> tuple[str, ...]:
     """Return the zones that the entries of ``dns.forward`` name, as in ``ZONE=ADDRESS``."""
-    zones = (entry.rpartition("=")[0].strip().lower().removesuffix(".") for entry in entries if entry[:1] != "/")
-    return tuple(filter(None, zones))
+    zones = (entry.partition("=")[0] for entry in entries if "=" in entry and entry[:1] != "/")
+    return tuple(filter(None, (zone.strip().lower().removesuffix(".") for zone in zones)))
 
 
 class Zones(NamedTuple):

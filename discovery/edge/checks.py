@@ -11,6 +11,7 @@ from discovery.api.consul.backend.active_checks import StoredChecks
 from discovery.checks.allowlist import Allowlist
 from discovery.checks.runner import Backend, Runner, State
 from discovery.config.schema import Config
+from discovery.system import shared_range
 
 
 def create(
@@ -35,4 +36,4 @@ def create(
         renewals_max=check_results.RENEWALS_MAX,
         runs_scripts=config.checks.scripts,
     )
-    return Runner(replica, backend, Allowlist(config.checks.allow), fatal)
+    return Runner(replica, backend, Allowlist(config.checks.allow, is_in_shared_range=shared_range.has_host), fatal)

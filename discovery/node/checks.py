@@ -11,6 +11,7 @@ from discovery.checks.runner import Backend, Runner
 from discovery.config.schema import Config
 from discovery.config.validation import is_loopback
 from discovery.registry.service import Registry
+from discovery.system import shared_range
 
 
 def create(
@@ -25,4 +26,5 @@ def create(
         runs_scripts=config.checks.scripts,
     )
     loopback_only = all(map(is_loopback, (*config.http.listen, config.raft.listen)))
-    return Runner(registry, backend, Allowlist(config.checks.allow, loopback=loopback_only), fatal)
+    allowlist = Allowlist(config.checks.allow, loopback=loopback_only, is_in_shared_range=shared_range.has_host)
+    return Runner(registry, backend, allowlist, fatal)

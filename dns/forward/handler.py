@@ -20,12 +20,13 @@ from collections.abc import Callable, Container, Sequence
 from pathlib import Path
 from typing import Final
 
-from discovery.config.upstreams import InvalidTarget, parse_excluding_self, read_resolv_conf
+from discovery.config.upstreams import InvalidTarget, parse_excluding_self, read_resolv_conf, resolv_conf, split
+from discovery.core import private_names
 from discovery.dns.forward import policy
 from discovery.dns.forward.cache import CacheKey, ForwardCache
 from discovery.dns.forward.forwarder import Forwarder
 from discovery.dns.forward.message import PATH_ID_BYTES, read_path
-from discovery.dns.forward.policy import ForwardPolicy, Routes
+from discovery.dns.forward.policy import SITE, ForwardPolicy, Routes
 from discovery.dns.forward.sockets import SocketTransport
 from discovery.dns.forward.upstreams import Pool, Upstream
 from discovery.dns.protocol import codes, name
@@ -77,7 +78,7 @@ class ForwardHandler:
         self._listen = listen
         self._chains: deque[tuple[tuple[Labels, int], Response]] = deque(maxlen=SLOTS)  # of the current batch
         self._file_versions = _stat_files(settings.forward)
-        pools = _build_pools(settings.forward, listen, ())
+        pools = _with_site_pool(_build_pools(settings.forward, listen, ()))
         self._routes = Routes(pools)
         self._policy = ForwardPolicy(
             lambda: origin if responder.catalog is None else responder.catalog.origin,
@@ -103,6 +104,10 @@ class ForwardHandler:
         reply = forwarder.cache.get_encoded(body, bytes_max, self._clock())
         forwarder.cache_hits += reply is not None
         return reply
+
+    def set_clients(self, clients: Sequence[str]) -> None:
+        """Replace the CIDR ranges that may use forwarding."""
+        self._policy.set_clients(clients)
 
     def clear_replies(self) -> None:
         """Discard the encoded responses, because their names may now be local."""
@@ -174,10 +179,16 @@ class ForwardHandler:
     def _forward(
         self, query: Query, packet: bytes, local: Response, target: Labels, host: str, send: Send
     ) -> bytes | None:
-        def finish(response: Response) -> bytes:
-            return self.responder.encode(query, _with_cname_chain(local, target, response))
-
         zone = self._routes.zone(target)
+
+        def finish(response: Response) -> bytes:
+            if zone == SITE and response.rcode == codes.SERVFAIL and _is_denial(local):
+                return self.responder.encode(query, local)  # the site's resolver may forward these names to this server
+            response = _with_cname_chain(local, target, response)
+            if policy.has_cname_loop(query.labels, response.answer):
+                response = Response(rcode=codes.SERVFAIL, authoritative=False, ede=codes.EDE_OTHER)
+            return self.responder.encode(query, response)
+
         if zone is None:
             return finish(policy.special_use_response(target, query.rtype))
         dnssec_ok = query.edns is not None and query.edns.dnssec_ok
@@ -190,7 +201,8 @@ class ForwardHandler:
         )
         if immediate is None:
             return b""
-        if not local.answer and not reverse.is_reverse(target):  # else the response also depends on the registry
+        needs_registry = local.answer or reverse.is_reverse(target)
+        if not needs_registry and not policy.has_cname_loop(target, immediate.answer):
             self._cache_encoded(query, key, now)
         return finish(immediate)
 
@@ -213,7 +225,9 @@ class ForwardHandler:
             self._file_versions = files
             pools = _build_pools(entries, self._listen, self.forwarder.upstreams)
             nonempty = {zone: pool for zone, pool in pools.items() if pool.upstreams}
-            self.forwarder.set_pools(self.forwarder.pools | nonempty)
+            self.forwarder.set_pools(_with_site_pool(self.forwarder.pools | nonempty))
+            self._routes.set_zones(self.forwarder.pools)
+            self.clear_replies()
 
     def close(self) -> None:
         """Respond to all waiting clients."""
@@ -247,9 +261,14 @@ class ForwardHandler:
         return (*(frames.Sample(metric, (), value) for metric, value in unlabeled.items()), *per_upstream)
 
 
+def _is_denial(local: Response) -> bool:
+    """Return whether a local response is NXDOMAIN from one of this server's reverse zones."""
+    return local.rcode == codes.NXDOMAIN and local.authoritative
+
+
 def _prohibited(local: Response, query: Query) -> Response:
-    """Return the response for a client that may not use forwarding: the local CNAME, if any, or an error."""
-    if local.answer:
+    """Return the response for a client that may not use forwarding: the local CNAME or denial, if any, or an error."""
+    if local.answer or _is_denial(local):
         return local
     rcode = codes.NXDOMAIN if len(query.labels) == 1 else codes.REFUSED
     return Response(rcode=rcode, authoritative=False, ede=codes.EDE_PROHIBITED)
@@ -283,15 +302,15 @@ def _build_pools(
     """Build the upstream pool of each forward zone from the ``dns.forward`` entries.
 
     A server that appears in several zones, or in ``previous``, keeps a single :class:`Upstream`. A resolv.conf always
-    creates the root pool, even if it lists no servers, so a node that starts without a network can forward later.
+    creates its zone's pool, even if it lists no servers, so a node that starts without a network can forward later.
     """
     by_address = {(upstream.host, upstream.port): upstream for upstream in previous}
     zones: dict[Labels, dict[Upstream, None]] = {}
     for entry in entries:
-        if entry.startswith("/"):
-            zones.setdefault((), {})
+        if path := resolv_conf(entry):
+            zones.setdefault(name.from_text(split(entry)[0]), {})
         try:
-            for problem in read_resolv_conf(entry)[1] if entry.startswith("/") else ():
+            for problem in read_resolv_conf(path)[1] if path else ():
                 log.warning("ignoring invalid DNS upstream", extra={"upstream": entry, "error": problem})
             targets = parse_excluding_self(entry, listen)
         except InvalidTarget as error:  # a resolv.conf that is unreadable or lists no servers
@@ -304,14 +323,22 @@ def _build_pools(
     return {zone: Pool(list(upstreams)) for zone, upstreams in zones.items()}
 
 
+def _with_site_pool(pools: dict[Labels, Pool]) -> dict[Labels, Pool]:
+    """Return the pools with that for site names: the private default upstreams. It is missing if all are public."""
+    others = {zone: pool for zone, pool in pools.items() if zone != SITE}
+    if () not in pools:
+        return others
+    private = [upstream for upstream in pools[()].upstreams if private_names.is_private_server(upstream.host)]
+    return others | {SITE: Pool(private)} if private or not pools[()].upstreams else others
+
+
 def _stat_files(entries: Sequence[str]) -> list[tuple[int, int]]:
     """Return the inode and modification time of each file among ``entries``, to detect changes."""
     versions = []
-    for entry in entries:
+    for path in filter(None, map(resolv_conf, entries)):
         with contextlib.suppress(OSError):
-            if entry.startswith("/"):
-                stat = Path(entry).stat()
-                versions.append((stat.st_ino, stat.st_mtime_ns))
+            stat = Path(path).stat()
+            versions.append((stat.st_ino, stat.st_mtime_ns))
     return versions
 
 

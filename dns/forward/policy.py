@@ -1,52 +1,58 @@
 """Decides which queries are forwarded, to which upstreams, and for which clients. No I/O.
 
 A *forward zone* is a domain with its own upstreams (``ZONE=ADDRESS``). Names in the local zone are never forwarded.
-Special-use names (RFC 6761, 6762, 7686, 9462, 9476, 8375) and reverse names of private addresses (RFC 6303, 7793) are
-forwarded only if a forward zone is configured for them.
+Special-use names (RFC 6761, 6762, 7686, 9462, 9476, 8375) and reverse names of private addresses (RFC 6303, 7793) need
+a forward zone, except that *site names* (:mod:`discovery.core.private_names`) go to the private default upstreams.
 """
 
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Final
 
 from discovery import limits
+from discovery.core import private_names
 from discovery.dns.lookup.answer import is_in_zone
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Labels
 from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.zone import reverse
-from discovery.dns.zone.catalog import Origin
+from discovery.dns.zone.catalog import Origin, key_of
 from discovery.dns.zone.instance import address_rdata
 
 LOCALHOST: Final = (b"localhost",)
 LOCALHOST_TTL_S: Final = 86400
+SITE: Final[Labels] = (b"",)
+"""Stands for all site names among the forward zones. No name has an empty label."""
+_SITE_ZONES: Final[frozenset[Labels]] = frozenset(map(name.from_text, private_names.SITE_ZONES))
 _SPECIAL_USE_TEXT: Final = (
-    "localhost", "invalid", "test", "onion", "local", "alt", "home.arpa", "resolver.arpa",
-    "0.in-addr.arpa", "10.in-addr.arpa", "127.in-addr.arpa", "254.169.in-addr.arpa", "168.192.in-addr.arpa",
-    *(f"{octet}.172.in-addr.arpa" for octet in range(16, 32)),
-    *(f"{octet}.100.in-addr.arpa" for octet in range(64, 128)),
-    "2.0.192.in-addr.arpa", "100.51.198.in-addr.arpa", "113.0.203.in-addr.arpa", "255.255.255.255.in-addr.arpa",
-    f"{'0.' * 31}0.ip6.arpa", f"1.{'0.' * 31}ip6.arpa", "c.f.ip6.arpa", "d.f.ip6.arpa",
+    "localhost", "invalid", "onion", "alt", "resolver.arpa", "0.in-addr.arpa", "127.in-addr.arpa",
+    "254.169.in-addr.arpa", "2.0.192.in-addr.arpa", "100.51.198.in-addr.arpa", "113.0.203.in-addr.arpa",
+    "255.255.255.255.in-addr.arpa", f"{'0.' * 31}0.ip6.arpa", f"1.{'0.' * 31}ip6.arpa",
     "8.e.f.ip6.arpa", "9.e.f.ip6.arpa", "a.e.f.ip6.arpa", "b.e.f.ip6.arpa", "8.b.d.0.1.0.0.2.ip6.arpa",
 )  # fmt: skip
-SPECIAL_USE: Final[frozenset[Labels]] = frozenset(map(name.from_text, _SPECIAL_USE_TEXT))
+SPECIAL_USE: Final[frozenset[Labels]] = _SITE_ZONES | frozenset(map(name.from_text, _SPECIAL_USE_TEXT))
 _SPECIAL_USE_LABELS_MAX: Final = max(map(len, SPECIAL_USE))
 _META_TYPES: Final = frozenset({0, codes.OPT, *range(128, 255)})  # RFC 6895 section 3.1: not zone data; 255 is ANY
 _LOOPBACK: Final = {codes.A: "127.0.0.1", codes.AAAA: "::1"}
 
 
 def is_special_use(labels: Labels) -> bool:
-    """Return whether a name is special-use and must not be sent to the default upstreams."""
+    """Return whether a name is special-use and must not be sent to a public resolver."""
+    return _is_in(labels, SPECIAL_USE)
+
+
+def _is_in(labels: Labels, zones: Container[Labels]) -> bool:
     count = min(len(labels), _SPECIAL_USE_LABELS_MAX)
-    return any(labels[-length:] in SPECIAL_USE for length in range(1, count + 1))
+    return any(labels[-length:] in zones for length in range(1, count + 1))
 
 
 def special_use_response(labels: Labels, rtype: int) -> Response:
     """Return the response for a special-use name: loopback for ``localhost`` (RFC 6761 section 6.3), else NXDOMAIN."""
     if labels[-1:] != LOCALHOST:
-        return Response(rcode=codes.NXDOMAIN, authoritative=False)
+        ede = codes.EDE_BLOCKED if _is_in(labels, _SITE_ZONES) else None
+        return Response(rcode=codes.NXDOMAIN, authoritative=False, ede=ede)
     address = _LOOPBACK.get(rtype)
     sets = [RRSet(rtype, LOCALHOST_TTL_S, [address_rdata(address)])] if address else []
     return Response(answer=sets, authoritative=False)
@@ -56,10 +62,14 @@ class Routes:
     """Maps a name to the longest forward zone that contains it.
 
     Args:
-        zones: the forward zones. The root (no labels) is the default.
+        zones: the forward zones. The root (no labels) is the default, and :data:`SITE` is that for site names.
     """
 
     def __init__(self, zones: Iterable[Labels]) -> None:
+        self.set_zones(zones)
+
+    def set_zones(self, zones: Iterable[Labels]) -> None:
+        """Replace the forward zones."""
         self._zones = frozenset(zones)
         self._lengths = sorted(map(len, self._zones), reverse=True)
 
@@ -68,7 +78,10 @@ class Routes:
         for length in self._lengths:
             suffix = labels[len(labels) - length :] if length <= len(labels) else None
             if suffix is not None and suffix in self._zones:
-                return suffix if suffix or not is_special_use(labels) else None
+                if suffix or not is_special_use(labels):
+                    return suffix
+                is_site_name = len(labels) > 1 and _is_in(labels, _SITE_ZONES)  # NXDOMAIN for `local` denies our zone
+                return SITE if is_site_name and SITE in self._zones else None
         return None
 
 
@@ -84,6 +97,10 @@ class ForwardPolicy:
     def __init__(self, origin: Callable[[], Origin], routes: Routes, clients: Sequence[str]) -> None:
         self._origin = origin
         self._routes = routes
+        self.set_clients(clients)
+
+    def set_clients(self, clients: Sequence[str]) -> None:
+        """Replace the CIDR ranges that may use forwarding."""
         self._networks = [ipaddress.ip_network(text) for text in clients]
         self._allowed: dict[bytes, bool] = {}
 
@@ -95,7 +112,8 @@ class ForwardPolicy:
         3. Other names are forwarded, or get NXDOMAIN if they are special-use. Ancestors of local zones never get
         NXDOMAIN, which would deny the zone too (RFC 8020). Neither do reverse names before the first sync, when the
         registered addresses are unknown.
-        4. A forward zone overrides NXDOMAIN from a local reverse zone.
+        4. A forward zone overrides NXDOMAIN from a local reverse zone. So do the private default upstreams, unless a
+        zone file defines that zone.
         """
         if rtype in _META_TYPES:
             return None
@@ -106,12 +124,14 @@ class ForwardPolicy:
         if is_in_zone(origin, labels) or response.rcode in (codes.FORMERR, codes.BADVERS):  # 2
             return None
         zone = self._routes.zone(labels)
-        if response.ede == codes.EDE_NOT_READY and reverse.is_reverse(labels) and not zone:  # 3
+        if response.ede == codes.EDE_NOT_READY and reverse.is_reverse(labels) and zone in (None, (), SITE):  # 3
             return None
         if response.ede in (codes.EDE_NOT_AUTHORITATIVE, codes.EDE_NOT_READY):
             is_nxdomain = is_special_use(labels) and not origin.is_ancestor(labels)
             return labels if zone is not None or is_nxdomain else None
-        return labels if zone and response.rcode == codes.NXDOMAIN else None  # 4
+        if not zone or response.rcode != codes.NXDOMAIN:  # 4
+            return None
+        return None if zone == SITE and key_of(origin.reverse_zone(labels) or ()) in origin.static.zones else labels
 
     def can_resolve(self, labels: Labels) -> bool:
         """Return whether a name outside the zone has upstreams or is special-use."""
@@ -142,6 +162,17 @@ def external_cname_target(origin: Origin, rtype: int, response: Response) -> Lab
         return None
     target = name.from_wire(last.data[0][2:])
     return None if is_in_zone(origin, target) else target
+
+
+def has_cname_loop(labels: Labels, answer: Sequence[RRSet]) -> bool:
+    """Return whether the CNAMEs in the answer for a name lead back to a name that they have passed."""
+    current = name.to_wire(labels)
+    targets = {(rrset.owner or current).lower(): rrset.data[0][2:] for rrset in answer if rrset.rtype == codes.CNAME}
+    seen = set()
+    while current in targets and current not in seen:
+        seen.add(current)
+        current = targets[current].lower()
+    return current in seen
 
 
 def quota_key(host: str) -> str:

@@ -67,14 +67,18 @@ class RateLimiter:
         self.dropped = 0
         self._rate = rate
         self._slip = slip
-        self._exempt = _masks(exempt)
-        self._by_octet = {size: _exemptions_by_octet(masks, 8 * size) for size, masks in self._exempt.items()}
+        self.set_exempt(exempt)
         # a random hash key, so that a client cannot choose which network shares its counter
         self._key = secrets.randbits(64) | 1
         self._clock = clock
         self._window_end = 0.0
         self._total = 0
         self._counts: dict[int, int] = {}
+
+    def set_exempt(self, exempt: Iterable[str]) -> None:
+        """Replace the CIDR ranges that are not limited."""
+        self._exempt = _masks(exempt)
+        self._by_octet = {size: _exemptions_by_octet(masks, 8 * size) for size, masks in self._exempt.items()}
 
     def is_busy(self, count: int) -> bool:
         """Count ``count`` more queries, and return whether any network could be above the limit in this second."""

@@ -319,7 +319,7 @@ def test_host_names_are_not_followed_for_a_client_that_may_not_use_forwarding(wo
         node.change(2, *(frames.PutInstance(instance_record(spec)) for spec in specs))
         for name in ("db.default.svc.cluster.local", "db.service.consul"):
             assert data(query(worker, name)) == [f"{OUTSIDE}."]
-        assert set(data(query(worker, "loop.service.consul"))) == {"loop.service.consul."}
+        assert rcode(query(worker, "loop.service.consul")) == "SERVFAIL"
 
 
 def test_automatic_consul_zone_is_forwarded_only_while_disabled(workers: Workers) -> None:
@@ -358,12 +358,13 @@ def test_forward_zones_and_special_use_names(workers: Workers) -> None:
         assert data(query(worker, "files.corp.example")) == ["192.0.2.1"]
         assert data(query(worker, "corp.example.com")) == ["192.0.2.7"]
         assert rcode(query(worker, "1.1.9.10.in-addr.arpa", "PTR")) == "NOERROR"
-        assert rcode(query(worker, "1.1.8.10.in-addr.arpa", "PTR")) == "NXDOMAIN"
-        for special in ("a.invalid", "a.onion", "a.test", "printer.local", "1.254.169.in-addr.arpa"):
+        assert rcode(query(worker, "1.1.8.10.in-addr.arpa", "PTR")) == "NOERROR"
+        assert data(query(worker, "printer.local")) == ["192.0.2.7"]
+        for special in ("a.invalid", "a.onion", "1.254.169.in-addr.arpa"):
             assert rcode(query(worker, special)) == "NXDOMAIN", special
         assert data(query(worker, "localhost")) == ["127.0.0.1"]
         assert rcode(query(worker, f"absent.{WEB}")) == "NXDOMAIN"
-    assert {name.lower() for name in default.names} == {"corp.example.com."}
+    assert {name.lower() for name in default.names} == {"corp.example.com.", "1.1.8.10.in-addr.arpa.", "printer.local."}
     assert {name.lower() for name in office.names} == {"files.corp.example.", "1.1.9.10.in-addr.arpa."}
 
 

@@ -21,6 +21,18 @@ def test_other_networks_require_configuration(address):
     assert Allowlist(EVERYWHERE).violation(address) is None
 
 
+def test_default_list_has_the_shared_range_while_the_host_is_in_it():
+    is_inside = False
+    default = Allowlist(is_in_shared_range=lambda: is_inside)
+    assert "checks.allow" in default.violation("100.64.7.7")
+    is_inside = True
+    assert default.violation("100.64.7.7") is default.violation("100.127.255.254") is None
+    for address in ("100.63.255.255", "100.128.0.0", "100.96.0.96", "100.100.100.100"):
+        assert "checks.allow" in default.violation(address)
+    assert "metadata" in default.violation("100.100.100.200", Privileges(own_address="100.100.100.200"))
+    assert "checks.allow" in Allowlist(["10.0.0.0/8"], is_in_shared_range=lambda: True).violation("100.64.7.7")
+
+
 @pytest.mark.parametrize(
     "address",
     [

@@ -56,7 +56,7 @@ def test_resolv_conf_nameserver_lines_are_used(tmp_path: Path) -> None:
     file.write_text("nameserver 127.0.0.1\nnameserver 192.0.2.1\n")
     assert [target.host for target in upstreams.parse_excluding_self(str(file), [("0.0.0.0", 53)])] == ["192.0.2.1"]
     file.write_text("search a\n")
-    with pytest.raises(InvalidTarget, match="has no nameserver line"):
+    with pytest.raises(InvalidTarget, match="has no usable nameserver line"):
         upstreams.parse(str(file))
 
 
