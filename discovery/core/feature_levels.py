@@ -62,7 +62,7 @@ POLICIES: Final = 10
 SITES: Final = 11
 """Instances can be mirrored from other sites and registries, and a selection policy can fail over to another site."""
 CONVERGENCE: Final = 12
-"""Agents restore the services of their hosts, and the store remembers which of those were deregistered."""
+"""Agents restore the services of their hosts. The store remembers deregistrations, and the status before a drain."""
 AUDIT: Final = 12
 """The state holds an audit trail. Its records, events and tokens are dated by the leader's wall clock."""
 LEVEL: Final = 12

@@ -322,7 +322,8 @@ def set_status(ctx: ApplyContext, command: SetStatus) -> Result:
     # Drains are retained from feature level 7 (RETENTION). The nodes' own instances are exempt: a restore replaces
     # them.
     retains_drain = record.lease and ctx.level >= feature_levels.RETENTION and names[:2] != OWN_SERVICE
-    status = ctx.tables.drains.on_status(command, ctx.owner) if retains_drain else command.status
+    is_unready = before == "not_ready" and ctx.level >= feature_levels.CONVERGENCE
+    status = ctx.tables.drains.on_status(command, ctx.owner, is_unready=is_unready) if retains_drain else command.status
     if before != status:
         spec = _with_status(record.spec, status)
         record = InstanceRecord(spec, record.lease, record.create_revision, ctx.revision, record.version + 1)

@@ -27,7 +27,7 @@ class Drain(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An operator's decision to keep an instance out of service.
 
     Args:
-        reported: the holder's latest status during the drain. It applies when the operator sets ``ready``.
+        reported: the holder's latest status. It applies when the operator sets ``ready``.
         lost_ms: log time at which the instance lost its lease; ``None`` while it is registered.
         owner: the token that set the drain, or empty.
     """
@@ -79,8 +79,12 @@ class Drains:
             if not keys:
                 del self._retained_by_owner[drain.owner]
 
-    def on_status(self, command: SetStatus, owner: str) -> Status:
-        """Record an accepted status request, and return the status that the instance gets."""
+    def on_status(self, command: SetStatus, owner: str, *, is_unready: bool) -> Status:
+        """Record an accepted status request, and return the status that the instance gets.
+
+        Args:
+            is_unready: a drain that starts now must end in ``not_ready``, unless the holder reports otherwise.
+        """
         key, status = (command.namespace, command.service, command.id), command.status
         drain = self._registered.get(key)
         if command.holder:
@@ -91,7 +95,7 @@ class Drains:
         reported = drain.reported if drain else "ready"
         match status:
             case "draining" | "maintenance":
-                self.put(Drain(key, status, reported, owner=owner))
+                self.put(Drain(key, status, "not_ready" if is_unready else reported, owner=owner))
             case _:
                 self.discard(key)
         return reported if status == "ready" else status

@@ -64,6 +64,15 @@ def test_status_reported_by_the_holder_applies_when_the_drain_ends(log):
     assert set_status(log, "ready", holder=lease) == "ready"
 
 
+def test_instance_that_was_not_ready_before_the_drain_stays_out_of_service(log):
+    lease = log.register("web-0").lease.id
+    set_status(log, "not_ready", holder=lease)
+    assert [set_status(log, status) for status in ("draining", "maintenance", "ready")][-1] == "not_ready"
+    set_status(log, "draining")
+    set_status(log, "ready", holder=lease)
+    assert set_status(log, "ready") == "ready"
+
+
 def test_drain_by_the_holder_ends_with_the_lease(log):
     set_status(log, "draining", holder=log.register().lease.id)
     assert registered_status(log, holder=expire(log)) == "ready"
