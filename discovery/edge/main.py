@@ -21,6 +21,7 @@ import signal
 import socket
 import time
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -323,6 +324,8 @@ class Edge:
         await self._hub.start(self._settings.feed)
         self._hub.on_serving(self._control.serving)
         self._control.listen(self._set_workers, self._reload)
+        on_records = partial(self._frontend.reload, process="edge")
+        self._tasks.spawn("static files", self._control.watch_static_files(self._settings.versions_file, on_records))
         await self._state_file.load(self._replica)
         self._feed_client.needs_snapshot = self._state_file.is_legacy or not self._replica.has_right_keys
         # Report liveness only from here on, because loading the state has no time limit.

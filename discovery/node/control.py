@@ -18,6 +18,9 @@ from typing import Any, Final
 import msgspec
 
 from discovery.errors import ConfigError, OutcomeUnknown
+from discovery.supervisor import launch
+from discovery.system import file_changes
+from discovery.system.file_changes import ChangeDetector
 
 logger: Final = logging.getLogger(__name__)
 
@@ -36,12 +39,14 @@ class SupervisorMessage(msgspec.Struct, frozen=True):
         reload: reload the certificates, and apply these DNS and log settings if there are any.
         children: the name, start count and restart delay in seconds of each child process.
         reload_error: why the configuration could not be reloaded. A supervisor of release 0.1.0 only logs it.
+        records: the DNS settings, after only the static records have changed.
     """
 
     workers: WorkerList
     reload: dict[str, Any] | None = None
     children: ChildList = []
     reload_error: str = ""
+    records: dict[str, Any] | None = None
 
 
 class Control:
@@ -53,11 +58,13 @@ class Control:
         self._last_waiting = ""
         self._on_workers: Callable[[WorkerList], None] = lambda workers: None
         self._on_reload: Callable[[dict[str, Any]], None] = lambda settings: None
+        self._on_records: Callable[[dict[str, Any]], None] = lambda settings: None
         self.children: ChildList = []
         self._supervisor = os.getppid()  # read now: the parent of an orphan is init
         self._reloaded = asyncio.Event()
         self._reload_error = ""
         self._reloading = asyncio.Lock()
+        self._may_have_files = asyncio.Event()
         sock.settimeout(SEND_TIMEOUT_S)
 
     def listen(
@@ -91,6 +98,30 @@ class Control:
             raise OutcomeUnknown("timed out waiting for the reload, which an upgrade postpones; see the log") from None
         if self._reload_error:
             raise ConfigError(f"reload failed, keeping the current configuration: {self._reload_error}")
+
+    async def watch_static_files(self, versions_file: str, on_records: Callable[[dict[str, Any]], None]) -> None:
+        """Ask the supervisor to reread the hosts and zone files whenever they change. Without such files, it sleeps.
+
+        Args:
+            versions_file: where the supervisor saves the versions that it has read.
+            on_records: receives the DNS settings once the new records are saved.
+        """
+        self._on_records = on_records
+        saved: file_changes.Versions = {}
+        changes = ChangeDetector(saved)
+
+        def poll() -> bool:
+            nonlocal saved, changes
+            if (latest := launch.read_versions(versions_file)) not in (None, saved):
+                saved = latest or {}
+                changes = ChangeDetector(saved, may_be_partial=True)
+            return changes.poll(file_changes.versions(saved))
+
+        while True:
+            self._may_have_files.clear()
+            if await asyncio.to_thread(poll):
+                self._send({"reread": file_changes.digest(changes.read)})
+            await (asyncio.sleep(file_changes.POLL_INTERVAL_S) if saved else self._may_have_files.wait())
 
     def ready(self) -> None:
         """Report that the node is serving."""
@@ -133,3 +164,6 @@ class Control:
                 self._on_reload(message.reload)
                 self._reload_error = message.reload_error
                 self._reloaded.set()
+                self._may_have_files.set()
+            if message.records is not None:
+                self._on_records(message.records)

@@ -18,6 +18,7 @@ import signal
 import socket
 import time
 from collections.abc import Coroutine, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
@@ -194,6 +195,8 @@ class Node:
         if self._frontend.cert_reloader is not None:
             self._spawn("expiry pause", self._certificates.pause_expiry(self._frontend.cert_reloader))
         self._control.listen(self._set_workers, self._reload)
+        on_records = partial(self._frontend.reload, process="node")
+        self._spawn("static files", self._control.watch_static_files(settings.versions_file, on_records))
         await self._raft.start([socket.socket(fileno=settings.raft_fd)])
         await self._registry.start()
         # early, because its lease has been running since the last process stopped

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
 import threading
 import time
 from collections.abc import Callable
@@ -15,9 +14,9 @@ import msgspec
 
 from discovery.security.renewer import Renewer
 from discovery.security.server_tls import Credentials, InvalidCertificate, TlsFiles, format_time, load
+from discovery.system.file_changes import POLL_INTERVAL_S, ChangeDetector, Versions, versions
 
 _log: Final = logging.getLogger(__name__)
-POLL_INTERVAL_S: Final = 2.0
 WARNING_INTERVAL_S: Final = 24 * 3600.0
 
 
@@ -47,7 +46,7 @@ class CertReloader:
         """``None`` until valid files have been loaded; no TLS connection is possible before that."""
         self.load_error = ""
         """The error from loading the current files, or an empty string."""
-        self._loaded_stats = self._polled_stats = self._stat_files()
+        self._changes = ChangeDetector(self._versions())
         self._warned_at = 0.0
         self._loading = threading.Lock()  # so that an earlier reading cannot replace a later one
         self._reload_requested: asyncio.Event | None = None
@@ -73,7 +72,7 @@ class CertReloader:
             self._reload()
 
     def _reload(self) -> None:
-        self._loaded_stats = self._stat_files()
+        self._changes.read = self._versions()
         try:
             new = self._load(self._files, self._name)
         except InvalidCertificate as error:
@@ -92,8 +91,7 @@ class CertReloader:
 
     def poll(self) -> None:
         """Reload the files if they have changed and then stayed the same for one poll. Repeat expiry warnings daily."""
-        previous, self._polled_stats = self._polled_stats, self._stat_files()
-        if self._polled_stats != self._loaded_stats and self._polled_stats == previous:
+        if self._changes.poll(self._versions()):
             self.reload()
         elif self._clock() - self._warned_at >= WARNING_INTERVAL_S:
             self._warn_about_validity()
@@ -123,14 +121,5 @@ class CertReloader:
             level = logging.WARNING if self.current.not_before <= now < self.current.expires else logging.ERROR
             _log.log(level, "certificate needs attention: %s %s", self._files.cert, warning)
 
-    def _stat_files(self) -> tuple[tuple[int, ...], ...]:
-        return tuple(_stat_file(path) for path in (self._files.cert, self._files.key, self._files.ca))
-
-
-def _stat_file(path: str) -> tuple[int, ...]:
-    """Return the inode, size and modification time, which change when a file does; empty if it is missing."""
-    try:
-        stat = os.stat(path)
-    except OSError:
-        return ()
-    return stat.st_ino, stat.st_size, stat.st_mtime_ns
+    def _versions(self) -> Versions:
+        return versions((self._files.cert, self._files.key, self._files.ca))

@@ -127,9 +127,9 @@ class Children:
             os.kill(pid, upgrade.STOP_SIGNAL)
         return upgrade.Rollout([self.node, *self.helpers], replaced, self._start_successor)
 
-    def restart_for_reload(self) -> upgrade.Rollout:
-        """Restart the helpers with the new settings, and return the rollout that replaces the workers."""
-        for helper in self.helpers:
+    def restart_for_reload(self, *, helpers: bool = True) -> upgrade.Rollout:
+        """Restart the helpers if their settings may be new, and return the rollout that replaces the workers."""
+        for helper in self.helpers if helpers else ():
             helper.signal(upgrade.STOP_SIGNAL)
         old_workers = []
         for index, worker in enumerate(self.workers):
@@ -172,14 +172,19 @@ class Children:
 
     # Control channel
 
-    def notify_node(self, *, reload: Mapping[str, Any] | None = None, reload_error: str = "") -> None:
-        """Send the list of running workers to the node. With ``reload``, also request a reload with these settings."""
+    def notify_node(
+        self,
+        *,
+        reload: Mapping[str, Any] | None = None,
+        reload_error: str = "",
+        records: Mapping[str, Any] | None = None,
+    ) -> None:
+        """Send the list of running workers to the node, with any news of a reload (:mod:`.control`)."""
         running = [(index, worker.pid) for index, worker in enumerate(self.workers) if worker.pid is not None]
         running += [(index, old.pid) for old, index in self.retiring.items() if old.pid is not None]
         if self.control is not None:
-            self.control.send_workers(
-                running, (self.node, *self.workers, *self.helpers), reload=reload, reload_error=reload_error
-            )
+            children = (self.node, *self.workers, *self.helpers)
+            self.control.send_workers(running, children, reload=reload, reload_error=reload_error, records=records)
 
     def on_node_exit(self) -> None:
         """Read the exited node's last messages, which may give the reason, and close the channel."""

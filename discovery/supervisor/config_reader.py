@@ -14,11 +14,11 @@ from typing import Final
 
 import msgspec
 
-from discovery.config import loader, reload
+from discovery.config import loader, reload, static_names
 from discovery.config.schema import Config
 from discovery.errors import ConfigError
 from discovery.supervisor import launch
-from discovery.system import syscalls
+from discovery.system import file_changes, syscalls, user_files
 
 TIMEOUT_S: Final = 120
 
@@ -34,18 +34,34 @@ class Sources(msgspec.Struct, frozen=True):
         return loader.load(None if self.file is None else Path(os.fsdecode(self.file)), os.environ, self.flags)
 
 
+class Reread(msgspec.Struct, frozen=True):
+    """A reload of only the hosts and zone files: the watched paths, and the digest of their settled versions."""
+
+    paths: tuple[bytes, ...]
+    digest: str
+
+
 class _Request(msgspec.Struct, frozen=True):
     current: Config
     sources: Sources | None
     timeout_s: int
+    reread: Reread | None = None
 
 
 class Reading(msgspec.Struct, frozen=True):
-    """The change of the options and the snapshot of the static records, or why they could not be read."""
+    """The change of the options and the snapshot of the static records, or why they could not be read.
+
+    Args:
+        versions: of the hosts and zone files. After a :class:`Reread`, they are also there if a file is invalid.
+        is_outdated: whether a file has changed again since it settled, so that a :class:`Reread` has no result.
+    """
 
     change: reload.Change | None = None
     static_records: bytes = b""
     error: str = ""
+    warnings: tuple[str, ...] = ()
+    versions: dict[bytes, file_changes.Version | None] = {}
+    is_outdated: bool = False
 
 
 class ConfigReader:
@@ -54,12 +70,14 @@ class ConfigReader:
     Args:
         current: the running configuration.
         sources: ``None`` to read only the static records.
+        reread: given if a changed file is the cause, rather than SIGHUP.
     """
 
-    def __init__(self, current: Config, sources: Sources | None) -> None:
+    def __init__(self, current: Config, sources: Sources | None, reread: Reread | None = None) -> None:
+        self.reread = reread
         self._fd = syscalls.memfd_create("configuration")
         try:
-            os.pwrite(self._fd, msgspec.msgpack.encode(_Request(current, sources, TIMEOUT_S)), 0)
+            os.pwrite(self._fd, msgspec.msgpack.encode(_Request(current, sources, TIMEOUT_S, reread)), 0)
             self._popen = launch.spawn((__name__, str(self._fd)), (self._fd,))
         except OSError:
             os.close(self._fd)
@@ -87,12 +105,35 @@ class ConfigReader:
 
 
 def _read(request: _Request) -> Reading:
+    if request.reread is not None:
+        return _reread(request.current, request.reread)
     try:
         config = request.current if request.sources is None else request.sources.load()
         change = reload.compare(request.current, config)
-        return Reading(change, launch.load_static_records(change.config))
-    except ConfigError as error:  # it may quote bytes that are not UTF-8
-        return Reading(error=error.detail.encode(errors="backslashreplace").decode())
+        return _reading(change, launch.load_static_records(change.config))
+    except ConfigError as error:
+        return Reading(error=_encodable(error.detail))
+
+
+def _reread(config: Config, reread: Reread) -> Reading:
+    loaded = static_names.load_with_errors(config)
+    if file_changes.digest(file_changes.versions(reread.paths)) != reread.digest:
+        return Reading(is_outdated=True)
+    errors = [str(user_files.InvalidFile(*error)) for error in loaded.errors]
+    errors += [f"{path}: no line starts with an IP address" for path in loaded.unusable]
+    if errors:
+        return Reading(error=_encodable(errors[0]), versions=dict(loaded.versions))
+    return _reading(reload.compare(config, config), loaded)
+
+
+def _reading(change: reload.Change, loaded: static_names.Loaded) -> Reading:
+    warnings = tuple(map(_encodable, loaded.warnings))
+    return Reading(change, loaded.snapshot, warnings=warnings, versions=dict(loaded.versions))
+
+
+def _encodable(text: str) -> str:
+    """Escape the bytes of a file that are not UTF-8."""
+    return text.encode(errors="backslashreplace").decode()
 
 
 def main(fd: int) -> None:

@@ -8,11 +8,13 @@ To the node:
 * ``{"workers": [[index, pid], …], "children": [[name, starts, restart delay], …]}`` whenever these change.
 * On SIGHUP, the same with ``"reload"``: the new DNS and log settings, or an empty object if they are unchanged.
   If the configuration is invalid, ``"reload_error"`` gives the reason.
+* After a hosts or zone file has changed, the same with ``"records"``: the DNS settings, which name the new snapshot.
 
 From the node:
 
 * ``{"waiting": "…"}`` until it is ready, then ``{"ready": true}`` once.
 * ``{"serving": [pid, …]}``: the workers that are serving on the DNS port.
+* ``{"reread": "…"}``: the hosts or zone files have changed and settled. The value is the digest of their versions.
 * ``{"fatal": {"exit": 1 | 2, "text": "…"}}`` before it exits for a reason that a restart cannot fix.
 """
 
@@ -52,6 +54,7 @@ class Channel:
         *,
         reload: Mapping[str, Any] | None = None,
         reload_error: str = "",
+        records: Mapping[str, Any] | None = None,
     ) -> None:
         """Send the workers as (index, pid), the status of ``children``, and any reload request.
 
@@ -62,6 +65,7 @@ class Channel:
             message: dict[str, Any] = {"workers": workers, "children": [child.status(now) for child in children]}
             message |= {} if reload is None else {"reload": reload}
             message |= {"reload_error": reload_error} if reload_error else {}
+            message |= {} if records is None else {"records": records}
             self.sock.sendall(json.dumps(message).encode() + b"\n")
 
     def read(self) -> None:

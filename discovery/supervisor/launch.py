@@ -30,12 +30,14 @@ from discovery.model import is_host_name
 from discovery.security import tokens
 from discovery.supervisor.sockets import Sockets, bound_address, preferred_address
 from discovery.system import host, liveness, process, syscalls, user_files
+from discovery.system.file_changes import Version, Versions
 
 CommandLine = tuple[Sequence[str], Sequence[int]]
 """The module and arguments of a process, and the file descriptors that it inherits."""
 
 FEED_SOCKET: Final = "feed"
 STATIC_FILE: Final = "static-records"
+VERSIONS_FILE: Final = "static-versions"
 NODE_SLOT: Final = 0  # in the liveness table; the workers use the following slots
 _COOKIE_SECRET_BYTES: Final = 32
 _OPTIONAL_KEYS: Final = (
@@ -60,6 +62,7 @@ class NodeSettings(msgspec.Struct, frozen=True):
         liveness_slot: ``FD:SLOT``; see :mod:`discovery.system.liveness`.
         xds_fds: the listening sockets for xDS; empty if it is disabled.
         config_file: the path of the configuration file, if there is one.
+        versions_file: says which hosts and zone files to watch; see :func:`read_versions`.
     """
 
     config: Config
@@ -74,6 +77,7 @@ class NodeSettings(msgspec.Struct, frozen=True):
     liveness_slot: str = msgspec.field(default="", name="pulse")
     xds_fds: tuple[int, ...] = ()
     config_file: bytes | None = None
+    versions_file: str = ""
 
 
 def _encode(settings: NodeSettings) -> str:
@@ -163,12 +167,32 @@ def spawn(arguments: Sequence[str], fds: Sequence[int]) -> subprocess.Popen[byte
     )
 
 
-def load_static_records(config: Config) -> bytes:
-    """Return the snapshot of the hosts files and zone files. Raises ConfigError if one has become invalid."""
+def load_static_records(config: Config) -> static_names.Loaded:
+    """Read the hosts files and zone files. Raises ConfigError if one has become invalid."""
+    if not config.dns.hosts_files and not config.dns.zone_files:
+        return static_names.Loaded(b"", (), ())
     try:
-        return static_names.load(config).snapshot if config.dns.hosts_files or config.dns.zone_files else b""
+        return static_names.load(config)
     except (OSError, user_files.InvalidFile) as error:
         raise ConfigError(f"cannot load the static DNS records: {error}") from error
+
+
+def read_versions(path: str) -> Versions | None:
+    """Return what :meth:`Launcher.save_versions` has saved, or ``None`` if that cannot be read."""
+    try:
+        return msgspec.msgpack.decode(Path(path).read_bytes(), type=dict[bytes, Version | None])
+    except (OSError, msgspec.DecodeError):
+        return None
+
+
+def _save(path: Path, content: bytes) -> None:
+    """Replace a file that need not survive a reboot. Raises ConfigError."""
+    try:
+        temporary = path.with_suffix(".new")
+        temporary.write_bytes(content)
+        temporary.replace(path)
+    except OSError as error:
+        raise ConfigError(f"cannot save the static DNS records: {error}") from error
 
 
 class Launcher:
@@ -189,19 +213,21 @@ class Launcher:
         self._liveness = liveness.LivenessTable()
         self._static_file = directory / STATIC_FILE
         self._snapshot = b""
+        self.versions: Versions = {}
 
     def save_static_records(self, snapshot: bytes) -> bool:
         """Save the static records for the children. Return whether they have changed. Raises ConfigError."""
-        try:
-            has_changed = snapshot != self._snapshot or (bool(snapshot) and not self._static_file.exists())
-            if snapshot and has_changed:
-                temporary = self._static_file.with_suffix(".new")
-                temporary.write_bytes(snapshot)
-                temporary.replace(self._static_file)
-        except OSError as error:
-            raise ConfigError(f"cannot save the static DNS records: {error}") from error
+        has_changed = snapshot != self._snapshot or (bool(snapshot) and not os.path.exists(self._static_file))
+        if snapshot and has_changed:
+            _save(self._static_file, snapshot)
         self._snapshot = snapshot
         return has_changed
+
+    def save_versions(self, versions: Versions) -> None:
+        """Save the versions of the hosts and zone files that were last read, valid or not. Raises ConfigError."""
+        if versions or self.versions:
+            _save(self.directory / VERSIONS_FILE, msgspec.msgpack.encode(dict(versions)))
+        self.versions = versions
 
     def settings(self) -> dict[str, Any]:
         """Return the current DNS and log settings."""
@@ -222,6 +248,7 @@ class Launcher:
             liveness_slot=self._liveness_argument(NODE_SLOT),
             xds_fds=tuple(sock.fileno() for sock in self.sockets.xds),
             config_file=self._config_file,
+            versions_file=str(self.directory / VERSIONS_FILE),
         )
         module = "discovery.edge" if self.config.edge.follow else "discovery.node"
         raft = [sock.fileno() for sock in self.sockets.raft]

@@ -8,7 +8,8 @@ channel, and no asyncio, HTTP, Raft or registry. It reaps orphans, so it can be 
 kernel kills its children (:func:`discovery.system.process.die_with_parent`).
 
 SIGTERM shuts down gracefully, SIGUSR2 upgrades to the installed version (:mod:`discovery.supervisor.upgrade`), and
-SIGHUP reloads the certificates and the configuration (:mod:`discovery.config.reload`).
+SIGHUP reloads the certificates and the configuration (:mod:`discovery.config.reload`). The node process asks for a
+reload of the hosts and zone files when they change. It watches them so that a hung file system cannot stop this loop.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from discovery.errors import ConfigError, CorruptData
 from discovery.supervisor import launch, upgrade, upgrade_status, watchdog
 from discovery.supervisor.child import Child
 from discovery.supervisor.children import Children
-from discovery.supervisor.config_reader import ConfigReader, Reading, Sources
+from discovery.supervisor.config_reader import ConfigReader, Reading, Reread, Sources
 from discovery.supervisor.sockets import adopt, check_upgrade_exposure, effective_config, open_sockets
 from discovery.system import log, log_file, process, sd_notify
 
@@ -74,7 +75,9 @@ def serve(config: Config, sources: Sources | None = None) -> int:
             effective = effective_config(sockets.addresses(), config)
             launcher = launch.Launcher(effective, sockets, directory.path, sources.file if sources else None)
             try:
-                launcher.save_static_records(launch.load_static_records(config))
+                loaded = launch.load_static_records(config)
+                launcher.save_static_records(loaded.snapshot)
+                launcher.save_versions(loaded.versions)
             except ConfigError as error:
                 if handover is None:
                     logger.error("cannot start the daemon: %s", error.detail)
@@ -126,7 +129,8 @@ class Supervisor:
         sources: Sources | None,
     ) -> None:
         self._sources = sources
-        self._reload_requested = self._workers_outdated = False
+        self._reload_requested = self._workers_outdated = self._helpers_outdated = False
+        self._reread: Reread | None = None
         self._reader: ConfigReader | None = None
         self._launcher = launcher
         self._signals = signals
@@ -276,23 +280,33 @@ class Supervisor:
     # Reload
 
     def _reload(self) -> None:
-        """Handle a pending SIGHUP once no upgrade is in progress, and then replace the workers one at a time."""
+        """Start a pending reload once no upgrade is in progress, and then replace the workers one at a time."""
         upgrading = self._preflight is not None or (self._rollout is not None and self._rollout.is_upgrade)
-        if self._reload_requested and not upgrading and self._reader is None and self._phase == "running":
-            self._reload_requested = False
-            try:
-                self._reader = ConfigReader(self._launcher.config, self._sources)
-            except OSError as error:
-                self._fail_reload(f"cannot start a process to read the files: {error}")
+        if not upgrading and self._reader is None and self._phase == "running":
+            self._start_reading()
         if self._workers_outdated and self._rollout is None and self._children.node_ready:
-            self._workers_outdated = False
-            self._rollout = self._children.restart_for_reload()
+            self._rollout = self._children.restart_for_reload(helpers=self._helpers_outdated)
+            self._workers_outdated = self._helpers_outdated = False
+
+    def _start_reading(self) -> None:
+        if self._reload_requested:
+            self._reload_requested, reread = False, None
+        elif self._reread is not None:
+            self._reread, reread = None, self._reread
+        else:
+            return
+        try:
+            self._reader = ConfigReader(self._launcher.config, self._sources, reread)
+        except OSError as error:
+            apply = self._apply_reading if reread is None else self._apply_reread
+            apply(Reading(error=f"cannot start a process to read the files: {error}"))
 
     def _cancel_reading(self) -> None:
         """Stop reading the configuration, and leave the reload pending."""
-        if self._reader is not None:
-            self._reader.cancel()
-            self._reader, self._reload_requested = None, True
+        if (reader := self._reader) is not None:
+            reader.cancel()
+            self._reader, self._reread = None, self._reread or reader.reread
+            self._reload_requested |= reader.reread is None
 
     def _fail_reload(self, reason: str) -> None:
         """Keep the configuration. The node process still reloads its certificates."""
@@ -306,7 +320,7 @@ class Supervisor:
             self._fail_reload(reading.error)
             return
         try:
-            has_new_records = self._launcher.save_static_records(reading.static_records)
+            has_new_records = self._save_records(reading)
         except ConfigError as error:
             self._fail_reload(error.detail)
             return
@@ -316,7 +330,31 @@ class Supervisor:
         log.setup(change.config.log.format, change.config.log.level, process="supervisor")
         logger.info("SIGHUP: %s; reloading TLS certificates, if configured", change)
         self._children.notify_node(reload=self._launcher.settings() if change.applied else {})
-        self._workers_outdated = self._workers_outdated or bool(change.applied)
+        self._workers_outdated |= bool(change.applied)
+        self._helpers_outdated |= bool(change.applied)
+
+    def _apply_reread(self, reading: Reading) -> None:
+        """Switch to the records of changed hosts or zone files. Nothing else is reloaded."""
+        if reading.is_outdated:
+            return  # the node process reports the newer change too
+        try:
+            if reading.change is None:
+                self._launcher.save_versions(reading.versions or self._launcher.versions)
+                raise ConfigError(reading.error)
+            if self._save_records(reading):
+                logger.info("a hosts file or zone file has changed; loading the new static DNS records")
+                self._children.notify_node(records=self._launcher.settings())
+                self._workers_outdated = True
+        except ConfigError as error:
+            logger.error("cannot reread the hosts and zone files, keeping the current records: %s", error.detail)
+
+    def _save_records(self, reading: Reading) -> bool:
+        """Save the static records, and return whether they have changed. Raises ConfigError."""
+        if reading.versions != self._launcher.versions:
+            for warning in reading.warnings:
+                logger.warning("%s", warning)
+        self._launcher.save_versions(reading.versions)
+        return self._launcher.save_static_records(reading.static_records)
 
     # Upgrade
 
@@ -387,7 +425,8 @@ class Supervisor:
                 self._on_preflight_exit(code)
             if (reader := self._reader) is not None and reader.pid == pid:
                 self._reader = None
-                self._apply_reading(reader.finish(code))
+                apply = self._apply_reading if reader.reread is None else self._apply_reread
+                apply(reader.finish(code))
             child = self._children.find(pid)
             if child is not None:
                 self._on_child_exit(child, code)
@@ -424,6 +463,8 @@ class Supervisor:
             if not self._children.ready:
                 self._children.ready = True
                 self._announce_ready()
+        if "reread" in message and self._launcher.versions:
+            self._reread = Reread(tuple(self._launcher.versions), message["reread"])
         if "fatal" in message and self._phase == "running":
             self._fail(message["fatal"]["exit"], message["fatal"]["text"])
 

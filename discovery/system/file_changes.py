@@ -6,6 +6,7 @@ system. Calls block, so an event loop makes them in a thread.
 
 from __future__ import annotations
 
+import hashlib
 import os
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
@@ -42,6 +43,11 @@ def version(path: UserPath | bytes) -> Version | None:
 def versions(paths: Iterable[UserPath | bytes]) -> Versions:
     """Return the versions of several files."""
     return {os.fsencode(path): version(path) for path in paths}
+
+
+def digest(versions: Versions) -> str:
+    """Return a short text that is the same only for the same versions."""
+    return hashlib.sha256(repr(sorted(versions.items())).encode()).hexdigest()
 
 
 class ChangeDetector:

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
-import os
 from collections.abc import Mapping
 from typing import Final
 
 from discovery.security.tsig_keyfile import InvalidKeyFile, Key, load
+from discovery.system import file_changes
 
 log: Final = logging.getLogger(__name__)
 
@@ -27,15 +26,15 @@ class KeyFiles:
     def __init__(self, files: Mapping[str, str]) -> None:
         self.keys: dict[str, Key] = {}
         self._files = {name.removesuffix(".").lower(): path for name, path in files.items()}
-        self._versions: dict[str, tuple[int, int, int]] = {}
+        self._versions: dict[str, file_changes.Version | None] = {}
         self.reload()
 
     def reload(self) -> bool:
         """Reload the files that have changed. Return whether any key changed."""
         before = dict(self.keys)
         for name, path in self._files.items():
-            version = _version(path)
-            if version != self._versions.get(name):
+            version = file_changes.version(path)
+            if name not in self._versions or version != self._versions[name]:
                 self._versions[name] = version
                 self._read(name, path)
         return self.keys != before
@@ -45,11 +44,3 @@ class KeyFiles:
             self.keys[name] = load(name, path)
         except InvalidKeyFile as error:
             log.error("cannot load TSIG key file", extra={"key": name, "path": path, "error": str(error)})
-
-
-def _version(path: str) -> tuple[int, int, int]:
-    """Return the file's inode, modification time and size, to detect changes."""
-    with contextlib.suppress(OSError):
-        stat = os.stat(path)
-        return stat.st_ino, stat.st_mtime_ns, stat.st_size
-    return 0, 0, 0
