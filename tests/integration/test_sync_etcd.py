@@ -19,10 +19,9 @@ from harness.cluster.dns_query import query_dns
 from harness.cluster.link import Link
 from harness.cluster.mirrors import instances
 from harness.cluster.nodes import HOST, Node, free_port, request
-from harness.cluster.requirements import require_client
 from harness.kubernetes.pki import ClusterCa
 from harness.kubernetes.sync import wait_for_dns
-from harness.sources.etcd import Etcd
+from harness.sources.etcd import Etcd, running_coredns
 from harness.sources.following import following, run_sync, running_sync, take_over_and_hand_back, wait_for_stale
 from harness.waiting import eventually
 
@@ -239,19 +238,6 @@ def test_tls_and_login(own_etcd: Etcd, node: Node, tmp_path: Path) -> None:
         results.close()
 
 
-@contextlib.contextmanager
-def running_coredns(etcd: Etcd, folder: Path) -> Iterator[tuple[str, int]]:
-    address = HOST, free_port()
-    (folder / "Corefile").write_text(f"corp.test:{address[1]} {{\nbind {HOST}\netcd {{\nendpoint {etcd.url}\n}}\n}}\n")
-    command = [require_client("coredns"), "-quiet", "-conf", str(folder / "Corefile")]
-    with subprocess.Popen(command, stdin=subprocess.DEVNULL, env={}) as process:
-        try:
-            eventually(lambda: query_dns(address, "corp.test.", "SOA", timeout_s=1).answers, 60, "CoreDNS")
-            yield address
-        finally:
-            process.kill()
-
-
 def test_answers_are_those_of_coredns(etcd: Etcd, node: Node, tmp_path: Path) -> None:
     records = {
         "db": {"Host": A, "PORT": 5432},
@@ -260,26 +246,31 @@ def test_answers_are_those_of_coredns(etcd: Etcd, node: Node, tmp_path: Path) ->
         "web/x2": {"host": "2001:DB8::1", "port": 81, "weight": 70},
         "web/east/x3": {"host": C, "port": 82, "priority": 20, "text": "standby"},
         "ldap/_tcp/_ldap/x1": {"host": B, "port": 389},
+        "cache/a": {"host": A, "port": 1, "group": "live"},
+        "cache/old/b": {"host": B, "port": 2, "group": "retired"},
+        "cache/old/c": {"host": C, "port": 3},
         "www/x1": {"host": "db.corp.test", "port": 443},
     }
     etcd.write({f"/skydns/test/corp/{key}": value for key, value in records.items()})
     options = "--source", etcd.url, "--server", node.url, "--domain", "Corp.Test.", "-n", "corp", "--name", "corp"
     planned = run_sync(tmp_path, "etcd", *options, "--dry-run")
     assert (planned.returncode, "x3.east" in planned.stdout) == (0, True), planned.stderr
+    assert "cache/old/b: CoreDNS answers for this service with the group live" in planned.stderr
     assert node.query("web.corp").rcode == "NXDOMAIN"
     result = run_sync(tmp_path, "etcd", *options, "--once", "--ttl", "10m")
     assert result.returncode == 0, result.stderr
-    for service in ("db", "web", "ldap", "www"):
+    for service in ("db", "web", "ldap", "cache", "www"):
         settings = {"aliases": [f"{service}.corp.test"]}
         assert node.request("PUT", f"namespaces/corp/services/{service}", settings).status in (200, 201)
 
     def answers(server: tuple[str, int], name: str, qtype: str) -> list[object]:
         records = query_dns(server, name, qtype).message.rr
         if qtype == "SRV":  # CoreDNS scales the weights, and has other targets
-            return sorted((record.rdata.priority, record.rdata.port) for record in records)
+            offset = 10 if server == node.dns else 0  # the lowest priority of each service
+            return sorted((record.rdata.priority + offset, record.rdata.port) for record in records)
         return sorted(str(record.rdata) for record in records)
 
-    names = [(f"{name}.corp.test.",) * 2 for name in ("db", "web", "ldap", "_ldap._tcp.ldap")]
+    names = [(f"{name}.corp.test.",) * 2 for name in ("db", "web", "ldap", "cache", "_ldap._tcp.ldap")]
     names += [("x1.web.corp.test.", "x1.web.corp.svc.cluster.local.")]
     names += [("east.web.corp.test.", "east._tag.web.corp.svc.cluster.local.")]
     names += [("x3.east.web.corp.test.", "x3-east.web.corp.svc.cluster.local.")]

@@ -2,14 +2,17 @@
 
 A key is a DNS name written from right to left: ``/skydns/local/skydns/web/east/x1`` is ``x1.east.web.skydns.local``.
 The first label below the domain is the service, the last one is the instance, and those in between are tags.
+
+:func:`convert` reads one record. :class:`Keyspace` applies the rules that depend on the other records of its service.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -62,7 +65,7 @@ def path_of(key: bytes) -> str:
 
 
 def convert(layout: Layout, path: str, value: bytes) -> Entry:
-    """Convert one key below the root."""
+    """Convert one key below the root. The body has a ``weight`` only if the record has one."""
     key, labels = layout.split(path)
     try:
         if not key[1]:
@@ -90,12 +93,13 @@ def _record(path: str, key: Key, labels: Sequence[str], value: bytes) -> Record:
         "addresses": [json_fields.address(fields, "host")],
         "ports": [{**port, "port": number}] if number else [],
         "priority": json_fields.number(fields, "priority") or PRIORITY_DEFAULT,
-        "weight": json_fields.number(fields, "weight") or WEIGHT_DEFAULT,
         "tags": tags[: limits.TAGS_PER_INSTANCE_MAX],
         "meta": json_fields.meta({"text": text or None, "group": json_fields.text(fields, "group") or None}),
         "status": "ready",
         "host": "",
     }
+    if weight := json_fields.number(fields, "weight"):
+        body["weight"] = weight
     if ttl := json_fields.number(fields, "ttl", 2**32 - 1):
         body["dns_ttl"] = min(ttl, limits.DNS_TTL_S_MAX)
     if model.is_name(hostname := "-".join(reversed(names)).lower()):
@@ -112,36 +116,129 @@ def _split_port(labels: Sequence[str]) -> tuple[Body, Sequence[str]]:
     return {"protocol": "tcp"}, labels
 
 
+class _Context(NamedTuple):
+    """What the records of a service have in common.
+
+    Attributes:
+        priority: the lowest priority. It becomes 0, which is the default of a registration.
+        weight: the weight of a record without one. It is that of a registration unless another record has a weight.
+        group: the only group in the answers for the service's name, or empty if all are.
+    """
+
+    priority: int = 0
+    weight: int = 1
+    group: str = ""
+
+
+class _Stored(msgspec.Struct, frozen=True, gc=False):
+    """The value of a key, and its fields that affect other records. A malformed one has no ``priority``."""
+
+    value: bytes
+    priority: int | None = None
+    has_weight: bool = False
+    group: str = ""
+
+
+class _Service:
+    """The keys below the name of one service, or the key of that name."""
+
+    __slots__ = ("context", "counts", "keys")
+
+    def __init__(self) -> None:
+        self.keys: dict[str, _Stored] = {}
+        self.counts: Counter[tuple[int, bool, str]] = Counter()
+        self.context = _Context()
+
+    def store(self, path: str, new: _Stored | None) -> None:
+        """Store or delete a key."""
+        for stored, step in ((self.keys.pop(path, None), -1), (new, 1)):
+            if stored is not None and stored.priority is not None:
+                self.counts[kind := (stored.priority, stored.has_weight, stored.group)] += step
+                if not self.counts[kind]:
+                    del self.counts[kind]
+        if new is not None:
+            self.keys[path] = new
+
+    def update_context(self) -> bool:
+        """Derive the context from the keys, and return whether it has changed."""
+        group = self._answering_group() if len({name for _, _, name in self.counts if name}) > 1 else ""
+        shown = [kind for kind in self.counts if not group or kind[2] in ("", group)]
+        lowest = min((priority for priority, _, _ in shown), default=0)
+        weight = WEIGHT_DEFAULT if any(has_weight for _, has_weight, _ in shown) else 1
+        previous, self.context = self.context, _Context(lowest, weight, group)
+        return self.context != previous
+
+    def _answering_group(self) -> str:
+        """Return the group of the key with the fewest labels, unless a key with as many has another group.
+
+        CoreDNS reads the keys in order, and looks no further than the first shorter key that has no group.
+        """
+        depth, groups = math.inf, set[str]()
+        for path, stored in sorted(self.keys.items()):
+            if stored.priority is None:
+                continue
+            if (labels := path.count("/")) < depth:
+                if groups and not stored.group:
+                    break
+                depth, groups = labels, {stored.group}
+            elif labels == depth and stored.group:
+                groups.add(stored.group)
+        return groups.pop() if len(groups) == 1 else ""
+
+
+def _stored(value: bytes, entry: Entry) -> _Stored:
+    if isinstance(entry, Malformed):
+        return _Stored(value)
+    return _Stored(value, entry.body["priority"], "weight" in entry.body, entry.body["meta"].get("group", ""))
+
+
+def _in_context(entry: Entry, context: _Context) -> Entry:
+    if isinstance(entry, Malformed):
+        return entry
+    if context.group and (group := entry.body["meta"].get("group", context.group)) != context.group:
+        reason = f"CoreDNS answers for this service with the group {context.group}, not {group}"
+        return Malformed(entry.path, f"{reason}; if clients need the record, move it to a service of its own")
+    body = {"weight": context.weight, **entry.body, "priority": entry.body["priority"] - context.priority}
+    return msgspec.structs.replace(entry, body=body)
+
+
 class Keyspace:
     """The keys below the root. As in CoreDNS, a record at a service's own name counts only while no key is below it."""
 
     def __init__(self, layout: Layout) -> None:
         self._layout = layout
-        self._paths: set[str] = set()
-        self._own: dict[Key, Entry] = {}
-        self._below: Counter[Key] = Counter()
+        self._services: dict[tuple[Key, bool], _Service] = {}  # with whether the keys are below its name
+        self._size = 0
 
     def __len__(self) -> int:
-        return len(self._paths)
+        return self._size
 
     def apply(self, changes: Iterable[Change]) -> tuple[list[Entry], list[str]]:
         """Apply changes in order. Return the entries to store and the paths to delete, which do not overlap."""
-        result: dict[str, Entry | None] = {}
+        changed: dict[Key, dict[str, Entry | None]] = {}
         for raw_key, value in changes:
             path = path_of(raw_key)
             key, labels = self._layout.split(path)
-            result[path] = entry = None if value is None else convert(self._layout, path, value)
-            added = (entry is not None) - (path in self._paths)
-            (self._paths.discard if entry is None else self._paths.add)(path)
-            if labels:
-                self._below[key] += added
-                if not self._below[key]:
-                    del self._below[key]
-            elif entry is None:
-                self._own.pop(key, None)
-            elif key[1]:
-                self._own[key] = entry
-            if (own := self._own.get(key)) is not None:
-                result[own.path] = None if key in self._below else own
+            changed.setdefault(key, {})[path] = entry = None if value is None else convert(self._layout, path, value)
+            name = key, bool(labels or not key[1])
+            service = self._services.get(name) or self._services.setdefault(name, _Service())
+            self._size += (value is not None) - (path in service.keys)
+            service.store(path, None if value is None or entry is None else _stored(value, entry))
+            if not service.keys:
+                del self._services[name]
+        result = {path: entry for key, entries in changed.items() for path, entry in self._resolve(key, entries)}
         entries = [entry for entry in result.values() if entry is not None]
         return entries, [path for path, entry in result.items() if entry is None]
+
+    def _resolve(self, key: Key, changed: dict[str, Entry | None]) -> Iterator[tuple[str, Entry | None]]:
+        """Yield the changed entries of a service, and the others that they affect."""
+        own, below = self._services.get((key, False)), self._services.get((key, True))
+        if own and below:
+            changed.update(dict.fromkeys(own.keys))
+        context = _Context()
+        if service := below or own:
+            if service.update_context() or service is own:
+                for path in service.keys.keys() - changed.keys():
+                    changed[path] = convert(self._layout, path, service.keys[path].value)
+            context = service.context
+        return ((path, entry and _in_context(entry, context)) for path, entry in changed.items())

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 import subprocess
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
+from harness.cluster.dns_query import query_dns
 from harness.cluster.nodes import HOST, free_port, request
-from harness.cluster.requirements import require_tool
+from harness.cluster.requirements import require_client, require_tool
 from harness.waiting import eventually
 
 _OPERATIONS_MAX: Final = 128  # in one transaction
@@ -98,3 +100,17 @@ class Etcd:
         command = [require_tool("etcdctl", "etcd-client"), "--dial-timeout=30s", *arguments]
         result = subprocess.run(command, capture_output=True, text=True, timeout=60, env={}, check=False)  # noqa: S603
         assert result.returncode == 0, result.stderr
+
+
+@contextlib.contextmanager
+def running_coredns(etcd: Etcd, folder: Path, zone: str = "corp.test") -> Iterator[tuple[str, int]]:
+    """Run a CoreDNS that serves a zone from etcd, and yield its address."""
+    address = HOST, free_port()
+    (folder / "Corefile").write_text(f"{zone}:{address[1]} {{\nbind {HOST}\netcd {{\nendpoint {etcd.url}\n}}\n}}\n")
+    command = [require_client("coredns"), "-quiet", "-conf", str(folder / "Corefile")]
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL, env={}) as process:  # noqa: S603
+        try:
+            eventually(lambda: query_dns(address, f"{zone}.", "SOA", timeout_s=1).answers, 60, "CoreDNS")
+            yield address
+        finally:
+            process.kill()

@@ -49,10 +49,39 @@ def test_fields_are_converted():
     assert (body["priority"], body["weight"], body["dns_ttl"], body["meta"]) == (1, 2, 7, {"text": "é"})
 
 
-def test_absent_fields_get_the_defaults_of_coredns():
-    body = entry("web", port=0, priority=None, ttl=0, text="x" * 2000).body
-    assert (body["ports"], body["priority"], body["weight"], body["meta"]) == ([], 10, 100, {})
-    assert "dns_ttl" not in body
+def resolved(records):
+    """Return the priority and weight of each key below ``web``, or why it is skipped."""
+    changes = [(f"/r/web/{key}".encode(), json.dumps({"host": "::1", **v}).encode()) for key, v in records.items()]
+    entries, _ = Keyspace(FLAT).apply(changes)
+    return [e.reason if isinstance(e, Malformed) else (e.body["priority"], e.body["weight"]) for e in entries]
+
+
+def test_empty_fields_count_as_absent():
+    body = entry("web", port=0, priority=None, weight=0, ttl=0, text="x" * 2000).body
+    assert (body["ports"], body["priority"], body["meta"]) == ([], 10, {})
+    assert not {"dns_ttl", "weight"} & body.keys()
+
+
+@pytest.mark.parametrize(
+    ("a", "b", "expected"),
+    [
+        ({}, {}, [(0, 1), (0, 1)]),
+        ({"priority": 5}, {"priority": 5}, [(0, 1), (0, 1)]),
+        ({}, {"priority": 20}, [(0, 1), (10, 1)]),
+        ({}, {"priority": 1}, [(9, 1), (0, 1)]),
+        ({}, {"weight": 10}, [(0, 100), (0, 10)]),
+    ],
+)
+def test_shares_are_those_of_coredns_with_the_defaults_of_a_registration(a, b, expected):
+    assert resolved({"a": a, "b": b}) == expected
+
+
+def test_record_of_another_group_is_skipped_and_has_no_effect():
+    records = {"a": {"group": "live"}, "old/b": {"group": "retired", "priority": 1, "weight": 5}, "old/c": {}}
+    a, b, c = resolved(records)
+    assert (a, c) == ((0, 1), (0, 1))
+    assert "with the group live, not retired" in b
+    assert resolved({"a": {"group": "live"}, "b": {"group": "retired"}}) == [(0, 1), (0, 1)]
 
 
 @pytest.mark.parametrize(
@@ -102,3 +131,17 @@ def test_changes_give_the_keys_that_are_not_hidden(seed):
         shown = (shown | {entry.path for entry in entries}) - set(deleted)
         hidden = {name for name in ("/r/web", "/r/db") if any(key.startswith(f"{name}/") for key in stored)}
         assert (shown, len(keyspace)) == (stored - hidden, len(stored))
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_changes_give_the_same_entries_as_a_listing(seed):
+    rng, keyspace, stored, shown = random.Random(seed), Keyspace(FLAT), {}, {}
+    keys = [b"/r/web", b"/r/web/a", b"/r/web/b", b"/r/web/a/b", b"/r/web/c/d"]
+    fields = ({}, {"priority": 5}, {"weight": 2}, {"group": "x"}, {"group": "y", "priority": 1}, {"port": "bad"})
+    values = [None, None, None, *(json.dumps({"host": "::1", **item}).encode() for item in fields)]
+    for _ in range(100):
+        changes = [(rng.choice(keys), rng.choice(values)) for _ in range(2)]
+        stored.update(changes)
+        entries, deleted = keyspace.apply(changes)
+        shown = {path: item for path, item in shown.items() if path not in deleted} | {e.path: e for e in entries}
+        assert shown == {item.path: item for item in Keyspace(FLAT).apply(stored.items())[0]}
