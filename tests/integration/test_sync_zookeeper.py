@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from kazoo.client import KazooClient
 from kazoo.security import OPEN_ACL_UNSAFE, make_digest_acl
+from msgspec.structs import replace
 
 from discovery.sync.engine.adapter import Malformed
 from discovery.sync.zookeeper import session, tree
@@ -110,7 +111,7 @@ def test_many_children_over_tls(server: ZooKeeper, zk: KazooClient, tmp_path: Pa
         sink.wait_for_failure("certificate verify failed")
 
 
-def test_missing_path_is_empty_only_if_it_was_seen_deleted(server: ZooKeeper, zk: KazooClient) -> None:
+def test_missing_path_is_empty_only_if_this_ensemble_had_it(server: ZooKeeper, zk: KazooClient) -> None:
     source = new_adapter(server, "/late")
     with following(source) as sink:
         sink.wait_for_failure("/late does not exist")
@@ -126,8 +127,19 @@ def test_missing_path_is_empty_only_if_it_was_seen_deleted(server: ZooKeeper, zk
         sink.wait_for(B)
     zk.delete("/late", recursive=True)
     with following(source) as sink:
-        sink.wait_for_failure("/late does not exist")
-    assert sink.listings == 0
+        sink.wait_for()
+    stored = source.identity()
+
+    def restarted(path: str, **changes: object) -> ZooKeeperAdapter:
+        return ZooKeeperAdapter(Ensemble([server.address]), "default", [path], (), lambda: replace(stored, **changes))
+
+    with following(restarted("/late")) as sink:
+        sink.wait_for()
+    longer_history = restarted("/late", ids=(f"{2**40}:/late",))
+    for other in (restarted("/typo"), restarted("/late", addresses=("other:2181",)), longer_history):
+        with following(other) as sink:
+            sink.wait_for_failure("does not exist")
+        assert sink.listings == 0
 
 
 def test_wrong_login_is_not_an_empty_source(server: ZooKeeper, zk: KazooClient) -> None:

@@ -22,6 +22,7 @@ from discovery.cli.sync.common import (
 )
 from discovery.cli.sync.login import LOGIN_SECTION, login_options, login_source
 from discovery.core import inputs, validation
+from discovery.sync.engine.model import Owner, SourceIdentity
 
 PORT: Final = 2181
 
@@ -109,8 +110,14 @@ def zookeeper(
     if importlib.util.find_spec("kazoo") is None:
         install = f"{sys.executable} -m pip install 'kazoo>=2.11'"
         raise click.ClickException(f"this command needs the Python package kazoo; install it with: {install}")
+    from discovery.sync.engine.registry import Registry
+    from discovery.sync.engine.source_claim import read_identity
     from discovery.sync.zookeeper.adapter import ZooKeeperAdapter
     from discovery.sync.zookeeper.session import Ensemble
 
+    def stored() -> SourceIdentity | None:
+        with common.connect() as client:
+            return read_identity(Registry(client, Owner(name, kind="zookeeper")))
+
     ensemble = Ensemble(hosts, login, source.tls_context if source_tls or source.ca or source.cert else None)
-    run("zookeeper", name, ZooKeeperAdapter(ensemble, namespace, roots, excluded), common)
+    run("zookeeper", name, ZooKeeperAdapter(ensemble, namespace, roots, excluded, stored), common)

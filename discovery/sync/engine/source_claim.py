@@ -14,9 +14,9 @@ import msgspec
 
 from discovery.core import sync_keys
 from discovery.sync.engine.leases import ANNOUNCE_RETRY_S, Leases
-from discovery.sync.engine.model import SourceIdentity, printable
+from discovery.sync.engine.model import SourceIdentity, SourceUnavailable, printable
 from discovery.sync.engine.observer import Observer
-from discovery.sync.engine.registry import PermanentError, Registry
+from discovery.sync.engine.registry import PermanentError, Registry, TemporaryError
 
 logger: Final = logging.getLogger(__name__)
 
@@ -43,6 +43,18 @@ def merge(stored: SourceIdentity, own: SourceIdentity) -> SourceIdentity:
         return tuple(dict.fromkeys((*old, *new)))[-REMEMBERED_MAX:]
 
     return SourceIdentity(own.name or stored.name, union(stored.ids, own.ids), union(stored.addresses, own.addresses))
+
+
+def read_identity(registry: Registry) -> SourceIdentity | None:
+    """Return the stored identity of a sync's source, for an adapter that needs it to load. Raises SourceUnavailable."""
+    try:
+        path = f"kv/{registry.owner.prefix}{sync_keys.SOURCE}?consistency=strong"
+        response = registry.request("GET", path, allow=(404,))
+        return msgspec.json.decode(response.body, type=SourceIdentity) if response.ok else None
+    except (TemporaryError, PermanentError) as error:
+        raise SourceUnavailable(f"cannot read the identity of the source from the registry: {error}") from error
+    except (ValueError, msgspec.DecodeError):  # not written by a sync
+        return None
 
 
 class SourceClaim:

@@ -5,14 +5,15 @@ from __future__ import annotations
 import contextlib
 import logging
 import queue
+import re
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 from kazoo.client import KazooClient
 
 from discovery.sync.engine.adapter import Record, Sink, Unreadable
-from discovery.sync.engine.model import Coverage, Key, SourceUnavailable, printable
+from discovery.sync.engine.model import Coverage, Key, SourceIdentity, SourceUnavailable, printable
 from discovery.sync.zookeeper.session import Ensemble, catch_up, connected
 from discovery.sync.zookeeper.tree import Tree, permission_denied
 
@@ -27,14 +28,19 @@ class ZooKeeperAdapter:
     Args:
         roots: the paths to mirror, of which none is below another.
         excluded: paths to skip, with their descendants.
+        stored: returns the identity that earlier processes of this sync have stored. It may raise SourceUnavailable.
     """
 
-    def __init__(self, ensemble: Ensemble, namespace: str, roots: Sequence[str], excluded: Sequence[str] = ()) -> None:
+    def __init__(
+        self, ensemble: Ensemble, namespace: str, roots: Sequence[str], excluded: Sequence[str] = (),
+        stored: Callable[[], SourceIdentity | None] = lambda: None,
+    ) -> None:  # fmt: skip
         self._ensemble = ensemble
         self._namespace = namespace
         self._roots = roots
         self._excluded = {*excluded, "/zookeeper"}
-        self._empty_roots: set[str] = set()  # as of the end of the previous session
+        self._stored = stored
+        self._created: dict[str, int] = {}  # the transaction that last created each root
         self._has_listed = False
         self._unreadable: Unreadable = lambda key, id: ""
         self._session: tuple[queue.SimpleQueue[Any], Sink] | None = None
@@ -47,8 +53,10 @@ class ZooKeeperAdapter:
         """Return one scope, so that all paths share a session."""
         return ("zookeeper",)
 
-    def identity(self) -> None:
-        """Return nothing, because ZooKeeper gives its clients no ID of the ensemble."""
+    def identity(self) -> SourceIdentity | None:
+        """Return the roots with the transactions that created them, because an ensemble has no ID."""
+        ids = [f"{created}:{root}" for root, created in self._created.items()]
+        return SourceIdentity.of("", ids, (f"//{host}" for host in self._ensemble.hosts)) if ids else None
 
     def follow(self, scope: str, sink: Sink, stopped: threading.Event) -> None:
         """Read all paths, and then each znode that changes, until the connection ends."""
@@ -57,12 +65,11 @@ class ZooKeeperAdapter:
             tree = Tree(client, self._namespace, self._roots, self._excluded, changed)
             catch_up(client)
             entries = [entry for entry in tree.refresh(self._roots).values() if entry is not None]
-            # ZooKeeper removes Curator's base path once it is empty. Any other missing path may be a mistake.
-            if missing := sorted(tree.missing - self._empty_roots):
-                raise SourceUnavailable(f"{printable(missing[0])} does not exist; check --path, or create the znode")
+            deleted = self._deleted_roots(tree)
             # ZooKeeper accepts any password, so a wrong one shows only in this way.
             if tree.unreadable.paths and not (self._has_listed or any(isinstance(item, Record) for item in entries)):
                 raise permission_denied(min(tree.unreadable.paths))
+            self._created = deleted | tree.created
             self._session, self._has_listed = (changed, sink), True
             try:
                 with self._protecting(tree, sink):
@@ -75,7 +82,19 @@ class ZooKeeperAdapter:
                     self._report_changes(client, tree, changed, sink)
             finally:
                 self._session = None
-                self._empty_roots = tree.empty_roots()
+
+    def _deleted_roots(self, tree: Tree) -> dict[str, int]:
+        """Return the transaction that created each missing root. Raises SourceUnavailable unless all were deleted.
+
+        ZooKeeper removes Curator's base path once it is empty. A path that this sync has never read may be a mistake.
+        """
+        known = self._created
+        if tree.missing - known.keys():
+            known = _created_roots(self._stored(), self._ensemble.hosts) | known
+        for root in sorted(tree.missing):
+            if root not in known or not tree.was_deleted(root, known[root]):
+                raise SourceUnavailable(f"{printable(root)} does not exist; check --path, or create the znode")
+        return {root: known[root] for root in tree.missing}
 
     def read(self, key: Key, timeout_s: float) -> Sequence[Record]:
         """Wait until the cache has every change that the leader has committed, and return the service's records."""
@@ -98,6 +117,7 @@ class ZooKeeperAdapter:
             for item in _drain(changed):
                 (items.append if isinstance(item, str) else changed.put)(item)  # a later reader needs a later sync
         if entries := tree.refresh(item for item in items if isinstance(item, str)):
+            self._created = self._created | tree.created  # other threads read it
             deleted = [path for path, entry in entries.items() if entry is None]
             with self._protecting(tree, sink):
                 sink.update([entry for entry in entries.values() if entry is not None], deleted)
@@ -114,6 +134,13 @@ class ZooKeeperAdapter:
         if before is not after:
             self._unreadable = after
             sink.protect(after)
+
+
+def _created_roots(stored: SourceIdentity | None, hosts: Sequence[str]) -> dict[str, int]:
+    """Reverse :meth:`ZooKeeperAdapter.identity`, if the stored identity has one of these servers."""
+    if stored is None or not {host.lower() for host in hosts} & set(stored.addresses):
+        return {}
+    return {match[2]: int(match[1]) for id in stored.ids if (match := re.fullmatch(r"([0-9]{1,20}):(.+)", id))}
 
 
 def _drain(changed: queue.SimpleQueue[Any]) -> list[Any]:

@@ -34,6 +34,7 @@ class Tree:
 
     Attributes:
         missing: the roots that do not exist.
+        created: the ID of the transaction that created each root, also if it has been deleted since.
         unreadable: the znodes that the session may not read, as of the last refresh. A change replaces the object.
     """
 
@@ -56,6 +57,7 @@ class Tree:
         self._unscanned: list[str] = []
         self._recheck_at, self._scan_at = time.monotonic() + RECHECK_S, time.monotonic() + SCAN_S
         self.missing: set[str] = set()
+        self.created: dict[str, int] = {}
         self.unreadable = UnreadableZnodes(roots, (), self._parents)
 
     def refresh(self, paths: Iterable[str]) -> dict[str, Entry | None]:
@@ -93,16 +95,20 @@ class Tree:
             self._changed.put(path)
         del self._unscanned[-_RECHECKED_MAX:]
 
-    def empty_roots(self) -> set[str]:
-        """Return the roots that have no known descendant."""
-        below = self._watched.difference(self._roots)
-        return {root for root in self._roots if not any(convert.is_below(path, root) for path in below)}
+    def was_deleted(self, root: str, created: int) -> bool:
+        """Return whether a missing root can have been created by this transaction, and then deleted.
+
+        The deletion has changed the children of the nearest ancestor that exists. A new ensemble has no such change.
+        """
+        stats = (self._client.exists_async(path).get(timeout=RESPONSE_S_MAX) for path in (*_ancestors(root), "/"))
+        return bool(next(filter(None, stats)).pzxid > created)
 
     def _read(self, paths: Sequence[str], entries: dict[str, Entry | None]) -> list[str]:
         """Read znodes into ``entries``, and return the paths that must be read next."""
         requests = {path: self._client.get_async(path, self._on_event) for path in paths}
         nodes = {path: self._result(path, request) for path, request in requests.items()}
         entries.update(dict.fromkeys(paths))
+        self.created.update({root: node[1].czxid for root in self._roots if (node := nodes.get(root))})
         # Forget deleted znodes before any parent is listed, so that a successor with the same name counts as new.
         deleted = [path for path, node in nodes.items() if node is None and path not in self._denied]
         following = [again for path in deleted for again in self._forget(path)]

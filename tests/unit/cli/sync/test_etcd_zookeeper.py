@@ -79,7 +79,7 @@ def test_password_file_is_read_at_each_login(invoke, tmp_path):
 
 
 def test_zookeeper_takes_a_connection_string(invoke):
-    _, (ensemble, *selection) = invoke("zookeeper --source a,[::1]:2182/prod/ --path s/ --path /t --exclude /s/x")
+    _, (ensemble, *selection, _) = invoke("zookeeper --source a,[::1]:2182/prod/ --path s/ --path /t --exclude /s/x")
     assert (ensemble.hosts, ensemble.tls) == (["a:2181", "[::1]:2182"], None)
     assert selection == ["default", ["/prod/s", "/prod/t"], ["/prod/s/x"]]
 
