@@ -125,9 +125,13 @@ class Selector:
         return self._health[record.spec.status] == "HEALTHY"
 
     def rank(self, record: InstanceRecord) -> Rank:
-        """Rank by health, priority and weight. Then prefer more addresses, which keeps a dual-stack server together."""
+        """Rank by health, priority and weight. Then prefer more addresses, which keeps a dual-stack server together.
+
+        Among equally healthy instances a mirrored one is first: it keeps its share until its sync removes it.
+        """
         spec = record.spec
-        return _HEALTH_RANKS[self._health[spec.status]], spec.priority, -spec.weight, -len(spec.addresses)
+        health = _HEALTH_RANKS[self._health[spec.status]]
+        return health, spec.mirror is None, spec.priority, -spec.weight, -len(spec.addresses)
 
     def sockets(self, record: InstanceRecord) -> tuple[str, ...]:
         """Return a key for each address and port that :meth:`claim` claims."""

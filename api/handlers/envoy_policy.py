@@ -108,6 +108,7 @@ class PolicyLayout:
         self._cells: Final[dict[Kind, _Cell]] = {}
         self._candidates: Final[Counter[Profile]] = Counter()
         self._claims: dict[str, set[Role]] = {}  # the roles at each socket, during an update that has shared ones
+        self._mirrored: dict[str, set[Role]] = {}  # those of mirrored instances, which override the others
         self._key_count = 0
 
     @property
@@ -123,8 +124,9 @@ class PolicyLayout:
     def claim(self, record: InstanceRecord) -> None:
         """Note the role of an instance, for whichever instance represents its addresses."""
         if (role := self._role(record)) is not None:
+            claims = self._claims if record.spec.mirror is None else self._mirrored
             for socket in self._selector.sockets(record):
-                self._claims.setdefault(socket, set()).add(role)
+                claims.setdefault(socket, set()).add(role)
 
     def _role(self, record: InstanceRecord) -> Role | None:
         if not self._selector.is_published(record):
@@ -137,6 +139,8 @@ class PolicyLayout:
     ) -> Member:
         """Add the endpoints of an instance after all claims, or the virtual IPs if there is no record."""
         role = _VIRTUAL if record is None else self._role(record) if sockets else None
+        if record is not None and record.spec.mirror is None and all(map(self._mirrored.__contains__, sockets)):
+            role = None
         profile = None if role is None else role.profile
         kinds: tuple[Kind, ...] = ()
         keys: tuple[str, ...] = ()
@@ -161,9 +165,10 @@ class PolicyLayout:
 
     def _roles(self, own: Role | None, addresses: Iterable[str], port: int) -> tuple[Role, ...]:
         """Return the roles of all instances that have one of these addresses."""
-        if not self._claims:
+        if not (self._claims or self._mirrored):
             return () if own is None else (own,)
-        return tuple(sorted({role for host in addresses for role in self._claims.get(socket_key(host, port), ())}))
+        keys = (socket_key(host, port) for host in addresses)
+        return tuple(sorted({role for key in keys for role in self._mirrored.get(key) or self._claims.get(key, ())}))
 
     def remove(self, id: str, member: Member) -> None:
         """Undo :meth:`add`."""
@@ -185,7 +190,7 @@ class PolicyLayout:
 
     async def encode(self) -> tuple[Chunks, list[int]]:
         """Return the encoded groups and their digests."""
-        self._claims = {}
+        self._claims, self._mirrored = {}, {}
         is_small = len(self._cells) + len(self._candidates) <= INLINE_KINDS_MAX
         levels, idle = self._plan() if is_small else await asyncio.to_thread(self._plan)
         groups: Chunks = []

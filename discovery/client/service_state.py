@@ -183,7 +183,7 @@ class ServiceState:
 
     def _evaluate(self, tags: frozenset[str], meta: Mapping[str, str] | None) -> _Result:
         def matching(site: str) -> list[Instance]:
-            return select(self.candidates(site), None, tags, meta)
+            return _without_successors(select(self.candidates(site), None, tags, meta))
 
         candidates, site, stale = matching(""), "", False
         steps: tuple[Step, ...] = ()
@@ -204,6 +204,18 @@ class ServiceState:
             [instance for instance, _ in odds],
             list(itertools.accumulate([probability for _, probability in odds])),
         )
+
+
+def _without_successors(instances: list[Instance]) -> list[Instance]:
+    """Omit each registration whose server is still listed as a mirrored instance, so that it keeps one share."""
+    mirrored = {socket for instance in instances if instance.mirror for socket in _sockets(instance)}
+    if not mirrored:
+        return instances
+    return [instance for instance in instances if instance.mirror or mirrored.isdisjoint(_sockets(instance))]
+
+
+def _sockets(instance: Instance) -> Iterable[tuple[str, int | None]]:
+    return itertools.product(instance.addresses, {instance.port, *instance.ports.values()})
 
 
 def _divide(share: float, instances: Sequence[Instance]) -> list[tuple[Instance, float]]:

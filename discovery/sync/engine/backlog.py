@@ -176,13 +176,21 @@ class Backlog:
 
     def _wanted(self, key: Key, service: ServiceCopy, id: str) -> bytes | None:
         body = self._source.body(key, id)
-        return None if body is None or self._is_replaced(service, id, body) else body
+        outcome = takeover.Outcome(False) if body is None else self._takeover(service, id, body)
+        if outcome.warning != service.warnings.pop(id, "") and outcome.warning:
+            logger.warning("%s/%s/%s %s", *key, id, printable(outcome.warning))
+        if outcome.warning:
+            service.warnings[id] = outcome.warning
+        return None if outcome.is_replaced else body
 
     def _is_replaced(self, service: ServiceCopy, id: str, body: bytes) -> bool:
         """Return whether a mirrored instance must give way to one that the sync does not own."""
-        if id in service.foreign:
-            return True
-        return bool(service.marks) and any(mark in service.marks for mark in takeover.mirrored_marks(id, unpack(body)))
+        return self._takeover(service, id, body).is_replaced
+
+    def _takeover(self, service: ServiceCopy, id: str, body: bytes) -> takeover.Outcome:
+        if id in service.foreign or not service.marks:
+            return takeover.Outcome(id in service.foreign)
+        return takeover.decide(id, unpack(body), service.marks)
 
     def _settle(self, key: Key, service: ServiceCopy, id: str, body: bytes | None) -> bool:
         """Return whether an instance needs no write. If it matches the cache, the cache may overwrite it later."""

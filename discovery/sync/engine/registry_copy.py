@@ -7,7 +7,6 @@ its service is next reconciled. The copy may lag by one poll, which is safe beca
 from __future__ import annotations
 
 import sys
-from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
@@ -33,7 +32,7 @@ class Foreign(msgspec.Struct, frozen=True, gc=False):
 
     revision: int
     sync: str
-    marks: tuple[takeover.Mark, ...]
+    native: takeover.Native | None
 
 
 class ServiceCopy:
@@ -42,17 +41,19 @@ class ServiceCopy:
     Attributes:
         loaded: false if the whole service must be read.
         outdated: the IDs that must be read.
-        marks: the number of native instances that have each mark.
+        marks: the native instances that have each mark.
+        warnings: the last warning about the takeover of each mirrored instance.
         changed_ids, changed_marks: what other writers have changed. The reader clears them.
     """
 
-    __slots__ = ("changed_ids", "changed_marks", "foreign", "loaded", "marks", "outdated", "own")
+    __slots__ = ("changed_ids", "changed_marks", "foreign", "loaded", "marks", "outdated", "own", "warnings")
 
     def __init__(self) -> None:
         self.loaded = True
         self.own: dict[str, Own] = {}
         self.foreign: dict[str, Foreign] = {}
-        self.marks: Counter[takeover.Mark] = Counter()
+        self.marks: dict[takeover.Mark, set[takeover.Native]] = {}
+        self.warnings: dict[str, str] = {}
         self.outdated: set[str] = set()
         self.changed_ids: set[str] = set()
         self.changed_marks: set[takeover.Mark] = set()
@@ -62,13 +63,14 @@ class ServiceCopy:
         self.outdated.discard(id)
         self.changed_ids.add(id)
         self.own.pop(id, None)
-        before = set(previous.marks if (previous := self.foreign.pop(id, None)) else ())
-        after = set(instance.marks if isinstance(instance, Foreign) else ())
-        for mark in before ^ after:
-            self.changed_marks.add(mark)
-            self.marks[mark] += 1 if mark in after else -1
-            if not self.marks[mark]:
-                del self.marks[mark]
+        before = previous.native if (previous := self.foreign.pop(id, None)) else None
+        after = instance.native if isinstance(instance, Foreign) else None
+        for native in filter(None, {before} ^ {after}):
+            self.changed_marks.update(native.marks)
+            for mark in native.marks:
+                self.marks.setdefault(mark, set()).symmetric_difference_update([native])
+                if not self.marks[mark]:
+                    del self.marks[mark]
         if isinstance(instance, Own):
             self.own[id] = instance
         elif instance is not None:
@@ -141,4 +143,4 @@ class RegistryCopy:
             lease = sys.intern(view["lease"]["id"]) if view["lease"] else ""
             return Own(view["revision"], lease, pack(mirrored_body(view)))
         sync = takeover.owning_sync(view)
-        return Foreign(view["revision"], sync, () if sync else takeover.native_marks(view))
+        return Foreign(view["revision"], sync, None if sync else takeover.native(view))

@@ -1,13 +1,16 @@
 """Decide whether an instance that no sync owns replaces a mirrored one. No I/O.
 
-Each instance has *marks*, and a mirrored instance is left out while it shares one with a native instance. A mark is an
-address with a port, or a Consul node with a service ID. Its first part is text that occurs in the lower-case JSON of
-every instance with that mark, so the affected records can be found without decoding all.
+Each instance has *marks*, and two instances that share one are the same server. A mark is an address with a port, or a
+Consul node with a service ID. Its first part is text that occurs in the lower-case JSON of every instance with that
+mark, so the affected records can be found without decoding all.
+
+A ready instance with the same address and port replaces a mirrored one only if it has all of its *traits*: the
+properties that give it DNS names and its share of the traffic.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import msgspec
@@ -26,17 +29,78 @@ def owning_sync(view: Mapping[str, Any]) -> str:
     return f"kubernetes/{cluster}" if cluster and view["id"].startswith(f"{cluster}:") else ""
 
 
-def native_marks(view: Mapping[str, Any]) -> tuple[Mark, ...]:
-    """Return the marks of a native instance. Until it passes its first check, it has none for its addresses."""
-    endpoints = [] if view["status"] == "not_ready" else _endpoints(view)
-    return (*endpoints, *([(_text(view["node"]), view["id"])] if view.get("node") else []))
+class Native(msgspec.Struct, frozen=True, gc=False):
+    """An instance that no sync owns. ``traits`` is ``None`` if it is out of service, so that its mirror must be too."""
+
+    id: str
+    marks: tuple[Mark, ...]
+    traits: tuple[str, ...] | None
 
 
-def mirrored_marks(id: str, body: Mapping[str, Any]) -> list[Mark]:
-    """Return the marks of a mirrored instance."""
+class Outcome(msgspec.Struct, frozen=True):
+    """Whether a mirrored instance is replaced, and what an operator should change, if anything."""
+
+    is_replaced: bool
+    warning: str = ""
+
+
+def native(view: Mapping[str, Any]) -> Native:
+    """Convert a native instance from the API. Until it passes its first check, it has no marks for its addresses."""
+    # A check result changes the revision only together with the status.
+    is_starting = view["status"] == "not_ready" and view["revision"] == view["created_revision"]
+    portless = [(_text(address), 0) for address in view["addresses"]]
+    endpoints = [] if is_starting else [*_endpoints(view), *portless]
+    marks = dict.fromkeys([*endpoints, *([(_text(view["node"]), view["id"])] if view.get("node") else [])])
+    if view["status"] != "ready":
+        return Native(view["id"], tuple(marks), None)
+    ports = [port for port in view["ports"] if port["name"]] or view["ports"]  # those in the service's SRV records
+    label = view["hostname"] or view["id"].lower()
+    traits = _traits({**view, "hostname": label, "ports": [*ports, *({"port": port["port"]} for port in ports)]})
+    return Native(view["id"], tuple(marks), tuple(traits))
+
+
+def decide(id: str, body: Mapping[str, Any], natives: Mapping[Mark, Iterable[Native]]) -> Outcome:
+    """Return what becomes of a mirrored instance, given the native instances of its service by their marks."""
+    found = [(mark, other) for mark in _mirrored_marks(id, body) for other in natives.get(mark, ())]
+    ready = [(other.id, other.traits) for _, other in found if other.traits is not None]
+    if not ready or any(isinstance(mark[1], str) for mark, _ in found):
+        return Outcome(bool(found))
+    needed = _traits(body)
+    lacking = [([trait for trait in needed if trait not in traits], other) for other, traits in ready]
+    missing, other = min(lacking, key=lambda item: (len(item[0]), item[1]))
+    if not missing:
+        return Outcome(True)
+    remedy = f"register {other} with {', '.join(missing)}"
+    name = body.get("hostname", "")
+    # A name that repeats the ID is often random, and then no registration can know it.
+    if missing == [f"hostname {name}"] and id.lower().replace(".", "-").startswith(name):
+        return Outcome(True, f"is replaced by {other}, which ends its own DNS name; to keep that, {remedy}")
+    return Outcome(False, f"stays mirrored beside {other}; {remedy}")
+
+
+def _mirrored_marks(id: str, body: Mapping[str, Any]) -> list[Mark]:
     mirror = body["mirror"]
     node = [(_text(mirror["node"]), consul_names.plain_id(mirror.get("id") or id))] if mirror.get("node") else []
     return [*_endpoints(body), *node]
+
+
+def _traits(instance: Mapping[str, Any]) -> list[str]:
+    """Return the traits of an instance, in the words of a remedy."""
+    return [
+        *(f"address {address}" for address in instance["addresses"]),
+        *map(_port, instance.get("ports", ())),
+        *(f"tag {tag}" for tag in instance.get("tags", ())),
+        *([f"hostname {instance['hostname']}"] if instance.get("hostname") else []),
+        f"priority {instance.get('priority', 0)}",
+        f"weight {instance.get('weight', 1)}",
+    ]
+
+
+def _port(port: Mapping[str, Any]) -> str:
+    """Describe a port. The protocol of one without a name is in no DNS name."""
+    if not port.get("name"):
+        return f"port {port['port']}"
+    return f"port {port['name']}={port['port']}/{port['protocol']}".removesuffix("/tcp")
 
 
 def _endpoints(instance: Mapping[str, Any]) -> list[Mark]:

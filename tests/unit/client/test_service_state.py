@@ -10,7 +10,7 @@ import pytest
 
 from discovery import model
 from discovery.api.schema import views
-from discovery.client import Instance, NoInstances, service_state
+from discovery.client import Instance, Mirror, NoInstances, service_state
 from discovery.client.service_state import ServiceState, Settings
 from discovery.core import selection
 from discovery.core.selection import Position
@@ -47,6 +47,12 @@ def test_pick_chooses_a_group_by_share_then_by_priority_and_weight() -> None:
     with pytest.raises(NoInstances):
         service.pick("v3", None, 0.5)
     assert picks(state(instances, split={"v1": 90, "v2": 10}, use_priority=True)) == {"a": 667, "b": 333}
+
+
+def test_server_that_is_mirrored_and_registered_keeps_the_mirrored_share() -> None:
+    mirrors = [instance(id, port=port, priority=10, mirror=Mirror("etcd/old")) for id, port in (("a", 80), ("b", 81))]
+    service = state([*mirrors, instance("own", "new", port=9100, ports={"metrics": 9100, "http": 80})])
+    assert (picks(service), picks(service, "new")) == ({"a": 500, "b": 500}, {"own": 1_000})
 
 
 def test_publish_not_ready_counts_only_under_a_policy() -> None:

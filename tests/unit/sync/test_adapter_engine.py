@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from discovery import command, limits, model
 from discovery.client.protocol import Response
@@ -359,6 +360,66 @@ def test_native_instance_replaces_the_mirrored_one_until_it_goes(
     world.deregister(native["id"])
     world.run(1)
     assert world.mirrored() == {"a": 1, "b": 2}
+
+
+def test_mirrored_instance_stays_away_while_its_successor_fails(world: World) -> None:
+    world.put(record("a"))
+    world.start()
+    for status, mirrored in (("not_ready", {"a": 1}), ("ready", {}), ("not_ready", {})):
+        world.register("own", 1, status=status)
+        world.run(1)
+        assert world.mirrored() == mirrored
+    world.replicas.clear()
+    world.start()
+    world.run(2)
+    assert world.mirrored() == {}
+
+
+@pytest.mark.parametrize(
+    ("mirrored", "kept", "remedy"),
+    [
+        ({"ports": {"service": 80}}, {"ports": (model.Port("service", 80),)}, "port service=80"),
+        (
+            {"ports": [{"port": 80}, {"port": 81}]},
+            {"ports": (model.Port(None, 80), model.Port("b", 81), model.Port("a", 80))},
+            "port 81",
+        ),
+        ({"addresses": ["10.0.0.1", "fd00::1"]}, {"addresses": ("10.0.0.1", "fd00::1")}, "address fd00::1"),
+        ({"tags": ["East"]}, {"tags": ("East", "v2")}, "tag East"),
+        ({"hostname": "shard-0"}, {"hostname": "shard-0"}, "hostname shard-0"),
+        ({"weight": 100}, {"weight": 100}, "weight 100"),
+        ({"priority": 10}, {"priority": 10}, "priority 10"),
+    ],
+)
+def test_mirrored_instance_stays_until_its_names_and_share_are_kept(
+    world: World, caplog: pytest.LogCaptureFixture, mirrored: dict[str, Any], kept: dict[str, Any], remedy: str
+) -> None:
+    world.put(
+        Record("web/a", ("default", "web"), "a", {"addresses": ["10.0.0.1"], "ports": [{"port": 80}], **mirrored})
+    )
+    world.start()
+    plain = model.Instance("default", "web", "own", ("10.0.0.1",), (model.Port(None, 80),))
+    for fields, stays in (({}, True), (kept, False), ({}, True), ({"status": "not_ready"}, False)):
+        world.registry.register(replace(plain, **fields))
+        world.run(1)
+        assert world.mirrored() == ({"a": 1} if stays else {})
+    assert caplog.text.count(f"default/web/a stays mirrored beside own; register own with {remedy}\n") == 2
+
+
+def test_name_that_repeats_the_id_ends_with_a_warning(world: World, caplog: pytest.LogCaptureFixture) -> None:
+    world.put(record("x1.east", hostname="x1-east"))
+    world.register("own", 1)
+    world.start()
+    world.run(2)
+    assert (world.mirrored(), caplog.text.count("register own with hostname x1-east")) == ({}, 1)
+
+
+def test_mirrored_instance_without_a_port_yields_to_any_port(world: World) -> None:
+    world.put(Record("web/a", ("default", "web"), "a", {"address": "10.0.0.1"}))
+    world.register("own", 1)
+    world.start()
+    world.run(2)
+    assert world.mirrored() == {}
 
 
 def test_takeover_works_after_a_start_during_an_outage(world: World) -> None:

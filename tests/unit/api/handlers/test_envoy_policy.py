@@ -15,7 +15,7 @@ from discovery.api.xds import messages
 from discovery.command import Deregister, SetService
 from discovery.core import selection
 from discovery.core.selection import Position, Profile
-from discovery.model import Instance, Policy, Port, Service
+from discovery.model import Instance, Mirror, Policy, Port, Service
 from harness.checkers import assignments
 
 HTTP = (Port("http", 80),)
@@ -124,6 +124,15 @@ async def test_weight_zero_gets_no_traffic_with_use_weight(web: Web, use_weight:
 async def test_instance_with_two_tags_gets_a_part_of_both_shares(web: Web) -> None:
     await web.set(CANARY, instance(1, "v1"), instance(2, "v1", "v2"), instance(3, "v2"))
     await web.expect({1: 0.45, 2: 0.5, 3: 0.05})
+
+
+@pytest.mark.parametrize("policy", [None, Policy(use_priority=True)])
+async def test_server_that_is_mirrored_and_registered_keeps_the_mirrored_share(web: Web, policy: Policy | None) -> None:
+    mirrors = [instance(number, priority=10, mirror=Mirror("etcd/old")) for number in (1, 2)]
+    await web.set(policy, *mirrors, instance(1, id="own", weight=5))
+    await web.expect({1: 0.5, 2: 0.5})
+    await web.registry.write(Deregister("default", "web", "i1"))
+    await web.expect({1: 1.0}, {2: 1.0})
 
 
 async def test_shared_address_serves_every_selected_instance_once(web: Web) -> None:
