@@ -177,10 +177,14 @@ class Backlog:
     def _wanted(self, key: Key, service: ServiceCopy, id: str) -> bytes | None:
         body = self._source.body(key, id)
         outcome = takeover.Outcome(False) if body is None else self._takeover(service, id, body)
-        if outcome.warning != service.warnings.pop(id, "") and outcome.warning:
-            logger.warning("%s/%s/%s %s", *key, id, printable(outcome.warning))
-        if outcome.warning:
-            service.warnings[id] = outcome.warning
+        if outcome != service.warnings.pop(id, None) and outcome.missing:
+            fields = *key, id, outcome.successor, printable(outcome.missing)
+            if outcome.is_replaced:
+                logger.warning("the DNS name of mirrored instance %s/%s/%s ends; to keep it, give %s the %s", *fields)
+            else:
+                logger.warning("keeping mirrored instance %s/%s/%s; to replace it, register %s with %s", *fields)
+        if outcome.missing:
+            service.warnings[id] = outcome
         return None if outcome.is_replaced else body
 
     def _is_replaced(self, service: ServiceCopy, id: str, body: bytes) -> bool:

@@ -42,7 +42,7 @@ class ServiceCopy:
         loaded: false if the whole service must be read.
         outdated: the IDs that must be read.
         marks: the native instances that have each mark.
-        warnings: the last warning about the takeover of each mirrored instance.
+        warnings: the incomplete takeovers that have been logged, by the ID of the mirrored instance.
         changed_ids, changed_marks: what other writers have changed. The reader clears them.
     """
 
@@ -53,7 +53,7 @@ class ServiceCopy:
         self.own: dict[str, Own] = {}
         self.foreign: dict[str, Foreign] = {}
         self.marks: dict[takeover.Mark, set[takeover.Native]] = {}
-        self.warnings: dict[str, str] = {}
+        self.warnings: dict[str, takeover.Outcome] = {}
         self.outdated: set[str] = set()
         self.changed_ids: set[str] = set()
         self.changed_marks: set[takeover.Mark] = set()

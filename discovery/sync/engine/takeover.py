@@ -38,10 +38,11 @@ class Native(msgspec.Struct, frozen=True, gc=False):
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """Whether a mirrored instance is replaced, and what an operator should change, if anything."""
+    """Whether a mirrored instance is replaced, and which of its traits the ready instance ``successor`` lacks."""
 
     is_replaced: bool
-    warning: str = ""
+    successor: str = ""
+    missing: str = ""
 
 
 def native(view: Mapping[str, Any]) -> Native:
@@ -68,14 +69,10 @@ def decide(id: str, body: Mapping[str, Any], natives: Mapping[Mark, Iterable[Nat
     needed = _traits(body)
     lacking = [([trait for trait in needed if trait not in traits], other) for other, traits in ready]
     missing, other = min(lacking, key=lambda item: (len(item[0]), item[1]))
-    if not missing:
-        return Outcome(True)
-    remedy = f"register {other} with {', '.join(missing)}"
-    name = body.get("hostname", "")
     # A name that repeats the ID is often random, and then no registration can know it.
-    if missing == [f"hostname {name}"] and id.lower().replace(".", "-").startswith(name):
-        return Outcome(True, f"is replaced by {other}, which ends its own DNS name; to keep that, {remedy}")
-    return Outcome(False, f"stays mirrored beside {other}; {remedy}")
+    name = body.get("hostname", "")
+    optional = [f"hostname {name}"] if id.lower().replace(".", "-").startswith(name) else []
+    return Outcome(missing in ([], optional), other, ", ".join(missing))
 
 
 def _mirrored_marks(id: str, body: Mapping[str, Any]) -> list[Mark]:

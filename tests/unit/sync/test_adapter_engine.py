@@ -403,7 +403,7 @@ def test_mirrored_instance_stays_until_its_names_and_share_are_kept(
         world.registry.register(replace(plain, **fields))
         world.run(1)
         assert world.mirrored() == ({"a": 1} if stays else {})
-    assert caplog.text.count(f"default/web/a stays mirrored beside own; register own with {remedy}\n") == 2
+    assert caplog.text.count(f"default/web/a; to replace it, register own with {remedy}\n") == 2
 
 
 def test_name_that_repeats_the_id_ends_with_a_warning(world: World, caplog: pytest.LogCaptureFixture) -> None:
@@ -411,7 +411,7 @@ def test_name_that_repeats_the_id_ends_with_a_warning(world: World, caplog: pyte
     world.register("own", 1)
     world.start()
     world.run(2)
-    assert (world.mirrored(), caplog.text.count("register own with hostname x1-east")) == ({}, 1)
+    assert (world.mirrored(), caplog.text.count("give own the hostname x1-east")) == ({}, 1)
 
 
 def test_mirrored_instance_without_a_port_yields_to_any_port(world: World) -> None:
