@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import signal
@@ -14,12 +15,14 @@ import pytest
 
 from harness.cluster.dns_query import query_dns
 from harness.cluster.nodes import request
-from harness.cluster.systemd import UNITS, Systemd, running_systemd
+from harness.cluster.systemd import ROOT, UNITS, Systemd, running_systemd
+from harness.sources.etcd import Etcd
 from harness.waiting import eventually
 
 EXPOSURE_MAX = {
     "discovery": 20,
     "discovery-agent": 20,
+    "discovery-sync@": 20,
     "discovery-attend": 60,
 }  # the last runs as root, to enter namespaces
 PROGRAM = "/opt/discovery/bin/discovery"
@@ -55,11 +58,11 @@ def settings(name: str) -> dict[str, list[str]]:
 
 @pytest.mark.parametrize("name", EXPOSURE_MAX)
 def test_unit_is_valid_and_hardened(name: str, analyze: Callable[..., str], tmp_path: Path) -> None:
-    unit = tmp_path / f"{name}.service"
-    unit.write_text((UNITS / unit.name).read_text().replace(PROGRAM, sys.executable))
+    unit = tmp_path / f"{name.replace('@', '@test')}.service"
+    unit.write_text((UNITS / f"{name}.service").read_text().replace(PROGRAM, sys.executable))
     assert analyze("verify", "--man=no", str(unit)) == ""
     report = analyze("security", "--offline=yes", "--no-pager", f"--threshold={EXPOSURE_MAX[name]}", str(unit))
-    assert re.search(rf"exposure level for {name}.service: \d\.\d (OK|MEDIUM)", report)
+    assert re.search(rf"exposure level for {unit.name}: \d\.\d (OK|MEDIUM)", report)
 
 
 def test_node_unit_has_required_settings() -> None:
@@ -137,6 +140,44 @@ def test_systemd_does_not_kill_node_without_quorum(tmp_path: Path) -> None:
         assert systemd.show("NRestarts") == "0"
         systemd.run("systemctl", "stop", "discovery")
         assert systemd.show("Result") == "success"
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_sync_unit_runs_as_its_page_says(tmp_path: Path) -> None:
+    section = (ROOT / "docs/deploy/systemd.md").read_text().partition("\n## Syncs\n")[2]
+    variables, commands = re.findall(r"^```sh\n(.*?)^```$", section, re.M | re.S)
+    unit, etcd = "discovery-sync@etcd.service", Etcd(tmp_path)
+    with running_systemd(tmp_path, {}) as systemd, systemd.inside(), contextlib.ExitStack() as stack:
+
+        def shell(script: str) -> str:
+            paths = f"PATH={Path(PROGRAM).parent}:/usr/sbin:/usr/bin", "PYTHONPATH=/opt/tree:/opt/packages"
+            clean = "env", "-i", f"HOME={tmp_path}", "LD_LIBRARY_PATH=/opt/python/lib", *paths
+            return systemd.run(*clean, "sh", "-ec", f"cd {ROOT}; {script}")
+
+        def wait_for(address: str) -> None:
+            etcd.write({"/skydns/internal/corp/web/x1": {"host": address}})
+            name = "web.default.svc.cluster.local."
+            eventually(lambda: query_dns(("127.0.0.1", 8600), name).addresses == [address], TIMEOUT_S, address)
+
+        stack.callback(etcd.stop)
+        etcd.start()
+        shell(
+            f"rm -r /etc/discovery /etc/systemd/system/discovery.service; {PROGRAM} init --address 127.0.0.1 --systemd"
+        )
+        shell(f"echo '{variables.replace('10.0.0.2:2379', etcd.url)}' >/etc/discovery/sync-etcd.env; {commands}")
+        wait_for("10.0.0.7")
+        root = f"/proc/{systemd.show('MainPID', unit)}/root"
+        assert shell(f"stat -c %U {root}; ls {root}/var/lib/discovery").split() == ["discovery"]
+
+        systemd.run("systemctl", "kill", "--signal=KILL", unit)
+        wait_for("10.0.0.8")
+        assert systemd.show("NRestarts", unit) == "1"
+        systemd.run("systemctl", "stop", unit)
+        assert systemd.show("Result", unit) == "success"
+
+        shell(f"echo SYNC_ARGUMENTS=etcd --typo >/etc/discovery/sync-etcd.env; systemctl start {unit}")
+        eventually(lambda: systemd.show("ActiveState", unit) == "failed", TIMEOUT_S, "the unit to give up")
 
 
 def supervisor(systemd: Systemd) -> int:
