@@ -1,11 +1,11 @@
-"""A single ZooKeeper server on loopback."""
+"""A single ZooKeeper server on loopback, and applications that register there with Curator."""
 
 from __future__ import annotations
 
 import contextlib
 import socket
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -18,6 +18,11 @@ from harness.kubernetes.pki import ClusterCa
 from harness.waiting import eventually
 
 _JARS: Final = Path("/usr/share/java")
+_ANNOUNCER: Final = Path(__file__).with_name("Announcer.java")
+_CURATOR_JARS: Final = (
+    "curator-client", "curator-framework", "curator-x-discovery", "guava", "jackson-annotations",
+    "jackson-core", "jackson-databind", "slf4j-simple", "zookeeper",
+)  # fmt: skip
 
 
 class ZooKeeper:
@@ -65,6 +70,7 @@ class ZooKeeper:
             "-XX:TieredStopAtLevel=1",
             "-XX:+UseSerialGC",
             "-XX:-UsePerfData",
+            "-Dznode.container.checkIntervalMs=500",  # how soon it deletes an empty path of Curator
             "-cp",
             jars,
         ]
@@ -90,6 +96,31 @@ class ZooKeeper:
         finally:
             client.stop()
             client.close()
+
+    @contextlib.contextmanager
+    def curator(self, service: str, port: int, addresses: Mapping[str, str]) -> Iterator[None]:
+        """Keep an instance for each ID and address registered below ``/services`` during the block."""
+        require((_JARS / "curator-x-discovery.jar").exists(), "Curator: apt-get install libcurator-discovery-java")
+        jars = ":".join(str(_JARS / f"{name}.jar") for name in _CURATOR_JARS)
+        command = [
+            self._java,
+            "-XX:TieredStopAtLevel=1",
+            "-cp",
+            jars,
+            str(_ANNOUNCER),
+            self.address,
+            service,
+            str(port),
+        ]
+        command += [f"{id}={address}" for id, address in addresses.items()]
+        log = self._folder / "curator.log"
+        with (
+            log.open("ab") as file,
+            subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=file, env={}) as process,  # noqa: S603
+        ):
+            assert process.stdout is not None
+            assert process.stdout.readline() == b"registered\n", log.read_text()[-4000:]
+            yield
 
     def _is_serving(self) -> bool:
         assert self._process is not None
