@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import difflib
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,8 +18,9 @@ import msgspec
 
 from discovery.config import spelling, validation
 from discovery.config.schema import BY_KEY, OPTIONS, SECTIONS, Config, Option, RawConfig, config_error
+from discovery.core.inputs import InvalidValue
 from discovery.errors import ConfigError
-from discovery.system import cpus, user_files
+from discovery.system import cpus, own_address, user_files
 
 __all__ = ["BY_KEY", "OPTIONS", "Config", "Option", "load"]
 
@@ -33,6 +35,13 @@ _KNOWN_VARIABLES: Final = frozenset(
 _KUBERNETES_VARIABLE: Final = re.compile(r"_(SERVICE_(HOST|PORT(_\w+)?)|PORT(_[0-9]+_\w+)?)\Z")
 _SIMILARITY_MIN: Final = 0.85
 _DNS_WORKERS: Final = 2  # each one holds a copy of the zone
+_OWN_ADDRESSES: Final[Mapping[str, Callable[..., str]]] = {
+    "agent.address": own_address.resolve,
+    "containers.host_address": partial(own_address.resolve, host_names=False),
+    "dns.advertise": partial(own_address.resolve, host_names=False),
+    "http.advertise": own_address.resolve_endpoint,
+    "raft.advertise": own_address.resolve_endpoint,
+}
 
 
 def load(file: Path | None, env: Mapping[str, str], flags: Mapping[str, Any]) -> Config:
@@ -77,6 +86,7 @@ def load_with_errors(file: Path | None, env: Mapping[str, str], flags: Mapping[s
     _put_flags(raw, flags)
     _drop_invalid_text(raw)
     spelling.normalize(raw)
+    _resolve_own_addresses(raw)
     raw.warnings += _misspelled_variables(env)
     validation.put_edge_defaults(raw, env)
     return validation.validate(_convert(raw), raw), raw
@@ -158,6 +168,20 @@ def _is_valid_text(value: Any) -> bool:
         return all(map(_is_valid_text, value))
     # Python decodes invalid UTF-8 in a variable as lone surrogates.
     return not isinstance(value, str) or not any(letter == "\0" or "\ud800" <= letter <= "\udfff" for letter in value)
+
+
+def _resolve_own_addresses(raw: RawConfig) -> None:
+    """Replace each interface or network with the address that this host has there."""
+    for key, resolve in _OWN_ADDRESSES.items():
+        if isinstance(text := raw.values.get(key), str):
+            del raw.values[key]
+            with raw.collecting_errors():
+                try:
+                    raw.values[key] = resolve(
+                        text, warn=lambda reason, key=key: raw.warnings.append(f"{key}: {reason}")
+                    )
+                except InvalidValue as error:
+                    raw.reject(key, str(error), text)
 
 
 def _convert(raw: RawConfig) -> Config:

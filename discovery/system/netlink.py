@@ -15,6 +15,7 @@ _NLMSG_ERROR, _NLMSG_DONE = 2, 3
 _NLA_TYPE_MASK: Final = 0x3FFF
 _IFA_ADDRESS, _IFA_LOCAL = 1, 2  # linux/if_addr.h; on a point-to-point link, IFA_LOCAL is the local end
 _IFA_F_DADFAILED: Final = 0x08
+_IFA_F_TEMPORARY_OR_DEPRECATED: Final = 0x01 | 0x20  # in IPv4, the first bit marks a secondary address
 _IFLA_MASTER, _IFLA_LINKINFO, _IFLA_INFO_KIND = 10, 18, 1  # linux/if_link.h
 _SCOPE_UNIVERSE: Final = 0
 _HEADER: Final = struct.Struct("=IHHII")  # struct nlmsghdr
@@ -51,9 +52,13 @@ def links() -> list[Link]:
     return [link for data in _dump(_RTM_GETLINK, _LINK.size) for link in parse_links(data)]
 
 
-def addresses() -> list[Address]:
-    """Return the global-scope addresses in the calling thread's namespace. Raises OSError."""
-    return [address for data in _dump(_RTM_GETADDR, _ADDRESS.size) for address in parse_addresses(data)]
+def addresses(*, lasting: bool = False) -> list[Address]:
+    """Return the global-scope addresses in the calling thread's namespace. Raises OSError.
+
+    Args:
+        lasting: omit temporary and deprecated IPv6 addresses.
+    """
+    return [address for data in _dump(_RTM_GETADDR, _ADDRESS.size) for address in parse_addresses(data, lasting)]
 
 
 def _dump(request: int, size: int) -> Iterator[bytes]:
@@ -88,13 +93,15 @@ def is_last_message(data: bytes) -> bool:
     return bool(terminators)
 
 
-def parse_addresses(data: bytes) -> Iterator[Address]:
+def parse_addresses(data: bytes, lasting: bool = False) -> Iterator[Address]:
     """Yield each global-scope address that did not fail duplicate detection."""
     for kind, payload in _messages(data):
         if kind != _RTM_NEWADDR or len(payload) < _ADDRESS.size:
             continue
         family, prefix, flags, scope, index = _ADDRESS.unpack_from(payload)
         if scope != _SCOPE_UNIVERSE or flags & _IFA_F_DADFAILED or family not in (socket.AF_INET, socket.AF_INET6):
+            continue
+        if lasting and family == socket.AF_INET6 and flags & _IFA_F_TEMPORARY_OR_DEPRECATED:
             continue
         attributes = dict(_attributes(payload[_ADDRESS.size :]))
         packed = attributes.get(_IFA_LOCAL) or attributes.get(_IFA_ADDRESS)

@@ -19,7 +19,7 @@ from discovery.client.follower import Follower
 from discovery.client.http import API, DEFAULT_SERVER, TIMEOUT_S, Client, InvalidServer, Response, Unreachable
 from discovery.core import inputs
 from discovery.security import client_tls
-from discovery.system import user_files
+from discovery.system import own_address, user_files
 
 Callback = TypeVar("Callback", bound=Callable[..., Any])
 
@@ -90,7 +90,7 @@ class UserPath(click.Path):
 
 
 class Address(click.ParamType[Any]):
-    """An instance address: ``IP`` or ``IP@NETWORK``."""
+    """An instance address: an IP address, a host name, or an interface or CIDR of this host, with ``@NETWORK``."""
 
     name = "address"
 
@@ -99,6 +99,10 @@ class Address(click.ParamType[Any]):
         address, at, network = value.strip().partition("@")
         if at and not network:
             self.fail(f"{value!r} has no network name after @: use IP or IP@NETWORK", param, ctx)
+        try:
+            address = own_address.resolve(address, warn=output.warn)
+        except inputs.InvalidValue as error:
+            self.fail(f"{address!r} {error}", param, ctx)
         return {"address": address, "network": network} if at else address
 
 

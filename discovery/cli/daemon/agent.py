@@ -10,14 +10,14 @@ from pathlib import Path
 
 import click
 
-from discovery.cli.common import options
+from discovery.cli.common import options, output
 from discovery.cli.common.command import CONNECTION_SECTION, Command
 from discovery.client.http import DEFAULT_SERVER
 from discovery.config.schema import BY_KEY
 from discovery.config.spelling import engine_url
 from discovery.containers.model.settings import Settings, validate_settings
 from discovery.core import inputs
-from discovery.system import log, sd_notify
+from discovery.system import log, own_address, sd_notify
 
 MACHINE_ID = Path("/etc/machine-id")
 
@@ -73,7 +73,7 @@ takes them over, or their leases expire.""",
     "--host-address",
     default="",
     metavar="IP",
-    help="Address registered for published ports and for containers on the host network",
+    help="Address registered for published ports and for containers on the host network; also an interface or CIDR",
 )
 @click.option("--network", default="", metavar="NAME", help="Network to prefer if a container has several")
 @options.namespace
@@ -111,6 +111,12 @@ def agent(
     urls = tuple(_parse("--engine", engine_url, url) for text in engines for url in inputs.comma_list(text))
     log_level = _parse("--log-level", inputs.log_level, log_level)
     listen = listen and _parse("--listen", inputs.listen_address, listen)
+    try:
+        host_address = own_address.resolve(host_address, host_names=False)
+    except inputs.InvalidValue as error:  # after exit code 1, systemd tries again: the interface may be starting
+        output.fail(
+            f"--host-address {host_address!r} {error}", code=1 if isinstance(error, own_address.NoAddress) else 2
+        )
     settings = Settings(
         engines=urls, servers=tuple(servers) or (DEFAULT_SERVER,), host=host or default_host(),
         host_address=host_address, network=network, namespace=namespace, ttl_s=ttl_s, listen=listen,

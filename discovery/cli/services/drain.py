@@ -32,8 +32,9 @@ def selection_options(command: Callback) -> Callback:
             click.argument("instance_id", metavar="[ID]", required=False),
             options.namespace,
             click.option("--all", "select_all", is_flag=True, help="Select every instance of SERVICE"),
-            click.option("--address", "-a", metavar="IP",
-                         help="Select the instances with this address: of SERVICE, or else of every service"),
+            click.option("--address", "-a", type=options.Address(), metavar="IP",
+                         help="Select the instances with this address, or this host's on an interface or in a "
+                              "CIDR: of SERVICE, or else of every service"),
             options.visible,
             options.client,
         )
@@ -153,7 +154,7 @@ def _service_of(instance: Mapping[str, Any]) -> targets.Service:
 
 def _select(
     client: http.Client, service: str | None, instance_id: str | None, namespace: str, select_all: bool,
-    address: str | None,
+    address: str | Mapping[str, str] | None,
 ) -> list[Mapping[str, Any]]:  # fmt: skip
     """Return the selected instances, from a linearizable read.
 
@@ -179,7 +180,9 @@ def _select(
                 output.fail(f"no instance {target}/{instance_id}", hint=f"see `discovery instances {target}`")
             return [output.require_success(response).json()]
         instances = list(_list(client, target.path("instances")))
-    host = None if address is None else validation.canonical_host(address.strip().partition("@")[0])
+    if isinstance(address, Mapping):
+        address = address["address"]
+    host = None if address is None else validation.canonical_host(address)
     return [instance for instance in instances if host is None or host in instance["addresses"]]
 
 

@@ -35,8 +35,8 @@ def registration_options(command: Callback) -> Callback:
         (
             click.option("--address", "-a", "addresses", multiple=True, type=options.Address(),
                          metavar="IP[@NET]",
-                         help="IP address, optionally limited to one network (repeatable), or one host name  "
-                              "[default: this host's address, as the server knows it]"),
+                         help="IP address, or an interface or CIDR of this host, optionally limited to one network "
+                              "(repeatable); or one host name  [default: this host's address, as the server knows it]"),
             click.option("--port", "-p", "ports", multiple=True, type=options.Port(), metavar="NAME=N",
                          help="Port as NAME=N, NAME=N/udp or N (repeatable)"),
             options.namespace,
@@ -86,6 +86,7 @@ Examples:
   discovery register web --port 8080 --check-http /healthz   # the agent checks it
   discovery register web --address 10.0.0.7 --port http=8080 --id web-0
   discovery register web --address 10.0.0.7 --address 10.1.0.7@blue
+  discovery register web --address eth1 --port 8080   # or --address 10.1.0.0/16
   discovery register db --address 10.0.0.9 --port 5432 --ttl none   # never expires
 
 Without heartbeats, the instance expires after its TTL. `discovery run` sends heartbeats for you. An instance with

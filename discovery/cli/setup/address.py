@@ -30,21 +30,21 @@ from discovery.core import inputs, join_token
 from discovery.edge import removal
 from discovery.raft.protocol.identity import Identity
 from discovery.security import ca
-from discovery.system import host, user_files
+from discovery.system import host, own_address, user_files
 
 ATTEMPT_S: Final = 5.0
 
 
 def move(
-    layout: Layout, new: str, peers: Mapping[str, str], timeout_s: float, progress: Progress
+    layout: Layout, chosen: own_address.Choice, peers: Mapping[str, str], timeout_s: float, progress: Progress
 ) -> tuple[LocalDaemon, str]:
     """Give this host a new IP address. Once the cluster knows it, return the daemon and the previous address.
 
     Args:
         peers: the new IP addresses of other nodes that have moved too, by ID.
     """
-    layout, config = steps.existing(layout, any_certificate=True)
-    is_edge, old = bool(config.edge.follow), _current_address(config)
+    layout, config = steps.existing(layout, is_moving=True)
+    is_edge, old, new = bool(config.edge.follow), _current_address(config), chosen.ip
     if not host.has_address(new):
         hint = "add it to an interface first; `ip address` lists the current ones"
         raise SetupError(f"{new} is not an address of this host", hint)
@@ -52,7 +52,7 @@ def move(
     text = user_files.read_text(layout.config)
     try:
         rafts = {id: inputs.join_host_port(ip, inputs.host_port(members[id])[1]) for id, ip in peers.items()}
-        moved = configuration.with_address(text, config, old, new, rafts)
+        moved = configuration.with_address(text, config, old, new, rafts, chosen.selector)
     except ValueError as error:
         raise SetupError(f"{layout.config}: {error}", "add that line yourself, then run this command again") from error
     pending = layout.restart_marker
@@ -67,8 +67,8 @@ def move(
     if old and old != new and not ip_address(old).is_loopback:
         _reissue(config, lambda addresses: [address for address in addresses if address != old])
     daemon = LocalDaemon(layout, load(layout.config, {}, {}), runners.installed(layout, is_edge), timeout_s)
-    previous = old or daemon.address()  # an edge may have found its address by itself
-    if pending.exists() or not runners.running_pid(layout):
+    previous = (is_edge and daemon.address()) or old  # an edge may have found its address at its start
+    if pending.exists() or (is_edge and previous != new) or not runners.running_pid(layout):
         progress.label = f"restarting {config.id}"
         daemon.runner.restart()
     daemon.wait_until_listening()

@@ -24,7 +24,7 @@ from discovery.client.http import Unreachable
 from discovery.core import inputs
 from discovery.core.agents import LOCALITY_RULE, is_locality
 from discovery.errors import RegistryError
-from discovery.system import user_files
+from discovery.system import own_address, user_files
 
 if TYPE_CHECKING:
     from discovery.cli.setup.local import LocalDaemon
@@ -53,6 +53,7 @@ The join tokens of the backup, and those that this command printed before, are r
 SET_ADDRESS_EPILOG: Final = """\b
 Examples:
   discovery set-address 10.0.1.3
+  discovery set-address eth1
   discovery set-address 10.0.1.1 --peer n2=10.0.1.2 --peer n3=10.0.1.3    # all have moved; do the like on each
 
 Running the command again is harmless, and finishes an interrupted change."""
@@ -86,6 +87,14 @@ def _address(text: str) -> str:
     if address.is_unspecified or address.is_multicast or "%" in text:
         raise ValueError("must be an address that other hosts can connect to")
     return str(address)
+
+
+def _own_address(text: str) -> own_address.Choice:
+    try:
+        address = own_address.resolve(text, host_names=False)
+    except inputs.InvalidValue as error:
+        raise ValueError(f"{text!r} {error}") from None
+    return own_address.Choice(_address(address), own_address.selector_of(text, host_names=False))
 
 
 def _port(text: str) -> int:
@@ -134,9 +143,9 @@ def _host_options(command: options.Callback) -> options.Callback:
         click.option("--systemd", is_flag=True, help="Install and start discovery.service; needs root"),
         click.option("--id", type=name, metavar="ID", help="Unique name of this host  [default: the host name]"),
         click.option(
-            "--address", type=Parsed(_address), metavar="IP",
-            help="Address at which other hosts reach this one  [default: the source address of the default route, or "
-                 "for a join, of the route to the cluster]",
+            "--address", type=Parsed(_own_address), metavar="IP",
+            help="Address at which other hosts reach this one, or its interface or CIDR  [default: the source address "
+                 "of the default route, or for a join, of the route to the cluster]",
         ),
         click.option(
             "--dns-name", "dns_names", type=name, multiple=True, metavar="NAME",
@@ -232,24 +241,27 @@ def join(token: str | None, edge: bool, token_file: str | None, **flags: Any) ->
 
 
 @click.command("set-address", cls=Command, epilog=SET_ADDRESS_EPILOG)
-@click.argument("ip", type=Parsed(_address))
+@click.argument("chosen", metavar="IP", type=Parsed(_own_address))
 @click.option(
     "--peer", "peers", type=Parsed(_peer), multiple=True, metavar="ID=IP",
     help="New address of another node, needed if half of the nodes or more have moved (repeatable)",
 )  # fmt: skip
 @_config_dir_option
 @_wait_option
-def set_address(ip: str, peers: tuple[tuple[str, str], ...], config_dir: Path | None, timeout_s: float) -> None:
+def set_address(
+    chosen: own_address.Choice, peers: tuple[tuple[str, str], ...], config_dir: Path | None, timeout_s: float
+) -> None:
     """Change the IP address of this node or edge.
 
-    For a host that was set up with init or join, and already has the address IP. Updates the configuration, the
-    certificate, the membership and the client profile, and restarts the daemon. The old address may be gone.
+    For a host that was set up with init or join, and already has the address IP, which may be given by its interface
+    or CIDR. Updates the configuration, the certificate, the membership and the client profile, and restarts the daemon.
+    The old address may be gone.
     """
     from discovery.cli.setup import address  # imported late to keep --help and completion quick
 
-    layout = _settings(config_dir, data_dir=None, systemd=False, timeout_s=timeout_s).layout
+    layout, ip = _settings(config_dir, data_dir=None, systemd=False, timeout_s=timeout_s).layout, chosen.ip
     with _running(layout) as progress:
-        daemon, old = address.move(layout, ip, dict(peers), timeout_s, progress)
+        daemon, old = address.move(layout, chosen, dict(peers), timeout_s, progress)
         left = address.instances_at(daemon, old) if old not in ("", ip) else []
         summary = _summary(daemon, daemon.write_profile())
         is_alone = not daemon.is_edge and len(daemon.members()) == 1

@@ -96,7 +96,7 @@ def for_node(host: Host, cluster: Cluster, layout: Layout) -> str:
     if host.dns_names:
         http["hosts"] = list(host.dns_names)
     sections: dict[str, Mapping[str, Value]] = {
-        "agent": _agent(host, fixed_address=False),
+        "agent": _agent(host, address=""),
         "peers": {**peers, host.id: host.raft} if peers else {},
         "raft": {"listen": host.raft},
         "tls": {**certificate, "ca": str(layout.ca), **renewal},
@@ -106,25 +106,26 @@ def for_node(host: Host, cluster: Cluster, layout: Layout) -> str:
     return _document(host, cluster, layout, sections)
 
 
-def for_edge(host: Host, cluster: Cluster, layout: Layout, fixed_address: bool) -> str:
-    """Return an edge's configuration. Without ``fixed_address``, the edge finds its address at each start."""
+def for_edge(host: Host, cluster: Cluster, layout: Layout, address: str) -> str:
+    """Return an edge's configuration. Unless ``address`` is an IP address, the edge finds its own at each start."""
     follow = [member.http for member in cluster.members if member.http]
     sections: dict[str, Mapping[str, Value]] = {
         "edge": {"follow": follow, "token_file": str(layout.edge_token)},
-        "agent": _agent(host, fixed_address),
+        "agent": _agent(host, address),
         "http": {"listen": _listen(host, host.http_port, is_edge=True)},
         "dns": {"listen": _listen(host, host.dns_port, is_edge=True)},
     }
     return _document(host, cluster, layout, sections)
 
 
-def with_address(text: str, config: Config, old: str, new: str, peers: Mapping[str, str]) -> str:
+def with_address(text: str, config: Config, old: str, new: str, peers: Mapping[str, str], selector: str = "") -> str:
     """Return a configuration in which this host has another IP address. Raises ValueError.
 
     Args:
         config: the values in ``text``.
         old: its current address; empty for an edge that has none.
         peers: Raft addresses of other members to set, by ID.
+        selector: the interface or network of ``new``, which an edge stores instead.
     """
     leaves_loopback = bool(old) and ip_address(old).is_loopback and not ip_address(new).is_loopback
 
@@ -141,7 +142,7 @@ def with_address(text: str, config: Config, old: str, new: str, peers: Mapping[s
 
     text = toml_edit.map_strings(text, change)
     if config.edge.follow:
-        text = toml_edit.put(text, "agent", "address", new)
+        text = toml_edit.put(text, "agent", "address", selector or new)
     for id, raft in peers.items():
         text = toml_edit.put(text, "peers", id, raft)
     return text
@@ -164,8 +165,8 @@ def _is_address(text: str, address: str) -> bool:
         return False
 
 
-def _agent(host: Host, fixed_address: bool) -> dict[str, Value]:
-    values = {"address": host.address if fixed_address else "", "locality": host.locality}
+def _agent(host: Host, address: str) -> dict[str, Value]:
+    values = {"address": address, "locality": host.locality}
     return {key: value for key, value in values.items() if value}
 
 

@@ -34,6 +34,7 @@ from discovery.security import ca
 from discovery.store.snapshot.backup import Header
 from discovery.system import host as this_host
 from discovery.system import user_files
+from discovery.system.own_address import Choice
 
 ELECTION_WAIT_S: Final = 15.0
 
@@ -47,7 +48,7 @@ class Options:
     timeout_s: float
     data_dir: Path | None = None
     id: str | None = None
-    address: str | None = None
+    address: Choice | None = None
     http_port: int | None = None
     dns_port: int | None = None
     raft_port: int | None = None
@@ -67,7 +68,7 @@ def init(options: Options, progress: Progress) -> LocalDaemon:
         origin.check_repeated(daemon.layout, options.ca, options.restore)
         _start(daemon, progress)
     else:
-        host = _choose_host(options, options.address or this_host.default_address())
+        host = _choose_host(options, options.address.ip if options.address else this_host.default_address())
         _check_host(options, host, is_edge=False)
         header = None
         if options.restore is not None:
@@ -90,7 +91,8 @@ def join(options: Options, token: JoinToken, progress: Progress) -> LocalDaemon:
     progress.label = "verifying the cluster"
     pinned, server = remote.fetch_pinned_ca(token)
     url = urlsplit(server)
-    host = _choose_host(options, options.address or this_host.route_source(url.hostname or "", url.port or 443))
+    address = options.address.ip if options.address else this_host.route_source(url.hostname or "", url.port or 443)
+    host = _choose_host(options, address)
     _check_host(options, host, is_edge)
     nodes = remote.Remote(token, pinned, server)
     cluster = nodes.enroll(host)
@@ -170,7 +172,7 @@ def _first_setup(
         files.write(layout.client_ca, cluster.ca, PUBLIC)
         if is_edge:
             files.write(layout.edge_token, cluster.token + "\n", PRIVATE)
-            text = configuration.for_edge(host, cluster, layout, fixed_address=options.address is not None)
+            text = configuration.for_edge(host, cluster, layout, str(options.address or ""))
         else:
             _write_certificates(files, layout, host, cluster)
             text = configuration.for_node(host, cluster, layout)
@@ -202,11 +204,11 @@ def _runner(options: Options, layout: Layout, is_edge: bool) -> runners.Runner:
     return runners.Systemd(layout, is_edge) if options.systemd else runners.Detached(layout, is_edge)
 
 
-def existing(layout: Layout, *, any_certificate: bool = False) -> tuple[Layout, Config]:
+def existing(layout: Layout, *, is_moving: bool = False) -> tuple[Layout, Config]:
     """Return the layout and the configuration of a host that was set up. Only ``layout.config_dir`` is used.
 
     Args:
-        any_certificate: accept an HTTPS certificate that does not fit the configuration.
+        is_moving: accept an HTTPS certificate or an ``agent.address`` that no longer fits this host.
     """
     file = layout.config
     if not file.exists():
@@ -221,7 +223,7 @@ def existing(layout: Layout, *, any_certificate: bool = False) -> tuple[Layout, 
         raise SetupError(f"{file} exists, but its data directory {layout.data_dir} does not", start_over(layout))
     config, raw = load_with_errors(file, {}, {})
     for error in raw.errors:
-        if not any_certificate or [fault.field for fault in error.errors] != ["http.cert"]:
+        if not is_moving or [fault.field for fault in error.errors] not in (["http.cert"], ["agent.address"]):
             raise error
     if not config.edge.follow and not config.tls.ca_key:
         raise SetupError(f"{file} describes a node with your own certificates", "start it with `discovery serve`")
@@ -236,7 +238,9 @@ def _resume(options: Options, is_edge: bool) -> LocalDaemon:
         raise SetupError(f"this host is already set up as {role}", start_over(layout))
     for flag, given, current in _comparisons(options, config):
         if given is not None and given != current:
-            remedy = f"run `discovery set-address {given}`" if flag == "--address" else f"edit {layout.config}"
+            remedy = (
+                f"run `discovery set-address {options.address}`" if flag == "--address" else f"edit {layout.config}"
+            )
             raise SetupError(f"this host is already set up with another {flag}", f"omit {flag}, or {remedy}")
     if options.systemd:
         runners.check_systemd(layout)
@@ -249,7 +253,7 @@ def _comparisons(options: Options, config: Config) -> list[tuple[str, object, ob
     return [
         ("--data-dir", options.data_dir, Path(config.data_dir)),
         ("--id", options.id, config.id),
-        ("--address", options.address, config.agent.address if config.edge.follow else address),
+        ("--address", options.address and options.address.ip, config.agent.address if config.edge.follow else address),
         ("--locality", options.locality, config.agent.locality),
         ("--http-port", options.http_port, inputs.host_port(config.http.listen[0])[1]),
         ("--dns-port", options.dns_port, inputs.host_port(config.dns.listen[0])[1]),
