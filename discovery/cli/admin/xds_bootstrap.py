@@ -57,7 +57,8 @@ def grpc(connection: Connection) -> Document:
         for server in connection.servers
     ]
     metadata = {"metadata": {TOKEN_KEY: connection.token}} if connection.token else {}
-    return {"xds_servers": servers, "node": {"id": connection.node_id, **metadata}}
+    node = {"id": connection.node_id, "locality": {}, **metadata}  # the Node.js library fails without a locality
+    return {"xds_servers": servers, "node": node}
 
 
 def envoy(connection: Connection, listen: Address, admin: Address | None) -> Document:
