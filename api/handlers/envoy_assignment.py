@@ -43,12 +43,14 @@ class EncodedAssignment(msgspec.Struct, frozen=True, gc=False):
 
     Args:
         fails_over: the service has ``failover``, and the assignment has no endpoint that may get traffic.
+        is_empty: it has no endpoints at all.
     """
 
     chunks: Chunks
     size: int
     digest: int
     fails_over: bool = False
+    is_empty: bool = False
 
 
 class _Member(Protocol):
@@ -208,7 +210,8 @@ class _Assignment:
         groups, digests = await self._layout.encode()
         chunks = self._encoding.assignment(self._name, groups)
         fails_over = isinstance(self._layout, PolicyLayout) and self._layout.fails_over
-        return EncodedAssignment(chunks, sum(map(len, chunks)), digest(f"{self._name} {digests}".encode()), fails_over)
+        version = digest(f"{self._name} {digests}".encode())
+        return EncodedAssignment(chunks, sum(map(len, chunks)), version, fails_over, is_empty=not groups)
 
 
 _Key = tuple[str, ResourceName, Encoding, Position, str]

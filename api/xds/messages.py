@@ -162,6 +162,7 @@ class Request(msgspec.Struct, gc=False):
         node: the client's ID. A client may send its ID and metadata only in the first request of a stream.
         error: why the client rejected the response ``nonce`` (a NACK), or ``None``.
         token, uses_routes: see :data:`TOKEN_KEY` and :data:`ROUTES_KEY`.
+        user_agent: the name of the client's xDS library.
     """
 
     version: str = ""
@@ -172,6 +173,7 @@ class Request(msgspec.Struct, gc=False):
     error: str | None = None
     token: str = ""
     uses_routes: bool = False
+    user_agent: str = ""
 
 
 def decode_request(data: bytes) -> Request:
@@ -192,4 +194,5 @@ def decode_request(data: bytes) -> Request:
         error=request.error_detail.message if request.HasField("error_detail") else None,
         token=metadata[TOKEN_KEY].string_value if TOKEN_KEY in metadata else "",
         uses_routes=ROUTES_KEY in metadata and metadata[ROUTES_KEY].bool_value,
+        user_agent=request.node.user_agent_name,
     )

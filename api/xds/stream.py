@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 
 log: Final = logging.getLogger(__name__)
 
+JAVA_USER_AGENT: Final = "gRPC Java"
 REASON_CHARS_MAX: Final = 1_000
 TOKEN_REQUEST_BYTES_MAX: Final = 128 * 1024  # a larger request is not parsed before authentication
 _TYPES: Final = (CLUSTER, ENDPOINTS, LISTENER, ROUTES)
@@ -84,7 +85,7 @@ class Stream:
         self.opened: Final = server.now()
         self._wakeup: Final = asyncio.Event()
         self._node = ""
-        self._uses_routes = False
+        self._uses_routes = self._is_java = False
         self._first: bytes | None = None  # read for its token, and not yet processed
         self._reported: Final[set[str]] = set()
 
@@ -152,6 +153,7 @@ class Stream:
     async def _on_request(self, request: Request) -> None:
         self._node = request.node or self._node
         self._uses_routes |= request.uses_routes
+        self._is_java |= request.user_agent == JAVA_USER_AGENT
         type_url = request.type_url or self._type
         state = self._states.get(type_url) or self._subscribe(type_url, request)
         if state.count and request.nonce != state.nonce:
@@ -173,7 +175,7 @@ class Stream:
         cache = self._server.cache
         subscription: Subscription
         if type_url == ENDPOINTS:
-            subscription = EndpointSubscription(cache, self, self._access)
+            subscription = EndpointSubscription(cache, self, self._access, is_java=self._is_java)
         elif type_url == CLUSTER:
             subscription = ClusterSubscription(
                 cache, self, self._access, ClusterOptions(self._source, self._uses_routes)

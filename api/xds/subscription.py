@@ -17,12 +17,14 @@ from typing import Final, Protocol
 import msgspec
 
 from discovery import limits
+from discovery.api.handlers.envoy_assignment import EncodedAssignment
 from discovery.api.handlers.envoy_endpoints import ResourceName
+from discovery.api.handlers.envoy_groups import digest
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema.codec import excerpt
 from discovery.api.xds.clusters import ClusterOptions, encode_cluster
 from discovery.api.xds.host_names import Service
-from discovery.api.xds.messages import EncodedResource
+from discovery.api.xds.messages import ENCODING, EncodedResource
 from discovery.api.xds.resource_cache import Resource, ResourceCache
 from discovery.core.acl import Access, AccessTarget
 from discovery.errors import InvalidInput, Overloaded
@@ -70,9 +72,14 @@ class Subscription(Protocol):
 
 
 class EndpointSubscription:
-    """A subscription to the endpoints of named services (EDS). See :class:`Subscription`."""
+    """A subscription to the endpoints of named services (EDS). See :class:`Subscription`.
 
-    def __init__(self, cache: ResourceCache, stream: Waker, access: Access) -> None:
+    Args:
+        is_java: the client is grpc-java, which gets :func:`_unreachable` instead of an empty assignment.
+    """
+
+    def __init__(self, cache: ResourceCache, stream: Waker, access: Access, *, is_java: bool) -> None:
+        self._is_java: Final = is_java
         self._cache: Final = cache
         self._stream: Final = stream
         self._access: Final = access
@@ -151,6 +158,8 @@ class EndpointSubscription:
                 break
             del self._due[resource]
             encoded = await self._cache.endpoints(resource)
+            if encoded.is_empty and self._is_java:
+                encoded = _unreachable(resource.name)
             previous = self._sent_digests.get(resource)
             if previous != encoded.digest:
                 self._sent_digests[resource] = encoded.digest
@@ -172,6 +181,18 @@ class EndpointSubscription:
         """Unsubscribe from everything."""
         for name in list(self._resources):
             self._unsubscribe(name)
+
+
+def _unreachable(name: str) -> EncodedAssignment:
+    """Return an assignment whose only endpoint has port 0, on which nothing can listen.
+
+    grpc-java treats an empty assignment as an error, and keeps calling the previous endpoints. Removing the route
+    would stop that too, but would also fail the calls that use wait-for-ready.
+    """
+    endpoint = {"endpoint": {"address": {"socket_address": {"address": "127.0.0.1", "port_value": 0}}}}
+    locality = {"locality": {"sub_zone": "no-ready-instance"}, "load_balancing_weight": 1}
+    chunks = ENCODING.assignment(name, ENCODING.group(locality, [ENCODING.endpoint(endpoint)]))
+    return EncodedAssignment(chunks, sum(map(len, chunks)), digest(b"".join(chunks)))
 
 
 def check_capacity(cache: ResourceCache, additional: int) -> None:

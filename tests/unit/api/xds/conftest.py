@@ -101,6 +101,7 @@ class Envoy:
         error: str = "",
         node: str = "",
         metadata: dict[str, Any] | None = None,
+        user_agent: str = "",
     ) -> None:
         data = DiscoveryRequest(
             type_url=type_url,
@@ -108,7 +109,7 @@ class Envoy:
             version_info=version,
             response_nonce=nonce,
             error_detail={"message": error} if error else None,
-            node={"id": node, "metadata": metadata},
+            node={"id": node, "metadata": metadata, "user_agent_name": user_agent},
         ).SerializeToString()
         self.raw(b"\0" + len(data).to_bytes(4) + data)
 

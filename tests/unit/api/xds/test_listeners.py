@@ -11,7 +11,7 @@ from envoy.extensions.filters.network.http_connection_manager.v3.http_connection
 
 from discovery import limits
 from discovery.api.handlers.envoy_endpoints import split_prefix
-from discovery.api.xds.messages import CLUSTER, LISTENER
+from discovery.api.xds.messages import CLUSTER, ENDPOINTS, LISTENER
 from discovery.model import Policy
 from harness.waiting import until
 
@@ -113,6 +113,29 @@ async def test_cluster_of_a_grpc_client_outlives_its_service(xds: Any, services:
     await services.put("web", "a")
     await services.remove("web", "a")
     assert await client.receives_nothing()
+
+
+@pytest.mark.parametrize("split", ["", split_prefix("v1")])
+@pytest.mark.parametrize(("user_agent", "nothing"), [("gRPC Java", [("127.0.0.1", 0)]), ("gRPC Go", []), ("envoy", [])])
+async def test_only_java_gets_an_unreachable_endpoint_instead_of_none(
+    xds: Any, services: Any, split: str, user_agent: str, nothing: list[tuple[str, int]]
+) -> None:
+    name, client = f"_proxyless.{split}web.default", await xds.envoy()
+
+    async def endpoints() -> list[tuple[str, int]]:
+        response = await client.receive()
+        client.accept(response, name)
+        return [(host, port) for _, host, port, _ in response.resources[name]]
+
+    if split:
+        await services.configure("web", policy=Policy(split=(("v1", 5000), ("v2", 5000))))
+    client.send(ENDPOINTS, name, user_agent=user_agent)
+    assert await endpoints() == nothing
+    for withdraw in (services.drain, services.remove):
+        await services.put("web", withdraw.__name__, tags=("v2",))
+        assert await endpoints() == [("10.0.0.1", 80)]
+        await withdraw("web", withdraw.__name__)
+        assert await endpoints() == nothing
 
 
 async def test_listeners_count_toward_the_subscription_limit(xds: Any, monkeypatch: pytest.MonkeyPatch) -> None:
