@@ -184,6 +184,7 @@ class Connection(asyncio.Protocol):
         self._paused = False
         self._input: Final = bytearray()  # received but not yet processed
         self._eventless = 0  # bytes processed since the last h2 event
+        self._counted = 0  # this connection's part of the server's input_bytes
         self._preface: bytes | None = b""  # None once the client's preface is complete
 
     # Socket events
@@ -200,6 +201,7 @@ class Connection(asyncio.Protocol):
         """Close all calls."""
         self._transport = None
         self._input.clear()
+        self._count_input()
         self.server.remove_connection(self)
         for call in list(self.calls.values()):
             call.close()
@@ -220,8 +222,19 @@ class Connection(asyncio.Protocol):
         """Buffer the data until the server gives this connection its turn."""
         self.last_received = self.server.now()
         self._input.extend(data)
+        self._count_input()
+        if self.server.input_bytes > limits.XDS_UNREAD_BYTES_MAX and self._counted > CHUNK_BYTES:
+            self.server.refuse(self.peer, "too much input is waiting to be processed")
+            self.abort()
+            return
         self._update_reading()
         self.server.schedule_input(self)
+
+    def _count_input(self) -> None:
+        """Update the server's total with the bytes that are buffered here and in h2."""
+        size = 0 if self._transport is None else len(self._input) + self._eventless
+        self.server.input_bytes += size - self._counted
+        self._counted = size
 
     def _update_reading(self) -> None:
         """Read only while the client consumes its responses and the input buffer is small."""
@@ -238,6 +251,7 @@ class Connection(asyncio.Protocol):
         data = bytes(self._input[:INPUT_BYTES_PER_TURN])
         del self._input[:INPUT_BYTES_PER_TURN]
         self._receive(data)
+        self._count_input()
         self._update_reading()
         return bool(self._input)
 

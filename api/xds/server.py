@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import resource
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from itertools import chain
@@ -17,7 +19,7 @@ from h2.exceptions import H2Error
 
 from discovery import limits
 from discovery.api.auth import Authorizer
-from discovery.api.http.server import ACCEPTS_PER_ITERATION
+from discovery.api.http.server import ACCEPTS_PER_ITERATION, BACKLOG
 from discovery.api.request.context import permission_error
 from discovery.api.xds import grpc
 from discovery.api.xds.connection import Connection, GrpcCall
@@ -34,6 +36,7 @@ log: Final = logging.getLogger(__name__)
 logging.getLogger("hpack").setLevel(logging.INFO)  # at DEBUG it logs several lines per header
 
 TICK_S: Final = 1.0
+REFUSAL_LOG_INTERVAL_S: Final = 10.0
 _NOWHERE: Final = Position()
 AGGREGATED: Final = "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources"
 METHODS: Final = {
@@ -74,6 +77,7 @@ class Server:
         position: the position of this agent, and so of its clients.
 
     Attributes:
+        input_bytes: received bytes that are not yet complete, processed HTTP/2 frames.
         unread_bytes: buffered bytes of requests that are incomplete or not yet processed.
         refused: the number of connections and streams rejected because of a limit.
         ends: the number of ended streams, by reason.
@@ -92,8 +96,9 @@ class Server:
         self.cache: Final = ResourceCache(registry, zone, position)
         self.node_id: Final = registry.node_id
         self.now: Final = now
-        self.unread_bytes = 0
+        self.input_bytes = self.unread_bytes = 0
         self.refused = 0
+        self._refusal_logged_at = float("-inf")
         self.ends: Final[dict[str, int]] = {}
         self.responses: Final[dict[str, int]] = {}
         self.rejections: Final[dict[str, int]] = {}
@@ -102,6 +107,7 @@ class Server:
         self._connections: Final[dict[str, dict[Connection, None]]] = {}
         self._pending_input: Final[dict[Connection, None]] = {}  # connections with buffered input, in round-robin order
         self._streams: Final[dict[GrpcCall, Stream]] = {}
+        self._stream_counts: Final[Counter[str]] = Counter()  # by client address
         self._servers: list[asyncio.Server] = []
 
     # Lifecycle
@@ -112,7 +118,7 @@ class Server:
         handshake_s = None if tls is None else limits.HTTP_HANDSHAKE_S_MAX
         self._servers = [
             await loop.create_server(
-                lambda: Connection(self), sock=listener, ssl=tls, ssl_handshake_timeout=handshake_s
+                lambda: Connection(self), sock=listener, backlog=BACKLOG, ssl=tls, ssl_handshake_timeout=handshake_s
             )
             for listener in chain.from_iterable(map(_with_duplicates, sockets))
         ]
@@ -130,15 +136,29 @@ class Server:
 
     def admit(self, connection: Connection) -> bool:
         """Register a new connection. Return false if it would exceed a limit."""
-        peer_connections = self._connections.get(connection.peer, {})
-        if (
-            self.connection_count >= limits.XDS_CONNECTIONS_MAX
-            or len(peer_connections) >= limits.XDS_CONNECTIONS_PER_CLIENT_MAX
-        ):
-            self.refused += 1
+        if reason := self._connection_limit(connection.peer):
+            self.refuse(connection.peer, reason)
             return False
         self._connections.setdefault(connection.peer, {})[connection] = None
         return True
+
+    def _connection_limit(self, peer: str) -> str:
+        """Describe the limit that leaves no room for another connection, if any."""
+        count, files_max = self.connection_count, resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        if len(self._connections.get(peer, ())) >= limits.XDS_CONNECTIONS_PER_CLIENT_MAX:
+            return f"that address has reached its limit of {limits.XDS_CONNECTIONS_PER_CLIENT_MAX} connections"
+        if count >= limits.XDS_CONNECTIONS_MAX:
+            return f"this server has reached its limit of {limits.XDS_CONNECTIONS_MAX} connections"
+        if 0 <= files_max <= 2 * count:  # the log, Raft and HTTP need descriptors too
+            return f"xDS may use only half of the limit of {files_max} open files; raise LimitNOFILE (ulimit -n)"
+        return ""
+
+    def refuse(self, peer: str, reason: str) -> None:
+        """Count a connection or stream that a limit has rejected, and log it unless another was logged recently."""
+        self.refused += 1
+        if self.now() - self._refusal_logged_at >= REFUSAL_LOG_INTERVAL_S:
+            self._refusal_logged_at = self.now()
+            log.warning("refusing xDS client %s (refusals so far: %d): %s", peer, self.refused, reason)
 
     def remove_connection(self, connection: Connection) -> None:
         """Forget a closed connection."""
@@ -196,13 +216,15 @@ class Server:
             )
         if self._registry.removal:
             raise GrpcError(Code.UNAVAILABLE, self._registry.removal)
-        peer_calls = sum(len(connection.calls) for connection in self._connections.get(call.peer, ()))
-        if len(self._streams) >= limits.XDS_STREAMS_MAX or peer_calls > limits.XDS_STREAMS_PER_CLIENT_MAX:
-            self.refused += 1
-            raise GrpcError(Code.RESOURCE_EXHAUSTED, "too many streams are open")
+        total_max, client_max = limits.XDS_STREAMS_MAX, limits.XDS_STREAMS_PER_CLIENT_MAX
+        if len(self._streams) >= total_max or self._stream_counts[call.peer] >= client_max:
+            reason = f"too many streams are open; the limits are {client_max} per address and {total_max} in all"
+            self.refuse(call.peer, reason)
+            raise GrpcError(Code.RESOURCE_EXHAUSTED, reason)
         source = "" if path == AGGREGATED else headers.get(":authority", "")
         call.accept()
         stream = self._streams[call] = Stream(self, call, METHODS[path], source)
+        self._stream_counts[call.peer] += 1
         call.on_input = stream.wake
         call.task = asyncio.get_running_loop().create_task(self._run(call, stream))
 
@@ -241,6 +263,9 @@ class Server:
     def stream_ended(self, call: GrpcCall, reason: str) -> None:
         """Forget an ended stream and count it. ``reason`` is a metric label; ``gone`` means that the client left."""
         del self._streams[call]
+        self._stream_counts[call.peer] -= 1
+        if not self._stream_counts[call.peer]:
+            del self._stream_counts[call.peer]
         self.ends[reason] = self.ends.get(reason, 0) + 1
         if reason != "gone":
             log.info("xDS stream to %s ended: %s", call.peer, reason)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import resource
 import socket
 from typing import Any
 
@@ -93,17 +94,52 @@ async def test_streams_per_client_are_limited(xds: Any, monkeypatch: pytest.Monk
     rejected.open()
     assert (await rejected.end())["grpc-status"] == "8"
     assert (xds.server.refused, xds.server.stream_count) == (1, 1)
+    accepted.writer.close()
+    await until(lambda: not xds.server.stream_count)
+    later = await xds.envoy()
+    later.send(ENDPOINTS, "web.default")
+    await later.receive()
 
 
-async def test_connections_per_client_are_limited(xds: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "XDS_CONNECTIONS_PER_CLIENT_MAX", 1)
+@pytest.mark.parametrize(
+    ("limit", "reason"),
+    [
+        ("XDS_CONNECTIONS_PER_CLIENT_MAX", "that address has reached its limit of 1 "),
+        ("XDS_CONNECTIONS_MAX", "this server has reached its limit of 1 "),
+        ("", "half of the limit of 2 open files"),
+    ],
+)
+async def test_connections_are_limited_and_refusals_logged(
+    xds: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, limit: str, reason: str
+) -> None:
+    if limit:
+        monkeypatch.setattr(limits, limit, 1)
+    else:
+        monkeypatch.setattr(resource, "getrlimit", lambda _: (2, 2))
     accepted = await xds.envoy()
     accepted.send(ENDPOINTS, "web.default")
     await accepted.receive()
-    rejected = await xds.connect()
-    with pytest.raises((ConnectionResetError, asyncio.IncompleteReadError)):
-        await asyncio.wait_for(rejected.reader.readexactly(1), 30)
+    for pause_s in (0, 1, 10):
+        xds.now += pause_s
+        rejected = await xds.connect()
+        with pytest.raises((ConnectionResetError, asyncio.IncompleteReadError)):
+            await asyncio.wait_for(rejected.reader.readexactly(1), 30)
     assert xds.server.connection_count == 1
+    assert [line.partition("): ")[0] for line in caplog.messages if reason in line] == [
+        f"refusing xDS client 127.0.0.1 (refusals so far: {count}" for count in (1, 3)
+    ]
+
+
+async def test_incomplete_frames_of_all_connections_are_limited(xds: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "XDS_UNREAD_BYTES_MAX", 50_000)
+    unfinished = PREFACE + (100_000).to_bytes(3) + b"\x04" + bytes(40_000)  # the start of a SETTINGS frame
+    first, second = await xds.connect(), await xds.connect()
+    first.writer.write(unfinished)
+    await until(lambda: xds.server.input_bytes >= 40_000)
+    second.writer.write(unfinished)
+    await until(lambda: xds.server.refused == xds.server.connection_count == 1)
+    first.writer.close()
+    await until(lambda: xds.server.input_bytes == 0)
 
 
 async def test_subscriptions_per_node_are_limited(xds: Any, monkeypatch: pytest.MonkeyPatch) -> None:
