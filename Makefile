@@ -176,16 +176,20 @@ $(CLIENTS_STAMP): | packages
 	fi
 	@rm -f $(CLIENTS)/.installed-* && touch $@
 
-# Programs from conda-forge, and programs that were written for Consul. Only the long tests use the slow builds.
+# Programs from conda-forge, programs that were written for Consul, and gRPC clients. Only the long tests use the slow builds.
 programs: $(CLIENTS)/bin/consul $(CLIENTS)/bin/consul-go-client $(CLIENTS)/newest
-slow-programs: $(CLIENTS)/bin/nomad $(CLIENTS)/bin/consul-template $(CLIENTS)/bin/orders.jar
+SLOW_PROGRAMS := nomad consul-template orders.jar grpc-client.jar grpc-go-client grpc-node-client
+slow-programs: $(addprefix $(CLIENTS)/bin/,$(SLOW_PROGRAMS))
 
 $(CLIENTS)/bin/consul: requirements/conda.txt
 $(CLIENTS)/bin/nomad: requirements/conda-slow.txt
 $(CLIENTS)/bin/consul-go-client: $(wildcard tests/drills/programs/go/*)
 $(CLIENTS)/bin/consul-template: $(wildcard requirements/consul-template/*)
 $(CLIENTS)/bin/orders.jar: $(shell find tests/drills/programs/spring -type f 2>/dev/null)
-$(addprefix $(CLIENTS)/bin/,consul nomad consul-go-client consul-template orders.jar): | packages
+$(CLIENTS)/bin/grpc-client.jar: $(shell find tests/drills/programs/grpc/java -type f 2>/dev/null)
+$(CLIENTS)/bin/grpc-go-client: $(wildcard tests/drills/programs/grpc/go/*)
+$(CLIENTS)/bin/grpc-node-client: $(wildcard tests/drills/programs/grpc/node/*)
+$(addprefix $(CLIENTS)/bin/,consul consul-go-client $(SLOW_PROGRAMS)): | packages
 	@tests/install-programs $(@F)
 
 # A virtual environment of the newest Python with the runtime packages.

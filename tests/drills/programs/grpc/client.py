@@ -1,0 +1,27 @@
+"""A gRPC client for test_grpc_clients.py, which describes its input and output."""
+
+from __future__ import annotations
+
+import functools
+import sys
+
+import grpc
+
+
+@functools.cache
+def channel(target: str) -> grpc.Channel:
+    return grpc.insecure_channel(target, [("grpc.enable_http_proxy", 0)])
+
+
+def call(word: str) -> str:
+    target = word.removeprefix("wait:")
+    try:
+        reply = channel(target).unary_unary("/example.Web/Who")(b"", timeout=30, wait_for_ready=word != target)
+    except grpc.RpcError as error:
+        print(target, error.details(), file=sys.stderr)
+        return str(error.code().value[0])
+    return reply[2:].decode()  # a short google.protobuf.StringValue
+
+
+for line in sys.stdin:
+    print(*map(call, line.split()), flush=True)
