@@ -21,6 +21,7 @@ import secrets
 import signal
 import time
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -34,9 +35,10 @@ from discovery.dns.primary.keyring import KeyFiles
 from discovery.dns.primary.notify import Notifier
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.cookies import Cookies
-from discovery.dns.server.deferred import DeferringServer, IndexWaiter
+from discovery.dns.server.deferred import DeferredHandler, DeferringServer, IndexWaiter, handle_stream_message
 from discovery.dns.server.feed_client import FeedClient
 from discovery.dns.server.network_responder import make_responder
+from discovery.dns.server.query_log import LoggedHandler, LoggedServer, QueryLog
 from discovery.dns.server.rate_limit import RateLimitedServer, RateLimiter
 from discovery.dns.transport.loop import READ, Loop
 from discovery.dns.transport.tcp import TcpServer
@@ -88,13 +90,18 @@ class Worker:
         self._is_in_shared_range = False
         self._follow_shared_range()
         self._waiter = IndexWaiter(self.responder, self.forwarding, time.monotonic)
-        self.tcp.defer = self._waiter.handle_stream
+        self._deferred: DeferredHandler = self._waiter
+        self._query_log = QueryLog(settings.query_log, time.monotonic) if settings.query_log else None
+        if self._query_log is not None:
+            self._deferred = LoggedHandler(self._waiter, self._query_log)
+            self.tcp.handler = self._query_log.around_stream(self.tcp.handler)
+        self.tcp.defer = partial(handle_stream_message, self._deferred)
         self.tsig_handler: TsigHandler | None = None
         self.keys = KeyFiles(settings.tsig_keys)
         clocks = (time.monotonic, time.time)
         if settings.tsig_keys:
             self.tsig_handler = TsigHandler(
-                self.responder, self.keys.keys, options.zone.lower(), lambda: self.feed.zone, *clocks, self._waiter,
+                self.responder, self.keys.keys, options.zone.lower(), lambda: self.feed.zone, *clocks, self._deferred,
                 self.feed.update, settings.update_keys,
             )  # fmt: skip
             self.tcp.defer = self.tsig_handler.handle_stream
@@ -173,6 +180,8 @@ class Worker:
             self._stopping = self._stopping or os.getppid() != self._parent
             self.tcp.tick()
             self._follow_shared_range()
+            if self._query_log is not None:
+                self._query_log.admit(0)  # reports what was skipped before a pause
             if self.tsig_handler is not None and self.keys.reload():
                 self.tsig_handler.set_keys(self.keys.keys)
             if self.forwarding is not None:
@@ -200,7 +209,7 @@ class Worker:
         batched = self.responder.settings.udp_batches
         only_postponed = self.tsig_handler is None and self.forwarding is None
         for host, port in self.options.listen:
-            deferring = DeferringServer(self.tsig_handler or self._waiter, only_postponed=only_postponed)
+            deferring = DeferringServer(self.tsig_handler or self._deferred, only_postponed=only_postponed)
             self.udp.append(UdpSocket(self.loop, host, port, self._udp_server(host, deferring), batched=batched))
             deferring.sock = self.udp[-1].sock
         for fd in self.options.tcp_fd:
@@ -219,7 +228,8 @@ class Worker:
         address = ipaddress.ip_address(host)
         is_exempt = address.is_loopback and any(address in ipaddress.ip_network(own) for own in settings.rate_exempt)
         is_limited = settings.rate_limit and not is_exempt
-        return RateLimitedServer(server, self.responder, self._limiter) if is_limited else server
+        server = RateLimitedServer(server, self.responder, self._limiter) if is_limited else server
+        return server if self._query_log is None else LoggedServer(server, self._query_log)
 
     def _shut_down(self) -> None:
         """Respond to the queries already received, then close. Deferred queries get ``LINGER_S`` to finish."""

@@ -16,7 +16,8 @@ from discovery.config.schema import OPTIONS, Config, value_of, with_value
 RELOADABLE: Final = frozenset({
     "networks", "dns.ttl", "dns.udp_max", "dns.max_answers", "dns.rate_limit", "dns.rate_slip", "dns.rate_exempt",
     "dns.forward", "dns.forward_clients", "dns.reverse_zones", "dns.tsig_keys", "dns.notify", "dns.update_keys",
-    "dns.extra_zones", "dns.hosts_files", "dns.zone_files", "log.format", "log.level",
+    "dns.extra_zones", "dns.hosts_files", "dns.zone_files", "dns.only_passing", "dns.filter_aaaa", "dns.query_log",
+    "log.format", "log.level",
 })  # fmt: skip
 
 

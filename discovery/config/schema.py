@@ -13,6 +13,7 @@ from typing import Any, Final, Literal, NoReturn
 import msgspec
 
 from discovery import limits
+from discovery.core import consul_names, inputs
 from discovery.errors import ConfigError, FieldError
 
 Kind = Literal["text", "integer", "boolean", "list", "table", "lists"]
@@ -59,6 +60,7 @@ class Option(msgspec.Struct, frozen=True):
             also select the grammar in :mod:`discovery.config.spelling`.
         short: replaces the key in the preferred flag and variable (``--http`` for ``http.listen``).
         default_note: describes a default that is computed at start-up.
+        takes_several: whether a text may be repeated or given as a list. Its values are then joined by commas.
     """
 
     key: str
@@ -68,6 +70,7 @@ class Option(msgspec.Struct, frozen=True):
     help: str
     short: str = ""
     default_note: str = ""
+    takes_several: bool = False
 
     @property
     def default_values(self) -> tuple[str, ...]:
@@ -162,6 +165,7 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("dns.forward", "list", FORWARDING, "UPSTREAM",
            "Upstream for names outside the zone: IP, IP:PORT or the path of a resolv.conf. ZONE= in front limits it"),
     Option("dns.forward_clients", "list", FORWARDING, "CIDR", "Client network that may use forwarding"),
+    Option("dns.filter_aaaa", "boolean", FORWARDING, "", "Return no IPv6 addresses for forwarded names"),
     Option("dns.reverse_zones", "list", DNS, "CIDR", "Network for which reverse (PTR) queries are answered"),
     Option("dns.tsig_keys", "table", TRANSFERS, "NAME=FILE", "Name and file of a TSIG key that may transfer the zone",
            short="dns.tsig_key"),
@@ -169,7 +173,10 @@ OPTIONS: Final[tuple[Option, ...]] = (
            short="dns.update_key"),
     Option("dns.notify", "list", TRANSFERS, "ADDRESS", "Secondary server to notify of changes: IP, IP:PORT or KEY=IP"),
     Option("dns.consul_zone", "text", DNS, "ZONE",
-           "Zone with Consul-style names: a name, off, or auto to serve consul if the cluster settings enable it"),
+           "Zone with Consul-style names: names, off, or auto to serve consul if the cluster settings enable it",
+           takes_several=True),
+    Option("dns.only_passing", "boolean", DNS, "", "Leave instances with a warning out of the Consul zone's services"),
+    Option("dns.query_log", "integer", LOGGING, "N", "Log up to N DNS queries per second and worker; 0 logs none"),
     Option("dns.extra_zones", "list", NAMES, "ZONE", "Further zone to serve, for aliases and static records",
            short="dns.extra_zone"),
     Option("dns.hosts_files", "list", NAMES, "FILE", "File of static addresses, like /etc/hosts. Read again on reload",
@@ -285,6 +292,15 @@ class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     extra_zones: tuple[str, ...] = ()
     hosts_files: tuple[str, ...] = ()
     zone_files: tuple[str, ...] = ()
+    only_passing: bool = False
+    filter_aaaa: bool = False
+    query_log: int = 0
+
+    @property
+    def consul_zones(self) -> tuple[str, ...]:
+        """The names under which the Consul zone may be served."""
+        names = tuple(dict.fromkeys(map(inputs.name, inputs.comma_list(self.consul_zone))))
+        return (consul_names.ZONE,) if names == (AUTO,) else () if names == ("off",) else names
 
 
 class Containers(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

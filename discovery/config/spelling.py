@@ -37,6 +37,8 @@ def _value(option: Option, value: Any, raw: RawConfig) -> Any:
         if option.kind == "lists":
             return {name: list(_items(option, item, raw)) for name, item in table.items()}
         return {name: _scalar(option, item, raw) for name, item in table.items()}
+    if option.takes_several and isinstance(value, list | tuple) and all(isinstance(item, str) for item in value):
+        value = ",".join(value)
     if isinstance(value, list):
         if len(value) != 1:
             raw.reject(option.key, f"takes one value, not a list of {len(value)}")

@@ -22,8 +22,8 @@ from discovery import limits
 from discovery.config import record_files
 from discovery.config.record_data import KEY_TYPES, quoted
 from discovery.config.record_files import Host, Record, Text
-from discovery.config.schema import AUTO, Config
-from discovery.core import consul_names, inputs, static_records
+from discovery.config.schema import Config
+from discovery.core import inputs, static_records
 from discovery.core.static_records import AAAA, CNAME, NS, PTR, SOA, A, RecordSet
 from discovery.core.zones import Zones, ancestors, forward_zones, is_reverse, is_within
 from discovery.system import file_changes, user_files
@@ -68,10 +68,10 @@ class _ZoneFile(NamedTuple):
 
 def configured_zones(config: Config) -> Zones:
     """Return the zones that the options name. The automatic Consul zone counts, because it can be enabled later."""
-    main, consul = inputs.name(config.zone), inputs.name(config.dns.consul_zone)
-    consul = {AUTO: consul_names.ZONE, "off": ""}.get(consul, consul)
+    main = inputs.name(config.zone)
+    consul = tuple(zone for zone in config.dns.consul_zones if not is_within(main, zone))
     extra = tuple(map(inputs.name, config.dns.extra_zones))
-    return Zones(main, "" if is_within(main, consul) else consul, extra, forward_zones(config.dns.forward))
+    return Zones(main, consul, extra, forward_zones(config.dns.forward))
 
 
 def split_entry(entry: str) -> tuple[str | None, str]:
@@ -280,7 +280,7 @@ class _Table:
     def _is_served_elsewhere(self, name: str, apex: str) -> bool:
         """Return whether another zone of this server, or a forward zone, answers for a name that is delegated."""
         zones = self._zones
-        inner = (zone for zone in (zones.main, zones.consul, *zones.forwarded) if len(zone) > len(apex))
+        inner = (zone for zone in (zones.main, *zones.consul, *zones.forwarded) if len(zone) > len(apex))
         if not apex:  # the file adds to these zones
             return any(is_within(name, zone) for zone in zones.forwarded) and name not in zones.extra
         return name in self._soa_files or any(is_within(name, zone) for zone in inner)

@@ -12,6 +12,7 @@ from typing import Final
 
 import msgspec
 
+from discovery import limits
 from discovery.core import inputs, private_names
 from discovery.system import user_files
 from discovery.system.host import has_address
@@ -82,7 +83,7 @@ def read_resolv_conf(path: str) -> tuple[list[str], list[str]]:
         InvalidTarget: the file cannot be read.
     """
     try:
-        lines = user_files.read_text(path, errors="replace").split("\n")
+        lines = user_files.read_text(path, max_bytes=limits.RESOLV_CONF_BYTES_MAX, errors="replace").split("\n")
     except user_files.InvalidFile as error:
         raise InvalidTarget(error.reason) from None
     hosts, warnings = [], []

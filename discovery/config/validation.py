@@ -23,6 +23,7 @@ from discovery import limits, model
 from discovery.config import cluster_secret, static_names, upstreams
 from discovery.config.engines import is_engine_url
 from discovery.config.schema import AUTO, OPTIONS, Config, RawConfig, value_of, with_value
+from discovery.core import inputs
 from discovery.core.acl import INHERIT
 from discovery.core.agents import LOCALITY_RULE, is_locality
 from discovery.core.validation import canonical_host, host_rule
@@ -151,17 +152,25 @@ def _check_identity(config: Config, raw: RawConfig) -> None:
 
 def _check_zones(config: Config, raw: RawConfig) -> None:
     _check_zone_name("zone", config.zone, raw)
-    if not _named_consul_zone(config):
-        return
-    _check_zone_name("dns.consul_zone", config.dns.consul_zone, raw)
-    zone, consul = _canonical(config.zone), _canonical(config.dns.consul_zone)
-    if f".{zone}".endswith(f".{consul}") or f".{consul}".endswith(f".{zone}"):
-        raw.reject("dns.consul_zone", "must not contain the main zone or be part of it", config.dns.consul_zone)
+    names = _named_consul_zones(config)
+    if len(names) > limits.DNS_EXTRA_ZONES_MAX:
+        raw.reject("dns.consul_zone", f"must list at most {limits.DNS_EXTRA_ZONES_MAX} zones", len(names))
+    zone = _canonical(config.zone)
+    for text in names:
+        _check_zone_name("dns.consul_zone", text, raw)
+        consul = _canonical(text)
+        if text.lower() in (AUTO, "off"):
+            raw.reject("dns.consul_zone", "must not list auto or off with other names; name the zone consul", text)
+        if is_within(zone, consul) or is_within(consul, zone):
+            raw.reject("dns.consul_zone", "must not contain the main zone or be part of it", text)
+        if any(consul != other and is_within(consul, other) for other in map(_canonical, names)):
+            raw.reject("dns.consul_zone", "must not list a zone below another", text)
 
 
-def _named_consul_zone(config: Config) -> str:
-    """Return the Consul zone if the configuration names one, or else an empty string."""
-    return "" if config.dns.consul_zone.lower() in (AUTO, "off") else config.dns.consul_zone
+def _named_consul_zones(config: Config) -> list[str]:
+    """Return the names that the configuration gives the Consul zone. There are none for ``auto`` and ``off``."""
+    names = inputs.comma_list(config.dns.consul_zone)
+    return [] if set(map(str.lower, names)) in ({AUTO}, {"off"}) else names
 
 
 def _check_agent(config: Config, raw: RawConfig) -> None:
@@ -380,6 +389,7 @@ def _check_ranges(config: Config, raw: RawConfig) -> None:
         ("dns.max_answers", config.dns.max_answers, 1, limits.DNS_ANSWERS_MAX),
         ("dns.rate_limit", config.dns.rate_limit, 0, limits.DNS_RATE_MAX),
         ("dns.rate_slip", config.dns.rate_slip, 0, limits.DNS_RATE_MAX),
+        ("dns.query_log", config.dns.query_log, 0, limits.DNS_RATE_MAX),
     ):
         if not minimum <= value <= maximum:
             raw.reject(key, f"must be {minimum}..{maximum}", value)
@@ -462,7 +472,7 @@ def _json_size(value: object) -> int:
 def _check_forward(config: Config, raw: RawConfig) -> None:
     """Check the DNS upstreams. None may be this server itself."""
     own = [address for text in config.dns.listen if (address := listen_address(text))]
-    served = [_canonical(zone) for zone in (config.zone, _named_consul_zone(config))]
+    served = [_canonical(zone) for zone in (config.zone, *_named_consul_zones(config))]
     targets = []
     for entry in config.dns.forward:
         try:
@@ -667,7 +677,8 @@ def _normalize(config: Config, raw: RawConfig) -> Config:
     """
     others = {peer: address for peer, address in config.peers.items() if peer != config.id}
     own = config.peers.get(config.id, "") if is_wildcard(config.raft.listen) else ""
-    consul_zone = AUTO if config.dns.consul_zone.lower() == AUTO else _canonical(_named_consul_zone(config))
+    named = ",".join(dict.fromkeys(map(_canonical, _named_consul_zones(config))))
+    consul_zone = named or (AUTO if config.dns.consul_zones else "")
     hosts = tuple(map(_canonical, config.http.hosts))
     extra_zones = tuple(dict.fromkeys(map(_canonical, config.dns.extra_zones)))
     return msgspec.structs.replace(

@@ -34,15 +34,18 @@ class Zones(NamedTuple):
 
     Attributes:
         main: the zone of the service names.
-        consul: the Consul zone, or an empty string.
+        consul: the names of the Consul zone.
         extra: the zones that hold only aliases and static records.
         forwarded: the zones that have their own upstream servers.
     """
 
     main: str
-    consul: str = ""
+    consul: tuple[str, ...] = ()
     extra: tuple[str, ...] = ()
     forwarded: tuple[str, ...] = ()
+
+    def _consul_zone_of(self, name: str) -> str:
+        return next((zone for zone in self.consul if is_within(name, zone)), "")
 
     def extra_zone_rule(self, zone: str) -> str | None:
         """Return the rule that an extra zone violates, or ``None``. It may contain other zones."""
@@ -50,8 +53,8 @@ class Zones(NamedTuple):
             return "must not be the root or a wildcard"
         if is_within(zone, self.main):
             return f"must not be at or below the main zone {self.main}, which can hold such names itself"
-        if is_within(zone, self.consul):
-            return f"must not be at or below the Consul zone {self.consul}; choose another name or --dns-consul-zone"
+        if consul := self._consul_zone_of(zone):
+            return f"must not be at or below the Consul zone {consul}; choose another name or --dns-consul-zone"
         if zone in self.forwarded:
             return "must not be forwarded too; remove it from --dns-forward, or forward only a part of it"
         return None
@@ -59,7 +62,7 @@ class Zones(NamedTuple):
     def reserved_rule(self, name: str) -> str | None:
         """Return the rule that keeps aliases and static records from a name, or ``None`` if there is none."""
         if not is_within(name, self.main):
-            return f"must not be in the Consul zone {self.consul}" if is_within(name, self.consul) else None
+            return f"must not be in the Consul zone {consul}" if (consul := self._consul_zone_of(name)) else None
         if name == self.main:
             return f"must not be the apex of the main zone; use a name below it, such as www.{self.main}"
         relative = name.removesuffix(f".{self.main}")

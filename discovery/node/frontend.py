@@ -26,7 +26,7 @@ from discovery.api.join.authority import Authority
 from discovery.api.local_clients import Host
 from discovery.api.request.context import Registry
 from discovery.checks.allowlist import Allowlist
-from discovery.config.schema import AUTO, Config
+from discovery.config.schema import Config
 from discovery.config.validation import WILDCARDS, advertised_host, is_wildcard, split_address
 from discovery.core.agents import AgentInfo
 from discovery.core.validation import canonical_host, host_rule
@@ -213,9 +213,12 @@ def _is_external(address: str) -> bool:
 def accepted_names(settings: NodeSettings) -> frozenset[str]:
     """Return the configured names, and those in our own zones, that clients may use in the ``Host`` header."""
     config = settings.config
-    consul_zone = "consul" if config.dns.consul_zone == AUTO else config.dns.consul_zone
-    names = {*config.http.hosts, *own_names(config.id, config.zone, consul_zone), *zone_patterns(config.zone, ["svc"])}
-    if consul_zone:
+    names = {
+        *config.http.hosts,
+        *own_names(config.id, config.zone, *config.dns.consul_zones),
+        *zone_patterns(config.zone, ["svc"]),
+    }
+    for consul_zone in config.dns.consul_zones:
         kinds = ("service", "node", "query")
         names |= zone_patterns(consul_zone, [*kinds, *(f"{kind}.{config.datacenter}" for kind in kinds)])
     return frozenset(filter(None, (*names, *_advertised_hosts(settings), config.agent.address)))

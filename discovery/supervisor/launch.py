@@ -42,7 +42,7 @@ NODE_SLOT: Final = 0  # in the liveness table; the workers use the following slo
 _COOKIE_SECRET_BYTES: Final = 32
 _OPTIONAL_KEYS: Final = (
     "datacenter", "agent", "http.hosts", "dns.consul_zone", "services_dir", "checks.scripts", "dns.extra_zones",
-    "dns.hosts_files", "dns.zone_files",
+    "dns.hosts_files", "dns.zone_files", "dns.only_passing", "dns.filter_aaaa", "dns.query_log",
 )  # fmt: skip
 """Keys that are left out while they have their default, because children of release 0.1.0 reject or misread them."""
 
@@ -112,6 +112,9 @@ def dns_settings(config: Config, addresses: Sequence[str]) -> dict[str, Any]:
         "ns_addresses": [config.dns.advertise] if config.dns.advertise else list(dict.fromkeys(own)),
         "consul_zone": "" if config.dns.consul_zone == AUTO else config.dns.consul_zone,
         "consul_auto": config.dns.consul_zone == AUTO,
+        "only_passing": config.dns.only_passing,
+        "filter_aaaa": config.dns.filter_aaaa,
+        "query_log": config.dns.query_log,
         "datacenter": config.datacenter,
         "extra_zones": list(config.dns.extra_zones),
         "tsig_keys": config.dns.tsig_keys,

@@ -42,6 +42,7 @@ from discovery.dns.transport.mmsg import SLOTS
 from discovery.dns.zone import reverse
 from discovery.dns.zone.catalog import Origin
 from discovery.feed import frames
+from discovery.system import file_changes
 
 log: Final = logging.getLogger(__name__)
 
@@ -77,7 +78,8 @@ class ForwardHandler:
         random = secrets.SystemRandom().getrandbits
         self._listen = listen
         self._chains: deque[tuple[tuple[Labels, int], Response]] = deque(maxlen=SLOTS)  # of the current batch
-        self._file_versions = _stat_files(settings.forward)
+        self._files = list(filter(None, map(resolv_conf, settings.forward)))
+        self._file_versions = file_changes.versions(self._files)
         pools = _with_site_pool(_build_pools(settings.forward, listen, ()))
         self._routes = Routes(pools)
         self._policy = ForwardPolicy(
@@ -184,6 +186,8 @@ class ForwardHandler:
         def finish(response: Response) -> bytes:
             if zone == SITE and response.rcode == codes.SERVFAIL and _is_denial(local):
                 return self.responder.encode(query, local)  # the site's resolver may forward these names to this server
+            if zone is not None:
+                response = self._filtered(query, response)
             response = _with_cname_chain(local, target, response)
             if policy.has_cname_loop(query.labels, response.answer):
                 response = Response(rcode=codes.SERVFAIL, authoritative=False, ede=codes.EDE_OTHER)
@@ -192,7 +196,8 @@ class ForwardHandler:
         if zone is None:
             return finish(policy.special_use_response(target, query.rtype))
         dnssec_ok = query.edns is not None and query.edns.dnssec_ok
-        key = CacheKey(target, query.rtype, dnssec_ok, bool(query.flags & CD), zone)
+        rtype = codes.A if query.rtype == codes.AAAA and self.responder.settings.filter_aaaa else query.rtype
+        key = CacheKey(target, rtype, dnssec_ok, bool(query.flags & CD), zone)
         path = read_path(packet) if query.edns is not None and query.edns.has_options else []
         client = policy.quota_key(host)
         now = self._clock()
@@ -211,7 +216,12 @@ class ForwardHandler:
         common = common_form(query)
         if common is not None:
             encode = functools.partial(self.responder.encode_for_cache, common)
-            self.forwarder.cache.put_encoded(key, cache_key(common), encode, now)
+            self.forwarder.cache.put_encoded(
+                key, cache_key(common), lambda response: encode(self._filtered(query, response)), now
+            )
+
+    def _filtered(self, query: Query, response: Response) -> Response:
+        return policy.without_ipv6(response, query.rtype) if self.responder.settings.filter_aaaa else response
 
     def tick(self) -> float:
         """Run the timers that are due. Return the seconds until the next one."""
@@ -220,7 +230,7 @@ class ForwardHandler:
     def reload(self) -> None:
         """Reload any resolv.conf that has changed. If a file now lists no servers, keep the previous ones."""
         entries = self.responder.settings.forward
-        files = _stat_files(entries)
+        files = file_changes.versions(self._files)
         if files != self._file_versions:
             self._file_versions = files
             pools = _build_pools(entries, self._listen, self.forwarder.upstreams)
@@ -330,16 +340,6 @@ def _with_site_pool(pools: dict[Labels, Pool]) -> dict[Labels, Pool]:
         return others
     private = [upstream for upstream in pools[()].upstreams if private_names.is_private_server(upstream.host)]
     return others | {SITE: Pool(private)} if private or not pools[()].upstreams else others
-
-
-def _stat_files(entries: Sequence[str]) -> list[tuple[int, int]]:
-    """Return the inode and modification time of each file among ``entries``, to detect changes."""
-    versions = []
-    for path in filter(None, map(resolv_conf, entries)):
-        with contextlib.suppress(OSError):
-            stat = Path(path).stat()
-            versions.append((stat.st_ino, stat.st_mtime_ns))
-    return versions
 
 
 def _server_id(listen: Sequence[tuple[str, int]]) -> bytes:

@@ -11,6 +11,8 @@ import ipaddress
 from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from discovery import limits
 from discovery.core import private_names
 from discovery.dns.lookup.answer import is_in_zone
@@ -158,10 +160,25 @@ def external_cname_target(origin: Origin, rtype: int, response: Response) -> Lab
     if rtype in (codes.CNAME, codes.ANY) or not response.answer or response.rcode != codes.NOERROR:
         return None
     last = response.answer[-1]
-    if last.rtype != codes.CNAME or not last.data:
+    if last.rtype != codes.CNAME or not last.data or response.authority:  # a local NODATA is final
         return None
     target = name.from_wire(last.data[0][2:])
     return None if is_in_zone(origin, target) else target
+
+
+def without_ipv6(response: Response, rtype: int) -> Response:
+    """Remove the AAAA records from an upstream's response.
+
+    For the type AAAA, ``response`` is that for A, which tells whether the name exists. Only its CNAMEs remain.
+    """
+    if rtype == codes.AAAA:
+        answer = [rrset for rrset in response.answer if rrset.rtype == codes.CNAME]
+        authority = [rrset for rrset in response.authority if rrset.rtype == codes.SOA]  # NS alone would be a referral
+        return replace(response, answer=answer, authority=authority, additional=[])
+    answer, additional = (
+        [rrset for rrset in section if rrset.rtype != codes.AAAA] for section in (response.answer, response.additional)
+    )
+    return replace(response, answer=answer, additional=additional)
 
 
 def has_cname_loop(labels: Labels, answer: Sequence[RRSet]) -> bool:

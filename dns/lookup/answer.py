@@ -129,7 +129,7 @@ def _find(catalog: Catalog, origin: Origin, labels: Labels, rtype: int) -> tuple
         return result, result is not NODATA
     if relative == name.CONSUL_NS_LABELS:
         return _server_addresses(origin, rtype), True
-    result = consul.find(catalog, relative, rtype)
+    result = consul.find(catalog, origin, relative, rtype)
     return result, result is not NODATA
 
 

@@ -1,7 +1,7 @@
 """The Consul zone: a second zone that serves the same catalog under Consul's names. No I/O.
 
 Sources: Consul's DNS documentation, and RFC 2782 for ``_web._tcp``. Service names refer to the namespace ``default``.
-The zone publishes the same instances as the main zone. Its names are::
+The zone publishes the same instances as the main zone, except with ``only_passing``. Its names are::
 
     [TAG.]SERVICE.service   _SERVICE._tcp[.service]   _SERVICE._TAG[.service]
     NODE.node   QUERY.query   HEX.addr
@@ -25,12 +25,12 @@ from discovery.dns.lookup.records import NODATA, NXDOMAIN, LookupResult, address
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Labels
 from discovery.dns.protocol.sections import RRSet
-from discovery.dns.zone.catalog import CONSUL_LABELS, Catalog, key_of
+from discovery.dns.zone.catalog import CONSUL_LABELS, Catalog, Origin, key_of
 from discovery.dns.zone.instance import HostGroup, PublishedInstance, rdata, srv_rdata
 from discovery.dns.zone.mirrors import SiteView, node_label
 from discovery.dns.zone.selector import Pool
 from discovery.dns.zone.service import ServiceView
-from discovery.dns.zone.tag_index import PASSING, InstanceGroup, lower_tags
+from discovery.dns.zone.tag_index import PASSING, PASSING_TAG, Criteria, InstanceGroup, lower_tags
 from discovery.feed import consul_keys
 from discovery.model import OWN_SERVICE, Instance
 
@@ -50,8 +50,8 @@ _TXT_BYTES_MAX: Final = 4096
 _ALIASES_TESTED_MAX: Final = 64
 
 
-def find(catalog: Catalog, relative: Labels, rtype: int) -> LookupResult:
-    """Look up a name relative to the apex of the Consul zone.
+def find(catalog: Catalog, zone: Origin, relative: Labels, rtype: int) -> LookupResult:
+    """Look up a name relative to the apex of ``zone``, which is one of the names of the Consul zone.
 
     1. Strip the optional datacenter suffix.
     2. The last label selects the kind of lookup, except in ``_SERVICE._tcp``.
@@ -62,18 +62,18 @@ def find(catalog: Catalog, relative: Labels, rtype: int) -> LookupResult:
         return NODATA
     kind, subject = labels[-1], labels[:-1]  # 2
     if kind == b"service":
-        return _service(catalog, subject, rtype, site) if subject else NODATA  # 3
+        return _service(catalog, zone, subject, rtype, site) if subject else NODATA  # 3
     lookup = _LOOKUPS.get(kind) if not site or kind == b"addr" else None
     if lookup is None:
-        return _rfc2782(catalog, labels, rtype, site) if kind.startswith(b"_") else NXDOMAIN
-    return lookup(catalog, subject, rtype) if subject else NODATA
+        return _rfc2782(catalog, zone, labels, rtype, site) if kind.startswith(b"_") else NXDOMAIN
+    return lookup(catalog, zone, subject, rtype) if subject else NODATA
 
 
-def is_nxdomain(catalog: Catalog, relative: Labels) -> bool:
+def is_nxdomain(catalog: Catalog, zone: Origin, relative: Labels) -> bool:
     """Return whether a name does not exist. The lookup uses no real type, so the round-robin order is unchanged."""
     if relative == name.CONSUL_NS_LABELS or relative[-1] in catalog.origin.forwarded_datacenters:
         return False
-    return find(catalog, relative, _NO_TYPE) is NXDOMAIN
+    return find(catalog, zone, relative, _NO_TYPE) is NXDOMAIN
 
 
 def _split_datacenter(catalog: Catalog, relative: Labels) -> tuple[Labels, str]:
@@ -91,7 +91,7 @@ def _split_datacenter(catalog: Catalog, relative: Labels) -> tuple[Labels, str]:
     return relative, ""
 
 
-def _service(catalog: Catalog, labels: Labels, rtype: int, site: str) -> LookupResult:
+def _service(catalog: Catalog, zone: Origin, labels: Labels, rtype: int, site: str) -> LookupResult:
     """Look up ``SERVICE``, ``TAG.SERVICE`` or ``_SERVICE._TAG``. A tag may contain dots.
 
     The name of a service may start with an underscore too, but two such labels are always the RFC 2782 form.
@@ -100,47 +100,53 @@ def _service(catalog: Catalog, labels: Labels, rtype: int, site: str) -> LookupR
     if service.startswith(b"_") and (
         (len(labels) == 2 and tag.startswith(b"_")) or _find_service(catalog, service, site) is None
     ):
-        return _rfc2782(catalog, labels, rtype, site)
-    return _tagged(catalog, service, tag, rtype, site)
+        return _rfc2782(catalog, zone, labels, rtype, site)
+    return _tagged(catalog, zone, service, tag, rtype, site)
 
 
-def _rfc2782(catalog: Catalog, labels: Labels, rtype: int, site: str) -> LookupResult:
+def _rfc2782(catalog: Catalog, zone: Origin, labels: Labels, rtype: int, site: str) -> LookupResult:
     """Look up ``_SERVICE._TAG``, where ``_tcp`` means no tag. ``_TAG`` alone is an empty non-terminal."""
     if len(labels) == 1:
         return NODATA
     if len(labels) > 2 or not labels[0].startswith(b"_"):
         return NXDOMAIN
-    return _tagged(catalog, labels[0][1:], b"" if labels[1] == b"_tcp" else labels[1][1:], rtype, site)
+    return _tagged(catalog, zone, labels[0][1:], b"" if labels[1] == b"_tcp" else labels[1][1:], rtype, site)
 
 
-def _tagged(catalog: Catalog, service: bytes, tag: bytes, rtype: int, site: str) -> LookupResult:
+def _tagged(catalog: Catalog, zone: Origin, service: bytes, tag: bytes, rtype: int, site: str) -> LookupResult:
     """Look up a service with an optional tag. The local policy does not apply to a name that has a site."""
     view = _find_service(catalog, service, site)
     if view is None:
         return NXDOMAIN
     if site or not view.has_policy():
-        result = _without_policy(catalog, view, tag, rtype)
+        result = _without_policy(catalog, zone, view, tag, rtype)
     elif view.failover:
-        result = failover.find(catalog, view, lambda source: _with_policy(catalog, source, tag, rtype))
+        result = failover.find(catalog, view, lambda source: _with_policy(catalog, zone, source, tag, rtype))
     else:
-        result = _with_policy(catalog, view, tag, rtype)
+        result = _with_policy(catalog, zone, view, tag, rtype)
     if result.view is not None and b"_" in view.name:
         result.view = None  # not cached, because a Consul service of this name would take precedence
     return result
 
 
-def _with_policy(catalog: Catalog, view: ServiceView, tag: bytes, rtype: int) -> LookupResult:
+def _with_policy(catalog: Catalog, zone: Origin, view: ServiceView, tag: bytes, rtype: int) -> LookupResult:
     if not tag and (not view.has_instances() or (view.is_virtual() and rtype != codes.SRV)):
         return _service_records(catalog, view, rtype)
-    pool = view.selector(catalog.origin).pool((tag,) if tag else ())
-    return NXDOMAIN if pool is None else _selected_records(catalog, view, pool, rtype)
+    tags = (tag,) if tag else ()
+    pool = view.selector(catalog.origin).pool((*tags, PASSING_TAG) if zone.settings.only_passing else tags)
+    return NXDOMAIN if pool is None else _selected_records(catalog, zone, view, pool, rtype)
 
 
-def _without_policy(catalog: Catalog, view: ServiceView, tag: bytes, rtype: int) -> LookupResult:
-    if not tag and (rtype != codes.SRV or not view.has_instances()):
+def _without_policy(catalog: Catalog, zone: Origin, view: ServiceView, tag: bytes, rtype: int) -> LookupResult:
+    only_passing = zone.settings.only_passing
+    if not tag and (not view.has_instances() or (rtype != codes.SRV and (view.is_virtual() or not only_passing))):
         return _service_records(catalog, view, rtype)
-    group = view.index().with_tag(tag)
-    return NXDOMAIN if group is None else _group_records(catalog, view, group, rtype, is_unfiltered=not tag)
+    if only_passing:
+        tags = [("tag", tag.decode("utf-8", "replace").lower())] if tag else []
+        group = view.index().matching(Criteria(frozenset([PASSING, *tags])))
+    else:
+        group = view.index().with_tag(tag)
+    return NXDOMAIN if group is None else _group_records(catalog, zone, view, group, rtype, is_unfiltered=not tag)
 
 
 def _find_service(catalog: Catalog, service: bytes, site: str = "") -> ServiceView | None:
@@ -167,33 +173,33 @@ def _service_records(catalog: Catalog, view: ServiceView, rtype: int) -> LookupR
     return address_records(catalog.origin.settings, addresses, rtype, ttl, view)
 
 
-def _selected_records(catalog: Catalog, view: ServiceView, pool: Pool, rtype: int) -> LookupResult:
+def _selected_records(catalog: Catalog, zone: Origin, view: ServiceView, pool: Pool, rtype: int) -> LookupResult:
     """Look up a service that has a selection policy."""
     settings = catalog.origin.settings
     plan = pool.instances(rtype, None) if rtype == codes.SRV else None
     if plan is None:
         return LookupResult() if rtype == _NO_TYPE else selected.addresses(settings, view, pool, rtype)
     ttl = plan.ttl_below(view.ttl_cap(settings.ttl))
-    result = selected.next_answer(view, plan, lambda _, instances: _srv_records(catalog, view, instances, ttl))
+    result = selected.next_answer(view, plan, lambda _, instances: _srv_records(catalog, zone, view, instances, ttl))
     result.view = _srv_dependency(catalog, view)
     return result
 
 
 def _group_records(
-    catalog: Catalog, view: ServiceView, group: InstanceGroup, rtype: int, *, is_unfiltered: bool
+    catalog: Catalog, zone: Origin, view: ServiceView, group: InstanceGroup, rtype: int, *, is_unfiltered: bool
 ) -> LookupResult:
     settings = catalog.origin.settings
     ttl = view.ttl_cap(settings.ttl)
     if rtype == codes.SRV:
-        return _srv(catalog, view, group, ttl)
+        return _srv(catalog, zone, view, group, ttl)
     addresses = view.virtual if is_unfiltered and view.is_virtual() else group.addresses
     instances = partial(group.instances.select_by_priority, settings.max_answers)
     return address_records(settings, addresses, rtype, ttl, view, instances)
 
 
-def _srv(catalog: Catalog, view: ServiceView, group: InstanceGroup, ttl_cap: int) -> LookupResult:
+def _srv(catalog: Catalog, zone: Origin, view: ServiceView, group: InstanceGroup, ttl_cap: int) -> LookupResult:
     instances = group.instances.select_by_priority(catalog.origin.settings.max_answers)
-    rrset, additional = _srv_records(catalog, view, instances, group.instances.ttls.minimum(ttl_cap))
+    rrset, additional = _srv_records(catalog, zone, view, instances, group.instances.ttls.minimum(ttl_cap))
     return LookupResult(rrset=rrset, additional=additional, view=_srv_dependency(catalog, view))
 
 
@@ -209,7 +215,7 @@ def _srv_dependency(catalog: Catalog, view: ServiceView) -> ServiceView | None:
 
 
 def _srv_records(
-    catalog: Catalog, view: ServiceView, instances: Iterable[PublishedInstance], ttl: int
+    catalog: Catalog, zone: Origin, view: ServiceView, instances: Iterable[PublishedInstance], ttl: int
 ) -> tuple[RRSet, list[RRSet]]:
     """Return one SRV record per instance, and the addresses of the targets.
 
@@ -231,7 +237,7 @@ def _srv_records(
                 node = host.host.decode()
             else:
                 node = "" if is_remote else _server_node(catalog, instance) if is_servers else _address_node(spec)
-            target = (node and _node_name(catalog, node)) or _wire_name(catalog, (address[2:].hex().encode(), b"addr"))
+            target = (node and _node_name(zone, node)) or _wire_name(zone, (address[2:].hex().encode(), b"addr"))
             glue[target] = RRSet(_ADDRESS_TYPES[len(address) - 2], ttl, [address], target)
         priority = min(1 + spec.priority, _PRIORITY_MAX)  # Consul always uses priority 1
         data[srv_rdata(priority, spec.weight, _port(spec, is_server=is_servers), target)] = None
@@ -242,7 +248,7 @@ def _is_own_name(catalog: Catalog, view: ServiceView, instance: PublishedInstanc
     """Return whether an instance's address is a name or an alias of its service, with no tag or one of its own."""
     labels = name.from_wire(instance.alias)
     zone = catalog.origin.enclosing_zone(labels)
-    if zone is None or zone is not catalog.origin.consul or labels == zone.labels:
+    if zone is None or zone not in catalog.origin.consul or labels == zone.labels:
         return instance.alias == view.wire or catalog.aliases.owner(key_of(labels)) == view.key
     labels, site = _split_datacenter(catalog, labels[: -zone.label_count])
     if len(labels) < 2 or labels[-1] != b"service" or _find_service(catalog, labels[-2], site) is not view:
@@ -272,24 +278,22 @@ def _server_node(catalog: Catalog, server: PublishedInstance) -> str:
     return server.spec.id if agent is not None and _is_agent(agent) and agent.addresses == server.addresses else ""
 
 
-def _node_name(catalog: Catalog, node: str) -> bytes:
+def _node_name(zone: Origin, node: str) -> bytes:
     """Return the wire form of ``NODE.node``, or ``b""`` if the node's name is not a valid domain name."""
     try:
         labels = name.from_text(f"{node}.node")
     except name.BadName:
         return b""
-    wire = _wire_name(catalog, labels)
+    wire = _wire_name(zone, labels)
     return wire if len(wire) <= name.NAME_BYTES_MAX else b""
 
 
-def _wire_name(catalog: Catalog, labels: Labels) -> bytes:
+def _wire_name(zone: Origin, labels: Labels) -> bytes:
     """Return the wire name of ``labels`` followed by the datacenter and the zone."""
-    zone = catalog.origin.consul
-    assert zone is not None
     return name.to_wire((*labels, zone.datacenter))[:-1] + zone.wire
 
 
-def _address(catalog: Catalog, labels: Labels, rtype: int) -> LookupResult:
+def _address(catalog: Catalog, zone: Origin, labels: Labels, rtype: int) -> LookupResult:
     """Decode an address from a label such as ``0a000007``. The catalog is not consulted."""
     try:
         address = bytes.fromhex(labels[0].decode("ascii")) if len(labels) == 1 else b""
@@ -305,7 +309,7 @@ def _address(catalog: Catalog, labels: Labels, rtype: int) -> LookupResult:
     )
 
 
-def _node(catalog: Catalog, labels: Labels, rtype: int) -> LookupResult:
+def _node(catalog: Catalog, zone: Origin, labels: Labels, rtype: int) -> LookupResult:
     """Look up ``NODE.node``.
 
     1. The cluster's virtual node resolves to the addresses of all cluster nodes.
@@ -361,7 +365,7 @@ def _txt_rdata(key: str, value: str) -> bytes:
     return rdata(b"".join([bytes((len(part),)) + part for part in parts]))
 
 
-def _prepared_query(catalog: Catalog, labels: Labels, rtype: int) -> LookupResult:
+def _prepared_query(catalog: Catalog, zone: Origin, labels: Labels, rtype: int) -> LookupResult:
     """Look up a prepared query. ``_NAME._tcp`` works too. The result is never cached."""
     if len(labels) > 1 and labels[0].startswith(b"_") and labels[-1].startswith(b"_"):
         labels = (labels[0][1:], *labels[1:-1])
@@ -377,7 +381,7 @@ def _prepared_query(catalog: Catalog, labels: Labels, rtype: int) -> LookupResul
         return NXDOMAIN
     (view, group), criteria = found, selection.criteria
     is_unfiltered = criteria.required <= {PASSING} and not criteria.excluded and criteria.nodes is None
-    result = _group_records(catalog, view, group, rtype, is_unfiltered=is_unfiltered)
+    result = _group_records(catalog, zone, view, group, rtype, is_unfiltered=is_unfiltered)
     result.view = None  # the service view does not report changes to the prepared query or to nodes
     if query.dns_ttl is not None:
         result.cname_ttl = min(result.cname_ttl, query.dns_ttl)
@@ -413,7 +417,7 @@ def _find_query(catalog: Catalog, query_name: bytes) -> Instance | None:
     return None if found is None else found.spec
 
 
-_LOOKUPS: Final[dict[bytes, Callable[[Catalog, Labels, int], LookupResult]]] = {
+_LOOKUPS: Final[dict[bytes, Callable[[Catalog, Origin, Labels, int], LookupResult]]] = {
     b"node": _node,
     b"addr": _address,
     b"query": _prepared_query,

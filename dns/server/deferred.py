@@ -142,10 +142,6 @@ class IndexWaiter:
         self._waiting.append(_Waiting(packet, host, send, idle_s, self._clock() + WAIT_S_MAX))
         return b""
 
-    def handle_stream(self, message: bytes, channel: ReplyChannel) -> bool:
-        """Handle a message from a TCP, TLS or HTTPS connection. Return false if it gets no response."""
-        return handle_stream_message(self, message, channel)
-
     def work(self, slice_s: float = SLICE_S) -> None:
         """Build indexes and respond for about ``slice_s`` seconds. Call it in every iteration of the event loop."""
         self.responder.postponed.clear()

@@ -61,9 +61,10 @@ class Template(NamedTuple):
 class _Apex:
     """A zone's wire name, and its SOA record for negative responses, cached per length of the query name."""
 
-    __slots__ = ("_soa", "_soas", "suffix")
+    __slots__ = ("_soa", "_soas", "origin", "suffix")
 
     def __init__(self, origin: Origin, serial: int) -> None:
+        self.origin = origin
         self.suffix = origin.wire
         self._soa = _TYPE_CLASS_TTL.pack(codes.SOA, codes.IN, NEGATIVE_TTL_S) + origin.soa(serial)
         self._soas: dict[int, bytes] = {}
@@ -110,7 +111,7 @@ class FastPath:
         self._suffix = b""
         self._serial = -1
         self._apex: _Apex | None = None
-        self._consul: _Apex | None = None  # the apex of the Consul zone
+        self._consul: list[_Apex] = []  # for each name of the Consul zone
         self._namespaces: dict[bytes, bytes] = {}  # keyed by the wire name after the service label
 
     @property
@@ -134,7 +135,7 @@ class FastPath:
         self._serial = serial
         self._suffix = origin.wire
         self._apex = _Apex(origin, serial)
-        self._consul = None if origin.consul is None else _Apex(origin.consul, serial)
+        self._consul = [_Apex(consul_zone, serial) for consul_zone in origin.consul]
         self._cache.serial[:] = self.nxdomain_cache.serial = (serial & 0xFFFFFFFF).to_bytes(4, "big")
 
     def add_template(self, body: bytes, query: Query, opt: bytes, bytes_max: int) -> None:
@@ -168,7 +169,10 @@ class FastPath:
         if template is None or end - _NAME_AT > NAME_BYTES_MAX:
             return None
         if stop < _NAME_AT or body[stop:end] != self._suffix:
-            return None if self._consul is None else self._consul_nxdomain(catalog, self._consul, template, body, end)
+            for apex in self._consul:
+                if body.endswith(apex.suffix, _NAME_AT + 1, end):
+                    return self._consul_nxdomain(catalog, apex, template, body, end)
+            return None
         label_end = _NAME_AT + 1 + body[_NAME_AT]
         namespace = self._namespaces.get(body[label_end:end])
         if namespace is not None and label_end <= _FIRST_LABEL_END_MAX:
@@ -297,9 +301,8 @@ class FastPath:
         self, catalog: Catalog, apex: _Apex, template: Template, body: bytes, end: int
     ) -> bytes | None:
         """Return NXDOMAIN for a nonexistent name in the Consul zone, or ``None`` to use the general path."""
-        stop = end - len(apex.suffix)
-        labels = self._split_labels(body, stop) if stop > _NAME_AT and body[stop:end] == apex.suffix else None
-        if not labels or not consul.is_nxdomain(catalog, tuple(labels)):
+        labels = self._split_labels(body, end - len(apex.suffix))
+        if not labels or not consul.is_nxdomain(catalog, apex.origin, tuple(labels)):
             return None
         reply = self._negative(apex, template, template.nxdomain_header, body, end)
         self._nxdomain_count += reply is not None

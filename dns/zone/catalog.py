@@ -81,7 +81,7 @@ class Origin:
         zones: the names of all local zones and forward zones.
         zone_parents: the names above those.
         static_view: stands in for a service in the cached responses that depend only on aliases and static records.
-        consul: the origin of the Consul zone, if there is one. See :meth:`for_cluster`.
+        consul: the origin of each name of the Consul zone. See :meth:`for_cluster`.
         clusterset: the origin of ``clusterset.local``, while it is served. See :meth:`for_cluster`.
         site: the name of this site.
         datacenter: that name as a label in the Consul zone.
@@ -116,7 +116,7 @@ class Origin:
         self.reverse_zones = reverse.zones(settings.reverse_zones)
         self.reverse_zones |= dict.fromkeys(map(name.from_text, filter(is_reverse, static.zones)))
         self._reverse_lengths = sorted({len(labels) for labels in self.reverse_zones}, reverse=True)
-        self.consul: Origin | None = None
+        self.consul: tuple[Origin, ...] = ()
         self.clusterset: Origin | None = None
         self.site = settings.datacenter.lower()
         self.datacenter = self.site.encode()
@@ -125,13 +125,13 @@ class Origin:
         plain = replace(settings, consul_zone="", consul_auto=False)
         bare = replace(plain, extra_zones=())
         if settings.consul_zone:
-            self.consul = Origin(settings.consul_zone, bare, name.CONSUL_NS_LABELS)
+            self.consul = tuple(Origin(apex, bare, name.CONSUL_NS_LABELS) for apex in settings.consul_zone.split(","))
         elif settings.consul_auto and (forwarded := self._other_datacenters(settings.forward)) is not None:
             self.forwarded_datacenters = forwarded
-            self.consul = Origin(consul_names.ZONE, bare, name.CONSUL_NS_LABELS)
+            self.consul = (Origin(consul_names.ZONE, bare, name.CONSUL_NS_LABELS),)
             self._without_consul = Origin(zone, plain, static=static)
         self._add_extra_zones()
-        apexes = (self.labels, *self.reverse_zones, *self._extra, *((self.consul.labels,) if self.consul else ()))
+        apexes = (self.labels, *self.reverse_zones, *self._extra, *(consul.labels for consul in self.consul))
         self.ancestors = frozenset(apex[start:] for apex in apexes for start in range(1, len(apex)))
 
     def _add_extra_zones(self) -> None:
@@ -139,9 +139,9 @@ class Origin:
         settings = self.settings
         extra = tuple(dict.fromkeys([*settings.extra_zones, *filterfalse(is_reverse, self.static.zones)]))
         forwarded = [zone for zone in forward_zones(settings.forward) if any(is_within(zone, own) for own in extra)]
-        self.zones = Zones(self.name, self.consul.name if self.consul else "", extra, tuple(forwarded))
+        self.zones = Zones(self.name, tuple(consul.name for consul in self.consul), extra, tuple(forwarded))
         self.zone_parents = {
-            parent for zone in (self.name, self.zones.consul, *extra, *forwarded) for parent in ancestors(zone)
+            parent for zone in (self.name, *self.zones.consul, *extra, *forwarded) for parent in ancestors(zone)
         }
         self._extra: dict[Labels, Origin | None] = dict.fromkeys(map(name.from_text, forwarded))
         self._extra |= {name.from_text(zone): self._extra_origin(zone) for zone in extra}
@@ -187,7 +187,7 @@ class Origin:
     def _with_clusterset(self) -> Origin:
         """A copy that serves the cluster set too, unless the configuration gives any of its names another use."""
         apex, zones = sites.CLUSTERSET_ZONE, self.zones
-        configured = (zones.main, zones.consul, *zones.extra, *forward_zones(self.settings.forward))
+        configured = (zones.main, *zones.consul, *zones.extra, *forward_zones(self.settings.forward))
         is_static = apex in self.static.names or self.static.has_below(apex)
         if is_static or any(is_within(apex, zone) or is_within(zone, apex) for zone in configured):
             return self
@@ -208,9 +208,9 @@ class Origin:
         """
         if labels[-self.label_count :] == self.labels:
             return self
-        consul = self.consul
-        if consul is not None and labels[-consul.label_count :] == consul.labels:
-            return None if len(labels) > 1 and labels[-2] in self.forwarded_datacenters else consul
+        for consul in self.consul:
+            if labels[-consul.label_count :] == consul.labels:
+                return None if len(labels) > 1 and labels[-2] in self.forwarded_datacenters else consul
         if self.clusterset is not None and labels[-self.clusterset.label_count :] == self.clusterset.labels:
             return self.clusterset
         for length in self._extra_lengths:

@@ -30,7 +30,7 @@ from discovery.dns.zone import build
 from discovery.dns.zone.instance import PublishedInstance
 from discovery.dns.zone.plan import MERGED_MAX, Group, Part, Plan
 from discovery.dns.zone.rotation import RoundRobin
-from discovery.dns.zone.tag_index import CRITERIA_MAX, TagFilter, TagSets, lower_tags
+from discovery.dns.zone.tag_index import CRITERIA_MAX, TagFilter, TagSets
 from discovery.model import Policy
 
 Ports = tuple[bytes, bytes] | Literal["any", "named"] | None
@@ -476,20 +476,22 @@ class Selector:
         count_max: the maximum number of records in an answer.
         turns: the service's turns, see :mod:`discovery.dns.zone.plan`.
         charge: receives the estimated size in bytes of each part that is built, and a negative one if it is dropped.
+        marks_passing: see :class:`discovery.dns.zone.tag_index.TagSets`.
 
     Attributes:
         updates: the number of changes that a packed service has applied to it.
     """
 
     __slots__ = (
-        "_build", "_context", "_instances", "_stepped", "_stepped_build", "_tag_sets", "_tagged", "_untagged",
-        "updates",
+        "_build", "_context", "_instances", "_marks_passing", "_stepped", "_stepped_build", "_tag_sets", "_tagged",
+        "_untagged", "updates",
     )  # fmt: skip
 
     def __init__(
         self, instances: Collection[PublishedInstance], policy: Policy | None, position: Position, count_max: int,
-        turns: Iterator[int], charge: Callable[[int], None],
+        turns: Iterator[int], charge: Callable[[int], None], marks_passing: bool,
     ) -> None:  # fmt: skip
+        self._marks_passing = marks_passing
         self._instances = instances
         self._context = _Context(_CellKeys(policy, position), count_max, turns, charge)
         self._untagged: Pool | None = None
@@ -573,7 +575,7 @@ class Selector:
 
     def _tags(self) -> TagSets:
         if self._tag_sets is None:
-            self._tag_sets = TagSets(self._instances)
+            self._tag_sets = TagSets(self._instances, self._marks_passing)
             self._context.charge(self._tag_sets.size())
         self._tag_sets.build.require()
         return self._tag_sets
@@ -599,8 +601,8 @@ class Selector:
 
     def _pools_of(self, instance: PublishedInstance) -> list[Pool]:
         pools = [] if self._untagged is None else [self._untagged]
-        if self._tagged:
-            tags = lower_tags(instance)
+        if self._tagged and self._tag_sets is not None:
+            tags = self._tag_sets.tags_of(instance)
             pools += [pool for readings, pool in self._tagged.items() if any(map(tags.issuperset, readings))]
         return pools
 

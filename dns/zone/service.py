@@ -193,8 +193,10 @@ class ServiceView:
     def _new_selector(self, origin: Origin, policy: Policy | None) -> Selector:
         self._turns = self._turns or count(next(origin.turns))
         charge = self._charge if self._unpublished is None else _ignore
-        instances = self.published.values()
-        return Selector(instances, policy, origin.position, origin.settings.max_answers, self._turns, charge)
+        instances, settings = self.published.values(), origin.settings
+        return Selector(
+            instances, policy, origin.position, settings.max_answers, self._turns, charge, settings.only_passing
+        )
 
     def keep_selected(self, origin: Origin) -> None:
         """Build the pool of a resident service that has a policy, so that it grows with the service."""

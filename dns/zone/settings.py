@@ -32,8 +32,10 @@ class Settings(msgspec.Struct, frozen=True):
         ns_addresses: this server's addresses, published for the zone's NS record.
         forward: upstreams for other zones, see :mod:`discovery.config.upstreams`. Empty disables forwarding.
         forward_clients: CIDR ranges that may use forwarding.
-        consul_zone: the name of the Consul zone, or empty if none is configured.
+        filter_aaaa: whether to remove the IPv6 addresses of forwarded names.
+        consul_zone: the names of the Consul zone, joined by commas, or empty if none is configured.
         consul_auto: without ``consul_zone``, whether to serve ``consul`` while the cluster settings enable it.
+        only_passing: whether the services of the Consul zone leave out instances with a warning.
         datacenter: the datacenter's label in the Consul zone.
         extra_zones: the zones for aliases and static records, besides those that zone files define.
         static_file: the snapshot of the static records (:mod:`discovery.core.static_records`), or empty.
@@ -45,6 +47,7 @@ class Settings(msgspec.Struct, frozen=True):
         locality: the agent's locality. With ``node``, it is the position of the clients.
         cookie_fd: an inherited descriptor that holds the cookie secret. If ``None``, the worker generates one.
         udp_batches: whether to use ``recvmmsg`` and ``sendmmsg`` where they work.
+        query_log: the maximum number of queries to log per second.
         log_format, log_level: see :func:`discovery.system.log.setup`.
     """
 
@@ -59,8 +62,10 @@ class Settings(msgspec.Struct, frozen=True):
     networks: dict[str, tuple[str, ...]] = {}
     forward: tuple[str, ...] = ()
     forward_clients: tuple[str, ...] = FORWARD_CLIENTS
+    filter_aaaa: bool = False
     consul_zone: str = ""
     consul_auto: bool = False
+    only_passing: bool = False
     datacenter: str = consul_names.DATACENTER
     extra_zones: tuple[str, ...] = ()
     static_file: str = ""
@@ -73,5 +78,6 @@ class Settings(msgspec.Struct, frozen=True):
     locality: str = ""
     cookie_fd: int | None = None
     udp_batches: bool = True
+    query_log: int = 0
     log_format: str = "text"
     log_level: str = "info"

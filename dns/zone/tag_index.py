@@ -26,6 +26,8 @@ CRITERIA_MAX: Final = 64  # sets of criteria cached per service; the least recen
 Trait = tuple[str, str]
 """A property of an instance: ``("tag", "v2")``, ``("meta", "key=value")``, ``("node", "n1")`` or :data:`PASSING`."""
 PASSING: Final[Trait] = ("passing", "")
+PASSING_TAG: Final = b"PASSING"
+"""Stands for :data:`PASSING` among tags. Real tags and queries are in lower case."""
 # Upper estimates of memory, in bytes.
 _TAG_INDEX_BYTES: Final = 300
 _GROUP_BYTES: Final = 900
@@ -244,11 +246,15 @@ def _in_all(
 
 
 class TagSets:
-    """The instances that have each lower-case tag. Lookups must wait for ``build``."""
+    """The instances that have each lower-case tag. Lookups must wait for ``build``.
 
-    __slots__ = ("_by_tag", "_endings", "build")
+    With ``marks_passing``, the instances that are ready and have no warning also have :data:`PASSING_TAG`.
+    """
 
-    def __init__(self, instances: Collection[PublishedInstance]) -> None:
+    __slots__ = ("_by_tag", "_endings", "_marks_passing", "build")
+
+    def __init__(self, instances: Collection[PublishedInstance], marks_passing: bool) -> None:
+        self._marks_passing = marks_passing
         self._by_tag: dict[bytes, dict[PublishedInstance, None]] = {}
         self._endings: Counter[bytes] = Counter()
         self.build = build.start(instances, self._extend)
@@ -258,6 +264,8 @@ class TagSets:
         for instance in instances:  # twice as fast as calling ``add`` for each
             for text in instance.spec.tags:
                 by_text[text][instance] = None
+            if self._marks_passing and _is_passing(instance):
+                self._by_tag.setdefault(PASSING_TAG, {})[instance] = None
         by_text.pop("", None)
         for text, having in by_text.items():
             tag = text.encode().lower()
@@ -273,7 +281,7 @@ class TagSets:
 
     def add(self, instance: PublishedInstance) -> None:
         """Index an instance that was published."""
-        for tag in lower_tags(instance):
+        for tag in self.tags_of(instance):
             if tag not in self._by_tag:
                 self._by_tag[tag] = {}
                 self._endings.update(_endings(tag))
@@ -282,7 +290,7 @@ class TagSets:
     def remove(self, instance: PublishedInstance) -> None:
         """Remove an instance that is no longer published."""
         self.build.discard(instance)
-        for tag in self._by_tag.keys() & lower_tags(instance):
+        for tag in self._by_tag.keys() & self.tags_of(instance):
             self._by_tag[tag].pop(instance, None)
             if not self._by_tag[tag]:
                 del self._by_tag[tag]
@@ -290,6 +298,11 @@ class TagSets:
                     self._endings[ending] -= 1
                     if not self._endings[ending]:
                         del self._endings[ending]
+
+    def tags_of(self, instance: PublishedInstance) -> set[bytes]:
+        """Return the tags under which an instance is indexed."""
+        tags = lower_tags(instance)
+        return tags | {PASSING_TAG} if self._marks_passing and _is_passing(instance) else tags
 
     def readings(self, labels: Labels) -> TagReadings:
         """Return the sets of existing tags that the labels of a query can stand for."""
@@ -354,6 +367,10 @@ def lower_tags(instance: PublishedInstance) -> set[bytes]:
     return {tag.encode().lower() for tag in instance.spec.tags if tag}
 
 
+def _is_passing(instance: PublishedInstance) -> bool:
+    return instance.spec.status == "ready" and not instance.spec.warning
+
+
 def _traits(instance: PublishedInstance) -> set[Trait]:
     spec = instance.spec
     traits = {("tag", tag.lower()) for tag in spec.tags} | {("meta", f"{key}={value}") for key, value in spec.meta}
@@ -361,6 +378,6 @@ def _traits(instance: PublishedInstance) -> set[Trait]:
     traits.add(("node", spec.id if (spec.namespace, spec.service) == OWN_SERVICE else node.lower()))
     if spec.mirror is not None:
         traits.update([("node_meta", f"{key}={value}") for key, value in spec.mirror.node_meta])
-    if spec.status == "ready" and not spec.warning:
+    if _is_passing(instance):
         traits.add(PASSING)
     return traits

@@ -54,7 +54,7 @@ def to_click_option(option: Option) -> click.Option:
     """Return the flag for an option. Values stay text, because :mod:`discovery.config` parses all sources alike."""
     if option.kind == "boolean":
         return click.Option([*option.flags, option.name], is_flag=True, default=None, help=option.help)
-    multiple = option.kind in ("list", "table", "lists")
+    multiple = option.kind in ("list", "table", "lists") or option.takes_several
     default = option.default_note or ", ".join(option.default_values)
     text = option.help + (" (repeatable)" if multiple else "") + (f"  [default: {default}]" if default else "")
     return click.Option([*option.flags, option.name], multiple=multiple, metavar=option.metavar, help=text)

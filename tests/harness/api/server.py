@@ -30,7 +30,7 @@ class EchoResolver:
     service_zones = ("cluster.local", "clusterset.local")
 
     def __init__(self) -> None:
-        self.zones = Zones("cluster.local", "consul", ("corp.internal",))
+        self.zones = Zones("cluster.local", ("consul",), ("corp.internal",))
         self.static_names = {"printer.corp.internal"}
 
     def alias_rule(self, alias: str) -> str | None:

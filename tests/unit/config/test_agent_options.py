@@ -51,6 +51,32 @@ def test_consul_zone(given: str | None, zone: str) -> None:
     assert load(None, {}, {"dns_consul_zone": given}).dns.consul_zone == zone
 
 
+def test_consul_zone_takes_several_names_from_every_source(tmp_path) -> None:
+    (file := tmp_path / "config.toml").write_text('[dns]\nconsul_zone = ["consul", "Consul.Example.com."]')
+    for config in (
+        load(file, {}, {}),
+        load(None, {"DISCOVERY_DNS_CONSUL_ZONE": "consul, consul.example.com"}, {}),
+        load(None, {}, {"dns_consul_zone": ("consul", "consul.example.com", "consul.")}),
+    ):
+        assert config.dns.consul_zones == ("consul", "consul.example.com")
+        assert dns_settings(config, ())["consul_zone"] == "consul,consul.example.com"
+
+
+@pytest.mark.parametrize(
+    ("flags", "rule"),
+    [
+        ({"dns_consul_zone": ("auto", "sd")}, "must not list auto or off with other names"),
+        ({"dns_consul_zone": ("consul", "dc1.consul")}, "must not list a zone below another"),
+        ({"dns_consul_zone": ("consul", "local")}, "must not contain the main zone"),
+        ({"dns_consul_zone": ("consul", "sd"), "dns_forward": ("a.sd=10.0.0.1",)}, "must not forward a zone"),
+        ({"dns_consul_zone": ("consul", "sd"), "dns_extra_zone": ("a.sd",)}, "below the Consul zone sd"),
+    ],
+)
+def test_each_consul_zone_is_validated(flags, rule) -> None:
+    with pytest.raises(ConfigError, match=rule):
+        load(None, {}, flags)
+
+
 def test_automatic_consul_zone_conflicts_with_nothing() -> None:
     assert load(None, {}, {"dns_forward": ("consul=10.0.0.1",)}).dns.consul_zone == "auto"
     assert load(None, {}, {"zone": "auto"}).zone == "auto"

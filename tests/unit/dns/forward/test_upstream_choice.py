@@ -21,7 +21,7 @@ SITE_NAMES = [
     f"{'0.' * 30}d.f.ip6.arpa",
 ]  # fmt: skip
 REGISTRY = Registry().put(
-    instance("web", "a", "10.0.0.7"),
+    instance("web", "a", "10.0.0.7", "fd00::7"),
     instance("ldap", "a", "dc01.corp.local"),
     Service("default", "out", "external", external_name="www.example.com"),
 )
@@ -137,3 +137,23 @@ def test_cname_loop_through_an_upstream_gets_servfail(server) -> None:
             "a.example", "A", "a.example. 60 CNAME b.example.", "b.example. 60 CNAME a.example.", authority=soa
         )
         assert answer == ("SERVFAIL", [])
+
+
+def test_filter_removes_ipv6_addresses_of_forwarded_names_only(server) -> None:
+    filtering = server(PUBLIC, filter_aaaa=True)
+    records = (
+        "www.example.com. 60 CNAME cdn.example.",
+        "cdn.example. 60 A 192.0.2.1",
+        "cdn.example. 60 AAAA 2001:db8::1",
+    )
+    for _ in range(3):  # the later responses come from the caches
+        answer = filtering.ask("www.example.com", "AAAA", *records, authority="example. 60 NS ns.example.")
+        assert (answer, filtering.reply.auth) == (("NOERROR", ["cdn.example."]), [])
+        assert filtering.ask("www.example.com", "A") == ("NOERROR", ["cdn.example.", "192.0.2.1"])
+        assert not filtering.asked
+    assert filtering.ask("out.default.svc.cluster.local", "AAAA") == ("NOERROR", ["www.example.com.", "cdn.example."])
+    assert filtering.ask("cdn.example", "ANY", *records[1:]) == ("NOERROR", ["192.0.2.1"])
+    assert filtering.ask("absent.example", "AAAA", rcode="NXDOMAIN") == ("NXDOMAIN", [])
+    assert filtering.ask("web.default.svc.cluster.local", "AAAA") == ("NOERROR", ["fd00::7"])
+    assert filtering.ask("localhost", "AAAA") == ("NOERROR", ["::1"])
+    assert server(PUBLIC).ask("cdn.example", "AAAA", records[2]) == ("NOERROR", ["2001:db8::1"])
