@@ -69,11 +69,14 @@ async def _checks_response(request: ConsulRequest, items: Iterable[dict[str, Any
         catalog = await CatalogNodes.for_request(request)
 
         @functools.cache
-        def position(name: str) -> Position:
+        def node_position(name: str) -> Position:
             record = catalog.node(name)
             return Position(name) if record is None else nearness.node_position(record)
 
-        items = nearness.nearest_first(items, origin, lambda check: position(check["Node"]))
+        def position(check: dict[str, Any]) -> Position:
+            return node_position(check["Node"])
+
+        items = nearness.nearest_first(items, origin, position)
     return await request.respond_list(filter_items(predicate, items), index=index)
 
 

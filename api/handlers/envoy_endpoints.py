@@ -18,6 +18,7 @@ from discovery import model
 from discovery.api.handlers.endpoints import Owners, Rank, dual_stack_groups
 from discovery.api.handlers.envoy_groups import digest
 from discovery.api.schema import codec
+from discovery.core.default_port import default_tcp_port
 from discovery.core.health import is_published
 from discovery.model import InstanceRecord, Port, Service, Status
 
@@ -26,7 +27,6 @@ _HEALTH_RANKS: Final = {"HEALTHY": 0, "DRAINING": 1, "UNHEALTHY": 2}
 _PREFIXES: Final = ("_instances", "_ipv6", "_proxyless")
 _SPLIT_LABEL: Final = re.compile("_split-[0-9a-f]{16}")
 _PROTOCOL_LABELS: Final = ("_tcp", "_udp", "_sctp")
-_DEFAULT_PORT_NAME: Final = "http"
 _PROXYLESS_PORT_NAME: Final = "grpc"
 
 Endpoint = tuple[Sequence[str], int, dict[str, Any]]
@@ -171,13 +171,7 @@ def _port(ports: Sequence[Port], resource: ResourceName) -> Port | None:
         for port in ports:
             if (port.name, port.protocol) == (_PROXYLESS_PORT_NAME, "tcp"):
                 return port
-    first = None
-    for port in ports:
-        if port.protocol == "tcp":
-            if port.name == _DEFAULT_PORT_NAME:
-                return port
-            first = first or port
-    return first
+    return default_tcp_port(ports)
 
 
 def _endpoint(
