@@ -352,7 +352,7 @@ class Supervisor:
         """Save the static records, and return whether they have changed. Raises ConfigError."""
         if reading.versions != self._launcher.versions:
             for warning in reading.warnings:
-                logger.warning("%s", warning)
+                logger.warning("check the configuration", extra={"reason": warning})
         self._launcher.save_versions(reading.versions)
         return self._launcher.save_static_records(reading.static_records)
 
