@@ -332,6 +332,8 @@ ETCD_RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024  # a page of keys, or one mess
 # Files that users supply
 FILE_BYTES_MAX: Final = 16 * 1024 * 1024  # unless the kind of file has a limit of its own
 FILE_DEPTH_MAX: Final = 100  # nested lists and objects
+TOML_FILE_BYTES_MAX: Final = 512 * 1024  # a table of two characters takes about 1 KB of memory
+TOML_KEY_PARTS_MAX: Final = 16
 TOKEN_FILE_BYTES_MAX: Final = 64 * 1024  # also a password
 PEM_FILE_BYTES_MAX: Final = 2 * 1024 * 1024  # about 1,000 certificates
 PROCFILE_BYTES_MAX: Final = 64 * 1024

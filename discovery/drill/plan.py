@@ -15,10 +15,11 @@
 from __future__ import annotations
 
 import shlex
-import tomllib
 from typing import Final
 
 import msgspec
+
+from discovery.system import user_files
 
 ACTIONS: Final = ("kill", "start", "stop", "pause", "resume", "partition", "heal")
 UNDO: Final = {"kill": "start", "stop": "start", "pause": "resume", "partition": "heal"}
@@ -91,10 +92,12 @@ def parse(text: str) -> Plan:
         InvalidPlan: the TOML is invalid, a key is unknown, a value has the wrong type, or a fault has no undo command.
     """
     try:
-        plan = msgspec.convert(tomllib.loads(text), Plan)
+        plan = msgspec.convert(user_files.parse_toml(text, ""), Plan)
         for node in ("", *plan.nodes):
             _check(plan, node)
-    except ValueError as error:  # covers TOMLDecodeError, ValidationError and shlex errors
+    except user_files.InvalidFile as error:
+        raise InvalidPlan(error.reason) from error
+    except ValueError as error:  # covers ValidationError and shlex errors
         raise InvalidPlan(str(error)) from error
     return plan
 

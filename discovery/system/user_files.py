@@ -27,6 +27,12 @@ PUBLIC: Final = 0o644
 PRIVATE: Final = 0o600
 _BLOCK_BYTES: Final = 1024 * 1024
 _TOML_POSITION: Final = re.compile(r" \(at line (\d+), column \d+\)\Z")
+_TOML_STRING: Final = r""""(?:\\.|[^"\\\n])*+"?|'[^'\n]*+'?"""
+_TOML_STRUCTURE: Final = re.compile(
+    rf"""\#.*|"{{3}}(?:\\[\s\S]|"{{1,2}}+(?!")|[^"\\])*+"*|'{{3}}(?:'{{1,2}}+(?!')|[^'])*+'*|{_TOML_STRING}"""
+    rf"|(?P<key>(?:\.[ \t]*+(?:[\w-]++|{_TOML_STRING})[ \t]*+)++)|(?P<open>[\[{{])|(?P<close>[\]}}])"
+)
+_TOML_KEY_PART: Final = re.compile(rf"[\w-]+|{_TOML_STRING}")
 
 UserPath = str | os.PathLike[str]
 
@@ -115,17 +121,32 @@ def _decode(blocks: Iterator[bytes], path: UserPath, errors: str, utf16: bool) -
 
 def read_toml(path: UserPath, *, stdin: bool = False) -> dict[str, Any]:
     """Parse a TOML file. Raises InvalidFile."""
-    return parse_toml(read_text(path, stdin=stdin), path)
+    return parse_toml(read_text(path, stdin=stdin, max_bytes=limits.TOML_FILE_BYTES_MAX), path)
 
 
 def parse_toml(text: str, path: UserPath) -> dict[str, Any]:
     """Parse the text of the TOML file ``path``. Raises InvalidFile."""
+    _require_shallow_toml(text, path)
     try:
         return tomllib.loads(text)
-    except (ValueError, RecursionError) as error:  # also a huge integer, or lists that are nested too deeply
+    except ValueError as error:  # also a huge integer
         position = _TOML_POSITION.search(str(error))
         reason = _TOML_POSITION.sub("", str(error))
         raise InvalidFile(path, f"is not valid TOML: {reason}", int(position[1]) if position else None) from None
+
+
+def _require_shallow_toml(text: str, path: UserPath) -> None:
+    """Raise InvalidFile for deep nesting. The time and memory that tomllib needs for a key grow with its square."""
+    depth = 0
+    for match in _TOML_STRUCTURE.finditer(text):
+        kind, rule = match.lastgroup, ""
+        depth += (kind == "open") - (kind == "close")
+        if depth > limits.FILE_DEPTH_MAX:
+            rule = f"must not nest deeper than {limits.FILE_DEPTH_MAX} levels"
+        elif kind == "key" and len(_TOML_KEY_PART.findall(match[0])) >= limits.TOML_KEY_PARTS_MAX:
+            rule = f"must not have a key of more than {limits.TOML_KEY_PARTS_MAX} parts"
+        if rule:
+            raise InvalidFile(path, rule, text.count("\n", 0, match.start()) + 1)
 
 
 def read_token(path: UserPath, *, stdin: bool = False) -> str:

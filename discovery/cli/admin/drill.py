@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from discovery import limits
 from discovery.cli.common import options, output
 from discovery.cli.common.command import CONNECTION_SECTION, Command
 from discovery.client.http import DEFAULT_SERVER
@@ -168,7 +169,7 @@ def _load_plan(file: Path) -> Plan:
     from discovery.drill.plan import InvalidPlan, parse
 
     try:
-        return parse(user_files.read_text(file))
+        return parse(user_files.read_text(file, max_bytes=limits.TOML_FILE_BYTES_MAX))
     except user_files.InvalidFile as error:
         raise click.UsageError(str(error)) from error
     except InvalidPlan as error:

@@ -204,7 +204,8 @@ def test_arbitrary_text_is_accepted_or_rejected_by_key(option: loader.Option, te
 
 def test_toml_beyond_python_limits_is_rejected(tmp_path: Path) -> None:
     for value in ("1" * 5000, "[" * 10_000):
-        assert "is not valid TOML" in error_for(write_config(tmp_path, f"id = {value}"))
+        expected = "deeper than 100 levels" if value.startswith("[") else "is not valid TOML"
+        assert expected in error_for(write_config(tmp_path, f"id = {value}"))
 
 
 def test_advertised_host_invalid_for_a_certificate_is_rejected(tmp_path: Path) -> None:
