@@ -184,6 +184,8 @@ def _registration(record: InstanceRecord, ttl_ms: int, hold: Hold | None, old: I
 def _plan(catalog: CatalogPlan, correction: Correction, agent: Caller) -> Outcome:
     store, name = catalog.plan.store, correction.name
     stored = entries.read(store, agent.agent, name)
+    if stored is None and correction.action == "remove":
+        stored = entries.read_file_check(store, agent.agent, name)
     if not _is_current(correction, store.history, stored, agent.agent):
         return "changed"
     if correction.action == "restore":

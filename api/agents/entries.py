@@ -75,7 +75,10 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
 
         That includes a service whose client has also reported elsewhere, and that no longer belongs to this one.
         """
-        return self.belongs_to(agent) or (self.service is not None and self.service.node == agent)
+        if self.instance is None:
+            return self.belongs_to(agent) or self.checks[0].file_agent == agent
+        owners = () if self.service is None else (self.service.node, self.service.file_agent)
+        return self.belongs_to(agent) or agent in owners
 
     def belongs_to(self, agent: str) -> bool:
         """Return whether it lives and dies with an agent's host.
@@ -136,6 +139,13 @@ def read(store: Store, agent: str, name: Name) -> Entry | None:
         if found is not None and (record := store.instance(names.NAMESPACE, found.label, records.instance_of(found))):
             return Entry(record, service=found, checks=checks_of(store, found.label, record.spec.id))
     return None
+
+
+def read_file_check(store: Store, agent: str, name: Name) -> Entry | None:
+    """Return a check from an agent's files as an entry of its own, even if it belongs to a service."""
+    nodes = (agent, names.CLUSTER_NODE) if name.kind == "check" else ()
+    checks = (records.check_by_id(store.key, node, name.id) for node in nodes)
+    return next((Entry(checks=(check,)) for check in checks if check is not None and check.file_agent == agent), None)
 
 
 def _own_ttl_ms(store: Store, lease: int) -> int:

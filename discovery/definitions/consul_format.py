@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import difflib
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
@@ -10,10 +11,10 @@ from discovery.api.consul.protocol import check_definition, known_fields, names,
 from discovery.api.consul.protocol.request import ConsulError, fold_keys, reject, string_field
 from discovery.checks.results import Script
 from discovery.core.agents import LIVENESS_CHECK
-from discovery.definitions.model import Definition, InvalidFile
+from discovery.definitions.model import DEFINITIONS_MAX, Definition, File, InvalidFile
 
 _KINDS: Final[dict[str, Kind]] = {"service": "service", "services": "service", "check": "check", "checks": "check"}
-_OBJECTS: Final = ("meta", "weights", "header", "taggedaddresses", "locality", "connect", "proxy", "sidecarservice")
+_OBJECTS: Final = ("meta", "weights", "header", "taggedaddresses", "locality")
 """The fields that hold one object, which an HCL block wraps in a list."""
 _TRIMMED: Final = frozenset(
     {
@@ -33,32 +34,109 @@ _TRIMMED: Final = frozenset(
     }
 )
 """The fields in which surrounding whitespace can only be a mistake."""
+_DURATIONS: Final = ("ttl", "interval", "timeout", "deregistercriticalserviceafter")
+_MESH: Final = ("kind", "connect", "proxy", "proxydestination")
+_SETTINGS: Final = frozenset(
+    {"server", "datacenter", "ports", "taggedaddresses", "locality", "connect", "partition", "segments", "watches"}
+)
+"""The settings of Consul's agent that resemble a definition, its key or one of its fields."""
+_NEAR_MISS: Final = 0.75
 
 
 class Pairs(list[tuple[str, Any]]):
     """An object as it was written. A key may occur more than once."""
 
 
-def parse(document: object, file: str, datacenter: str) -> tuple[list[Definition], list[str]]:
-    """Return the definitions in a file whose objects are :class:`Pairs`, and its other keys. Raises InvalidFile."""
-    if not isinstance(document, Pairs):
+def parse(document: object, file: str, datacenter: str) -> File:
+    """Return the content of a file whose objects are :class:`Pairs`. Raises InvalidFile."""
+    if not isinstance(document, Pairs | None):
         raise InvalidFile('must be an object with the key "service", "services", "check" or "checks"')
-    definitions, ignored = [], []
+    pairs = document or Pairs()
+    items = [(kind, item) for key, value in pairs if (kind := _KINDS.get(key.lower())) for item in _items(value)]
+    others = [(key, value) for key, value in pairs if key.lower() not in _KINDS]
+    if max(len(items), len(others)) > DEFINITIONS_MAX:
+        raise InvalidFile(f"has more than {DEFINITIONS_MAX} {'definitions' if len(items) > len(others) else 'keys'}")
+    for key, value in others:
+        _require_setting(key, value)
+    definitions = []
+    warnings: list[str] = []
     counts = dict.fromkeys(_KINDS.values(), 0)
-    for key, value in document:
-        if (kind := _KINDS.get(key.lower())) is None:
-            ignored.append(key)
+    for kind, item in items:
+        counts[kind] += 1
+        try:
+            plain, mesh = _without_mesh(item) if kind == "service" else (item, [])
+            definition = _definition(kind, _plain(plain), file, datacenter)
+        except ConsulError as error:
+            reason = error.text.removeprefix("Request decode failed: ")
+            raise InvalidFile(f"{kind} {_label(item) or counts[kind]}: {reason}") from None
+        definitions.append(definition)
+        warnings += _warnings(definition, mesh)
+    return File(tuple(definitions), _settings(Pairs(others)), tuple(warnings))
+
+
+def _require_setting(key: str, value: object) -> None:
+    """Raise InvalidFile for a top-level key that was evidently meant to define a service or a check."""
+    name = known_fields.fold(key[:60])
+    if name in _SETTINGS:
+        return
+    if nearest := difflib.get_close_matches(name.partition(".")[0], _KINDS, 1, _NEAR_MISS):
+        raise InvalidFile(f'unknown key "{key[:60]}": did you mean "{nearest[0]}"?')
+    if _is_field(name):
+        raise InvalidFile(f'"{key}" is a field of a definition: put it inside "service" or "check"')
+    first = next(iter(_items(value)), None)
+    fields = {known_fields.fold(field) for field, _ in first} if isinstance(first, Pairs) else set()
+    if not fields.isdisjoint(("name", "ttl", "interval")) and all(map(_is_field, fields)):
+        raise InvalidFile(f'unknown key "{key[:60]}": put a definition under "service" or "check"')
+
+
+def _is_field(name: str) -> bool:
+    return name in known_fields.SERVICE or name in known_fields.CHECK
+
+
+def _settings(pairs: Pairs, depth: int = 3) -> dict[str, Any]:
+    """Return the agent's settings with keys in lower case, and with repeated blocks merged."""
+    grouped: dict[str, list[Any]] = {}
+    for key, value in pairs:
+        grouped.setdefault(key.lower() if depth == 3 else key, []).append(value)
+    settings = {}
+    for key, values in grouped.items():
+        blocks = [block for value in values for block in _items(value)]
+        is_object = depth > 1 and bool(blocks) and all(isinstance(block, Pairs) for block in blocks)
+        merged = Pairs(pair for block in blocks for pair in block) if is_object else None
+        settings[key] = values[-1] if merged is None else _settings(merged, depth - 1)
+    return settings
+
+
+def _without_mesh(service: object) -> tuple[object, list[str]]:
+    """Return a service without its service mesh fields, and the names of those that asked for something."""
+    if not isinstance(service, Pairs):
+        return service, []
+    kept, dropped = Pairs(), []
+    for key, value in service:
+        if known_fields.fold(key) not in _MESH:
+            kept.append((key, value))
             continue
-        for item in _items(value):
-            counts[kind] += 1
-            try:
-                definitions.append(_definition(kind, _plain(item), file, datacenter))
-            except ConsulError as error:
-                reason = error.text.removeprefix("Request decode failed: ")
-                raise InvalidFile(f"{kind} {_label(item) or counts[kind]}: {reason}") from None
-    if not definitions and "name" in map(str.lower, ignored):
-        raise InvalidFile('looks like the body of an API request: put it inside "service" or "check"')
-    return definitions, ignored
+        blocks = [dict(block) for block in _items(value) if isinstance(block, Pairs)]
+        if unknown := known_fields.SERVICE.find_unknown({key: blocks}):  # such as a check after a misplaced brace
+            reject(unknown)
+        if value != "typical" and (any(map(_is_set, blocks)) if blocks else value):
+            dropped.append(key)
+    return kept, dropped
+
+
+def _is_set(block: dict[str, Any]) -> bool:
+    return any(value or isinstance(value, Pairs) for value in block.values())
+
+
+def _warnings(definition: Definition, mesh: list[str]) -> Iterator[str]:
+    if mesh:
+        yield (
+            f"{definition.name} is registered without {' and '.join(dict.fromkeys(mesh))}, because there is no service "
+            "mesh: clients connect to its own address and port"
+        )
+    for id, script in definition.scripts.items():
+        if "/" in script.args[0] and not script.args[0].startswith("/"):
+            yield f"check {id!r} names its program by a relative path, but scripts run in /: give the full path"
 
 
 def _items(value: object) -> list[Any]:
@@ -78,19 +156,26 @@ def _plain(value: Any, *, is_data: bool = False) -> Any:
     if not isinstance(value, Pairs):
         return [_plain(item) for item in value] if isinstance(value, list) else value
     fields: dict[str, Any] = {}
+    checks: dict[str, list[Any]] = {"checks": [], "check": []}  # in the order in which Consul numbers them
+    seen = set()
     for key, item in value:
         name = "" if is_data else known_fields.fold(key)
-        if name in ("check", "checks"):
-            fields.setdefault("checks", []).extend(map(_plain, _items(item)))
+        if name in checks:
+            checks[name] += _items(item)
             continue
-        if key in fields:
+        if (name or key) in seen:
             reject(f"{key[:60]!r} is set twice: remove one")
+        seen.add(name or key)
+        if name in _DURATIONS and isinstance(item, int | float):
+            reject(f'"{key}" must be a string with a unit, such as "30s"')
         blocks = _items(item)
         if (is_data or name in _OBJECTS) and blocks and all(isinstance(block, Pairs) for block in blocks):
             merged = Pairs(pair for block in blocks for pair in block)
             fields[key] = _plain(merged, is_data=name in ("meta", "header", "taggedaddresses"))
         else:
             fields[key] = item.strip() if name in _TRIMMED and isinstance(item, str) else _plain(item)
+    if listed := [*checks["checks"], *checks["check"]]:
+        fields["checks"] = _plain(listed)
     return fields
 
 
@@ -103,6 +188,7 @@ def _definition(kind: Kind, fields: object, file: str, datacenter: str) -> Defin
     checks = [body]
     if kind == "service":
         checks = [check for check in parsing.object_list(body, "Checks") if not check_definition.is_blank(check)]
+        body |= {"checks": checks} if "checks" in body else {}
     token = next(filter(None, [*_take_tokens([body, *checks])]), "")
     scripts = [_take_script(check) for check in checks]
     if kind == "service":
@@ -113,6 +199,8 @@ def _definition(kind: Kind, fields: object, file: str, datacenter: str) -> Defin
     else:
         id = parsing.check(names.CLUSTER_NODE, body, None, datacenter=datacenter).id
         service_id, check_ids, label = string_field(body, "ServiceID"), (id,), ""
+        if body.get("servicename") and not service_id:
+            reject('"service_name" does not attach a check to a service: use "service_id"')
     if LIVENESS_CHECK in check_ids:
         reject(f"the check ID {LIVENESS_CHECK} is reserved: choose another")
     by_id = {id: script for id, script in zip(check_ids, scripts, strict=True) if script is not None}

@@ -2,77 +2,119 @@
 
 from __future__ import annotations
 
-import codecs
 import json
 import re
 import stat
-import subprocess
-import sys
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from discovery.api.agents.entries import Name
-from discovery.definitions import consul_format, toml_format
-from discovery.definitions.model import Definition, Directory, InvalidFile
+from msgspec.structs import replace
+
+from discovery import limits
+from discovery.definitions import assembly, consul_format, hcl, toml_format
+from discovery.definitions.model import DEFINITIONS_MAX, TOO_DEEP, Directory, File, InvalidFile
+from discovery.system import user_files
 
 SUFFIXES: Final = (".json", ".hcl", ".toml")
 FILES_MAX: Final = 1_000
 FILE_BYTES_MAX: Final = 512 * 1024
-DEFINITIONS_MAX: Final = 1_000
-HCL_TIMEOUT_S: Final = 60.0
-HCL_COMMAND: Final = (sys.executable, "-P", "-m", "discovery.definitions.hcl")
+_MENTION: Final = re.compile(r"""\b(?:(serv\w{0,8}id)|id|name)"?\s*+[=:]\s*+["']\s*+([^"'\n]++)["']""", re.I)
 
 
 def load(directory: Path, datacenter: str) -> Directory:
-    """Read the files in the order of their names. An invalid file contributes only its error."""
+    """Return what the files define for an agent that has never read them."""
+    return assembly.assemble(read(directory, datacenter), ())
+
+
+def definition_files(directory: Path) -> list[Path]:
+    """Return the files to read, in order, without hidden ones such as the lock files of editors. Raises OSError."""
+    paths = (path for path in directory.iterdir() if path.suffix.lower() in SUFFIXES)
+    return sorted(path for path in paths if not path.name.startswith(".") and not path.is_dir())
+
+
+def read(directory: Path, datacenter: str) -> dict[str, File]:
+    """Return the files by path. If they cannot be listed, the only entry has that error, under the directory's path."""
     try:
-        paths = sorted(path for path in directory.iterdir() if _is_definition(path))
+        paths = definition_files(directory)
     except OSError as error:
-        return Directory(errors=(f"{directory}: cannot read the directory: {error.strerror}",))
+        return _unlisted(directory, f"cannot read the directory: {error.strerror}")
     if len(paths) > FILES_MAX:
-        return Directory(errors=(f"{directory}: has more than {FILES_MAX} files: combine them",))
-    sources, errors = _read_all(paths)
-    texts = _convert_to_json(sources, errors)
-    definitions: list[Definition] = []
-    ignored: set[str] = set()
-    files: dict[Name, str] = {}
-    for path, text in texts.items():
-        try:
-            found, other_keys = consul_format.parse(_decode_json(text), str(path), datacenter)
-            if len(definitions) + len(found) > DEFINITIONS_MAX:
-                raise InvalidFile(f"the directory has more than {DEFINITIONS_MAX} definitions")
-            files |= _unique_names(found, files)
-        except InvalidFile as error:
-            errors[path] = str(error)
-        except RecursionError:
-            errors[path] = "is nested too deeply"
-        else:
-            definitions += found
-            ignored.update(other_keys)
-    return Directory(
-        tuple(sorted(definitions, key=lambda definition: definition.name.kind != "service")),
-        tuple(f"{path}: {error}" for path, error in sorted(_with_lines(errors, sources).items())),
-        tuple(sorted(ignored)),
-    )
-
-
-def _is_definition(path: Path) -> bool:
-    """Skip hidden files, such as the lock files of editors."""
-    return path.suffix.lower() in SUFFIXES and not path.name.startswith(".") and not path.is_dir()
-
-
-def _unique_names(definitions: list[Definition], earlier: dict[Name, str]) -> dict[Name, str]:
-    files: dict[Name, str] = {}
-    for definition in definitions:
-        for name in sorted(definition.names, reverse=True):
-            if file := earlier.get(name) or files.get(name):
-                raise InvalidFile(f"{name} is already defined in {file}: give each its own id")
-            files[name] = definition.file
+        return _unlisted(directory, f"has more than {FILES_MAX} files: combine them")
+    files, room = {}, DEFINITIONS_MAX
+    for path in paths:
+        file = files[str(path)] = _read_file(path, datacenter, room)
+        room -= len(file.definitions)
     return files
 
 
-def _with_lines(errors: dict[Path, str], sources: dict[Path, str]) -> dict[Path, str]:
-    return {path: _line_prefix(error, sources.get(path, "")) + error for path, error in errors.items()}
+def _unlisted(directory: Path, error: str) -> dict[str, File]:
+    return {str(directory): File(error=error, is_usable=False, is_directory=True)}
+
+
+def _read_file(path: Path, datacenter: str, room: int) -> File:
+    text = ""
+    try:
+        text = _read_text(path)
+        if not text.strip():
+            return File(is_usable=False, is_empty=True)
+        file = consul_format.parse(_decode_json(_as_json(text, path)), str(path), datacenter)
+        if len(file.definitions) > room:
+            raise InvalidFile(f"the directory has more than {DEFINITIONS_MAX} definitions")
+    except InvalidFile as error:
+        mentions = _MENTION.findall(text)
+        return File(
+            error=_line_prefix(str(error), text) + str(error),
+            is_usable=False,
+            mentions=frozenset(value.strip() for key, value in mentions if not key),
+            checked=frozenset(value.strip() for key, value in mentions if key),
+        )
+    return replace(file, size=len(text))
+
+
+def _read_text(path: Path) -> str:
+    try:
+        if not stat.S_ISREG(path.stat().st_mode):
+            raise InvalidFile("is not a regular file")
+        return user_files.read_text(path, max_bytes=FILE_BYTES_MAX, utf16=True)
+    except OSError as error:
+        raise InvalidFile(f"cannot be read: {error.strerror}") from None
+    except user_files.InvalidFile as error:
+        raise InvalidFile(error.rule if error.line is None else f"line {error.line}: {error.rule}") from None
+
+
+def _as_json(text: str, path: Path) -> str:
+    """Return the content of a file as Consul's JSON. As in Consul, an HCL file may already be that."""
+    suffix = path.suffix.lower()
+    if suffix == ".toml":
+        return json.dumps(toml_format.convert(text), default=str)  # TOML also has dates
+    try:
+        return text if suffix == ".json" or text.lstrip().startswith("{") else hcl.to_json(text)
+    except ValueError as error:
+        raise InvalidFile(str(error)) from None
+
+
+def _decode_json(text: str) -> object:
+    try:
+        document = json.loads(text, object_pairs_hook=consul_format.Pairs)
+        _require_shallow(document)
+        json.dumps(document, ensure_ascii=False, allow_nan=False).encode()
+    except json.JSONDecodeError as error:
+        raise InvalidFile(f"line {error.lineno}, column {error.colno}: invalid JSON: {error.msg}") from None
+    except ValueError:
+        raise InvalidFile("contains a number that is out of range, or an unpaired surrogate") from None
+    except RecursionError:
+        raise InvalidFile(TOO_DEEP) from None
+    return document
+
+
+def _require_shallow(document: object) -> None:
+    level = [document]
+    for _ in range(limits.FILE_DEPTH_MAX):
+        items = (item for value in level if isinstance(value, list) for item in value)
+        level = [item[1] if isinstance(item, tuple) else item for item in items]
+    if any(isinstance(value, list) for value in level):
+        raise InvalidFile(TOO_DEEP)
 
 
 def _line_prefix(error: str, source: str) -> str:
@@ -87,84 +129,7 @@ def _line_prefix(error: str, source: str) -> str:
     patterns = [rf'\b{"_?".join(field[field.lastindex or 0].replace("_", ""))}"?\s*[=:{{]'] if field else []
     patterns += [rf'\b(?:id|name)"?\s*[=:]\s*["\']\s*{re.escape(label[1])}\s*["\']'] if label else []
     for pattern in patterns:
-        lines = [number for number, line in enumerate(source.split("\n"), 1) if re.search(pattern, line, re.I)]
-        if len(lines) == 1:
-            return f"line {lines[0]}: "
+        if len(found := list(islice(re.finditer(pattern, source, re.I), 2))) == 1:
+            line = source.count("\n", 0, found[0].start()) + 1
+            return f"line {line}: "
     return ""
-
-
-def _read_all(paths: list[Path]) -> tuple[dict[Path, str], dict[Path, str]]:
-    """Return the content of the readable files, and the errors of the others."""
-    texts, errors = {}, {}
-    for path in paths:
-        try:
-            texts[path] = _read(path)
-        except OSError as error:
-            errors[path] = f"cannot read the file: {error.strerror}"
-        except InvalidFile as error:
-            errors[path] = str(error)
-    return texts, errors
-
-
-def _convert_to_json(sources: dict[Path, str], errors: dict[Path, str]) -> dict[Path, str]:
-    """Return the content of the files as Consul's JSON. Those with a syntax error go to ``errors`` instead."""
-    texts = dict(sources)
-    for path in (path for path in sources if path.suffix.lower() == ".toml"):
-        try:
-            texts[path] = json.dumps(toml_format.convert(texts[path]), default=str)  # TOML also has dates
-        except InvalidFile as error:
-            errors[path] = str(error)
-        except RecursionError:
-            errors[path] = "is nested too deeply"
-    hcl = [path for path in texts if path.suffix.lower() == ".hcl" and not texts[path].lstrip().startswith("{")]
-    for path, result in zip(hcl, _convert_hcl([texts[path] for path in hcl]), strict=True):
-        if "json" in result:
-            texts[path] = result["json"]
-        else:
-            errors[path] = result["error"]
-    return {path: text for path, text in texts.items() if path not in errors}
-
-
-def _read(path: Path) -> str:
-    if not stat.S_ISREG(path.stat().st_mode):
-        raise InvalidFile("is not a regular file")
-    with path.open("rb") as file:
-        data = file.read(FILE_BYTES_MAX + 1)
-    if len(data) > FILE_BYTES_MAX:
-        raise InvalidFile(f"is larger than {FILE_BYTES_MAX} bytes: split it")
-    try:
-        text = data.decode("utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
-    except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        raise InvalidFile(f"line {line}: invalid encoding: save the file as UTF-8") from None
-    return text.replace("\r\n", "\n").replace("\r", "\n")
-
-
-def _decode_json(text: str) -> object:
-    try:
-        document = json.loads(text, object_pairs_hook=consul_format.Pairs)
-        json.dumps(document, ensure_ascii=False, allow_nan=False).encode()
-    except json.JSONDecodeError as error:
-        raise InvalidFile(f"line {error.lineno}, column {error.colno}: invalid JSON: {error.msg}") from None
-    except ValueError:
-        raise InvalidFile("contains a number that is out of range, or an unpaired surrogate") from None
-    return document
-
-
-def _convert_hcl(texts: list[str]) -> list[dict[str, str]]:
-    """Run :mod:`.hcl` on the texts, if there are any."""
-    if not texts:
-        return []
-    try:
-        child = subprocess.run(  # noqa: S603
-            HCL_COMMAND, input=json.dumps(texts).encode(), capture_output=True, timeout=HCL_TIMEOUT_S, check=False
-        )
-    except subprocess.TimeoutExpired:
-        reason = f"timed out after {HCL_TIMEOUT_S:g} s"
-    except OSError as error:
-        reason = str(error)
-    else:
-        if child.returncode == 0:
-            return list(json.loads(child.stdout))
-        reason = child.stderr.decode(errors="replace").strip().rpartition("\n")[2] or f"exit code {child.returncode}"
-    return [{"error": f"cannot run the HCL parser ({reason}): install python-hcl2, or use JSON"}] * len(texts)

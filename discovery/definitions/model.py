@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
+from discovery import limits
 from discovery.api.agents.entries import Name
 from discovery.checks.results import Script
+
+DEFINITIONS_MAX: Final = 1_000
+TOO_DEEP: Final = f"must not nest deeper than {limits.FILE_DEPTH_MAX} levels"
 
 
 class Definition(msgspec.Struct, frozen=True):
@@ -20,6 +24,7 @@ class Definition(msgspec.Struct, frozen=True):
         scripts: the commands of those checks that have one, by check ID.
         token: the token to register it with; empty for the agent's own permission.
         label: the registry's name for the service that it defines; empty for a check.
+        lacks_token: it was read from the data directory, which does not have its token.
     """
 
     name: Name
@@ -30,6 +35,7 @@ class Definition(msgspec.Struct, frozen=True):
     scripts: dict[str, Script] = {}
     token: str = ""
     label: str = ""
+    lacks_token: bool = False
 
     @property
     def names(self) -> set[Name]:
@@ -37,18 +43,55 @@ class Definition(msgspec.Struct, frozen=True):
         return {self.name, *(Name("check", id) for id in self.check_ids)}
 
 
-class Directory(msgspec.Struct, frozen=True):
-    """The content of a directory.
+class File(msgspec.Struct, frozen=True):
+    """The content of one file.
 
     Args:
-        definitions: those of the valid files, services first.
-        errors: one for each invalid file, starting with its path.
-        ignored: the top-level keys that define no service or check.
+        settings: the top-level keys that define no service or check, with their values.
+        size: the number of its characters.
+        warnings, error: they do not name the file.
+        is_usable: false if it is invalid, empty or still being written. Its last good definitions then apply.
+        is_empty: it has nothing but white space, as after a failed write.
+        is_directory: it stands for a directory that cannot be listed.
+        mentions: the IDs and names in the text of an invalid file.
+        checked: the values of ``service_id`` in that text.
     """
 
     definitions: tuple[Definition, ...] = ()
+    settings: dict[str, Any] = {}
+    warnings: tuple[str, ...] = ()
+    size: int = 0
+    error: str = ""
+    is_usable: bool = True
+    is_empty: bool = False
+    is_directory: bool = False
+    mentions: frozenset[str] = frozenset()
+    checked: frozenset[str] = frozenset()
+
+
+class Directory(msgspec.Struct, frozen=True):
+    """The definitions in force, and what is wrong with their files.
+
+    Args:
+        definitions: what to register, services first. A service includes the separate checks that name it.
+        written: the same definitions as the files have them.
+        errors, warnings: each starts with the path of its file.
+        ignored: the top-level keys that define no service or check.
+        incomplete: by service ID, why a service may lack a check, and therefore must not be added.
+        former: what the previous reading defined.
+        has_unread_files: a file has been invalid for as long as the agent remembers, and may define anything.
+        is_settling: a file keeps its definitions for a moment, because it may still be being written.
+    """
+
+    definitions: tuple[Definition, ...] = ()
+    written: tuple[Definition, ...] = ()
     errors: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
     ignored: tuple[str, ...] = ()
+    incomplete: dict[str, str] = {}
+    former: frozenset[Name] = frozenset()
+    has_unread_files: bool = False
+    is_settling: bool = False
 
     @property
     def scripts(self) -> dict[str, Script]:

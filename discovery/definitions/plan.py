@@ -11,7 +11,8 @@ from typing import Final
 
 import msgspec
 
-from discovery.api.agents.entries import Name
+from discovery.api.agents import entries
+from discovery.api.agents.entries import Correction, Name
 from discovery.api.consul.protocol import names, records
 from discovery.api.consul.protocol.records import CheckRecord, ServiceRecord
 from discovery.core import agents, consul_names
@@ -49,10 +50,26 @@ def _entry(store: Store, node: str, name: Name) -> ServiceRecord | CheckRecord |
     return records.service_by_id(store.key, names.service_id_key(node, name.id))
 
 
+def _own_entry(store: Store, view: View, name: Name) -> ServiceRecord | CheckRecord | None:
+    found = (_entry(store, node, name) for node in (view.agent, names.CLUSTER_NODE))
+    return next((entry for entry in found if entry is not None and entry.file_agent == view.agent), None)
+
+
 def is_registered(store: Store, view: View, name: Name) -> bool:
     """Return whether the store has an entry from this agent's files."""
-    entries = (_entry(store, node, name) for node in (view.agent, names.CLUSTER_NODE))
-    return any(entry is not None and entry.file_agent == view.agent for entry in entries)
+    return _own_entry(store, view, name) is not None
+
+
+def checked_service(store: Store, view: View, name: Name) -> str | None:
+    """Return the service ID of a stored check from this agent's files: empty for a node check, else ``None``."""
+    entry = _own_entry(store, view, name)
+    return entry.service_id if isinstance(entry, CheckRecord) else None
+
+
+def removal(store: Store, agent: str, name: Name) -> Correction:
+    """Return the correction that removes an entry from this agent's files. It needs no token but the agent's."""
+    entry = entries.read(store, agent, name) or entries.read_file_check(store, agent, name)
+    return Correction("remove", name, store.history, 0 if entry is None else entry.created)
 
 
 def released(store: Store, view: View, definitions: Iterable[Definition]) -> set[str]:

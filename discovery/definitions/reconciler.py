@@ -42,7 +42,6 @@ SCAN_INTERVAL_S: Final = 300.0
 OUTAGE_WARNING_S: Final = 30.0
 RELOAD_WAIT_S: Final = 10.0
 CONCURRENT_REGISTRATIONS_MAX: Final = 16
-_IGNORED_KEYS_SHOWN: Final = 30
 T = TypeVar("T")
 
 
@@ -73,40 +72,45 @@ class Reconciler:
     """The sender of one agent's definitions and corrections. Run :meth:`run` as a task.
 
     Args:
-        load: reads the directory; called in a thread. ``None`` if the agent has none.
+        load: reads the directory, given whether the reload is automatic; called in a thread. ``None`` without one.
         scripts: receives the commands of script checks.
     """
 
     def __init__(
-        self, load: Callable[[], Directory] | None, host: Host, transport: Transport, scripts: Scripts
+        self, load: Callable[[bool], Directory] | None, host: Host, transport: Transport, scripts: Scripts
     ) -> None:
         self._load = load
         self._host = host
         self._transport = transport
         self._scripts = scripts
         self._directory: Directory | None = None
-        self._errors: tuple[str, ...] = ()
         self._view: plan.View | None = None
         self._unsent: set[Name] = set()
         self._obsolete: set[Name] = set()
-        self._scan_at_s = 0.0
+        self._scan_at_s = self._read_at_s = 0.0
         self._tokens: dict[Name, str] = {}  # outlive their definitions until these are deregistered
         self._refusals: dict[Name, tuple[str, float]] = {}  # the logged reason, and when to try again
         self._over_quota: dict[Name, float] = {}  # when to send their corrections again
         self._reload_requested = False
+        self._is_automatic = True  # of all reloads that are requested
         self._reloaded = asyncio.Event()
         self._wake = asyncio.Event()
         host.wake = self._wake.set
         scripts.complete = load is None
         self.reload()
 
-    def reload(self) -> None:
-        """Read the directory again soon."""
+    def reload(self, *, is_automatic: bool = False) -> None:
+        """Read the directory again soon.
+
+        Args:
+            is_automatic: a file has changed, and may still be being written. Only changed definitions are sent.
+        """
         if self._load is None:
             self._reloaded.set()
             return
         self._reloaded.clear()
         self._reload_requested = True
+        self._is_automatic &= is_automatic
         self._wake.set()
 
     async def wait_reloaded(self) -> None:
@@ -121,8 +125,8 @@ class Reconciler:
                 await self._reloaded.wait()
         except TimeoutError:
             raise OutcomeUnknown("timed out waiting for the service files to be applied; see the log") from None
-        if self._errors:
-            raise ConfigError(f"reload failed, keeping the current service definitions: {self._errors[0]}")
+        if self._directory is not None and self._directory.errors:
+            raise ConfigError(f"reloaded, except for an invalid file: {self._directory.errors[0]}")
         if self._refusals:
             raise ConfigError(f"reloaded, but {next(iter(self._refusals.values()))[0]}")
 
@@ -132,9 +136,7 @@ class Reconciler:
         warn_at_s = clock() + OUTAGE_WARNING_S
         while True:
             self._wake.clear()
-            if self._reload_requested and self._load is not None:
-                self._reload_requested = False
-                self._accept(await asyncio.to_thread(self._load))
+            await self._read_if_due()
             try:
                 await self.reconcile(clock())
                 warn_at_s = clock() + OUTAGE_WARNING_S
@@ -151,18 +153,29 @@ class Reconciler:
                 async with asyncio.timeout(STARTUP_POLL_S if is_starting or is_apart else POLL_S):
                     await self._wake.wait()
 
-    def _accept(self, directory: Directory) -> None:
-        """Adopt what was read. With an invalid file, that happens only at start-up, and then nothing is removed."""
-        self._errors = directory.errors
-        for error in directory.errors:
-            log.error("invalid service file, fix it and reload: %s", error)
-        if directory.errors and self._directory is not None:
-            return
-        if directory.ignored:
-            keys = ", ".join(repr(key[:60]) for key in directory.ignored[:_IGNORED_KEYS_SHOWN])
-            log.info("ignoring keys in the service files that define no service or check: %s", keys)
-        log.info("read %d definitions from the service files", len(directory.definitions))
-        self._directory, self._view = directory, None
+    async def _read_if_due(self) -> None:
+        is_settling = self._directory is not None and self._directory.is_settling
+        now = asyncio.get_running_loop().time()
+        if self._load is not None and (self._reload_requested or (is_settling and now >= self._read_at_s + POLL_S)):
+            is_automatic, self._is_automatic, self._reload_requested = self._is_automatic, True, False
+            self._read_at_s = now
+            self._accept(await asyncio.to_thread(self._load, is_automatic), is_automatic)
+
+    def _accept(self, directory: Directory, is_automatic: bool) -> None:
+        """Adopt what was read."""
+        before = self._directory or Directory()
+        self._directory = directory
+        if is_automatic:
+            if (directory.definitions, directory.errors) == (before.definitions, before.errors):
+                return
+            old = {item.name: item for item in before.definitions}
+            self._unsent |= {item.name for item in directory.definitions if item != old.get(item.name)}
+            self._refusals = {name: (logged, 0.0) for name, (logged, _) in self._refusals.items()}
+            self._scan_at_s = 0.0
+        else:
+            self._view = None
+        log.info("read %d definitions from the service files", len(directory.written))
+        self._tokens = dict.fromkeys(directory.former, "") | self._tokens
         self._tokens |= {name: item.token for item in directory.definitions for name in item.names}
         self._scripts.complete = False
         self._scripts.replace(directory.scripts)
@@ -235,8 +248,12 @@ class Reconciler:
         due = [item for item in definitions if self._is_due(view, item)]
         released = plan.released(transport.store, view, due)
         due = [item for item in due if item.name in self._unsent or item.service_id not in released]
-        await _send_all(due, lambda item: item.name.kind, lambda item: self._send(item, now))  # services, then checks
+        await _send_all(sorted(due, key=_phase), _phase, lambda item: self._send(item, now))
+        outdated = {item.service_id for item in definitions if item.name in self._unsent}
         for name in sorted(self._obsolete, reverse=True):  # services first, so that none is left without its checks
+            service_id = plan.checked_service(transport.store, view, name)
+            if service_id in outdated or Name("service", service_id or "") in self._obsolete:
+                continue  # it keeps this check until its new definition or its removal is accepted
             if await self._attempt(name, f"deregister {name}, which no file defines", self._deregister, name, now):
                 self._obsolete.discard(name)
                 self._tokens.pop(name, None)
@@ -259,10 +276,10 @@ class Reconciler:
             stored.update(page)
             await asyncio.sleep(0)
         defined = {name for definition in directory.definitions for name in definition.names}
-        self._obsolete = set() if directory.errors else stored - defined
+        self._obsolete = (stored & self._tokens.keys() if directory.has_unread_files else stored) - defined
         self._tokens = {name: token for name, token in self._tokens.items() if name in stored or name in defined}
         if view != self._view:
-            self._view, self._unsent = view, {definition.name for definition in directory.definitions}
+            self._view, self._unsent = view, {item.name for item in directory.definitions if not item.lacks_token}
             self._refusals.clear()
         self._refusals = {name: item for name, item in self._refusals.items() if name in stored or name in defined}
 
@@ -288,7 +305,12 @@ class Reconciler:
 
     async def _register(self, definition: Definition) -> None:
         assert self._view is not None
-        if reason := plan.conflict(self._transport.store, self._view, definition):
+        assert self._directory is not None
+        store, name = self._transport.store, definition.name
+        reason = self._directory.incomplete.get(name.id) if name.kind == "service" else None
+        if reason and not plan.is_registered(store, self._view, name):
+            raise ConsulError(409, reason)
+        if reason := plan.conflict(store, self._view, definition):
             raise ConsulError(409, reason)
         await self._transport.register(definition)
         if definition.name not in self._unsent:
@@ -301,14 +323,24 @@ class Reconciler:
         token = self._tokens.get(name, "")
         try:
             await self._transport.deregister(name, token)
-        except (ConsulError, ClientError):
-            if not token:
+        except (ConsulError, ClientError):  # the token has gone with its file, or was revoked along with the service
+            if self._host.is_enabled:
+                removal = plan.removal(self._transport.store, self._view.agent, name)
+                if await self._transport.correct(removal, "") != "done":
+                    raise
+            elif token:
+                await self._transport.deregister(name, "")
+            else:
                 raise
-            await self._transport.deregister(name, "")  # the token may have been revoked along with the service
         log.info("deregistered %s, which no file defines", name)
 
 
-async def _send_all(items: Iterable[T], phase: Callable[[T], str], send: Callable[[T], Awaitable[None]]) -> None:
+def _phase(definition: Definition) -> bool:
+    """Put node checks first, because they also apply to the services that follow."""
+    return bool(definition.service_id)
+
+
+async def _send_all(items: Iterable[T], phase: Callable[[T], object], send: Callable[[T], Awaitable[None]]) -> None:
     """Send the adjacent items of a phase concurrently, so that they share Raft entries. Raises the first error."""
     for _, group in itertools.groupby(items, phase):
         while batch := list(itertools.islice(group, CONCURRENT_REGISTRATIONS_MAX)):

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from functools import partial
-from pathlib import Path
 
 from discovery.checks.runner import Runner
 from discovery.config.schema import Config
-from discovery.definitions import loader
 from discovery.definitions.host import Host
 from discovery.definitions.reconciler import Reconciler, Transport
+from discovery.definitions.source import Source
 from discovery.lease.leadership import BackgroundTasks
 
 
@@ -29,7 +27,7 @@ class LocalServices:
         checks: Runner,
         reload_config: Callable[[], Awaitable[None]],
     ) -> None:
-        load = partial(loader.load, Path(config.services_dir), config.datacenter) if config.services_dir else None
+        load = Source(config).load if config.services_dir else None
         self.reconciler = Reconciler(load, host, transport, checks.scripts)
         self._host = host
         self._reload_config = reload_config

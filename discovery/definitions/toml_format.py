@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import difflib
-import tomllib
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from discovery.api.consul.protocol.names import NAMESPACE
 from discovery.core import inputs, placement
 from discovery.core.agents import LOCALITY_RULE, is_locality
-from discovery.definitions.model import InvalidFile
+from discovery.definitions.model import DEFINITIONS_MAX, InvalidFile
+from discovery.system import user_files
 
 INTERVAL_DEFAULT: Final = "10s"
 _SECTIONS: Final = ("services", "service", "checks", "check")
@@ -41,22 +41,24 @@ Table = Mapping[str, Any]
 def convert(text: str) -> dict[str, Any]:
     """Return the services and node checks of a file as a Consul document. Raises InvalidFile."""
     try:
-        document = tomllib.loads(text)
+        document = user_files.parse_toml(text, "")
         _require_known(document, _SECTIONS)
         return {
             "services": _each("service", document, _service),
             "checks": _each("check", document, lambda check: _check(check, "", {})),
         }
-    except tomllib.TOMLDecodeError as error:
-        raise InvalidFile(f"invalid TOML: {error}") from None
+    except user_files.InvalidFile as error:
+        raise InvalidFile(error.rule if error.line is None else f"line {error.line}: {error.rule}") from None
     except ValueError as error:
         raise InvalidFile(str(error)) from None
 
 
 def _each(kind: str, parent: Table, parse: Callable[[Table], dict[str, Any]]) -> list[dict[str, Any]]:
     """Parse the tables under the singular and the plural key. An error names the table."""
-    parsed = []
-    for number, table in enumerate([*_listed(parent.get(kind)), *_listed(parent.get(f"{kind}s"))], 1):
+    parsed, tables = [], [*_listed(parent.get(kind)), *_listed(parent.get(f"{kind}s"))]
+    if len(tables) > DEFINITIONS_MAX:
+        raise ValueError(f"has more than {DEFINITIONS_MAX} definitions")
+    for number, table in enumerate(tables, 1):
         if not isinstance(table, dict):
             raise ValueError(f'"{kind}s" must be a list of tables, such as [[{kind}s]]')
         try:

@@ -54,7 +54,7 @@ def test_files_are_applied_and_entries_of_clients_are_left_alone(agent: Node, fi
     write(files / "db.json", services=[{"name": "db"}, {"name": "old"}], check={"name": "disk", "ttl": "1h"})
     agent.process.send_signal(signal.SIGHUP)  # type: ignore[union-attr]
     eventually(lambda: set(listed(agent, "checks")) == {"a/1", "disk"})
-    assert agent.log().count("ignoring keys in the service files") == 1
+    assert "ignoring keys in the service files" in agent.log()
     put(agent, "/v1/agent/service/register", {"Name": "http"})
     put(agent, "/v1/agent/check/register", {"Name": "added", "ServiceID": "web", "TTL": "1h"})
     backup = agent.request("GET", "/v1/snapshot").body

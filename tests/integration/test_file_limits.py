@@ -56,6 +56,13 @@ MANY_VALUES = f"more than {limits.KUBECONFIG_VALUES_MAX} values"
 LARGE_FILE = larger_than(limits.FILE_BYTES_MAX)
 LARGE_TOKEN = larger_than(limits.TOKEN_FILE_BYTES_MAX)
 LARGE_PEM = larger_than(limits.PEM_FILE_BYTES_MAX)
+LARGE_TOML = larger_than(limits.TOML_FILE_BYTES_MAX)
+LONG_KEY = f"a key of more than {limits.TOML_KEY_PARTS_MAX} parts"
+PROFILE = ("discovery/client.toml", (("DISCOVERY_SERVER", ""),))
+CONFIG = f"{SERVE} --config {{file}}"
+SERVICES = f"{SERVE} --services-dir {{dir}}"
+LARGE_SERVICES = larger_than(512 * 1024)
+MANY = "more than 1000 definitions"
 
 CASES = {
     # Keys
@@ -97,8 +104,31 @@ CASES = {
     "inspected-certificate-size": Case("certs show {file}", HUGE, LARGE_PEM),
     # Other files
     "procfile-size": Case("dev --procfile {file}", HUGE, larger_than(limits.PROCFILE_BYTES_MAX)),
-    "profile-size": Case("status", HUGE, LARGE_FILE, "discovery/client.toml", (("DISCOVERY_SERVER", ""),)),
-    "drill-plan-size": Case("drill all --config {file}", HUGE, LARGE_FILE),
+    "profile-size": Case("status", HUGE, LARGE_TOML, *PROFILE),
+    "profile-depth": Case("status", lambda: "a = " + "[" * 500_000, TOO_DEEP, *PROFILE),
+    "drill-plan-size": Case("drill all --config {file}", HUGE, LARGE_TOML),
+    "drill-plan-key": Case("drill all --config {file}", lambda: "a." * 250_000 + "b = 1", LONG_KEY),
+    # The configuration
+    "config-size": Case(CONFIG, HUGE, LARGE_TOML),
+    "config-key": Case(CONFIG, lambda: "a." * 250_000 + "b = 1", LONG_KEY),
+    "config-table": Case(CONFIG, lambda: "[" + '"a" . ' * 80_000 + "b]", LONG_KEY),
+    "config-depth": Case(CONFIG, lambda: "a = " + "[{b = " * 80_000, TOO_DEEP),
+    "config-late-depth": Case(CONFIG, lambda: "a = [" + "[]," * 170_000 + "[" * 200, TOO_DEEP),
+    # Service files
+    "json-size": Case(SERVICES, HUGE, LARGE_SERVICES, "a.json"),
+    "json-depth": Case(SERVICES, lambda: "[" * 500_000, TOO_DEEP, "a.json"),
+    "json-late-depth": Case(SERVICES, lambda: "[" + "{}," * 170_000 + "[" * 200 + "]" * 201, TOO_DEEP, "a.json"),
+    "json-services": Case(SERVICES, lambda: '{"services": [' + '{"name":"a"},' * 40_000 + "{}]}", MANY, "a.json"),
+    "hcl-size": Case(SERVICES, HUGE, LARGE_SERVICES, "a.hcl"),
+    "hcl-depth": Case(SERVICES, lambda: "a {" * 170_000, TOO_DEEP, "a.hcl"),
+    "hcl-labels": Case(SERVICES, lambda: "a " * 250_000 + "{}", TOO_DEEP, "a.hcl"),
+    "hcl-late-depth": Case(SERVICES, lambda: "a = [" + "[]," * 170_000 + "[" * 200, TOO_DEEP, "a.hcl"),
+    "hcl-keys": Case(SERVICES, lambda: "".join(f"k{n} = 1\n" for n in range(40_000)), "than 1000 keys", "a.hcl"),
+    "hcl-services": Case(SERVICES, lambda: 'service{name="a"}' * 30_000, MANY, "a.hcl"),
+    "toml-size": Case(SERVICES, HUGE, LARGE_SERVICES, "a.toml"),
+    "toml-key": Case(SERVICES, lambda: "a." * 40_000 + "b = 1", LONG_KEY, "a.toml"),
+    "toml-depth": Case(SERVICES, lambda: "a = " + "[" * 500_000, TOO_DEEP, "a.toml"),
+    "toml-services": Case(SERVICES, lambda: '[[services]]\nname="a"\n' * 23_000, MANY, "a.toml"),
 }
 
 

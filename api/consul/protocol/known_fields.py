@@ -31,6 +31,9 @@ class KnownFields:
         self._nested: Final = {fold(name): fields for name, fields in nested.items()}
         self._is_map: Final = is_map
 
+    def __contains__(self, name: str) -> bool:
+        return fold(name) in self._spellings
+
     def find_unknown(self, value: object, path: str = "") -> str | None:
         """Describe the first unknown field in decoded JSON. Values of the wrong type are left to the parser."""
         items = list(value.values()) if self._is_map and isinstance(value, dict) else value

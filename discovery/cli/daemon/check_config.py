@@ -109,9 +109,11 @@ def _backup_errors(config: Config) -> Iterator[str]:
 
 def _check_service_files(config: Config) -> tuple[tuple[str, ...], list[str]]:
     """Return the errors and the notes for ``services_dir``."""
-    from discovery.definitions.loader import load  # slow to import
+    from discovery.definitions import agent_settings, assembly, loader  # slow to import
 
-    directory, notes = load(Path(config.services_dir), config.datacenter), []
+    files = loader.read(Path(config.services_dir), config.datacenter)
+    directory = assembly.assemble(files, ())
+    notes = [*directory.warnings, *agent_settings.warnings(files, config)]
     if directory.ignored:
         notes.append(f"{config.services_dir}: these keys are ignored: {', '.join(directory.ignored)}")
     if directory.scripts and not config.checks.scripts:

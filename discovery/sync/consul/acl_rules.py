@@ -43,10 +43,7 @@ class Translation(NamedTuple):
 def parse(policy: str) -> list[Grant]:
     """Return the rules of a policy in HCL or JSON. Raises ValueError."""
     if not policy.lstrip().startswith("{"):
-        converted = hcl.convert(policy)
-        if "error" in converted:
-            raise ValueError(converted["error"])
-        policy = converted["json"]
+        policy = hcl.to_json(policy)
     grants = []
     for kind, value in _members(json.loads(policy, object_pairs_hook=tuple)):
         resource, is_prefix = kind.lower().removesuffix("_prefix"), kind.lower().endswith("_prefix")

@@ -8,8 +8,11 @@ import subprocess
 import sys
 
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
-from discovery.definitions import hcl, loader
+from discovery.config.schema import Agent, Checks, Config
+from discovery.definitions import agent_settings, hcl, loader
 from discovery.definitions.model import Name
 
 ARGS = ["sh", "-c", 'test "${MODE:-a}" = a \\\n # %{x}']
@@ -44,12 +47,7 @@ service {
   tagged_addresses "lan" { address = "10.0.0.1" port = 81 }
   weights = { passing = 5, warning = 1 }
   token = "ci.secret"
-  check {
-    id = "script"
-    args = ["sh", "-c", "test \"${MODE:-a}\" = a \\\n # %{x}"]
-    interval = "10s"
-  }
-  checks = [
+  check
     {
       http = "http://localhost/#x" // comment
       header = { X_Key = ["1"] }
@@ -58,8 +56,12 @@ service {
          b
         EOF
       interval = "5s"
-    },
-  ]
+    }
+  checks = [{
+    id = "script"
+    args = ["sh", "-c", "test \"${MODE:-a}\" = a \\\n # %{x}"]
+    interval = "10s"
+  },]
 }
 service = { name = "db" }
 """
@@ -74,10 +76,7 @@ SAVED_AS = {
 
 
 @pytest.fixture
-def load(tmp_path, monkeypatch):
-    """Load files, with the HCL parser in this process."""
-    monkeypatch.setattr(loader, "_convert_hcl", lambda texts: list(map(hcl.convert, texts)))
-
+def load(tmp_path):
     def load_files(files):
         for name, content in files.items():
             (tmp_path / name).write_bytes(content if isinstance(content, bytes) else content.encode())
@@ -104,10 +103,25 @@ def test_both_formats_give_the_same_definitions_however_they_are_saved(load, nam
     ("name", "content", "error"),
     [
         ("b.json", '{\n"service": {"name": "a",}\n}', "line 2, column"),
-        ("b.json", "", "line 1, column 1: invalid JSON"),
-        ("b.json", b'{\n"a": "\xe9"}', "line 2: invalid encoding"),
+        ("b.json", b'{\n"a": "\xe9"}', "line 2: must be UTF-8"),
         ("b.json", "[]", "must be an object"),
-        ("b.json", "[" * 100_000, "nested too deeply"),
+        ("b.json", "[" * 100_000, "deeper than 100 levels"),
+        ("b.json", '{"a":' * 101 + "1" + "}" * 101, "deeper than 100 levels"),
+        ("b.hcl", "a {" * 100 + "}" * 100, "line 1: must not nest deeper than 100 levels"),
+        ("b.toml", "\n" + "a." * 16 + "b = 1", "line 2: must not have a key of more than 16 parts"),
+        ("b.json", '{"service": {"name": "a", "check": {"ttl": 30}}}', '"ttl" must be a string with a unit'),
+        ("b.json", '{"service": {"name": "a", "check": {"ttl": "30"}}}', "Invalid TTL"),
+        ("b.hcl", 'check { name = "a" args = ["x"]\n interval = 10 }', "line 2: check 'a': \"interval\" must be"),
+        ("b.hcl", 'check { name = "a" tcp = "a:1" interval = "1s" Timeout = 0.5 }', "with a unit"),
+        ("b.hcl", 'check { name = "a" ttl = "1s" deregister_critical_service_after = 90 }', "with a unit"),
+        ("b.hcl", 'check { name = "a" ttl = 30s }', "put a duration or an address in double quotes"),
+        ("b.json", '{"service": {"name": "a"}, "chekcs": []}', 'unknown key "chekcs": did you mean "checks"?'),
+        ("b.json", '{"servcie": {"name": "a"}}', 'did you mean "service"?'),
+        ("b.json", '{"service": {"name": "a"},\n"port": 80}', 'line 2: "port" is a field of a definition'),
+        ("b.hcl", 'service { name = "a" } health { ttl = "1s" }', 'unknown key "health": put a definition under'),
+        ("b.hcl", 'service.name = "a"', 'did you mean "service"?'),
+        ("b.hcl", 'service { name = "a" port = 1 Port = 2 }', "'Port' is set twice"),
+        ("b.hcl", 'check { name = "a" ttl = "1s" service_name = "b" }', 'use "service_id"'),
         ("b.json", '{"service": {"name": "\\ud800"}}', "surrogate"),
         ("b.json", '{"Name": "a", "Port": 1}', 'put it inside "service"'),
         ("b.json", '{"services": [{"name": "a"}, 7]}', "service 2: must be an object"),
@@ -120,7 +134,7 @@ def test_both_formats_give_the_same_definitions_however_they_are_saved(load, nam
         ("b.hcl", "service {\n\n name = a\n}", "line 3: invalid HCL: put the value in double quotes"),
         ("b.hcl", 'service {\n name = = "a"\n}', "line 2: invalid HCL"),
         ("b.hcl", 'service {\n name = "a"\n name = "b"\n}', "'name' is set twice"),
-        ("b.hcl", 'service { name = "a" connect { sidecar_service {} } }', "Connect is not supported"),
+        ("b.hcl", 'service { name = "a" connect { check { ttl = "1s" } } }', 'unknown field "check" in Connect'),
         ("b.hcl", 'check { name = "a" args = ["x"] }', "Interval must be > 0"),
         ("b.hcl", 'check { name = "a" args = "x y" interval = "1s" }', "Invalid args"),
         ("b.hcl", 'check { name = "a" args = ["x"] ttl = "1s" }', "cannot be combined"),
@@ -142,19 +156,92 @@ def test_missing_directory_dangling_link_and_pipe_are_errors(tmp_path):
     (tmp_path / "a.json").symlink_to("missing")
     os.mkfifo(tmp_path / "b.json")
     link, pipe = loader.load(tmp_path, "dc1").errors
-    assert "cannot read the file" in link
+    assert "cannot be read" in link
     assert "not a regular file" in pipe
 
 
-def test_json_works_without_the_hcl_parser(tmp_path, monkeypatch):
-    monkeypatch.setattr(loader, "HCL_COMMAND", (sys.executable, "-S", hcl.__file__))
-    (tmp_path / "a.json").write_text(JSON)
-    (tmp_path / "b.hcl").write_text('service { name = "b" }')
-    directory = loader.load(tmp_path, "dc1")
-    assert len(directory.definitions) == 3
-    assert "install python-hcl2" in directory.errors[0]
+@pytest.mark.parametrize("name", ["b.json", "b.hcl", "b.toml"])
+def test_empty_file_is_skipped(load, name):
+    directory = load({"a.json": '{"service": {"name": "good"}}', name: ""})
+    assert (len(directory.definitions), directory.errors, directory.warnings) == (1, (), ())
 
 
-def test_daemon_does_not_import_the_hcl_parser():
-    program = "import sys, discovery.node.main, discovery.edge.main; print({'hcl2', 'lark'} & set(sys.modules))"
-    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "set()\n"
+@pytest.mark.parametrize(
+    ("text", "value"),
+    [
+        ("\n=\n0x50", 80),
+        ("= 0120", 80),
+        ("= 8e1", 80),
+        ("= -1.5", -1.5),
+        (r'= "\x41\101\u00e9\xc3\xa9\U0001F600\a"', "AAéé😀\a"),
+        (r'= "${f("\n")}\n"', '${f("\\n")}\n'),
+        ("= <<-E\n   a\n  b\n E", "  a\n b\n"),
+        ("= <<-E\n a\n  E", " a\n"),
+        ('"b"\nc {}', {"b": {"c": {}}}),
+    ],
+)
+def test_hcl_values_are_those_of_hcl_1(text, value):
+    assert json.loads(hcl.to_json(f"a {text}")) == {"a": value}
+
+
+@settings(max_examples=60, derandomize=True, deadline=None)
+@given(st.lists(st.sampled_from([*'a"=,{}[]\\\n#1é', " ", "${", "/*", "<<E\n", "\nE\n", "a = ", "true"]), max_size=12))
+def test_any_hcl_text_gives_json_or_an_error_with_a_line(parts):
+    result = hcl.convert("".join(parts))
+    assert isinstance(json.loads(result["json"]), dict) if "json" in result else result["error"].startswith("line ")
+
+
+@pytest.mark.long
+def test_hcl_module_still_serves_a_running_daemon_of_the_previous_release():
+    output = subprocess.check_output([sys.executable, "-m", hcl.__name__], input=b'["a = 1", "a"]')
+    assert json.loads(output) == [{"json": '{"a":1}'}, {"error": "line 1: invalid HCL: expected KEY = VALUE"}]
+
+
+@pytest.mark.parametrize(
+    ("stanza", "dropped"),
+    [
+        ("connect { sidecar_service {} }", "connect"),
+        ("connect { sidecar_service { proxy { upstreams { a = 1 } upstreams { a = 2 } } } }", "connect"),
+        ("connect { native = true }", "connect"),
+        ('kind = "connect-proxy" proxy { destination_service_name = "b" }', "kind and proxy"),
+        ('kind = "" connect { native = false }', ""),
+    ],
+)
+def test_service_is_registered_without_its_mesh_stanza(load, stanza, dropped):
+    directory = load({"a.hcl": f'service {{ name = "a" port = 80 {stanza} }}'})
+    assert [item.body for item in directory.definitions] == [{"name": "a", "port": 80}]
+    assert [f"is registered without {dropped}," in text for text in directory.warnings] == [True] * bool(dropped)
+
+
+def test_script_with_a_relative_path_gets_a_warning(load):
+    [warning] = load({"a.hcl": 'check { name = "c" args = ["./probe.sh"] interval = "1s" }'}).warnings
+    assert "scripts run in /" in warning
+
+
+def test_agent_settings_get_a_warning_until_the_option_is_set(load, tmp_path):
+    text = """
+    server = true, data_dir = "/opt/consul", bind_addr = "0.0.0.0", check_update_interval = "1m"
+    connect { enabled = true }
+    datacenter = "East", domain = "corp.", alt_domain = "consul", enable_local_script_checks = true
+    node_meta { Rack = "a" }
+    ports { dns = 53, http = 8500 }
+    dns_config { service_ttl { "*" = "5s" } } dns_config { only_passing = true }
+    acl { tokens { default = "secret" } }
+    watches = [{ type = "service", service = "web", args = ["true"] }]
+    """
+    assert load({"consul.hcl": text}).errors == ()
+
+    def remedies(config):
+        found = agent_settings.warnings(loader.read(tmp_path, "dc1"), config)
+        assert "secret" not in str(found)
+        return dict(text.removeprefix(f"{tmp_path}/consul.hcl: ").split(" is ignored: ") for text in found)
+
+    found = remedies(Config())
+    options = {
+        "datacenter": "--datacenter", "domain": "--dns-consul-zone", "node_meta": "--agent-meta",
+        "dns_config.only_passing": "--dns-only-passing", "ports.dns": "--dns-listen", "watches": "consul watch",
+        "enable_local_script_checks": "--checks-scripts", "acl.tokens.default": "--http-anonymous",
+    }  # fmt: skip
+    assert {key: options[key] in remedy for key, remedy in found.items()} == dict.fromkeys(options, True)
+    config = Config(datacenter="east", agent=Agent(meta={"Rack": "a"}), checks=Checks(scripts=True))
+    assert found.keys() - remedies(config).keys() == {"datacenter", "node_meta", "enable_local_script_checks"}

@@ -71,7 +71,7 @@ def test_crlf_byte_order_mark_and_stray_whitespace_change_nothing(tmp_path):
         ('"admin"', '"none"', "line 3: service 'web': check 2: \"port\" must be a number, or the name of a port"),
         ("5432", "99999", "line 20: service 'db': Invalid Port"),
         ("weight = 5", 'namespace = "shop"', "line 6: service 'web': \"namespace\" must be default"),
-        ("weight = 5", "weight =", "(at line 6, column 9)"),
+        ("weight = 5", "weight =", "line 6: is not valid TOML"),
         ("[[checks]]", "[[cheks]]", 'unknown field "cheks": did you mean "checks"?'),
         ('args = ["true"]', 'type = "ttl"', "check 'disk': \"ttl\" is required"),
     ],

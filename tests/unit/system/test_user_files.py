@@ -14,7 +14,6 @@ from discovery.api.schema import codec
 from discovery.client import profile
 from discovery.config import cluster_secret, loader, upstreams
 from discovery.containers.hooks.cni_protocol import decode_config
-from discovery.definitions import hcl
 from discovery.definitions import loader as definitions
 from discovery.drill import plan
 from discovery.security import ca, client_tls, server_tls, tsig_keyfile
@@ -75,9 +74,7 @@ FILES: dict[str, tuple[str, Callable[[Path], Any]]] = {
 
 @pytest.mark.parametrize("variant", SAVED)
 @pytest.mark.parametrize("name", FILES)
-def test_file_gives_the_same_result_however_it_was_saved(name, variant, tmp_path, monkeypatch) -> None:
-    if variant != "all":  # one variant is enough to start the HCL parser's own process
-        monkeypatch.setattr(definitions, "_convert_hcl", lambda texts: list(map(hcl.convert, texts)))
+def test_file_gives_the_same_result_however_it_was_saved(name, variant, tmp_path) -> None:
     (text, read), path = FILES[name], tmp_path / name
     path.write_bytes(text.encode())
     expected = read(path)
@@ -115,3 +112,14 @@ def test_token_error_does_not_quote_the_file(tmp_path: Path) -> None:
 def test_endless_file_is_rejected() -> None:
     with pytest.raises(user_files.InvalidFile, match="must not be larger than 10 bytes"):
         user_files.read_bytes("/dev/zero", max_bytes=10)
+
+
+@pytest.mark.parametrize("quote", ['"', "'", '"""', "'''"])
+def test_toml_limits_ignore_strings_and_comments_but_nothing_after_them(quote) -> None:
+    inner = "a." * 20 + "[" * 200 + ("\n" + quote[0] if len(quote) == 3 else "")
+    text = f"x = {quote}{inner}{quote} # {'b.' * 20} '\n"
+    assert user_files.parse_toml(text + "a." * 15 + "b = 1.5", "f")["x"] == inner
+    with pytest.raises(user_files.InvalidFile, match="more than 16 parts"):
+        user_files.parse_toml(text + "'a.' . " * 16 + "b = 1", "f")
+    with pytest.raises(user_files.InvalidFile, match="deeper than 100 levels"):
+        user_files.parse_toml(text + "a = " + "[" * 101 + "]" * 101, "f")

@@ -1,0 +1,189 @@
+"""An agent applies its service files to a real registry, through reloads and restarts."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from discovery.api.consul.backend import agent_membership
+from discovery.api.consul.protocol import records
+from discovery.api.consul.protocol.request import ConsulError
+from discovery.checks.allowlist import Allowlist
+from discovery.checks.scripts import Scripts
+from discovery.config.schema import Config
+from discovery.core.agents import AgentInfo
+from discovery.definitions import plan, source
+from discovery.definitions.host import Host
+from discovery.definitions.reconciler import Reconciler
+from discovery.definitions.record_file import RecordFile
+from discovery.errors import ConfigError
+from discovery.node.local_services import NodeTransport
+
+DB = {"name": "db", "port": 1}
+CHECK = {"name": "c", "service_id": "db", "ttl": "5m"}
+REFUSED = {"name": "r", "service_id": "db", "tcp": "192.0.2.1:1", "interval": "1s"}
+
+
+class Agent:
+    """The agent of the node that serves ``registry``.
+
+    Attributes:
+        served: the services that have been ready at any revision.
+    """
+
+    def __init__(self, registry, folder):
+        self.registry, self.data, self.files, self.now = registry, folder, folder / "files", 0.0
+        self.files.mkdir()
+        self.served = set()
+
+    async def start(self):
+        host = Host(RecordFile(self.data, "n1", "boot"), self.registry, lambda overrides: None, clock=lambda: self.now)
+        info = host.identify(AgentInfo("n1", "10.0.0.1"))
+        await agent_membership.register(self.registry, info, "n1")
+        files = source.Source(Config(data_dir=str(self.data), services_dir=str(self.files)), lambda: self.now)
+        self.transport, self.scripts = NodeTransport(self.registry, info, Allowlist(), None), Scripts()
+        register = self.transport.register
+
+        async def watched(definition):
+            await register(definition)
+            self.served |= {r.spec.service for r in self.registry.store.all_instances() if r.spec.status == "ready"}
+
+        self.transport.register = watched
+        self.reconciler = Reconciler(files.load, host, self.transport, self.scripts)
+        return await self.reload()
+
+    def write(self, **files):
+        """Write JSON files. ``None`` removes one."""
+        for name, content in files.items():
+            path = self.files / f"{name}.json"
+            if content is None:
+                path.unlink()
+            else:
+                path.write_text(content if isinstance(content, str) else json.dumps(content))
+
+    async def reload(self, is_automatic=False, **files):
+        """Apply the files, and return the IDs that the registry then has from them."""
+        self.write(**files)
+        self.now += 1
+        self.reconciler.reload(is_automatic=is_automatic)
+        await self.reconciler._read_if_due()
+        await self.reconciler.reconcile(self.now)
+        return {name.id for page in plan.registered_names(self.registry.store, "n1") for name in page}
+
+
+@pytest.fixture
+async def agent(registry, agent_scope, tmp_path):
+    agent = Agent(registry, tmp_path)
+    await agent.start()
+    return agent
+
+
+@pytest.mark.parametrize(
+    ("files", "ids"),
+    [
+        ({"a": {"service": DB, "check": CHECK}}, {"db", "c"}),
+        ({"a": {"check": CHECK}, "b": {"service": {**DB, "check": {"ttl": "1m"}}}}, {"db", "c", "service:db"}),
+        ({"a": {"service": DB}, "b": {"check": {"name": "disk", "ttl": "5m"}}}, {"db", "disk"}),
+        ({"a": {"service": DB, "check": REFUSED}}, set()),
+        ({"a": {"service": DB, "check": {**CHECK, "service_id": "bd"}}}, set()),
+        ({"a": {"service": {**DB, "id": "db1"}}, "b": {"check": CHECK}}, set()),
+        ({"a": {"service": DB}, "b": {"check": {**CHECK, "ttl": 30}}}, set()),
+        ({"a": {"service": DB}, "b": json.dumps({"check": CHECK})[:-5]}, set()),
+        ({"a": {"service": {"name": "x", "check": {"id": "c", "ttl": "1m"}}}, "b": {"service": DB, "check": CHECK}},
+         {"x", "c"}),
+    ],
+    ids=["file", "other file", "node", "refused", "typo", "name for ID", "invalid", "cut off", "duplicate"],
+)  # fmt: skip
+async def test_service_never_appears_without_its_checks(agent, files, ids):
+    assert await agent.reload(**files) == ids
+    assert agent.served == set()
+
+
+async def test_service_keeps_its_old_check_while_the_new_one_is_refused(agent):
+    await agent.reload(a={"service": DB, "check": CHECK})
+    assert await agent.reload(a={"service": DB, "check": REFUSED}) == {"db", "c"}
+    assert await agent.reload(a={"service": DB, "check": {**CHECK, "name": "d"}}) == {"db", "d"}
+    assert agent.served == set()
+
+
+@pytest.mark.parametrize("bad", ["{", "", json.dumps({"service": {**DB, "prot": 1}})])
+async def test_bad_file_keeps_its_services_and_blocks_no_other_file_also_after_a_restart(agent, bad):
+    script = {"id": "s", "args": ["true"], "interval": "1s"}
+    await agent.reload(a={"service": {**DB, "check": script, "token": "ci.secret"}}, b={"service": {"name": "b"}})
+    assert await agent.reload(a=bad, b=None, c={"service": {"name": "c"}}, new="[") == {"db", "s", "c"}
+    assert b"ci.secret" not in (agent.data / source.FILE).read_bytes()
+    agent.write(c={"service": {"name": "d"}})
+    assert await agent.start() == {"db", "s", "d"}
+    assert agent.scripts._scripts["s"].args == ("true",)
+    await agent.transport.deregister(plan.Name("service", "db"), "")
+    assert await agent.reload() == {"db", "s", "d"}
+    assert await agent.reload(a=None) == {"d"}
+
+
+async def test_services_stay_while_the_directory_is_missing_or_they_have_moved_to_an_invalid_file(agent):
+    await agent.reload(a={"service": DB}, b={"service": {"name": "b"}})
+    away = agent.files.rename(agent.data / "away")
+    assert await agent.start() == {"db", "b"}
+    away.rename(agent.files)
+    (agent.files / "b.hcl").write_text("service {")
+    assert await agent.reload(a={}, b=None, c={"service": {**DB, "prot": 1}}) == {"db", "b"}
+
+
+@pytest.mark.parametrize("saved", [None, "{"], ids=["upgrade", "corrupt"])
+async def test_without_saved_definitions_an_invalid_file_keeps_what_no_known_file_defined(agent, saved):
+    await agent.reload(a={"service": DB}, b={"service": {"name": "b"}})
+    path = agent.data / source.FILE
+    path.write_text(saved) if saved else path.unlink()
+    agent.write(a="{")
+    assert await agent.start() == {"db", "b"}
+    agent.write(b=None)
+    assert await agent.start() == {"db"}
+    assert await agent.reload(a={}) == set()
+
+
+async def test_duplicate_id_costs_only_the_newer_definition(agent):
+    def service(name, check):
+        return {"name": name, "check": {"id": check, "ttl": "1m"}}
+
+    await agent.reload(z={"service": service("z", "1")})
+    assert await agent.reload(a={"services": [service("a", "1"), service("b", "2")]}) == {"z", "1", "b", "2"}
+    agent.reconciler._reloaded.set()
+    with pytest.raises(ConfigError, match=r"a\.json: service 'a': check '1' is already defined in .*z\.json"):
+        await agent.reconciler.wait_reloaded()
+    assert await agent.reload(a={"service": service("b", "1")}) == {"z", "1", "b", "2"}
+
+
+async def test_automatic_reload_loses_nothing_at_any_point_of_a_rewrite(agent):
+    text = '[[services]]\nname = "db"\nport = 5432\n[[services.checks]]\nttl = "5m"\n[[services]]\nname = "b"\n'
+    text += "port = 8080\n"
+    path = agent.files / "a.toml"
+    path.write_text(text)
+    await agent.reload()
+    revision = agent.registry.store.revision
+    path.unlink()
+    await agent.reload(True)
+    for size in range(len(text) + 1):
+        path.write_text(text[:size])
+        await agent.reload(True)
+    assert agent.registry.store.revision == revision
+
+
+async def test_automatic_reload_adds_at_once_and_removes_once_the_file_has_settled(agent):
+    await agent.reload(a={"service": DB}, b={"service": {"name": "b"}})
+    assert await agent.reload(True, a=None, c={"service": {"name": "c"}}) == {"db", "b", "c"}
+    assert await agent.reload(True, b=None, renamed={"service": {"name": "b", "check": {"ttl": "1m"}}}) == {
+        "db", "b", "c", "service:b"
+    }  # fmt: skip
+    agent.now += source.SETTLE_S
+    assert await agent.reload(True) == {"b", "c", "service:b"}
+
+
+async def test_agent_removes_its_own_entries_without_their_token(agent):
+    async def refuse(name, token):
+        raise ConsulError(403, "Permission denied")
+
+    await agent.reload(a={"services": [DB, {"name": "b"}], "checks": [CHECK, {"name": "disk", "ttl": "1m"}]})
+    agent.transport.deregister = refuse
+    assert await agent.reload(a={"service": DB}) == {"db"}
+    assert records.check_by_id(agent.registry.store.key, "n1", "serfHealth") is not None
