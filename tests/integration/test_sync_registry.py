@@ -21,7 +21,9 @@ from discovery.sync.engine.model import Coverage, DesiredState, Key, Owner, Sour
 from discovery.sync.engine.reconciler import Reconciler
 from discovery.sync.engine.records import AdapterSource
 from discovery.sync.engine.settings import Settings
+from discovery.sync.engine.source import ReplicaContext, Source
 from discovery.sync.engine.work_queue import WorkQueue
+from discovery.sync.kubernetes.source import ServiceComparison
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import Node
 from harness.waiting import eventually
@@ -35,8 +37,11 @@ SERVICES = {
 }
 
 
-class FixedSource:
+class FixedSource(Source):
     """A source that never changes."""
+
+    def comparison(self, context: ReplicaContext) -> ServiceComparison:
+        return ServiceComparison(self, context)
 
     def coverage(self) -> Coverage:
         return Coverage()

@@ -24,14 +24,14 @@ from discovery.client.http import Client
 from discovery.client.servers import to_list
 from discovery.core import inputs, validation
 from discovery.security import client_tls
-from discovery.sync.engine.model import Owner, Source, SourceUnavailable
+from discovery.sync.engine.model import Owner, SourceUnavailable
 from discovery.sync.engine.settings import Settings
 from discovery.sync.engine.work_queue import WorkQueue
 from discovery.system import log, user_files
 
 if TYPE_CHECKING:
     from discovery.sync.engine.adapter import Adapter
-    from discovery.sync.engine.records import AdapterSource
+    from discovery.sync.engine.source import Source
     from discovery.sync.engine.tasks import Task
 
 Callback = Callable[..., None]
@@ -233,9 +233,8 @@ def run(kind: str, name: str, adapter: Adapter | None, common: SyncOptions, task
 
 
 def run_source(
-    owner: Owner, source: Source | AdapterSource | None, queue: WorkQueue, common: SyncOptions,
-    tasks: Sequence[Task] = (),
-) -> None:  # fmt: skip
+    owner: Owner, source: Source | None, queue: WorkQueue, common: SyncOptions, tasks: Sequence[Task] = ()
+) -> None:
     """Run a sync whose source has its own cache, and adds its changes to ``queue``."""
     from discovery.sync.engine import runner
 

@@ -8,21 +8,22 @@ from __future__ import annotations
 
 import itertools
 import logging
+import math
 import sys
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from typing import Final
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from discovery.client import bulk
 from discovery.sync.engine import takeover
-from discovery.sync.engine.leases import Leases
 from discovery.sync.engine.model import ActualState, DesiredState, InstanceEvent, Key, pack, printable, unpack
-from discovery.sync.engine.records import AdapterSource
-from discovery.sync.engine.registry import InstanceDelete, InstancePut, PermanentError, Registry, WriteResult
+from discovery.sync.engine.registry import InstanceDelete, InstancePut, PermanentError, WriteResult
 from discovery.sync.engine.registry_copy import Own, RegistryCopy, ServiceCopy
-from discovery.sync.engine.trust import Trust
-from discovery.sync.engine.work_queue import WorkQueue
+from discovery.sync.engine.source import Comparison, ReplicaContext, States
+
+if TYPE_CHECKING:
+    from discovery.sync.engine.records import AdapterSource
 
 logger: Final = logging.getLogger(__name__)
 
@@ -47,52 +48,45 @@ class _Pending(msgspec.Struct):
     everything: bool = False
 
 
-class Backlog:
+class Backlog(Comparison):
     """The differences between an adapter's records and a copy of the registry."""
 
-    def __init__(
-        self, source: AdapterSource, registry: Registry, queue: WorkQueue, trust: Trust, leases: Leases,
-        keep_alive: Callable[[], None],
-    ) -> None:  # fmt: skip
+    resync_interval_s = math.inf  # every change of an instance has an event
+    may_stand_by = True
+
+    def __init__(self, source: AdapterSource, context: ReplicaContext) -> None:
         self._source = source
-        self._copy = RegistryCopy(registry, keep_alive)
-        self._queue = queue
-        self._trust = trust
-        self._leases = leases
+        self._context = context
+        self._queue, self._trust, self._leases = context.queue, context.trust, context.leases
+        self._copy = RegistryCopy(context.registry, context.keep_alive)
         self._pending: dict[Key, _Pending] = {}
         self._postponed: set[Key] = set()
 
-    def reload(self, existing: Iterable[Key]) -> None:
-        """Read and compare every service again, given those that the registry has now."""
-        self._copy.invalidate(existing)
-        self.compare_all()
-
-    def compare_all(self) -> None:
-        """Compare every service with the copy again."""
+    def resync(self, existing: Sequence[Key] | None) -> None:
+        """Compare every service with the copy again. With ``existing``, read them again too."""
+        if existing is not None:
+            self._copy.invalidate(existing)
         keys = sorted({*self._copy.services, *self._source.services()})
         for key in keys:
             self._pending.setdefault(key, _Pending()).everything = True
         self._queue.add(keys, background=True)
 
-    def poll(self, events: Iterable[InstanceEvent]) -> None:
+    def observe(self, events: Sequence[InstanceEvent], failing: Collection[Key]) -> None:
         """Release the postponed IDs, and queue the services that other processes have written."""
         for key in self._postponed & self._pending.keys():
             pending = self._pending[key]
             pending.attempted, pending.postponed = pending.postponed | pending.attempted, {}
         self._queue.add(sorted(self._postponed))
         self._postponed = set()
-        self._queue.add([event.key for event in events if self._copy.apply(event)])
+        covered = set(filter(self._context.covers, {event.namespace for event in events}))
+        self._queue.add([event.key for event in events if event.namespace in covered and self._copy.apply(event)])
 
     def is_waiting(self) -> bool:
         """Return whether any ID is postponed."""
         return bool(self._postponed)
 
-    def is_settled(self, key: Key) -> bool:
-        """Return whether the last selection has left no ID of a service in the backlog."""
-        return key not in self._pending
-
     def skip(self, key: Key) -> None:
-        """Drop the changes of a service. :meth:`reload` must follow before it is reconciled again."""
+        """Drop the changes of a service."""
         self._source.take_changes(key)
         self._pending.pop(key, None)
 
@@ -101,8 +95,16 @@ class Backlog:
         service = self._copy.services.get(key)
         return service is not None and any(own.lease == lease for own in service.own.values())
 
-    def select(self, key: Key, *, everything: bool = False) -> tuple[DesiredState, ActualState]:
-        """Return both states of a service, restricted to the next instances that differ, or to all of them."""
+    def select(self, key: Key, *, everything: bool = False) -> States | None:
+        """Return both states of the next instances that differ, or of all. ``None`` if some may, but none is due."""
+        desired, actual = self._select(key, everything)
+        return (desired, actual) if actual.ids or key not in self._pending else None
+
+    def reread(self, key: Key, cached: DesiredState) -> States:
+        """Select all instances that differ, because the source can only read a whole service."""
+        return self._select(key, everything=True)
+
+    def _select(self, key: Key, everything: bool) -> States:
         service = self._copy.refresh(key)
         pending = self._collect(key, service)
         selected: dict[str, bytes | None] = {}
@@ -131,21 +133,22 @@ class Backlog:
             self._copy.discard_if_empty(key)
         return _desired(selected), self._actual(service, selected.keys(), withdrawn)
 
-    def cached(self, key: Key, actual: ActualState) -> DesiredState:
-        """Return the desired state of the selected instances according to the cache."""
-        service = self._copy.service(key)
-        return _desired({id: self._wanted(key, service, id) for id in actual.ids or ()})
-
-    def fetch(self, key: Key, actual: ActualState, timeout_s: float) -> DesiredState:
-        """Return the desired state of the selected instances according to the source. Raises SourceUnavailable."""
+    def fetch(self, key: Key, actual: ActualState, timeout_s: float) -> tuple[DesiredState, bool]:
+        """Return the desired state of the selected instances according to the source, and whether the cache differs."""
         service = self._copy.service(key)
         bodies = self._source.read(key, frozenset(actual.ids or ()) - actual.withdrawn, timeout_s)
-        return _desired({id: body for id, body in bodies.items() if not self._is_replaced(service, id, body)})
+        desired = _desired({id: body for id, body in bodies.items() if not self._is_replaced(service, id, body)})
+        return desired, desired != _desired({id: self._wanted(key, service, id) for id in actual.ids or ()})
 
-    def lease_of(self, key: Key, id: str) -> str | None:
-        """Return the lease of one of the owner's instances: empty if it has none, and ``None`` if it does not exist."""
+    def read(self, key: Key) -> ActualState:
+        """Read the instances of a service, bypassing the copy."""
+        return self._context.registry.read_instances(key)
+
+    def lease_for(self, key: Key, id: str) -> tuple[str, bool]:
+        """Return the shared lease that an instance has, or else one with room, and whether the instance moves to it."""
         own = self._copy.service(key).own.get(id)
-        return own.lease if own else None
+        lease = own.lease if own and self._leases.is_shared(own.lease) else self._leases.for_new_instance()
+        return lease, own is not None and own.lease != lease
 
     def wrote(self, write: InstancePut | InstanceDelete, result: WriteResult) -> None:
         """Record the result of a write in the copy."""

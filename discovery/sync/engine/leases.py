@@ -5,15 +5,13 @@ all that it finds there, so a restarted or second replica continues without a ga
 own, with a key that lists the namespaces that it mirrors. A token need not permit that key: the leader also takes a
 shared lease as a sign of life.
 
-The Kubernetes sync assigns services to a fixed number of leases, as its earlier releases do. An adapter's instances
-fill one lease after another, so neither a service nor the sync is limited by the size of a lease.
+Each shared lease has a number, its *shard*. The comparison of a source assigns instances to shards.
 """
 
 from __future__ import annotations
 
 import logging
 import math
-import zlib
 from collections.abc import Callable
 from http import HTTPStatus
 from typing import Final
@@ -22,13 +20,12 @@ import msgspec
 
 from discovery.client.renewal import Renewal
 from discovery.core import sync_keys
-from discovery.sync.engine.model import Coverage, Key
+from discovery.sync.engine.model import Coverage
 from discovery.sync.engine.observer import Observer
 from discovery.sync.engine.registry import Registry
 
 logger: Final = logging.getLogger(__name__)
 
-SHARDS: Final = 16  # services are sharded over leases, because one holds at most limits.LEASE_ATTACHMENTS_MAX instances
 FILL_MAX: Final = 2_000  # instances to which one replica fills a lease; other replicas may add as many meanwhile
 REFILL_S: Final = 60.0  # time between searches for leases whose instances have been removed
 ANNOUNCE_RETRY_S: Final = 30.0  # time between attempts to store a forbidden replica key
@@ -38,7 +35,7 @@ class Leases:
     """The leases that one replica renews.
 
     Args:
-        on_lost: called after a lease has ended, with its ID and a test for the services assigned to it.
+        on_lost: called with the ID of a lease that has ended, before it is forgotten.
 
     Attributes:
         renew_at: the time of the next renewal.
@@ -46,7 +43,7 @@ class Leases:
 
     def __init__(
         self, registry: Registry, observer: Observer, ttl_s: float, clock: Callable[[], float],
-        on_lost: Callable[[str, Callable[[Key], bool]], None],
+        on_lost: Callable[[str], None],
     ) -> None:  # fmt: skip
         self.renew_at = clock()
         self._registry = registry
@@ -103,7 +100,7 @@ class Leases:
 
     def any(self) -> str:
         """Return a shared lease, and grant one if there is none."""
-        return self._for_shard(min(self._shared, default=0))
+        return self.for_shard(min(self._shared, default=0))
 
     def is_shared(self, lease: str) -> bool:
         """Return whether a lease is one of the shared leases."""
@@ -144,17 +141,16 @@ class Leases:
     def lost(self, lease: str) -> None:
         """Forget a lease that has ended."""
         logger.warning("lease %s has expired; registering again", lease)
-        shards = {shard for shard, other in self._shared.items() if other == lease}
+        self._on_lost(lease)
         self._shared = {shard: other for shard, other in self._shared.items() if other != lease}
         self._held.pop(lease, None)
         self._observer.leases = {shard: other for shard, other in self._observer.leases.items() if other != lease}
         if self._own == lease:
             self._own = ""
-        self._on_lost(lease, lambda key: _shard(key) in shards)
 
-    def for_service(self, key: Key) -> str:
-        """Return the lease for a service's instances: the one stored for its shard, or else a new one."""
-        return self._for_shard(_shard(key))
+    def is_of_shard(self, lease: str, shard: int) -> bool:
+        """Return whether a lease is the one that this replica holds for a shard."""
+        return self._shared.get(shard) == lease
 
     def for_new_instance(self) -> str:
         """Return a lease that has room for one more instance."""
@@ -163,13 +159,14 @@ class Leases:
             shard += 1
             if shard not in self._shared and self._clock() >= self._refill_at:
                 shard, self._refill_at = 0, self._clock() + REFILL_S
-            response = self._registry.request("GET", f"leases/{self._for_shard(shard)}", allow=(404,))
+            response = self._registry.request("GET", f"leases/{self.for_shard(shard)}", allow=(404,))
             room = FILL_MAX - (len(response.json()["instances"]) if response.ok else 0)
             room = room if room >= FILL_MAX // 4 else 0  # a few free places are not worth a request
         self._open = shard, room - 1
-        return self._for_shard(shard)
+        return self.for_shard(shard)
 
-    def _for_shard(self, shard: int) -> str:
+    def for_shard(self, shard: int) -> str:
+        """Return the lease that is stored for a shard, or else a new one."""
         path = f"{self._prefix}{sync_keys.LEASE}/{shard}"
         while shard not in self._shared:
             response = self._registry.request("GET", f"{path}?consistency=strong", allow=(404,))
@@ -195,7 +192,3 @@ class Leases:
         now = self._clock()
         if not self._held[lease].on_renewal(self._registry.request("PUT", f"leases/{lease}", allow=(404,)), now):
             self.lost(lease)
-
-
-def _shard(key: Key) -> int:
-    return zlib.crc32("/".join(key).encode()) % SHARDS

@@ -1,9 +1,9 @@
-"""The desired and the actual state of a service, and the interface of a source. No I/O."""
+"""The desired and the actual state of a service, and that of a source. No I/O."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
-from typing import Any, Final, Protocol
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 import msgspec
@@ -225,47 +225,6 @@ class SourceUnavailable(Exception):
     def __init__(self, reason: str, namespace: str = "") -> None:
         super().__init__(reason)
         self.namespace: Final = namespace
-
-
-class Source(Protocol):
-    """A system whose services are mirrored as a whole, with settings. It reports changes through the work queue.
-
-    Any other system has an :class:`~discovery.sync.engine.adapter.Adapter`.
-    """
-
-    def coverage(self) -> Coverage:
-        """Return the namespaces that this replica mirrors."""
-
-    def start(self) -> None:
-        """Start to fill the cache."""
-
-    def stop(self) -> None:
-        """Stop filling the cache."""
-
-    def collect(self) -> Iterable[Any]:
-        """Yield the source's own Prometheus metrics."""
-
-    def services(self) -> Iterable[Key]:
-        """Return the services in the local cache."""
-
-    def cached(self, key: Key, level: int) -> DesiredState | None:
-        """Return the desired state according to the local cache, or ``None`` until its namespace is loaded.
-
-        Args:
-            level: the registry's feature level.
-        """
-
-    def fetch(self, key: Key, level: int, timeout_s: float) -> DesiredState:
-        """Return the desired state from a consistent read that bypasses the cache. Raises SourceUnavailable."""
-
-    def health(self) -> SourceHealth:
-        """Return the state of the connection."""
-
-    def withdraw(self, parts: frozenset[str]) -> None:
-        """Treat exactly these parts of the source as empty."""
-
-    def problems(self) -> Collection[str]:
-        """Return the reasons why the cache may be incomplete or out of date."""
 
 
 def printable(text: str) -> str:

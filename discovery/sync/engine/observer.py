@@ -128,6 +128,10 @@ class Observer:
     def _list(self, *prefixes: str) -> list[Any]:
         return [item for prefix in prefixes for item in self._registry.items(f"kv/{prefix}", "items", prefix="true")]
 
+    def claimed(self) -> list[Key]:
+        """Return the services whose settings the owner has claimed."""
+        return [key for key, claims in self.claimants.items() if self._owner.name in claims]
+
     def _read_keys(self) -> None:
         items = self._list(*self._scopes[self._scope])
         leases: dict[int, str] = {}

@@ -4,8 +4,7 @@ A service is queued when it changes in the source or in the registry. The reconc
 cache or, if :mod:`.trust` demands it, directly from the source, and has :mod:`.writer` send the differences. If a
 paused replica still lands an outdated write, every replica sees the event and repairs the service.
 
-A Kubernetes service is read from the registry and compared as a whole, with its settings. For an adapter,
-:mod:`.backlog` restricts both states to the instances that differ, and needs no read.
+The source's :class:`.source.Comparison` supplies both states.
 
 Services that only need instances written wait briefly for those queued behind them, and share their requests.
 
@@ -16,65 +15,40 @@ from __future__ import annotations
 
 import contextlib
 import math
+import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from msgspec.structs import replace
-
 from discovery.client import bulk
 from discovery.client.protocol import HEARTBEATS_PER_TTL, retry_delay_s
 from discovery.client.runner import Sender
-from discovery.core.sync_keys import Settings
-from discovery.sync.engine.backlog import Backlog
-from discovery.sync.engine.backoff import SourceBackoff
 from discovery.sync.engine.leases import Leases
 from discovery.sync.engine.model import (
     ActualState,
-    Claim,
     Coverage,
     DesiredState,
-    InstanceEvent,
     Key,
     Owner,
-    Source,
     SourceHealth,
-    SourceIdentity,
     SourceUnavailable,
     Version,
 )
 from discovery.sync.engine.observer import Changes, Observer
-from discovery.sync.engine.pauses import PauseDetector
-from discovery.sync.engine.plan import (
-    NEWEST_CLAIM,
-    DeleteInstance,
-    Plan,
-    PutInstance,
-    Write,
-    additions,
-    collisions,
-    plan,
-    unfinished,
-)
-from discovery.sync.engine.records import AdapterSource
-from discovery.sync.engine.registry import (
-    ConcurrentWrite,
-    PermanentError,
-    Registry,
-    TemporaryError,
-)
-from discovery.sync.engine.request_pool import RequestPool
-from discovery.sync.engine.settings import Settings as SyncSettings
+from discovery.sync.engine.plan import DeleteInstance, Plan, PutInstance, additions, collisions, plan
+from discovery.sync.engine.registry import ConcurrentWrite, PermanentError, Registry, RequestPool, TemporaryError
+from discovery.sync.engine.settings import Settings
+from discovery.sync.engine.source import ReplicaContext, Source
 from discovery.sync.engine.source_claim import SourceClaim
 from discovery.sync.engine.staleness import Staleness
 from discovery.sync.engine.telemetry import Telemetry
-from discovery.sync.engine.trust import Trust
+from discovery.sync.engine.trust import RECHECK_S, SourceBackoff, Trust
 from discovery.sync.engine.work_queue import WorkQueue
 from discovery.sync.engine.writer import Batched, Writer, record_results
 
 POLL_INTERVAL_S: Final = 0.5  # time between polls for the writes of other processes
-RESYNC_INTERVAL_S: Final = 300.0  # time between full comparisons of the Kubernetes services
-RECHECK_S: Final = 1.0  # time between direct reads of a service whose cached state is known to be stale
+PAUSE_S: Final = 3.0  # a longer gap between ticks is a pause
+TICK_S: Final = 0.25
 FETCH_S_MAX: Final = 5.0
 BATCH_S_MAX: Final = 0.2  # how long writes wait for those of further services
 WRITES_BEFORE_BATCH_MAX: Final = 10  # a service that needs more writes does not overtake them
@@ -95,7 +69,7 @@ class Reconciler:
     """
 
     def __init__(
-        self, client: Sender, source: Source | AdapterSource, queue: WorkQueue, owner: Owner, settings: SyncSettings, *,
+        self, client: Sender, source: Source, queue: WorkQueue, owner: Owner, settings: Settings, *,
         pool: RequestPool | None = None, clock: Callable[[], float] = time.monotonic,
         wall_clock: Callable[[], float] = time.time,
     ) -> None:  # fmt: skip
@@ -114,18 +88,12 @@ class Reconciler:
         self._claim = SourceClaim(self._registry, self._observer, self._leases, clock)
         self._trust = Trust()
         self._backoff = SourceBackoff()
-        # Where both states of a service come from.
-        self._states: Backlog | Source = (
-            Backlog(source, self._registry, queue, self._trust, self._leases, self._keep_alive)
-            if isinstance(source, AdapterSource)
-            else source
-        )
-        self._writer = Writer(
-            self._registry, self._leases, self._states if isinstance(self._states, Backlog) else None,
-            self.telemetry.writes, covers=self._covers, keep_alive=self._keep_alive,
-            on_settings_write=self._after_settings_write,
+        context = ReplicaContext(
+            self._registry, self._observer, self._leases, self._trust, queue, self.telemetry, self._covers,
+            self._keep_alive, self._retry,
         )  # fmt: skip
-        self._level = 0
+        self._comparison = source.comparison(context)
+        self._writer = Writer(context, self._comparison, clock)
         self._health = SourceHealth()
         self._withdrawn: frozenset[str] = frozenset()
         self._coverages: tuple[Coverage, set[Coverage]] | None = None
@@ -150,9 +118,8 @@ class Reconciler:
 
     def is_idle(self) -> bool:
         """Return whether the source is loaded and every change has been attempted."""
-        is_waiting = self._states.is_waiting() if isinstance(self._states, Backlog) else False
         is_deferred = bool(self._deferred) and not self._backoff.reasons()
-        return self._health.connected and not (len(self._queue) or is_waiting or is_deferred)
+        return self._health.connected and not (len(self._queue) or self._comparison.is_waiting() or is_deferred)
 
     def leave(self) -> float:
         """Renew the leases a last time and stop counting as connected. Return for how long the data lasts."""
@@ -163,7 +130,7 @@ class Reconciler:
     def preview(self) -> Iterator[tuple[Key, Plan, list[str]]]:
         """Yield the plan for each service and its problems, without any write. The source must be loaded."""
         self._observer.refresh_keys()
-        self._claim.verify(self._identity())
+        self._claim.verify(self._source.identity())
         self._leases.adopt()
         self._leases.renew_at = math.inf
         self._resync(reload=True)
@@ -174,12 +141,9 @@ class Reconciler:
         for key in sorted(set(keys)):
             desired, actual = DesiredState(), ActualState()
             if not self._covers(key[0]):
-                actual = actual if self._leases.others_cover(key[0]) else self._read(key, with_settings=False)
-            elif isinstance(self._states, Backlog):
-                desired, actual = self._states.select(key, everything=True)
-            elif (cached := self._states.cached(key, self._level)) is not None:
-                self.telemetry.set_warnings(key, cached.warnings)
-                desired, actual = cached, self._read(key, with_settings=cached.settings is not None)
+                actual = actual if self._leases.others_cover(key[0]) else self._comparison.read(key)
+            elif states := self._comparison.select(key, everything=True):
+                desired, actual = states
             result = plan(desired, actual)
             yield key, result, [*filter(None, [result.conflict]), *collisions(desired, actual)]
 
@@ -230,33 +194,26 @@ class Reconciler:
         self._leases.renew_if_due()
         self._staleness.renew_if_due()
 
-    def _on_lease_lost(self, lease: str, is_assigned: Callable[[Key], bool]) -> None:
-        states = self._states
+    def _on_lease_lost(self, lease: str) -> None:
         self.telemetry.leases_lost.inc()
-        if isinstance(states, Backlog):
-            self._trust.lease_lost(lambda key: states.has_lease(key, lease))
-        else:
-            self._trust.lease_lost(is_assigned)
+        self._trust.lease_lost(lambda key: self._comparison.has_lease(key, lease))
         self._poll_at = self._resync_at = self._clock()
 
     def _covers(self, namespace: str) -> bool:
         return self._owner.may_write(namespace) and self._source.coverage().includes(namespace)
 
-    def _identity(self) -> SourceIdentity | None:
-        return self._source.identity() if isinstance(self._source, AdapterSource) else None
-
     def _is_standing_by(self) -> bool:
-        """Return whether the work is left to a connected replica. A Kubernetes replica may watch other namespaces."""
-        return self._staleness.standing_by and isinstance(self._states, Backlog)
+        """Return whether the work is left to a connected replica."""
+        return self._staleness.standing_by and self._comparison.may_stand_by
 
     def _poll(self) -> None:
         now = self._clock()
-        if self._reload_due and isinstance(self._states, Backlog):
+        if self._reload_due and not self._owner.meta_key:
             self._registry.require_mirrors()
         if self._is_standing_by():
             self._observer.skip_events()
         changes = self._observer.take_changes()
-        self._claim.verify(self._identity())
+        self._claim.verify(self._source.identity())
         try:
             self._leases.adopt()  # before the events, which hide the instances that a lost lease held
         finally:
@@ -275,23 +232,14 @@ class Reconciler:
     def _queue_changes(self, changes: Changes) -> None:
         """Queue the services that other processes have written."""
         self._queue.add(sorted(changes.claims))
-        if isinstance(self._states, Backlog):
-            covered = set(filter(self._covers, {event.namespace for event in changes.events}))
-            self._states.poll(event for event in changes.events if event.namespace in covered)
-        else:
-            self._queue.add(sorted({event.key for event in changes.events if not self._is_known(event)}))
+        self._comparison.observe(changes.events, self._rejections.keys())
         if changes.missed and not self._is_standing_by():
             self._reload_due, self._coverages = True, None
-
-    def _is_known(self, event: InstanceEvent) -> bool:
-        """Return whether an event is that of the last write which this replica has seen or sent."""
-        revision = 0 if event.is_removal else event.revision
-        return self._trust.revision(event.key, event.id) == revision and event.key not in self._rejections
 
     def _check_source(self) -> None:
         """Update the stale mark, and compare all services if a part of the source has been loaded or withdrawn."""
         health, was_standing_by = self._source.health(), self._is_standing_by()
-        self._claim.hold(self._identity())
+        self._claim.hold(self._source.identity())
         try:
             self._staleness.update(health)
         finally:
@@ -317,11 +265,9 @@ class Reconciler:
         if self._coverages is not None and coverages[0] != self._coverages[0]:
             self._reload_due = True
         keys = list(self._registry.services(lambda name: not (self._covers(name) or self._leases.others_cover(name))))
-        self._queue.add([*keys, *(key for key in self._claimed() if not self._covers(key[0]))], background=True)
+        keys += (key for key in self._observer.claimed() if not self._covers(key[0]))
+        self._queue.add(keys, background=True)
         self._coverages = coverages
-
-    def _claimed(self) -> list[Key]:
-        return [key for key, claims in self._observer.claimants.items() if self._owner.name in claims]
 
     def _resync(self, *, reload: bool) -> None:
         """Queue every service that the source has or the owner has written.
@@ -329,18 +275,10 @@ class Reconciler:
         Args:
             reload: events were missed, so any service in the mirrored namespaces may have the owner's instances.
         """
-        self._level = self._registry.level()
+        self._registry.refresh_level()
         self._observer.widen()
-        existing = list(self._registry.services(self._covers)) if reload else []
-        if not isinstance(self._states, Backlog):
-            keys = {*existing, *self._claimed(), *self._trust.services(), *self._source.services()}
-            self._queue.add(sorted(keys), background=True)
-        elif reload:
-            self._states.reload(existing)
-        else:
-            self._states.compare_all()
-        # Only settings change without an event.
-        self._resync_at = math.inf if isinstance(self._states, Backlog) else self._clock() + RESYNC_INTERVAL_S
+        self._comparison.resync(list(self._registry.services(self._covers)) if reload else None)
+        self._resync_at = self._clock() + self._comparison.resync_interval_s
         self._reload_due = False
 
     def _retry(self, key: Key, delay_s: float) -> None:
@@ -369,7 +307,7 @@ class Reconciler:
                 self._reconcile(key)
             count = sum(len(service.puts) + len(service.deletes) for service in self._batch.values())
             key = self._queue.pop(0.0) if 0 < count < bulk.ITEMS_MAX and self._clock() < deadline else None
-            if key is not None and key in self._batch and isinstance(self._states, Backlog):
+            if key is not None and key in self._batch and self._batch[key].actual.ids is not None:
                 self._queue.add([key])  # its next instances must not overtake those in the batch
                 break
         self._flush()
@@ -426,30 +364,20 @@ class Reconciler:
     def _reconcile(self, key: Key) -> None:
         deferred = key in self._deferred
         self._deferred.discard(key)
-        states = self._states
-        if isinstance(states, Backlog) and (self._is_standing_by() or not self._covers(key[0])):
-            states.skip(key)
         if self._is_standing_by():
+            self._comparison.skip(key)
             self._report(key, ())
         elif not self._covers(key[0]):
+            self._comparison.skip(key)
             self._remove_if_abandoned(key)
-        elif isinstance(states, Backlog):
-            cached, actual = states.select(key)
-            if actual.ids:
-                self._decide(key, cached, actual, may_defer=False)  # the backlog defers single instances
-            elif states.is_settled(key):
-                self._report(key, ())
-                self._trust.record(key, actual.version)
-        elif (desired := states.cached(key, self._level)) is None:
+        elif (states := self._comparison.select(key)) is None:
             self._retry(key, 0.0)
-        else:
-            self.telemetry.set_warnings(key, desired.warnings)
-            actual = self._read(key, with_settings=desired.settings is not None)
-            self._decide(key, desired, actual, may_defer=not deferred)
+        else:  # a comparison that selects instances also defers them
+            self._decide(key, *states, may_defer=not deferred and states[1].ids is None)
 
     def _decide(self, key: Key, cached: DesiredState, actual: ActualState, *, may_defer: bool) -> None:
         """Write a service from the cache, confirm it with the source first, or wait."""
-        self._claim.hold(self._identity())  # the cache may have been loaded since the last poll
+        self._claim.hold(self._source.identity())  # the cache may have been loaded since the last poll
         self._trust.suspect(self.pauses.tick())
         trusted = self._trust.allows_cache(key, actual.version, self._clock())
         withdrawn = cached.withdrawn or actual.ids == actual.withdrawn
@@ -468,10 +396,11 @@ class Reconciler:
         """Handle a change that cannot be confirmed. Only a service that is missing is written, from the cache."""
         problems = [f"cannot confirm a change: {reason}"]
         if actual.withdrawn:
-            problems += self._write(key, [DeleteInstance(id) for id in sorted(actual.withdrawn)], cached, actual)[1]
+            deletes = [DeleteInstance(id) for id in sorted(actual.withdrawn)]
+            problems += self._writer.write(key, deletes, cached, actual)[1]
         elif self._trust.begin_restore(key, actual):
             writes = additions(cached, actual)
-            version, rejections = self._write(key, writes, cached, actual)
+            version, rejections = self._writer.write(key, writes, cached, actual)
             problems += rejections
             if writes == plan(cached, actual).writes or not self._trust.written_by_others(key, actual.version):
                 self._trust.record(key, version, stale=self._trust.is_stale(key))
@@ -487,20 +416,11 @@ class Reconciler:
 
         The registry is read first, so the fetched state is at least as new as whatever it overwrites.
         """
-        if (level := self._registry.level()) != self._level:  # another replica may have noticed it first
-            self._level, self._resync_at = level, self._clock()
-        states, timeout_s = self._states, self._fetch_timeout_s
-        if isinstance(states, Backlog):
-            cached, actual = states.select(key, everything=True)  # because the source can only read a whole service
-        else:
-            actual = self._read(key, with_settings=True)
+        if self._registry.refresh_level():  # another replica may have noticed it first
+            self._resync_at = self._clock()
+        cached, actual = self._comparison.reread(key, cached)
         try:
-            if isinstance(states, Backlog):
-                desired = states.fetch(key, actual, timeout_s)
-                stale = desired != states.cached(key, actual)
-            else:
-                desired = states.fetch(key, self._level, timeout_s)
-                stale = desired != states.cached(key, self._level)
+            desired, stale = self._comparison.fetch(key, actual, self._fetch_timeout_s)
         except SourceUnavailable as error:
             self.telemetry.fetches.labels("failed").inc()
             self._backoff.failed(key, error, self._clock())
@@ -522,31 +442,12 @@ class Reconciler:
         """Remove a service that is outside this replica's namespaces, unless another replica mirrors it."""
         actual = ActualState()
         if not self._leases.others_cover(key[0]):
-            actual = self._read(key, with_settings=False)
+            actual = self._comparison.read(key)
             self._observer.refresh_replicas()  # a replica announces itself before it writes
         if self._leases.others_cover(key[0]):
             actual = ActualState()
         self.telemetry.set_warnings(key, ())
         self._trust.record(key, self._apply(key, DesiredState(), actual))
-
-    def _read(self, key: Key, *, with_settings: bool) -> ActualState:
-        """Read a service. Its settings and claims are skipped if they are neither requested nor known to be claimed."""
-        actual = self._registry.read_instances(key)
-        name = self._owner.name
-        late_settings = self._trust.late_settings(key)
-        if not (with_settings or late_settings or name in self._observer.claimants.get(key, ())):
-            return actual
-        settings = self._registry.read_settings(key)
-        if any(late != settings.managed for late in late_settings):
-            self._retry(key, RECHECK_S)
-        claims = self._registry.read_claims(key, sorted({name, *self._observer.claimants.get(key, ())}))
-        if not claims and settings.managed != Settings():
-            self._observer.refresh_keys()  # another owner may have claimed them since the last poll
-            claims = self._registry.read_claims(key, self._observer.claimants.get(key, ()))
-        claim = claims.pop(name, None)
-        if claim is None and settings.managed != Settings() and settings.managed in late_settings:
-            claim = Claim(None, NEWEST_CLAIM, 0)  # they are the owner's, although their claim is gone
-        return replace(actual, settings=settings, claim=claim, other_claims=tuple(claims.values()))
 
     def _apply(self, key: Key, desired: DesiredState, actual: ActualState, *, contested: bool = False) -> Version:
         """Write the differences and return the resulting version."""
@@ -555,19 +456,43 @@ class Reconciler:
         if contested and writes:
             writes = tuple(w for w in writes if isinstance(w, PutInstance) and w.id not in actual.revisions)
             problems.append(CONTESTED)
-        version, rejections = self._write(key, writes, desired, actual)
+        version, rejections = self._writer.write(key, writes, desired, actual)
         self._report(key, [*problems, *rejections], recheck=result.borrowed)
         return version
 
-    def _write(
-        self, key: Key, writes: Sequence[Write], desired: DesiredState, actual: ActualState
-    ) -> tuple[Version, list[str]]:
-        if writes:
-            self._trust.wrote(key, desired)
-        return self._writer.write(key, writes, desired, actual, self._level)
 
-    def _after_settings_write(self, key: Key, before: ActualState) -> None:
-        """Read the service again soon, because another replica may be writing its claim or settings too."""
-        if (late := unfinished(before)) is not None:
-            self._trust.expect_late(key, late, self._clock())
-        self._retry(key, 0.0)
+class PauseDetector:
+    """A record of gaps in the running time of the process, during which its cache may have missed changes. Thread-safe.
+
+    The reconciler cannot tell a pause from a slow request by its own timing. A thread that waits for nothing else can.
+    """
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._ticked_at = clock()
+        self._resumed_at = float("-inf")
+
+    def tick(self) -> float:
+        """Record that the process is running. Return the time at which its last pause ended."""
+        with self._lock:
+            now = self._clock()
+            if now - self._ticked_at > PAUSE_S:
+                self._resumed_at = now
+            self._ticked_at = now
+            return self._resumed_at
+
+    @contextlib.contextmanager
+    def ticking(self) -> Iterator[None]:
+        """Tick in a thread for the duration of the context."""
+        stopped = threading.Event()
+
+        def run() -> None:
+            while not stopped.wait(TICK_S):
+                self.tick()
+
+        threading.Thread(target=run, name="pause-detector", daemon=True).start()
+        try:
+            yield
+        finally:
+            stopped.set()

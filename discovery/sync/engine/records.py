@@ -7,12 +7,18 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from typing import Final
+from functools import lru_cache
+from typing import Final, NoReturn
 
+import msgspec
 from prometheus_client.core import GaugeMetricFamily, Metric
 
+from discovery.api.schema import requests, views
+from discovery.core import validation
+from discovery.errors import RegistryError
+from discovery.model import OWN_SERVICE, InstanceRecord
 from discovery.sync.engine.adapter import Adapter, Entry, Malformed, Record, Unreadable
-from discovery.sync.engine.bodies import Packed, normalize
+from discovery.sync.engine.backlog import Backlog
 from discovery.sync.engine.model import (
     Coverage,
     Key,
@@ -20,9 +26,12 @@ from discovery.sync.engine.model import (
     SourceHealth,
     SourceIdentity,
     SourceUnavailable,
+    mirrored_body,
+    pack,
     printable,
     unpack,
 )
+from discovery.sync.engine.source import ReplicaContext, Source
 from discovery.sync.engine.tasks import supervise
 from discovery.sync.engine.telemetry import WatchStatus, watch_metrics
 from discovery.sync.engine.work_queue import WorkQueue
@@ -32,6 +41,51 @@ logger: Final = logging.getLogger(__name__)
 LOAD_S_MAX: Final = 120.0  # a first listing that takes longer counts as an outage
 LOGGED_MAX: Final = 100  # skipped records that are logged per update
 _UNREADABLE: Final = "\0unreadable"  # a suffix: the unreadable entries of a scope are a part of their own
+
+
+class Packed(msgspec.Struct, frozen=True, gc=False):
+    """A valid record with its canonical body as JSON. ``digest`` is the hash of the body that the adapter gave."""
+
+    path: str
+    key: Key
+    id: str
+    body: bytes
+    digest: int
+
+
+def normalize(record: Record, owner: Owner, previous: Packed | None = None) -> Packed | Malformed:
+    """Return a record in its canonical form, or why it cannot be mirrored.
+
+    The parser is that of the HTTP API, so a record that passes is accepted, and is never rewritten while unchanged.
+
+    Args:
+        previous: the last result for the same path. It is returned if the record has not changed.
+    """
+    try:
+        mirror = {**(record.body.get("mirror") or {}), "sync": owner.sync}
+        text = msgspec.json.encode({"host": "", **record.body, "mirror": mirror})
+        if previous and (previous.digest, previous.key, previous.id) == (hash(text), record.key, record.id):
+            return previous
+        spec = requests.registration(*record.key, record.id, text, _no_caller).instance
+        view = views.instance(InstanceRecord(spec, 0, 0, 0, 0), None, None, "")
+        body = pack(mirrored_body(msgspec.json.decode(msgspec.json.encode(view))))
+    except RegistryError as error:
+        return Malformed(record.path, validation.summary(error.errors) or error.detail)
+    except (AttributeError, TypeError, ValueError, OverflowError, RecursionError) as error:
+        return Malformed(record.path, str(error))
+    if spec.namespace == OWN_SERVICE[0] or not owner.may_write(spec.namespace):
+        return Malformed(record.path, f"the namespace {spec.namespace} is reserved")
+    return Packed(record.path, _shared((spec.namespace, spec.service)), spec.id, body, hash(text))
+
+
+@lru_cache(1024)
+def _shared(key: Key) -> Key:
+    """Return one object for equal keys, to save memory."""
+    return key
+
+
+def _no_caller() -> NoReturn:
+    raise ValueError("an address is required, and checks are not supported")
 
 
 class Scope:
@@ -201,7 +255,7 @@ class Scope:
         return [name]
 
 
-class AdapterSource:
+class AdapterSource(Source):
     """The records of all scopes of an adapter. If several scopes have an ID, the first counts. Thread-safe."""
 
     def __init__(
@@ -217,6 +271,10 @@ class AdapterSource:
         self._changes: dict[Key, dict[str, None]] = {}
         self.scopes: Final = [Scope(name, owner, self._lock, self._on_change) for name in adapter.scopes()]
         self._kept = self.scopes  # those that are not withdrawn
+
+    def comparison(self, context: ReplicaContext) -> Backlog:
+        """Return the comparison of the records with the registry."""
+        return Backlog(self, context)
 
     def start(self) -> None:
         """Follow each scope in a thread."""

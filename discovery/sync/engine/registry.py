@@ -6,7 +6,9 @@ Writes are conditional on the revisions that were read, so a process that was pa
 from __future__ import annotations
 
 import json
+import queue
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 from urllib.parse import quote, urlencode
 
@@ -15,14 +17,15 @@ import msgspec
 from discovery import errors, limits
 from discovery.client import bulk
 from discovery.client.errors import UnexpectedResponse
+from discovery.client.http import Client
 from discovery.client.protocol import API, Operation, Request, Response, Unreachable
 from discovery.client.runner import Sender, drive
 from discovery.core import feature_levels, sync_keys
 from discovery.core.sync_keys import Settings
 from discovery.sync.engine.model import ActualState, Body, Claim, Key, Owner, StoredSettings, registered_body
-from discovery.sync.engine.request_pool import RequestPool
 
 REQUEST_S_MAX: Final = 5.0  # timeout per server, after which the next one is tried
+CONNECTIONS: Final = 16  # concurrent writes share a Raft round trip
 # The request itself is valid, and may succeed with a new token or after a pause.
 _RETRYABLE_STATUSES: Final = frozenset({401, 429})
 _POLICY_FIELDS: Final = ("prefer", "prefer_min", "use_priority", "use_weight", "split", "failover")
@@ -84,6 +87,39 @@ WriteResult = int | TemporaryError | PermanentError | ConcurrentWrite
 _Outcome = Response | TemporaryError
 
 
+class RequestPool:
+    """Threads with a client each. Both are started on first use."""
+
+    def __init__(self, connect: Callable[[], Client]) -> None:
+        self._executor = ThreadPoolExecutor(CONNECTIONS, "request")
+        self._clients = [connect() for _ in range(CONNECTIONS)]
+        self._idle: queue.LifoQueue[Client] = queue.LifoQueue()
+        for client in self._clients:
+            self._idle.put(client)
+
+    def map(self, send: Callable[[Client, str], _Outcome], paths: Iterable[str]) -> list[_Outcome]:
+        """Call ``send`` with a client for each path, and return the results in order."""
+
+        def call(path: str) -> _Outcome:
+            client = self._idle.get()
+            try:
+                return send(client, path)
+            finally:
+                self._idle.put(client)
+
+        return list(self._executor.map(call, paths))
+
+    def disconnect(self) -> None:
+        """Close the connections. They are opened again when needed."""
+        for client in self._clients:
+            client.close()
+
+    def close(self) -> None:
+        """Stop the threads and close the connections."""
+        self._executor.shutdown()
+        self.disconnect()
+
+
 class Registry:
     """The requests of one owner. Each may raise TemporaryError, PermanentError or ConcurrentWrite.
 
@@ -95,6 +131,7 @@ class Registry:
         self._client = client
         self._pool = pool
         self.owner: Final = owner
+        self.level = 0  # the cluster's feature level, as of `refresh_level`
 
     def request(self, method: str, path: str, body: object = None, *, allow: tuple[int, ...] = ()) -> Response:
         """Send a request, and return the response if it succeeds or its status is in ``allow``."""
@@ -142,10 +179,11 @@ class Registry:
 
     # Reads
 
-    def level(self) -> int:
-        """Return the cluster's feature level, or 0 if the token may not read it."""
+    def refresh_level(self) -> bool:
+        """Read the cluster's feature level, which is 0 if the token may not. Return whether it has changed."""
         response = self.request("GET", "cluster", allow=(403,))
-        return int(response.json().get("level", 0)) if response.ok else 0
+        previous, self.level = self.level, int(response.json().get("level", 0)) if response.ok else 0
+        return self.level != previous
 
     def require_mirrors(self) -> None:
         """Check that the server stores and shows ``mirror``, if the token may read that. Raises PermanentError."""
@@ -251,7 +289,7 @@ class Registry:
             return 0
         return int(self.request("PUT", path, sync_keys.encode_claim(settings)).json()["revision"])
 
-    def set_settings(self, key: Key, settings: Settings, stored: StoredSettings, level: int) -> None:
+    def set_settings(self, key: Key, settings: Settings, stored: StoredSettings) -> None:
         """Replace the managed settings and keep the operator's. If only defaults remain, delete the settings."""
         dropped = _POLICY_FIELDS if settings.type == "external" else ()  # it has no instances to select from
         body = msgspec.to_builtins(settings) | {
@@ -260,7 +298,7 @@ class Registry:
         view = self.request("PUT", f"{_service_path(key)}?if_revision={stored.revision}", body).json()
         if not body:
             # 409: the service has instances. 412: the settings have changed. Release 0.1.0 rejects the condition.
-            condition = f"?if_revision={view['revision']}" if level >= feature_levels.POLICIES else ""
+            condition = f"?if_revision={view['revision']}" if self.level >= feature_levels.POLICIES else ""
             self.request("DELETE", _service_path(key) + condition, allow=(409, 412))
         elif settings != Settings() and not self.read_claims(key, [self.owner.name]):
             self.set_claim(key, settings, 0)  # another replica withdrew the claim while this one was paused

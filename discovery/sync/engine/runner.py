@@ -11,21 +11,22 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 import msgspec
+from aiohttp import web
+from prometheus_client import generate_latest
 
 from discovery.client.http import Client
-from discovery.sync.engine import health
-from discovery.sync.engine.model import Key, Owner, Source
+from discovery.sync.engine.model import Key, Owner
 from discovery.sync.engine.plan import DeleteInstance, PutInstance, Write
 from discovery.sync.engine.reconciler import Reconciler
-from discovery.sync.engine.records import AdapterSource
-from discovery.sync.engine.registry import PermanentError, TemporaryError
-from discovery.sync.engine.request_pool import RequestPool
+from discovery.sync.engine.registry import PermanentError, RequestPool, TemporaryError
 from discovery.sync.engine.settings import Settings
+from discovery.sync.engine.source import Source
 from discovery.sync.engine.source_claim import SourceConflict
 from discovery.sync.engine.tasks import Task, TaskContext
 from discovery.sync.engine.telemetry import Telemetry
 from discovery.sync.engine.work_queue import WorkQueue
 from discovery.sync.engine.writer import WRITE_LABELS
+from discovery.system.listener import listen_in_thread
 
 TASK_STOP_S: Final = 5.0  # how long tasks may take to clean up after a signal
 PATIENCE_S: Final = 5.0  # how long --once waits for a failure to end
@@ -39,7 +40,7 @@ class SyncError(Exception):
 
 
 def run(
-    owner: Owner, source: Source | AdapterSource | None, queue: WorkQueue, tasks: Sequence[Task], settings: Settings, *,
+    owner: Owner, source: Source | None, queue: WorkQueue, tasks: Sequence[Task], settings: Settings, *,
     connect: Callable[[], Client], listen: str = "",
 ) -> None:  # fmt: skip
     """Run until a signal arrives or, with ``settings.once``, until the work is done. Raises SyncError.
@@ -61,7 +62,7 @@ def run(
 
         try:
             if listen:
-                stack.enter_context(health.serve(listen, telemetry, readiness))
+                stack.enter_context(_serve(listen, telemetry, readiness))
         except OSError as error:
             raise SyncError(f"cannot listen on {listen}: {error.strerror}; change --listen") from error
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -85,6 +86,22 @@ def run(
             _conclude([*problems, *task_problems()], telemetry, settings, replica)
 
 
+def _serve(
+    address: str, telemetry: Telemetry, problems: Callable[[], Sequence[str]]
+) -> contextlib.AbstractContextManager[None]:
+    """Return a context that serves ``/healthz``, ``/readyz`` and ``/metrics``. Entering it may raise OSError."""
+
+    async def report(request: web.Request) -> web.Response:
+        lines = ["the reconciler is not making progress"] if telemetry.stalled() else []
+        if request.path == "/readyz":  # an outage of the source or the registry is not a reason for a restart
+            lines += problems()
+        return web.Response(status=503 if lines else 200, text="\n".join(lines or ["ok"]) + "\n")
+
+    return listen_in_thread(
+        address, lambda: generate_latest(telemetry.metrics), {"/healthz": report, "/readyz": report}
+    )
+
+
 def _stop_tasks(contexts: Sequence[TaskContext], threads: Sequence[threading.Thread]) -> None:
     for context in contexts:
         context.stopped.set()
@@ -106,7 +123,7 @@ def _conclude(problems: Sequence[str], telemetry: Telemetry, settings: Settings,
         sentences = ["In sync."]
         if replica is not None:
             sentences.append(f"The mirrored services expire in {replica.lasts_s:g} s, unless a sync runs before then.")
-    if replica is not None and (skipped := replica.skipped_count()):
+    if replica is not None and (skipped := replica.source.skipped_count()):
         sentences.append(f"Skipped records: {skipped}.")
     sys.stderr.write(" ".join(sentences) + "\n")
 
@@ -119,11 +136,11 @@ class _Replica:
     """
 
     def __init__(
-        self, owner: Owner, source: Source | AdapterSource, queue: WorkQueue, settings: Settings,
+        self, owner: Owner, source: Source, queue: WorkQueue, settings: Settings,
         connect: Callable[[], Client], stack: contextlib.ExitStack, stopped: threading.Event,
     ) -> None:  # fmt: skip
         self.lasts_s = settings.ttl_s
-        self._source = source
+        self.source = source
         self._settings = settings
         self._stopped = stopped
         self._client = stack.enter_context(connect())
@@ -135,7 +152,7 @@ class _Replica:
 
     def run(self, has_tasks: Callable[[], bool]) -> list[str]:
         """Do the work that the settings ask for, and return why the registry does not match the source."""
-        self._source.start()
+        self.source.start()
         if self._settings.dry_run:
             return self._preview()
         once = self._settings.once
@@ -147,10 +164,6 @@ class _Replica:
             except (TemporaryError, PermanentError) as error:
                 problems.append(f"registry: {error}")
         return problems
-
-    def skipped_count(self) -> int:
-        """Return the number of records that an adapter's source skips."""
-        return self._source.skipped_count() if isinstance(self._source, AdapterSource) else 0
 
     def _reconnect(self) -> None:
         """Resolve the names again, since one may have led to the wrong host."""
@@ -166,7 +179,7 @@ class _Replica:
         is_idle = self.reconciler.is_idle()
         if is_idle and not self._problems():
             return not has_tasks()
-        is_failing = is_idle or bool(self._source.health().outage or self.reconciler.telemetry.registry_problem)
+        is_failing = is_idle or bool(self.source.health().outage or self.reconciler.telemetry.registry_problem)
         return self._is_out_of_patience(is_failing)
 
     def _is_out_of_patience(self, is_failing: bool) -> bool:
@@ -177,8 +190,8 @@ class _Replica:
     def _preview(self) -> list[str]:
         """Print the writes that would be sent."""
         telemetry = self.reconciler.telemetry
-        while problems := list(self._source.problems()):
-            state = self._source.health()
+        while problems := list(self.source.problems()):
+            state = self.source.health()
             if self._stopped.wait(_TICK_S) or self._is_out_of_patience(bool(state.outage) or state.connected):
                 return problems
             telemetry.progress()

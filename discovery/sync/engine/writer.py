@@ -7,20 +7,10 @@ import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from prometheus_client import Counter
-
-from discovery.sync.engine.backlog import Backlog
-from discovery.sync.engine.leases import Leases
 from discovery.sync.engine.model import ActualState, DesiredState, Key, Version
-from discovery.sync.engine.plan import DeleteInstance, PutInstance, SetClaim, SetSettings, Write
-from discovery.sync.engine.registry import (
-    InstanceDelete,
-    InstancePut,
-    LeaseExpired,
-    PermanentError,
-    Registry,
-    WriteResult,
-)
+from discovery.sync.engine.plan import DeleteInstance, PutInstance, SetClaim, SetSettings, Write, unfinished
+from discovery.sync.engine.registry import InstanceDelete, InstancePut, LeaseExpired, PermanentError, WriteResult
+from discovery.sync.engine.source import Comparison, ReplicaContext
 
 WRITE_LABELS: Final[dict[type[Write], str]] = {
     PutInstance: "register",
@@ -40,31 +30,21 @@ class Batched(NamedTuple):
 
 
 class Writer:
-    """The writes of one replica.
+    """The writes of one replica."""
 
-    Args:
-        backlog: that of an adapter. It learns the result of each write in a namespace for which ``covers`` is true.
-        counter: counts the writes by kind.
-        keep_alive: called between requests.
-        on_settings_write: called after each write of a claim or of settings, with the state before it.
-    """
-
-    def __init__(
-        self, registry: Registry, leases: Leases, backlog: Backlog | None, counter: Counter, *,
-        covers: Callable[[str], bool], keep_alive: Callable[[], None],
-        on_settings_write: Callable[[Key, ActualState], None],
-    ) -> None:  # fmt: skip
-        self._registry = registry
-        self._leases = leases
-        self._backlog = backlog
-        self._counter = counter
-        self._covers = covers
-        self._keep_alive = keep_alive
-        self._on_settings_write = on_settings_write
+    def __init__(self, context: ReplicaContext, comparison: Comparison, clock: Callable[[], float]) -> None:
+        self._context = context
+        self._registry = context.registry
+        self._comparison = comparison
+        self._clock = clock
 
     def prepare(self, key: Key, writes: Sequence[PutInstance | DeleteInstance], actual: ActualState) -> Batched:
         """Return the writes of a service's instances in the form for :meth:`send`."""
-        puts = self._conditional(key, [write for write in writes if isinstance(write, PutInstance)], actual)
+        puts = []
+        for write in writes:
+            if isinstance(write, PutInstance):
+                lease, moves = self._comparison.lease_for(key, write.id)
+                puts.append(InstancePut(key, write.id, write.body, lease, actual.revisions.get(write.id, 0), moves))
         removed = (write.id for write in writes if isinstance(write, DeleteInstance))
         return Batched(actual, puts, [InstanceDelete(key, id, actual.revisions[id]) for id in removed])
 
@@ -83,19 +63,21 @@ class Writer:
         return results
 
     def write(
-        self, key: Key, writes: Sequence[Write], desired: DesiredState, actual: ActualState, level: int
+        self, key: Key, writes: Sequence[Write], desired: DesiredState, actual: ActualState
     ) -> tuple[Version, list[str]]:
         """Send writes, and return the resulting version and the rejections. One does not hold back the others."""
+        if writes:
+            self._context.trust.wrote(key, desired)
         if desired.settings is not None:
             with contextlib.suppress(PermanentError):
-                self._leases.for_service(key)  # the leader removes settings only after this lease has ended
+                self._comparison.lease_for(key, "")  # the leader removes settings only after this lease has ended
         instances, claim_revision = actual.version.instances, actual.version.claim
         rejections: dict[type[Write], str] = {}  # the first of each kind
         for write in _group(writes):
-            self._keep_alive()
+            self._context.keep_alive()
             try:
                 if isinstance(write, list):
-                    for rejection in self._write_instances(key, write, actual, instances):
+                    for rejection in record_results(self.send({key: self.prepare(key, write, actual)})[key], instances):
                         rejections.setdefault(type(write[0]), rejection)
                     continue
                 if rejections.keys() & {SetClaim, SetSettings}:
@@ -103,53 +85,37 @@ class Writer:
                 if isinstance(write, SetClaim):
                     claim_revision = self._registry.set_claim(key, write.settings, claim_revision)
                 else:
-                    self._registry.set_settings(key, write.settings, actual.settings, level)
-                self._on_settings_write(key, actual)
-                self._counter.labels(WRITE_LABELS[type(write)]).inc()
+                    self._registry.set_settings(key, write.settings, actual.settings)
+                if (late := unfinished(actual)) is not None:
+                    self._context.trust.expect_late(key, late, self._clock())
+                self._context.retry(key, 0.0)  # another replica may be writing the claim or the settings too
+                self._context.telemetry.writes.labels(WRITE_LABELS[type(write)]).inc()
             except PermanentError as error:
                 rejections.setdefault(type(write[0] if isinstance(write, list) else write), str(error))
         return Version(instances, claim_revision, actual.ids), list(rejections.values())
 
-    def _write_instances(
-        self, key: Key, writes: Sequence[PutInstance | DeleteInstance], actual: ActualState, revisions: dict[str, int]
-    ) -> list[str]:
-        """Send writes of one kind, update ``revisions``, and return the rejections."""
-        return record_results(self.send({key: self.prepare(key, writes, actual)})[key], revisions)
-
-    def _conditional(self, key: Key, writes: Sequence[PutInstance], actual: ActualState) -> list[InstancePut]:
-        """Assign leases to registrations, and make each depend on the revision in ``actual``."""
-        puts = []
-        for write in writes:
-            moves = False
-            if self._backlog is not None:
-                current = self._backlog.lease_of(key, write.id)
-                lease = current if current and self._leases.is_shared(current) else self._leases.for_new_instance()
-                moves = current not in (None, lease)
-            else:
-                lease = self._leases.for_service(key)
-            puts.append(InstancePut(key, write.id, write.body, lease, actual.revisions.get(write.id, 0), moves))
-        return puts
-
     def _put(self, puts: Sequence[InstancePut]) -> list[WriteResult]:
-        results = self._registry.put_instances(puts, self._keep_alive)
+        results = self._registry.put_instances(puts, self._context.keep_alive)
         for put, result in zip(puts, results, strict=True):
             self._on_result(put, result)
         for lease in {put.lease for put, result in zip(puts, results, strict=True) if isinstance(result, LeaseExpired)}:
-            self._leases.lost(lease)
+            self._context.leases.lost(lease)
         return results
 
     def _delete(self, deletes: Sequence[InstanceDelete]) -> list[WriteResult]:
         results = []
-        for delete, result in zip(deletes, self._registry.delete_instances(deletes, self._keep_alive), strict=True):
+        for delete, result in zip(
+            deletes, self._registry.delete_instances(deletes, self._context.keep_alive), strict=True
+        ):
             self._on_result(delete, result)
             results.append(result)
         return results
 
     def _on_result(self, write: InstancePut | InstanceDelete, result: WriteResult) -> None:
         if isinstance(result, int):
-            self._counter.labels(WRITE_LABELS[PutInstance if result else DeleteInstance]).inc()
-        if self._backlog is not None and self._covers(write.key[0]):
-            self._backlog.wrote(write, result)
+            self._context.telemetry.writes.labels(WRITE_LABELS[PutInstance if result else DeleteInstance]).inc()
+        if self._context.covers(write.key[0]):
+            self._comparison.wrote(write, result)
 
 
 def _group(writes: Sequence[Write]) -> Iterator[list[PutInstance | DeleteInstance] | SetClaim | SetSettings]:

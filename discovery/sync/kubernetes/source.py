@@ -6,17 +6,30 @@ import logging
 import queue
 import threading
 import time
+import zlib
 from collections.abc import Callable, Collection, Iterator, Sequence
 from http import HTTPStatus
 from typing import Final
 
 import msgspec
 from prometheus_client.core import Metric
-from prometheus_client.registry import Collector
 
 from discovery.core import feature_levels
-from discovery.sync.engine.model import Coverage, DesiredState, Key, SourceHealth, SourceUnavailable
+from discovery.core.sync_keys import Settings
+from discovery.sync.engine.model import (
+    ActualState,
+    Claim,
+    Coverage,
+    DesiredState,
+    InstanceEvent,
+    Key,
+    SourceHealth,
+    SourceUnavailable,
+)
+from discovery.sync.engine.plan import NEWEST_CLAIM
+from discovery.sync.engine.source import Comparison, ReplicaContext, Source, States
 from discovery.sync.engine.telemetry import WatchStatus, watch_metrics
+from discovery.sync.engine.trust import RECHECK_S
 from discovery.sync.kubernetes.cache import RESOURCES, ObjectCache
 from discovery.sync.kubernetes.convert import AnswerMode, desired_state, located
 from discovery.sync.kubernetes.objects import EndpointSlice, ReflectorStatus, Service
@@ -24,6 +37,8 @@ from discovery.sync.kubernetes.reflector import ApiServerError, Reflector, read_
 from discovery.sync.kubernetes.transport import ApiConfig
 
 logger: Final = logging.getLogger(__name__)
+
+SHARDS: Final = 16  # leases, since one holds few instances; replicas of all releases must assign services alike
 
 Objects = tuple[Service | None, Sequence[EndpointSlice]]
 
@@ -60,7 +75,7 @@ def _report(text: str) -> None:
     logger.warning("Kubernetes API server: %s", text)
 
 
-class KubernetesSource(Collector):
+class KubernetesSource(Source):
     """The desired state of each Service, and the metrics of the watches.
 
     Args:
@@ -85,12 +100,13 @@ class KubernetesSource(Collector):
         self._withdrawn: frozenset[str] = frozenset()
         self._reader: threading.Thread | None = None
 
+    def comparison(self, context: ReplicaContext) -> ServiceComparison:
+        """Return the comparison of the Services with the registry."""
+        return ServiceComparison(self, context)
+
     def start(self) -> None:
         """Start to list and watch."""
         self._cluster.start()
-
-    def stop(self) -> None:
-        """Do nothing: the watches end with the process."""
 
     def coverage(self) -> Coverage:
         """Return the selected namespaces, except those that have been forbidden for longer than the grace period.
@@ -180,3 +196,72 @@ class KubernetesSource(Collector):
         return watch_metrics(
             msgspec.convert(status, WatchStatus, from_attributes=True) for status in self._cluster.statuses()
         )
+
+
+class ServiceComparison(Comparison):
+    """A comparison of whole services, with their settings. It reads each from the registry when it is queued."""
+
+    resync_interval_s = 300.0  # settings change without an event
+    may_stand_by = False  # the other replicas may watch other namespaces
+
+    def __init__(self, source: KubernetesSource, context: ReplicaContext) -> None:
+        self._source = source
+        self._context = context
+        self._registry, self._observer, self._trust = context.registry, context.observer, context.trust
+
+    def observe(self, events: Sequence[InstanceEvent], failing: Collection[Key]) -> None:
+        """Queue the service of each event, unless that is the last write which this replica has seen or sent."""
+        unknown = (e for e in events if self._trust.revision(e.key, e.id) != (0 if e.is_removal else e.revision))
+        self._context.queue.add(sorted({e.key for e in unknown} | {e.key for e in events if e.key in failing}))
+
+    def resync(self, existing: Sequence[Key] | None) -> None:
+        """Queue every service that the cluster has or the owner has written."""
+        keys = {*(existing or ()), *self._observer.claimed(), *self._trust.services(), *self._source.services()}
+        self._context.queue.add(sorted(keys), background=True)
+
+    def select(self, key: Key, *, everything: bool = False) -> States | None:
+        """Return both states of a whole service, or ``None`` until its namespace is listed."""
+        if (desired := self._source.cached(key, self._registry.level)) is None:
+            return None
+        self._context.telemetry.set_warnings(key, desired.warnings)
+        return desired, self.read(key, with_settings=desired.settings is not None)
+
+    def reread(self, key: Key, cached: DesiredState) -> States:
+        """Read a service with its settings, which the API server may want although the cache does not."""
+        return cached, self.read(key, with_settings=True)
+
+    def fetch(self, key: Key, actual: ActualState, timeout_s: float) -> tuple[DesiredState, bool]:
+        """Return the desired state according to the API server, and whether the cache differs."""
+        desired = self._source.fetch(key, self._registry.level, timeout_s)
+        return desired, desired != self._source.cached(key, self._registry.level)
+
+    def read(self, key: Key, *, with_settings: bool = False) -> ActualState:
+        """Read a service. Its settings and claims are skipped if they are neither requested nor known to be claimed."""
+        actual = self._registry.read_instances(key)
+        name = self._registry.owner.name
+        late_settings = self._trust.late_settings(key)
+        if not (with_settings or late_settings or name in self._observer.claimants.get(key, ())):
+            return actual
+        settings = self._registry.read_settings(key)
+        if any(late != settings.managed for late in late_settings):
+            self._context.retry(key, RECHECK_S)
+        claims = self._registry.read_claims(key, sorted({name, *self._observer.claimants.get(key, ())}))
+        if not claims and settings.managed != Settings():
+            self._observer.refresh_keys()  # another owner may have claimed them since the last poll
+            claims = self._registry.read_claims(key, self._observer.claimants.get(key, ()))
+        claim = claims.pop(name, None)
+        if claim is None and settings.managed != Settings() and settings.managed in late_settings:
+            claim = Claim(None, NEWEST_CLAIM, 0)  # they are the owner's, although their claim is gone
+        return msgspec.structs.replace(actual, settings=settings, claim=claim, other_claims=tuple(claims.values()))
+
+    def lease_for(self, key: Key, id: str) -> tuple[str, bool]:
+        """Return the lease of the service's shard."""
+        return self._context.leases.for_shard(_shard(key)), False
+
+    def has_lease(self, key: Key, lease: str) -> bool:
+        """Return whether a lease is that of the service's shard."""
+        return self._context.leases.is_of_shard(lease, _shard(key))
+
+
+def _shard(key: Key) -> int:
+    return zlib.crc32("/".join(key).encode()) % SHARDS

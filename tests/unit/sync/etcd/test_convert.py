@@ -8,8 +8,8 @@ import random
 import pytest
 
 from discovery.sync.engine.adapter import Malformed, Record
-from discovery.sync.engine.bodies import normalize
 from discovery.sync.engine.model import Owner
+from discovery.sync.engine.records import normalize
 from discovery.sync.etcd.convert import Keyspace, Layout, convert, path_of, root_of
 from harness.sources.fuzz import mutated
 

@@ -9,8 +9,8 @@ import pytest
 
 from discovery.core import consul_names
 from discovery.sync.engine.adapter import Malformed, Record
-from discovery.sync.engine.bodies import normalize
 from discovery.sync.engine.model import Owner
+from discovery.sync.engine.records import normalize
 from discovery.sync.zookeeper.convert import convert, is_record, service_name
 from harness.sources.fuzz import mutated
 

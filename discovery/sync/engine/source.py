@@ -1,0 +1,122 @@
+"""The interface between the reconciler and a kind of source.
+
+There are two implementations. Kubernetes compares whole services, with their settings. Any other system has an
+:class:`~discovery.sync.engine.adapter.Adapter`, whose records :mod:`.backlog` compares one instance at a time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Any, NamedTuple, Protocol
+
+from discovery.sync.engine.leases import Leases
+from discovery.sync.engine.model import (
+    ActualState,
+    Coverage,
+    DesiredState,
+    InstanceEvent,
+    Key,
+    SourceHealth,
+    SourceIdentity,
+)
+from discovery.sync.engine.observer import Observer
+from discovery.sync.engine.registry import InstanceDelete, InstancePut, Registry, WriteResult
+from discovery.sync.engine.telemetry import Telemetry
+from discovery.sync.engine.trust import Trust
+from discovery.sync.engine.work_queue import WorkQueue
+
+States = tuple[DesiredState, ActualState]
+
+
+class ReplicaContext(NamedTuple):
+    """The parts of a replica that the reconciler shares with its comparison and its writer."""
+
+    registry: Registry
+    observer: Observer
+    leases: Leases
+    trust: Trust
+    queue: WorkQueue
+    telemetry: Telemetry
+    covers: Callable[[str], bool]  # whether the replica mirrors a namespace
+    keep_alive: Callable[[], None]  # to call between requests
+    retry: Callable[[Key, float], None]  # queues a service after some seconds
+
+
+class Comparison(Protocol):
+    """Both states of each service, and the leases of its instances. Only the reconciler's thread uses it."""
+
+    resync_interval_s: float
+    may_stand_by: bool  # whether a replica that is cut off can leave all work to a connected one
+
+    def observe(self, events: Sequence[InstanceEvent], failing: Collection[Key]) -> None:
+        """Queue the services that other processes have written, once per poll. Those ``failing`` await a retry."""
+
+    def resync(self, existing: Sequence[Key] | None) -> None:
+        """Queue every service. After missed events, ``existing`` lists those that the registry has now."""
+
+    def select(self, key: Key, *, everything: bool = False) -> States | None:
+        """Return the cached and the actual state of the next part of a service, or ``None`` if it must wait."""
+
+    def reread(self, key: Key, cached: DesiredState) -> States:
+        """Return the states of all that may differ in a service, in preparation for :meth:`fetch`."""
+
+    def fetch(self, key: Key, actual: ActualState, timeout_s: float) -> tuple[DesiredState, bool]:
+        """Return the desired state from the source itself, and whether the cache differs. Raises SourceUnavailable."""
+
+    def read(self, key: Key) -> ActualState:
+        """Read all that the owner has in a service which this replica does not mirror."""
+
+    def lease_for(self, key: Key, id: str) -> tuple[str, bool]:
+        """Return the lease for an instance, and whether the instance moves to it."""
+
+    def has_lease(self, key: Key, lease: str) -> bool:
+        """Return whether a service depends on a lease."""
+
+    def wrote(self, write: InstancePut | InstanceDelete, result: WriteResult) -> None:
+        """Record the result of a write in a mirrored namespace."""
+        return
+
+    def skip(self, key: Key) -> None:
+        """Drop the changes of a service. A resync with ``existing`` follows before it is selected again."""
+        return
+
+    def is_waiting(self) -> bool:
+        """Return whether a part of a service waits for the next poll."""
+        return False
+
+
+class Source(Protocol):
+    """A system whose services are mirrored, with a cache of them. It reports changes through the work queue."""
+
+    def comparison(self, context: ReplicaContext) -> Comparison:
+        """Return the comparison of this source with the registry."""
+
+    def start(self) -> None:
+        """Start to fill the cache."""
+
+    def stop(self) -> None:
+        """Stop filling the cache, unless that ends with the process."""
+        return
+
+    def coverage(self) -> Coverage:
+        """Return the namespaces that this replica mirrors."""
+
+    def identity(self) -> SourceIdentity | None:
+        """Return the identity of the source that is cached, if it has one."""
+        return None
+
+    def health(self) -> SourceHealth:
+        """Return the state of the connection."""
+
+    def problems(self) -> Collection[str]:
+        """Return the reasons why the cache may be incomplete or out of date."""
+
+    def withdraw(self, parts: frozenset[str]) -> None:
+        """Treat exactly these parts of the source as empty."""
+
+    def skipped_count(self) -> int:
+        """Return the number of records that are skipped now."""
+        return 0
+
+    def collect(self) -> Iterable[Any]:
+        """Yield the source's own Prometheus metrics."""
