@@ -166,14 +166,14 @@ def with_static_reverse(main: Origin, labels: Labels, rtype: int, response: Resp
     apex = main.reverse_zone(labels)
     if apex is not None and response.authority and (soa := _negative_soa(main, key_of(apex), to_wire(apex))):
         response.authority = [soa]
-    sets = main.static.names.get(key_of(labels))
+    sets: Mapping[int, RecordSet] | None = main.static.names.get(key_of(labels))
     if sets is None and apex is not None and response.rcode == codes.NXDOMAIN:
         sets = _reverse_wildcard(main, labels, apex)
     if sets is None:
         return response
     if codes.CNAME in sets:  # as in a classless delegation (RFC 2317)
-        if response.answer:
-            return response
+        if response.rcode == codes.NOERROR and not main.is_ancestor(labels):
+            return response  # the address is registered
         rtype = codes.CNAME
     rrset = static_rrset(main, sets, next(iter(sets)) if rtype == codes.ANY else rtype)
     if rrset is None:

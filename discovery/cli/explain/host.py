@@ -11,8 +11,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from discovery import limits
 from discovery.cli.explain.facts import Facts, Host, Lookup
 from discovery.model import OWN_SERVICE
+from discovery.system import user_files
 
 RESOLV_CONF: Final = Path("/etc/resolv.conf")
 TIMEOUT_S: Final = 3.0
@@ -52,8 +54,8 @@ def parse_resolv_conf(text: str, environment: Mapping[str, str]) -> Host:
 def inspect(facts: Facts, resolver: Resolver, timeout_s: float = TIMEOUT_S) -> Host:
     """Read the resolver's configuration, and look up the names that tell whether it reaches the cluster."""
     try:
-        text = RESOLV_CONF.read_text(errors="replace")
-    except OSError:
+        text = user_files.read_text(RESOLV_CONF, max_bytes=limits.RESOLV_CONF_BYTES_MAX, errors="replace")
+    except user_files.InvalidFile:
         text = ""  # the C library then uses its defaults, too
     target = facts.target
     has_addresses = "A" in target.types and target.kind != "other"

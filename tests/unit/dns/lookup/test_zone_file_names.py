@@ -52,6 +52,7 @@ def ask():
         ("1", "TXT", f"NOERROR 1.0/25.{REVERSE}"),
         ("2", "PTR", f"NXDOMAIN 2.0/25.{REVERSE}"),
         ("3", "PTR", "NOERROR a.web.default.svc.cluster.local."),
+        ("3", "CNAME", "NOERROR"),
         ("4", "PTR", "NOERROR 4.rev.cluster.local. four.example."),
         ("5", "PTR", "NOERROR 5.other."),
         ("6", "PTR", "SERVFAIL"),
