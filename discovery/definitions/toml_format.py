@@ -9,6 +9,7 @@ from typing import Any, Final
 from discovery.api.consul.protocol.names import NAMESPACE
 from discovery.core import inputs, placement
 from discovery.core.agents import LOCALITY_RULE, is_locality
+from discovery.core.default_port import PREFERRED_NAME
 from discovery.definitions.model import DEFINITIONS_MAX, InvalidFile
 from discovery.system import user_files
 
@@ -107,8 +108,8 @@ def _service(table: Table) -> dict[str, Any]:
     if "" in ports:
         service["port"] = ports[""]
     elif ports:
-        first = next(iter(ports))
-        service["ports"] = [{"name": name, "port": port, "default": name == first} for name, port in ports.items()]
+        main = PREFERRED_NAME if PREFERRED_NAME in ports else next(iter(ports))
+        service["ports"] = [{"name": name, "port": port, "default": name == main} for name, port in ports.items()]
     return service
 
 

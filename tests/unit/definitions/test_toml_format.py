@@ -100,3 +100,9 @@ def test_locality_becomes_that_of_consul(tmp_path):
     assert web.body["locality"] == {"region": "eu", "zone": "a"}
     [error] = load(tmp_path, '[[services]]\nname = "web"\nlocality = "eu/a/1"').errors
     assert '"locality" must be REGION or REGION/ZONE' in str(error)
+
+
+def test_port_named_http_is_the_default_wherever_it_is_listed(tmp_path):
+    for ports, default in (("admin = 9000, HTTP = 8080", 8080), ("grpc = 9001, admin = 9000", 9001)):
+        [web] = load(tmp_path, f'[[services]]\nname = "web"\nports = {{ {ports} }}').definitions
+        assert [port["port"] for port in web.body["ports"] if port["default"]] == [default]
