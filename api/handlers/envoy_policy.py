@@ -168,7 +168,8 @@ class PolicyLayout:
         if not (self._claims or self._mirrored):
             return () if own is None else (own,)
         keys = (socket_key(host, port) for host in addresses)
-        return tuple(sorted({role for key in keys for role in self._mirrored.get(key) or self._claims.get(key, ())}))
+        claims = (self._mirrored.get(key, self._claims.get(key, set())) for key in keys)
+        return tuple(sorted({role for roles in claims for role in roles}))
 
     def remove(self, id: str, member: Member) -> None:
         """Undo :meth:`add`."""

@@ -183,7 +183,7 @@ class Backlog(Comparison):
         if outcome != service.warnings.pop(id, None) and outcome.missing:
             fields = *key, id, outcome.successor, printable(outcome.missing)
             if outcome.is_replaced:
-                logger.warning("the DNS name of mirrored instance %s/%s/%s ends; to keep it, give %s the %s", *fields)
+                logger.warning("mirrored instance %s/%s/%s is replaced by %s, which lacks its %s", *fields)
             else:
                 logger.warning("keeping mirrored instance %s/%s/%s; to replace it, register %s with %s", *fields)
         if outcome.missing:
@@ -195,9 +195,10 @@ class Backlog(Comparison):
         return self._takeover(service, id, body).is_replaced
 
     def _takeover(self, service: ServiceCopy, id: str, body: bytes) -> takeover.Outcome:
-        if id in service.foreign or not service.marks:
-            return takeover.Outcome(id in service.foreign)
-        return takeover.decide(id, unpack(body), service.marks)
+        holder = other.native if (other := service.foreign.get(id)) else None
+        if holder is None and (other or not service.marks):
+            return takeover.Outcome(other is not None)
+        return takeover.decide(id, unpack(body), service.marks, holder)
 
     def _settle(self, key: Key, service: ServiceCopy, id: str, body: bytes | None) -> bool:
         """Return whether an instance needs no write. If it matches the cache, the cache may overwrite it later."""

@@ -60,19 +60,28 @@ def native(view: Mapping[str, Any]) -> Native:
     return Native(view["id"], tuple(marks), tuple(traits))
 
 
-def decide(id: str, body: Mapping[str, Any], natives: Mapping[Mark, Iterable[Native]]) -> Outcome:
-    """Return what becomes of a mirrored instance, given the native instances of its service by their marks."""
+def decide(
+    id: str, body: Mapping[str, Any], natives: Mapping[Mark, Iterable[Native]], holder: Native | None
+) -> Outcome:
+    """Return what becomes of a mirrored instance.
+
+    Args:
+        natives: the native instances of its service, by their marks.
+        holder: the one that has its ID, if any.
+    """
     found = [(mark, other) for mark in _mirrored_marks(id, body) for other in natives.get(mark, ())]
-    ready = [(other.id, other.traits) for _, other in found if other.traits is not None]
-    if not ready or any(isinstance(mark[1], str) for mark, _ in found):
-        return Outcome(bool(found))
+    same = [*filter(None, [holder]), *(other for mark, other in found if isinstance(mark[1], str))]
+    rivals = same or [other for _, other in found]
+    ready = [(other.id, other.traits) for other in rivals if other.traits is not None]
+    if not ready:
+        return Outcome(bool(rivals))
     needed = _traits(body)
     lacking = [([trait for trait in needed if trait not in traits], other) for other, traits in ready]
     missing, other = min(lacking, key=lambda item: (len(item[0]), item[1]))
     # A name that repeats the ID is often random, and then no registration can know it.
     name = body.get("hostname", "")
     optional = [f"hostname {name}"] if id.lower().replace(".", "-").startswith(name) else []
-    return Outcome(missing in ([], optional), other, ", ".join(missing))
+    return Outcome(bool(same) or missing in ([], optional), other, ", ".join(missing))
 
 
 def _mirrored_marks(id: str, body: Mapping[str, Any]) -> list[Mark]:

@@ -411,7 +411,15 @@ def test_name_that_repeats_the_id_ends_with_a_warning(world: World, caplog: pyte
     world.register("own", 1)
     world.start()
     world.run(2)
-    assert (world.mirrored(), caplog.text.count("give own the hostname x1-east")) == ({}, 1)
+    assert (world.mirrored(), caplog.text.count("own, which lacks its hostname x1-east")) == ({}, 1)
+
+
+def test_same_id_with_another_share_gets_a_warning(world: World, caplog: pytest.LogCaptureFixture) -> None:
+    world.put(record("a", weight=100))
+    world.register("a", 1)
+    world.start()
+    world.run(2)
+    assert (world.mirrored(), caplog.text.count("replaced by a, which lacks its weight 100")) == ({}, 1)
 
 
 def test_mirrored_instance_without_a_port_yields_to_any_port(world: World) -> None:
