@@ -192,6 +192,8 @@ def _definition(kind: Kind, fields: object, file: str, datacenter: str) -> Defin
     token = next(filter(None, [*_take_tokens([body, *checks])]), "")
     scripts = [_take_script(check) for check in checks]
     if kind == "service":
+        if (weights := body.get("weights")) and isinstance(weights, dict):
+            body["weights"] = {"warning": 1, **weights}  # only Consul's API takes a missing one as 0
         registration = parsing.service(names.CLUSTER_NODE, body, datacenter=datacenter)
         id = service_id = registration.record.id
         label = registration.record.label

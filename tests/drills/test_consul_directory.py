@@ -38,7 +38,7 @@ END
   check { name = "one", ttl = "11m" }
   checks = [{ name = "two", ttl = "22m" }, { name = "three", ttl = "33m" }]
 }
-services { name = "db" check { ttl = "1h" } }
+services { name = "db" weights { passing = 5 } check { ttl = "1h" } }
 checks = [{ name = "disk", ttl = "1h" }]
 """
 

@@ -213,6 +213,12 @@ def test_service_is_registered_without_its_mesh_stanza(load, stanza, dropped):
     assert [f"is registered without {dropped}," in text for text in directory.warnings] == [True] * bool(dropped)
 
 
+@pytest.mark.parametrize(("weights", "warning"), [("passing = 5", 1), ("passing = 5 Warning = 0", 0)])
+def test_warning_weight_is_1_by_default(load, weights, warning):
+    [service] = load({"a.hcl": f'service {{ name = "a" weights {{ {weights} }} }}'}).definitions
+    assert service.body["weights"] == {"passing": 5, "warning": warning}
+
+
 def test_script_with_a_relative_path_gets_a_warning(load):
     [warning] = load({"a.hcl": 'check { name = "c" args = ["./probe.sh"] interval = "1s" }'}).warnings
     assert "scripts run in /" in warning
