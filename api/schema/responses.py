@@ -330,6 +330,7 @@ class Resolved(TypedDict):
     ttl_max: NotRequired[int]
     zone: NotRequired[str]
     source: NotRequired[ResolvedSource]
+    only_passing: NotRequired[bool]
 
 
 class Targets(TypedDict):

@@ -439,11 +439,13 @@ class Resolver:
 
 
 def _describe_source(catalog: StoreCatalog, labels: Labels, rtype: int) -> dict[str, Any]:
-    """Return the fields ``zone`` and ``source`` of a response, as far as they apply."""
+    """Return the fields ``zone``, ``only_passing`` and ``source`` of a response, as far as they apply."""
     fields: dict[str, Any] = {}
     origin = catalog.origin.enclosing_zone(labels)
     if origin is not None and origin.name:
         fields["zone"] = origin.name
+    if origin in catalog.origin.consul and catalog.origin.settings.only_passing:
+        fields["only_passing"] = True
     found = free_names.locate(catalog, labels)
     if found is not None and found.service is not None and rtype not in found.static:
         namespace, service = found.service

@@ -35,6 +35,7 @@ _CAUSES: Final = {
     "failing_but_ready": ("failing a check, but still ready", "Fix the service before min_healthy lets it go."),
     "source_status": ("not ready at their source", "Fix it at the source. The sync copies its status from there."),
     "query_filter": ("excluded by the query's filters", "Change the query or the instances."),
+    "only_passing": ("left out by dns.only_passing", "Fix the check that warns, or use the name in the main zone."),
 }
 """The phrase and the remedy for each cause of an instance's status."""
 

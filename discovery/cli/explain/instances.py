@@ -89,6 +89,9 @@ def mismatch(facts: Facts, instance: Json) -> tuple[str, str] | None:
             return "query_filter", f"does not have the metadata {key}={value}"
     if query.get("OnlyPassing") and instance.get("warning"):
         return "query_filter", "has a warning, and the query has OnlyPassing"
+    only_passing = target.kind == "service" and any(each.get("only_passing") for each in facts.responses.values())
+    if only_passing and is_published(facts, instance) and (instance.get("warning") or instance["status"] != "ready"):
+        return "only_passing", "is not passing, and the server has dns.only_passing"
     return None
 
 

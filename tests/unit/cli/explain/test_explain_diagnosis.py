@@ -210,3 +210,17 @@ def test_any_name_gets_a_bounded_explanation_with_a_cause_and_remedies(seed):
         assert text.render(explanation).count("\n") < 100
         assert any(finding.severity == "error" for finding in explanation.findings) == (explanation.resolves is False)
         assert all(finding.remedy for finding in explanation.findings if finding.severity != "note"), name
+
+
+def test_instance_with_a_warning_is_not_in_dns_under_only_passing():
+    facts = facts_of(instance(warning=True), name="web.service.consul")
+    assert [report.in_dns for report in diagnose(facts).instances] == [True]
+    facts.responses["A"] = {"rcode": "NXDOMAIN", "answers": [], "stale": False, "only_passing": True}
+    assert [report.in_dns for report in diagnose(facts).instances] == [False]
+    assert codes(facts) == ["only_passing"]
+
+
+def test_servfail_from_a_loaded_zone_is_a_cname_loop():
+    facts = facts_of(instance(addresses=[WEB]))
+    facts.responses["A"] = {"rcode": "SERVFAIL", "answers": [], "stale": False, "zone": ZONE}
+    assert codes(facts) == ["cname_loop"]

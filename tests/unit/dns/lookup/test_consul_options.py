@@ -34,8 +34,10 @@ def test_only_passing_applies_to_the_services_of_the_consul_zone() -> None:
     assert ask(server, "v2.web.service.consul") == ("NXDOMAIN", [])
     assert ask(server, "web.default.svc.cluster.local") == ask(server, "q.query.consul") == both
     assert ask(responder(registry, Settings(consul_zone="consul")), "web.service.consul") == both
-    answers = Resolver("cluster.local", PASSING, lambda: registry, bool).query("web.service.consul", "A")["answers"]
-    assert [record["data"] for record in answers] == ["10.0.0.1"]
+    query = Resolver("cluster.local", PASSING, lambda: registry, bool).query
+    resolved = query("web.service.consul", "A")
+    assert ([record["data"] for record in resolved["answers"]], resolved["only_passing"]) == (["10.0.0.1"], True)
+    assert "only_passing" not in query("web.default.svc.cluster.local", "A")
 
 
 def test_only_passing_applies_before_the_policy() -> None:
