@@ -2,14 +2,43 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 
 from discovery.checks.runner import Runner
 from discovery.config.schema import Config
+from discovery.definitions import loader
 from discovery.definitions.host import Host
+from discovery.definitions.model import Directory
 from discovery.definitions.reconciler import Reconciler, Transport
 from discovery.definitions.source import Source
 from discovery.lease.leadership import BackgroundTasks
+from discovery.system import file_changes
+
+
+class _WatchedSource:
+    """A :class:`Source` that can tell when its files have changed since it last read them. Its methods block."""
+
+    def __init__(self, config: Config) -> None:
+        self._source = Source(config)
+        self._directory = Path(config.services_dir)
+        self._changes = file_changes.ChangeDetector({})
+
+    def load(self, is_automatic: bool) -> Directory:
+        """Return :meth:`Source.load`."""
+        self._changes.read = self._versions()
+        return self._source.load(is_automatic)
+
+    def poll(self) -> bool:
+        """Return whether the files have changed and settled."""
+        return self._changes.poll(self._versions())
+
+    def _versions(self) -> file_changes.Versions:
+        try:
+            return file_changes.versions(loader.definition_files(self._directory)[: loader.FILES_MAX + 1])
+        except OSError:
+            return file_changes.versions([self._directory])
 
 
 class LocalServices:
@@ -27,8 +56,8 @@ class LocalServices:
         checks: Runner,
         reload_config: Callable[[], Awaitable[None]],
     ) -> None:
-        load = Source(config).load if config.services_dir else None
-        self.reconciler = Reconciler(load, host, transport, checks.scripts)
+        self._files = _WatchedSource(config) if config.services_dir else None
+        self.reconciler = Reconciler(self._files.load if self._files else None, host, transport, checks.scripts)
         self._host = host
         self._reload_config = reload_config
         host.prove, checks.on_result = checks.prove, host.probed
@@ -38,6 +67,14 @@ class LocalServices:
         tasks.spawn("reconciler", self.reconciler.run())
         tasks.spawn("host record", self._host.watch())
         tasks.spawn("saving the host record", self._host.save_regularly())
+        if self._files is not None:
+            tasks.spawn("service files", self._watch(self._files))
+
+    async def _watch(self, files: _WatchedSource) -> None:
+        while True:
+            await asyncio.sleep(file_changes.POLL_INTERVAL_S)
+            if await asyncio.to_thread(files.poll):
+                self.reconciler.reload(is_automatic=True)
 
     async def request_reload(self) -> None:
         """Reload the configuration and the files for a client of the API. Raises ConfigError, OutcomeUnknown."""

@@ -1,6 +1,8 @@
 """A real node and edge read their hosts, zone and service files again when those change."""
 
+import contextlib
 import itertools
+import json
 import os
 import signal
 
@@ -68,6 +70,32 @@ def test_hosts_and_zone_files_are_reread(tmp_path):
         eventually(lambda: all("hosts: cannot be read" in server.log() for server in both), TIMEOUT_S)
         wait_for(both, "nas", "10.0.0.2")
         assert "SIGHUP" not in node.log() + edge.log()
+
+
+def service_file(name, address):
+    return json.dumps({"service": {"name": name, "address": address, "port": 80}})
+
+
+@pytest.mark.parametrize("at_edge", [False, True], ids=["node", "edge"])
+def test_service_files_are_reread(at_edge, tmp_path):
+    volume = ConfigMap(tmp_path / "volume", **{"web.json": service_file("web", "10.0.0.1")})
+    options = [f"--services-dir={volume.path}"]
+    with contextlib.ExitStack() as stack:
+        agent = node = stack.enter_context(running_node(tmp_path, options=[] if at_edge else options))
+        if at_edge:
+            agent = stack.enter_context(running_edge(tmp_path, [node.url], options=options))
+        web, db = (f"{name}.default.svc.cluster.local" for name in ("web", "db"))
+        wait_for([node, agent], web, "10.0.0.1")
+        volume.update(**{"web.json": service_file("web", "10.0.0.2")})
+        wait_for([node, agent], web, "10.0.0.2")
+
+        volume.update(**{"web.json": service_file("web", "10.0.0.3")[:20], "db.json": service_file("db", "10.0.0.4")})
+        wait_for([node, agent], db, "10.0.0.4")
+        assert agent.query(f"{web}.").addresses == ["10.0.0.2"]
+
+        volume.update(**{"db.json": service_file("db", "10.0.0.4")})
+        wait_for([node, agent], web)
+        assert "SIGHUP" not in agent.log()
 
 
 def test_file_that_a_reload_adds_is_watched(tmp_path):

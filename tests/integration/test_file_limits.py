@@ -63,6 +63,10 @@ CONFIG = f"{SERVE} --config {{file}}"
 SERVICES = f"{SERVE} --services-dir {{dir}}"
 LARGE_SERVICES = larger_than(512 * 1024)
 MANY = "more than 1000 definitions"
+HOSTS = f"{SERVE} --dns-hosts-file {{file}}"
+ZONE = f"{SERVE} --dns-zone-file cluster.local={{file}}"
+MANY_RECORDS = f"may have {limits.DNS_STATIC_RECORDS_MAX} records"
+LONG_RECORD = f"may have {limits.DNS_ZONE_ENTRY_BYTES_MAX} bytes of text"
 
 CASES = {
     # Keys
@@ -102,6 +106,22 @@ CASES = {
     "kubernetes-ca-size": Case(f"sync kubernetes --api https://{NOWHERE} --api-ca {{file}}", HUGE, LARGE_PEM),
     "server-certificate-size": Case(f"{SERVE} --http-cert {{file}} --http-key {{file}}", HUGE, LARGE_PEM),
     "inspected-certificate-size": Case("certs show {file}", HUGE, LARGE_PEM),
+    # Hosts files, zone files and resolv.conf
+    "hosts-size": Case(HOSTS, HUGE, larger_than(limits.DNS_STATIC_FILE_BYTES_MAX)),
+    "hosts-lines": Case(HOSTS, lambda: "".join(f"fd00::{n:x} h{n}\n" for n in range(60_000)), MANY_RECORDS),
+    "hosts-names": Case(HOSTS, lambda: "10.0.0.1" + " a" * 2_000_000, MANY_RECORDS),
+    "hosts-invalid-lines": Case(HOSTS, lambda: "\n" * 2_000_000 + "-\n" * 1_000_000, MANY_RECORDS),
+    "zone-size": Case(ZONE, HUGE, larger_than(limits.DNS_STATIC_FILE_BYTES_MAX)),
+    "zone-records": Case(ZONE, lambda: ";\n" * 1_000_000 + 'a TXT "b" ; c\n' * 100_000, MANY_RECORDS),
+    "zone-long-line": Case(ZONE, lambda: "a TXT" + ' ""' * 1_000_000, LONG_RECORD),
+    "zone-parentheses": Case(ZONE, lambda: "a TXT " + "(\n" * 2_000_000, LONG_RECORD),
+    "zone-include-loop": Case(ZONE, lambda: "$INCLUDE input", "includes itself"),
+    "zone-include-endless": Case(ZONE, lambda: "$INCLUDE /dev/zero", "must be a regular file"),
+    "zone-generate-range": Case(ZONE, lambda: "$GENERATE 0-4294967295 a$ A 10.0.0.1", MANY_RECORDS),
+    "zone-generate-text": Case(
+        ZONE, lambda: f'$GENERATE 1-49000 a$ TXT "{"${0,99} " * 150}"', f"{limits.DNS_STATIC_FILE_BYTES_MAX} bytes with"
+    ),
+    "resolv-conf-size": Case(f"{SERVE} --dns-forward {{file}}", HUGE, larger_than(limits.RESOLV_CONF_BYTES_MAX)),
     # Other files
     "procfile-size": Case("dev --procfile {file}", HUGE, larger_than(limits.PROCFILE_BYTES_MAX)),
     "profile-size": Case("status", HUGE, LARGE_TOML, *PROFILE),
