@@ -122,6 +122,24 @@ def test_both_directions_continue_after_kill_and_overwrite_no_change(sides: Side
     assert (sides.tree(consul, "b/"), sides.tree(node, "b/")) == ({"b/x": (b"consul", 0)}, {"b/x": (b"local", 0)})
 
 
+@pytest.mark.long
+def test_values_that_are_too_large_for_a_transaction_reach_consul(sides: Sides) -> None:
+    options = ("consul", "--name", "large", "--kv", "large/", "--direction", "both", "--once")
+    for fill in (b"\xff", b"\0"):  # created, and then replaced
+        for size in (383 * 1024, 384 * 1024, 512 * 1024):
+            sides.put(sides.node, f"large/{size} %?#.tfstate", fill * size, f"flags={2**64 - 1}")
+        status, _, log = sides.run(*options)
+        assert status == 0, log
+        assert len(copied := sides.tree(sides.consul, "large/")) == 3
+        assert copied == sides.tree(sides.node, "large/")
+    assert sides.run(*options[:-1], "--dry-run")[:2] == (0, "")
+
+    sides.put(sides.node, "large/a//b", b"x" * 512 * 1024)  # Consul would redirect its URL to another key
+    status, _, log = sides.run(*options)
+    assert (status, "key large/a//b is not copied" in log) == (1, True), log
+    assert sides.tree(sides.consul, "large/") == copied
+
+
 def test_imported_tokens_keep_their_secrets_and_permissions(sides: Sides, tmp_path: Path) -> None:
     consul, node = sides.consul, sides.node
     web = consul.create_acl_token(

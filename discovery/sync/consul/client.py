@@ -141,7 +141,10 @@ class ConsulClient:
         self, method: str, path: str, params: Params | None = None, body: object = None, *,
         accept: Collection[int] = (), timeout_s: float = TIMEOUT_S,
     ) -> Response:  # fmt: skip
-        """Send a request that is safe to repeat, to each address in turn until one responds. Raises ConsulError."""
+        """Send a request that is safe to repeat, to each address in turn until one responds. Raises ConsulError.
+
+        A ``body`` that is not bytes is sent as JSON.
+        """
         errors = []
         for url in self._servers.order():
             try:
@@ -235,7 +238,7 @@ class ConsulClient:
     ) -> Response:  # fmt: skip
         token = self._token()
         headers = {b"X-Consul-Token": token.encode()} if token else {}
-        content = None if body is None else msgspec.json.encode(body)
+        content = body if body is None or isinstance(body, bytes) else msgspec.json.encode(body)
         timeout = httpx2.Timeout(timeout_s, connect=min(timeout_s, PROBE_TIMEOUT_S))
         deadline = time.monotonic() + timeout_s
         try:

@@ -24,7 +24,7 @@ from discovery.api.consul.protocol import kv_entry, names
 from discovery.core import sync_keys
 from discovery.model import KeyRecord
 from discovery.sync.consul import kv_plan
-from discovery.sync.consul.client import ConsulClient
+from discovery.sync.consul.client import ConsulClient, Response
 from discovery.sync.consul.kv_plan import Action, Base, Value
 from discovery.sync.engine.model import Owner
 from discovery.sync.engine.registry import PermanentError, Registry
@@ -34,6 +34,10 @@ POLL_INTERVAL_S: Final = 0.5  # time between polls of the registry
 RETRY_POLLS: Final = 10  # polls after which a pass that had problems is repeated
 _BATCH_KEYS_MAX: Final = limits.TXN_OPS_MAX // 2
 _BATCH_BYTES_MAX: Final = limits.VALUE_BYTES_MAX // 2
+_TXN_BYTES_MAX: Final = 512 * 1024  # Consul's default limit for the body of a transaction
+_REFUSALS: Final = (
+    HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN, HTTPStatus.CONFLICT, HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
+)  # fmt: skip
 _CONFLICT: Final = "was changed on both sides, so neither is overwritten; set the same value on both"
 _LOST: Final = "is kept, because Consul seems to have lost data or been restored; set or delete it on both sides alike"
 
@@ -82,6 +86,7 @@ class _Change(NamedTuple):
 
 _entries_decoder: Final = msgspec.json.Decoder(list[_Entry])
 _results_decoder: Final = msgspec.json.Decoder(_Results)
+_bool_decoder: Final = msgspec.json.Decoder(bool)
 _base_decoder: Final = msgspec.json.Decoder(Base)
 
 
@@ -237,13 +242,17 @@ class _Pass:
 
     def _export(self, change: _Change) -> _Change | None:
         """Write a key to Consul. If that succeeds, return the change that records it."""
-        operation: dict[str, object] = {"Key": change.key, "Index": change.consul.revision if change.consul else 0}
+        index = change.consul.revision if change.consul else 0
+        operation: dict[str, object] = {"Key": change.key, "Index": index}
         if change.local is None:
             operation |= {"Verb": "delete-cas"}
         else:
             operation |= {"Verb": "cas", "Value": change.local.data, "Flags": change.local.flags}
         try:
-            results = self._transact(operation, expected=b"index is stale")
+            if change.local is not None and len(msgspec.json.encode([{"KV": operation}])) > _TXN_BYTES_MAX:
+                results = self._put(change.key, change.local, index)
+            else:
+                results = self._transact(operation, expected=b"index is stale")
         except _Refused as error:
             self.problems.append(f"key {change.key} is not copied: {error}")
             return None
@@ -252,6 +261,25 @@ class _Pass:
             return None
         value = change.local and change.local._replace(revision=results[0].modify_index if results else 0)
         return change._replace(action="record", base=kv_plan.agreed(change.key, value))
+
+    def _put(self, key: str, value: Value, index: int) -> list[_Entry] | None:
+        """Write a value without a transaction, in which base64 makes it a third larger.
+
+        Returns:
+            The key as Consul has it afterwards, or ``None`` if it no longer had this index.
+
+        Raises:
+            _Refused: Consul rejects the key or the value.
+        """
+        if {"", ".", ".."} & set(key.removesuffix("/").split("/")):
+            raise _Refused("its value is too large for a transaction, and no URL can name it; rename the key")
+        params = {"cas": str(index), "flags": str(value.flags)}
+        response = self._consul.request("PUT", _path(key), params, value.data, accept=_REFUSALS)
+        if response.status != HTTPStatus.OK:
+            raise _refusal(response)
+        if not response.decode(_bool_decoder):
+            return None
+        return self._transact({"Verb": "get", "Key": key}, expected=b"doesn't exist") or []
 
     def _transact(self, operation: dict[str, object], expected: bytes) -> list[_Entry] | None:
         """Run one operation in Consul. Unlike a URL, a transaction can name keys such as ``a//b`` and ``a/../b``.
@@ -262,18 +290,12 @@ class _Pass:
         Raises:
             _Refused: Consul rejects this operation.
         """
-        refusals = (
-            HTTPStatus.BAD_REQUEST,
-            HTTPStatus.FORBIDDEN,
-            HTTPStatus.CONFLICT,
-            HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
-        )
-        response = self._consul.request("PUT", "/v1/txn", {"consistent": ""}, [{"KV": operation}], accept=refusals)
+        response = self._consul.request("PUT", "/v1/txn", {"consistent": ""}, [{"KV": operation}], accept=_REFUSALS)
         if response.status == HTTPStatus.OK:
             return [result.entry for result in response.decode(_results_decoder).results or ()]
         if expected + b'"' in response.body:
             return None
-        raise _Refused(f"Consul refused it: {response.body[:200].decode(errors='replace')}")
+        raise _refusal(response)
 
     def _commit(self, batch: Sequence[_Change]) -> list[_Change]:
         """Write values and their bases in one transaction. If that is rejected, find the key that causes it.
@@ -308,6 +330,10 @@ class _Pass:
         if change.action == "import":
             value = change.consul and kv_entry.KVEntry(change.consul.data, change.consul.flags).encoded()
             yield names.kv_key(change.key), change.local.revision if change.local else 0, value
+
+
+def _refusal(response: Response) -> _Refused:
+    return _Refused(f"Consul refused it: {response.body[:200].decode(errors='replace')}")
 
 
 def _batches(changes: Sequence[_Change]) -> Iterator[list[_Change]]:
