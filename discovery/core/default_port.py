@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
-from discovery.model import Instance, Port
+from discovery import limits
+from discovery.model import Instance, Port, is_port_name
 
 PREFERRED_NAME: Final = "http"
 
@@ -33,6 +34,14 @@ def consul_port(spec: Instance) -> Port | None:
     has_node = spec.node or (spec.mirror is not None and spec.mirror.node)
     is_pinned = ports[0] == Port(None, ports[1].port, ports[1].protocol)
     return ports[0] if has_node or is_pinned else default_tcp_port(ports) or ports[0]
+
+
+def from_consul(default: int, named: Iterable[tuple[str, int]]) -> tuple[Port, ...]:
+    """Return the default port of a Consul service, followed by its other ``Ports`` whose names can be SRV labels."""
+    numbers = {name.lower(): number for name, number in named}
+    ports = [Port(name, number) for name, number in numbers.items() if number and is_port_name(name)]
+    first = next((port for port in ports if port.port == default), Port(None, default))
+    return (first, *(port for port in ports if port is not first))[: limits.PORTS_PER_INSTANCE_MAX] if default else ()
 
 
 def pin_first(ports: tuple[Port, ...]) -> tuple[Port, ...]:

@@ -294,6 +294,42 @@ def test_handover_refuses_mistakes_and_resumes_after_an_interruption(tmp_path: P
             assert not node.request("GET", "/v1/agent/services").json()
 
 
+@pytest.mark.long
+def test_handover_refuses_what_it_cannot_see_or_keep(tmp_path: Path) -> None:
+    options = ["--http-anonymous", "none"]
+    with (
+        running_consul(tmp_path, "n1", acl=True) as agent,
+        running_cluster(tmp_path / "c", 1, options=options) as nodes,
+    ):
+        node = nodes["n1"]
+        writer = node.create_token("writer", "read", "register:default")
+
+        def handover(*options: str, consul_token: str = MANAGEMENT_TOKEN, token: str = writer) -> tuple[int, str]:
+            command = "consul-handover", "--source", agent.url, "--server", node.url, "--one-way", *options
+            result = run_sync(tmp_path, *command, env={"CONSUL_HTTP_TOKEN": consul_token, "DISCOVERY_TOKEN": token})
+            return result.returncode, result.stderr
+
+        def refusal(*options: str, **tokens: str) -> str:
+            status, error = handover(*options, **tokens)
+            assert status == 1
+            return error
+
+        body = {"Name": "db", "Port": 80, "Tags": ["primary"]}
+        agent.call("PUT", "/v1/agent/service/register", body)
+        rules = {kind: f'{kind}_prefix "" {{ policy = "read" }}\n' for kind in ("agent", "node", "service", "session")}
+        for kind in ("node", "service", "session"):
+            token = agent.create_acl_token("".join(rule for other, rule in rules.items() if other != kind))
+            assert f"lacks read on {kind}" in refusal(consul_token=token["SecretID"])
+        assert "403" in refusal("--back", token=node.create_token("narrow", "register:default/web"))
+        assert handover(consul_token=agent.create_acl_token("".join(rules.values()))["SecretID"])[0] == 0
+
+        agent.call("PUT", "/v1/agent/service/register", {**body, "Tags": ["replica"]})
+        assert "services db; check their health, ports, tags and weights" in refusal("--wait", "1s")
+        proxy = {"Kind": "connect-proxy", "Port": 1, "Proxy": {"DestinationServiceName": "db"}}
+        agent.call("PUT", "/v1/agent/service/register", {"ID": "_nomad-task-1-sidecar-proxy", "Name": "p", **proxy})
+        assert "Nomad runs tasks of the service mesh" in refusal()
+
+
 def test_agent_does_not_restore_a_service_file_that_was_handed_back(tmp_path: Path) -> None:
     (tmp_path / "files").mkdir()
     (tmp_path / "files/all.json").write_text('{"services": [{"name": "Back"}, {"name": "lost"}]}')
@@ -322,6 +358,11 @@ def test_handover_both_ways_with_a_node_name_that_is_not_a_label(tmp_path: Path)
                 result = run_sync(tmp_path, "consul-handover", *pair.options, *options)
                 assert result.returncode == 0, result.stderr
                 wait(lambda owner=owner: nodes() == [owner], f"only the instance of {owner}")
+                if not options:  # with fields that this Consul would reject
+                    ports = [{"Name": "admin", "Port": 81}, {"Name": "http", "Port": 82, "Default": True}]
+                    pair.register_own("new", "new", Port=0, Ports=ports, Locality={"Region": "eu", "Zone": "a"})
+            assert "copy service new without Locality and Ports" in result.stdout
+            assert agent.call("GET", "/v1/agent/service/new")["Port"] == 82
             wait(lambda: not pair.own_nodes(), "the removal of the copy")
 
 

@@ -48,7 +48,7 @@ from discovery.api.request.context import new_lease_id, permission_error
 from discovery.command import Deregister, DeregisterReason, Register
 from discovery.core import acl, agents, consul_names, feature_levels
 from discovery.core.acl import Access, AccessTarget
-from discovery.core.default_port import pin_first
+from discovery.core.default_port import from_consul, pin_first
 from discovery.core.health import Hold
 from discovery.model import Instance, Port
 from discovery.store import Store
@@ -300,7 +300,10 @@ class CatalogPlan:
         record = registration.record
         self._authorize(record.label)
         previous = self._previous(record, predecessor)
-        record = record if previous is None else _with_tag_override(record, previous)
+        if previous is not None:
+            record = _with_tag_override(record, previous)
+        elif record.enable_tag_override and self.plan.has_mirrors:
+            record = takeover.with_mirrored_tags(self._view, record)
         spec = self._spec(replace(registration, record=record))
         instance = self._new_instance_id(registration, spec) if previous is None else instance_of(previous)
         record = replace(
@@ -739,13 +742,11 @@ def _with_tag_override(record: ServiceRecord, previous: ServiceRecord) -> Servic
 
 def _ports(registration: ServiceRegistration) -> tuple[Port, ...]:
     """Return the default port, followed by the other entries of ``Ports`` whose names can be SRV labels."""
-    named = {item["Name"].lower(): item["Port"] for item in registration.record.extra.get("Ports", ())}
-    ports = [Port(name, port) for name, port in named.items() if port and model.is_port_name(name)]
-    default = next((port for port in ports if port.port == registration.port), Port(None, registration.port))
-    ordered: tuple[Port, ...] = (default, *(port for port in ports if port is not default))
+    named = ((item["Name"], item["Port"]) for item in registration.record.extra.get("Ports", ()))
+    ordered = from_consul(registration.port, named)
     if registration.record.node == names.CLUSTER_NODE:
         ordered = pin_first(ordered)
-    return ordered[: limits.PORTS_PER_INSTANCE_MAX] if registration.port else ()
+    return ordered[: limits.PORTS_PER_INSTANCE_MAX]
 
 
 def _port(spec: Instance) -> int:

@@ -51,6 +51,15 @@ def mirror_instance_id(view: CatalogView, record: ServiceRecord, node: str) -> s
     return instance if view.service_at(record.label, instance) is None else ""
 
 
+def with_mirrored_tags(view: CatalogView, record: ServiceRecord) -> ServiceRecord:
+    """Return a new service with ``EnableTagOverride`` as it is in the source, where others may have set its tags."""
+    instance = mirror_instance_id(view, record, record.node) if record.origin else ""
+    mirror = mirror_at(view.plan, record.label, instance) if instance else None
+    if mirror is None or mirror.tags == record.tags:
+        return record
+    return replace(record, tags=mirror.tags, agent_tags=record.tags)
+
+
 def mirror_at(plan: Plan, label: str, instance: str) -> Instance | None:
     """Return an instance if it is mirrored."""
     stored = plan.instance(label, instance)

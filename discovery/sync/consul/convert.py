@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 
 from discovery import limits, model
-from discovery.core import consul_names, health, placement, validation
+from discovery.core import consul_names, default_port, health, placement, validation
 from discovery.sync.consul.objects import HealthEntry, Service
 from discovery.sync.engine.adapter import Record
 from discovery.sync.engine.model import Body
@@ -47,9 +47,10 @@ def record(entry: HealthEntry) -> Record:
     node, service = entry.node, entry.service
     status, warning = health.state([entry.status])
     host, weights = node.node.lower(), service.weights
+    ports = default_port.from_consul(service.default_port, ((item.name, item.port) for item in service.ports or ()))
     body: Body = {
         "addresses": _addresses(entry),
-        "ports": [{"port": service.default_port}] if service.default_port else [],
+        "ports": [{"name": port.name, "port": port.port} if port.name else {"port": port.port} for port in ports],
         "tags": list(service.tags or ()),
         "meta": service.meta or {},
         "weight": 1 if weights is None else weights.warning if warning else weights.passing,

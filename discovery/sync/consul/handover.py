@@ -1,7 +1,6 @@
 """Move the services of one host between its Consul agent and its discovery agent, while both run.
 
-An agent does not return the definitions of its checks. A check that the new agent lacks therefore becomes a TTL check
-with the same ID and status, which lasts until its application reports to it or registers it again.
+:mod:`.handover_plan` decides what to copy.
 """
 
 from __future__ import annotations
@@ -9,27 +8,26 @@ from __future__ import annotations
 import functools
 import re
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from http import HTTPStatus
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Final, TypeVar
 from urllib.parse import quote
 
 import msgspec
 
 from discovery.client.http import Client
 from discovery.client.protocol import Unreachable
-from discovery.sync.consul import copies, objects
+from discovery.core import consul_names
+from discovery.sync.consul import copies, handover_plan, objects
 from discovery.sync.consul.client import ConsulClient
+from discovery.sync.consul.handover_plan import Registrations
 from discovery.sync.consul.objects import Check, HealthEntry, Service
 from discovery.sync.engine.model import SourceUnavailable
 
 POLL_INTERVAL_S: Final = 0.2
-_NODE_MAINTENANCE: Final = "_node_maintenance"
-_SERVICE_MAINTENANCE: Final = "_service_maintenance:"
-_LIVENESS_CHECK: Final = "serfHealth"
 _HANDOVER_CHECK: Final = "_handover"  # on a released instance, until the sync has written it
-_COPY_NOTE: Final = "(copied by consul-handover)"  # ends the notes of a check until its application registers it again
-_COPIED: Final = {"ID", "Address", "Tags", "Meta", "Weights", "TaggedAddresses", "EnableTagOverride"}
+_ANY_SERVICE: Final = "consul-handover-probe"  # only a token that may read all services may read this one
+_ACL_REMEDY: Final = "use a token with the rules in docs/guides/consul-sync.md"
 
 _T = TypeVar("_T")
 
@@ -59,14 +57,6 @@ class HandoverError(Exception):
     """The handover cannot continue. It is safe to repeat."""
 
 
-class Step(NamedTuple):
-    """A write to an agent, and its description for the user."""
-
-    text: str
-    path: str
-    body: object = None
-
-
 class Agent:
     """The ``/v1`` API of either agent. Its methods raise HandoverError."""
 
@@ -78,7 +68,10 @@ class Agent:
         """Send a request that must succeed, and return the body of its response."""
         try:
             if isinstance(self._client, ConsulClient):
-                return self._client.request(method, path, body=body).body
+                result = self._client.request(method, path, body=body)
+                if result.filtered:
+                    raise HandoverError(f"Consul's ACLs hide part of {path}; {_ACL_REMEDY}")
+                return result.body
             response = self._client.get(path) if method == "GET" else self._client.write(method, path, body)
         except (SourceUnavailable, Unreachable) as error:
             raise HandoverError(str(error)) from error
@@ -102,13 +95,28 @@ class Agent:
                 return name
         raise HandoverError(f"the {self.system} agent did not return its name")
 
-    def services(self) -> dict[str, Service]:
-        """Return the agent's services by ID."""
-        return self.read("/v1/agent/services", _SERVICES)
+    def unknown_fields(self) -> frozenset[str]:
+        """Return the fields of a service that the agent does not accept."""
+        match self.system, self.read("/v1/agent/self", _ANY):
+            case "Consul", {"Config": {"Version": str(version)}}:
+                return handover_plan.unknown_fields(version)
+        return frozenset()
 
-    def checks(self) -> dict[str, Check]:
-        """Return the agent's checks by ID."""
-        return self.read("/v1/agent/checks", _CHECKS)
+    def require_readable(self, *resources: tuple[str, str]) -> None:
+        """Refuse a token that may not read all services, or these resources of Consul. Lists would omit them."""
+        if not isinstance(self._client, ConsulClient):
+            self.send("GET", f"/api/v1/namespaces/{consul_names.NAMESPACE}/services/{_ANY_SERVICE}/instances")
+            return
+        try:
+            denied = self._client.unreadable([("service", ""), *resources])
+        except SourceUnavailable as error:
+            raise HandoverError(str(error)) from error
+        for resource, name in denied:
+            raise HandoverError(f"the Consul token lacks read on {resource} {name!r}; {_ACL_REMEDY}")
+
+    def registrations(self) -> Registrations:
+        """Return the agent's services and checks."""
+        return Registrations(self.read("/v1/agent/services", _SERVICES), self.read("/v1/agent/checks", _CHECKS))
 
     def entry(self, node: str, service: Service) -> HealthEntry | None:
         """Return a service of a node as the catalog has it."""
@@ -124,7 +132,8 @@ class Handover:
         report: receives a line of text for each step.
 
     Raises:
-        HandoverError: from any method, if the names of the agents do not match, and if Consul IDs are cluster-wide.
+        HandoverError: from any method, if the names of the agents do not match, if Consul IDs are cluster-wide, and if
+            the token may not read all that the old agent has.
     """
 
     def __init__(
@@ -132,6 +141,7 @@ class Handover:
     ) -> None:
         self._consul, self._discovery = consul, discovery
         self._old, self._new = (discovery, consul) if back else (consul, discovery)
+        self._back = back
         self._sync = sync
         self._report = report
         name = consul.node.lower()
@@ -145,9 +155,11 @@ class Handover:
                 f"the Consul agent is {consul.node!r}, but the discovery agent is {discovery.node!r}; "
                 "run this command on one host, and give its discovery agent the Consul node name as --id"
             )
+        self._old.require_readable(("node", consul.node))
 
     def require_no_sessions(self) -> None:
         """Refuse to continue if the old agent has sessions, whose users would take their locks again elsewhere."""
+        self._old.require_readable(("session", self._old.node))
         if sessions := self._old.read(f"/v1/session/node/{quote(self._old.node, safe='')}", _ANY):
             names = ", ".join(sorted(session.get("Name") or session["ID"] for session in sessions))
             raise HandoverError(
@@ -165,41 +177,47 @@ class Handover:
 
     def copy(self, grace_s: float, *, dry_run: bool) -> None:
         """Register the services and checks that the new agent lacks, and renew those of an earlier attempt."""
-        old, new = (self._old.services(), self._old.checks()), (self._new.services(), self._new.checks())
-        for service in old[0].values():
-            if not service.is_ordinary:
-                self._report(f"skip service {service.id}: the service mesh does not move")
-        for step in steps(*old, *new, grace_s):
+        old, new = self._old.registrations(), self._new.registrations()
+        if mesh := [id for id, item in old.services.items() if handover_plan.is_nomads(item) and not item.is_ordinary]:
+            raise HandoverError(
+                f"Nomad runs tasks of the service mesh, which does not move: {', '.join(sorted(mesh))}. "
+                "Move these jobs to other hosts first, or remove their connect blocks"
+            )
+        for step in handover_plan.steps(old, new, grace_s, back=self._back, unknown=self._new.unknown_fields()):
             self._report(step.text)
-            if not dry_run:
+            if step.path and not dry_run:
                 self._new.send("PUT", step.path, step.body)
 
     def wait_for_copies(self, timeout_s: float) -> None:
         """Wait until Consul has the sync's copy of each service, so that its own agent can leave."""
         remedy = f"check that the sync {self._sync!r} runs with --direction both and selects them, or pass --one-way"
         node = copies.node_name(self._discovery.node, self._sync)
-        self._wait(lambda service: self._is_as_healthy(service, self._consul.entry(node, service)), timeout_s, remedy)
+        self._wait(lambda service, old: _is_as_healthy(self._consul.entry(node, service), old), timeout_s, remedy)
 
     def wait_for_new_agent(self, timeout_s: float) -> None:
-        """Wait until the new agent's catalog has each service with the same port, and as healthy as on the old one."""
+        """Wait until the new agent's catalog has an equivalent of each service, as healthy as on the old one."""
 
-        def has_arrived(service: Service) -> bool:
+        def has_arrived(service: Service, old: Registrations) -> bool:
             entry = self._new.entry(self._new.node, service)
-            if entry is None or entry.service.mirror or entry.service.default_port != service.default_port:
+            if entry is None or entry.service.mirror or not handover_plan.is_equivalent(service, entry.service):
                 return False
-            return self._is_as_healthy(service, entry)
+            has_check = any(check.service_id for check in entry.checks or ())
+            if self._back and old.checks_of(service.id) and not has_check:  # Nomad registers its own check separately
+                return False
+            return _is_as_healthy(entry, old)
 
-        self._wait(has_arrived, timeout_s, f"check their health and ports on the {self._new.system} agent")
+        remedy = f"check their health, ports, tags and weights on the {self._new.system} agent"
+        self._wait(has_arrived, timeout_s, f"{remedy}, and that Nomad runs if it owns them" if self._back else remedy)
 
     def release(self, timeout_s: float) -> None:
         """Replace each service of the discovery agent with a mirrored instance, and wait until the sync has it."""
-        released = self._discovery.services()
+        released = self._discovery.registrations().services
         for service in released.values():
             self._report(f"release service {service.id} to the sync")
             path = f"/v1/agent/service/deregister/{quote(service.id, safe='')}?mirror=consul/{self._sync}"
             self._discovery.send("PUT", path)
 
-        def is_mirrored(service: Service) -> bool:
+        def is_mirrored(service: Service, _: Registrations) -> bool:
             entry = self._discovery.entry(self._consul.node, service)
             if entry is None:
                 return service.id not in released  # the sync need not select a service that never moved
@@ -209,65 +227,23 @@ class Handover:
         # Consul's list includes the services that an earlier attempt released.
         self._wait(is_mirrored, timeout_s, remedy, self._consul)
 
-    def _is_as_healthy(self, service: Service, entry: HealthEntry | None) -> bool:
-        if entry is None:
-            return False
-        checks = [check for check in self._old.checks().values() if check.service_id in ("", service.id)]
-        return entry.status != "critical" or objects.worst(checks) == "critical"
-
     def _wait(
-        self, is_done: Callable[[Service], bool], timeout_s: float, remedy: str, agent: Agent | None = None
-    ) -> None:
-        """Wait until a condition holds for each service of an agent, by default the old one."""
+        self, is_done: Callable[[Service, Registrations], bool], timeout_s: float, remedy: str,
+        agent: Agent | None = None,
+    ) -> None:  # fmt: skip
+        """Wait until a condition has held for each service that an agent still has, by default the old one."""
         deadline = time.monotonic() + timeout_s
-        waiting = [service for service in (agent or self._old).services().values() if service.is_ordinary]
-        while waiting := [service for service in waiting if not is_done(service)]:
+        done: set[str] = set()
+        while True:
+            current = (agent or self._old).registrations()
+            awaited = {id: item for id, item in current.services.items() if handover_plan.is_awaited(item, current)}
+            done |= {id for id, service in awaited.items() if id not in done and is_done(service, current)}
+            if not (waiting := sorted(awaited.keys() - done)):
+                return
             if time.monotonic() > deadline:
-                ids = ", ".join(sorted(service.id for service in waiting))
-                raise HandoverError(f"timed out waiting for the services {ids}; {remedy}")
+                raise HandoverError(f"timed out waiting for the services {', '.join(waiting)}; {remedy}")
             time.sleep(POLL_INTERVAL_S)
 
 
-def steps(
-    services: dict[str, Service], checks: dict[str, Check], new_services: dict[str, Service],
-    new_checks: dict[str, Check], grace_s: float,
-) -> Iterator[Step]:  # fmt: skip
-    """Yield the writes that give the new agent what only the old one has. Node checks come first."""
-    missing: dict[str, list[Check]] = {}
-    for check in checks.values():
-        if check.check_id not in new_checks and check.check_id != _LIVENESS_CHECK:
-            missing.setdefault(check.service_id, []).append(check)
-        elif check.check_id in new_checks and new_checks[check.check_id].notes.endswith(_COPY_NOTE):
-            path = f"/v1/agent/check/update/{quote(check.check_id, safe='')}"
-            yield Step(f"renew check {check.check_id}, which is still a copy", path, {"Status": check.known_status})
-    yield from (_check_step(check, grace_s) for check in missing.get("", ()))
-    for service in services.values():
-        if not service.is_ordinary:
-            continue
-        remaining = missing.get(service.id, [])
-        if service.id not in new_services:
-            included = [check for check in remaining if not check.check_id.startswith(_SERVICE_MAINTENANCE)]
-            remaining = [check for check in remaining if check not in included]
-            body = {name: value for name, value in msgspec.to_builtins(service).items() if value and name in _COPIED}
-            body |= {"Name": service.service, "Port": service.default_port}
-            body["Checks"] = [_ttl_check(check, grace_s, "CheckID") for check in included]
-            note = f", with TTL checks of {grace_s:g}s: {', '.join(c.check_id for c in included)}" if included else ""
-            yield Step(f"copy service {service.id}{note}", "/v1/agent/service/register", body)
-        yield from (_check_step(check, grace_s) for check in remaining)
-
-
-def _ttl_check(check: Check, grace_s: float, id_field: str) -> dict[str, Any]:
-    notes = f"{check.notes.removesuffix(_COPY_NOTE).strip()} {_COPY_NOTE}".strip()
-    fields = {"Name": check.name or check.check_id, "Notes": notes, "Status": check.known_status}
-    return {id_field: check.check_id, **fields, "TTL": f"{grace_s:.3f}s"}
-
-
-def _check_step(check: Check, grace_s: float) -> Step:
-    query = f"enable=true&reason={quote(check.notes, safe='')}"
-    if check.check_id == _NODE_MAINTENANCE:
-        return Step("copy the maintenance of the node", f"/v1/agent/maintenance?{query}")
-    if check.check_id.startswith(_SERVICE_MAINTENANCE):
-        path = f"/v1/agent/service/maintenance/{quote(check.service_id, safe='')}?{query}"
-        return Step(f"copy the maintenance of service {check.service_id}", path)
-    body = {**_ttl_check(check, grace_s, "ID"), "ServiceID": check.service_id}
-    return Step(f"copy check {check.check_id} as a TTL check of {grace_s:g}s", "/v1/agent/check/register", body)
+def _is_as_healthy(entry: HealthEntry | None, old: Registrations) -> bool:
+    return entry is not None and (entry.status != "critical" or old.is_critical(entry.service))

@@ -42,6 +42,7 @@ class NamedPort(_Object, frozen=True):
     """One of several ports of a service. Consul has them from version 1.22."""
 
     port: int
+    name: str = ""
     default: bool = False
 
 
@@ -80,6 +81,7 @@ class Service(_Object, frozen=True):
     weights: Weights | None = None
     tagged_addresses: dict[str, TaggedAddress] | None = None
     locality: dict[str, str] | None = None
+    socket_path: str = ""
     enable_tag_override: bool = False
     mirror: str = ""
     modify_index: int = 0
@@ -87,7 +89,8 @@ class Service(_Object, frozen=True):
     @property
     def default_port(self) -> int:
         """Its only port, the default one of several, or 0."""
-        return self.port or next((item.port for item in self.ports or () if item.default), 0)
+        ports = sorted(self.ports or (), key=lambda item: not item.default)
+        return self.port or (ports[0].port if ports else 0)
 
     @property
     def is_ordinary(self) -> bool:

@@ -24,6 +24,8 @@ from discovery.errors import PreconditionFailed
 from discovery.model import Instance, InstanceRecord, Mirror, MirroredCheck, Port, is_instance_id
 from discovery.security import tokens
 from discovery.store import Store
+from discovery.sync.consul import convert, handover_plan, objects
+from discovery.sync.consul.handover_plan import Registrations
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
 from harness.scale import scaled
@@ -407,6 +409,50 @@ async def test_sync_write_just_before_the_takeover(h1: Any, registry: Any, exist
     await write(h1, REGISTER, WEB | {"Check": {"TTL": "10s"}})
     assert list(registry.store.instances("default", "web")) == [mirror_id("h1", "w1")]
     assert (await get(h1, "agent/checks"))[OWN.id]["Status"] == "warning"
+
+
+async def test_takeover_keeps_overridden_tags(h1: Any, registry: Any) -> None:
+    for id, may_override, expected in (("w1", True, ["primary"]), ("w2", False, ["replica"])):
+        await put(registry, copy_of(id=id, tags=("primary",)))
+        for _ in range(2):  # a service file is registered again at each start
+            await write(h1, REGISTER, {**WEB, "ID": id, "Tags": ["replica"], "EnableTagOverride": may_override})
+            assert (await get(h1, f"agent/service/{id}"))["Tags"] == expected
+
+
+@pytest.mark.parametrize("status", ["passing", "warning"])
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"Port": 80, "Tags": ["V1", "b"], "Weights": {"Passing": 7, "Warning": 0}},
+        {"Ports": [{"Name": "http", "Port": 80}, {"Name": "Admin", "Port": 81, "Default": True}]},
+        {"Ports": [{"Name": "not a label", "Port": 80, "Default": True}, {"Name": "grpc", "Port": 81}]},
+        {"Port": 80, "Locality": {"Region": "eu", "Zone": "a"}, "Meta": {"a": "b"}},
+        {"Port": 80, "TaggedAddresses": {"lan_ipv6": {"Address": "fd00::7", "Port": 80}}},
+        {"SocketPath": "/run/web.sock"},
+    ],
+)
+async def test_handed_over_service_has_the_names_and_share_of_its_mirror(
+    h1: Any, registry: Any, fields: dict[str, Any], status: str
+) -> None:
+    service = msgspec.convert({"ID": "w1", "Service": "Web", "Address": "10.0.0.7", **fields}, objects.Service)
+    check = objects.Check("c", status=status, service_id="w1")
+    record = convert.record(objects.HealthEntry(objects.Node("h1", "192.0.2.9"), service, (check,)))
+    path = f"/api/v1/namespaces/default/services/web/instances/{record.id}"
+    body = {**record.body, "mirror": {**record.body["mirror"], "sync": "consul/old"}}
+    assert (await h1.request("PUT", path, body)).status == 201
+
+    def traits() -> tuple[object, ...]:
+        spec = registry.store.instance("default", "web", record.id).spec
+        return spec.addresses, spec.ports, spec.tags, spec.meta, spec.weight, spec.priority, spec.locality, spec.status
+
+    mirrored = traits()
+    (step,) = handover_plan.steps(Registrations({"w1": service}, {"c": check}), Registrations({}, {}), 60)
+    await write(h1, step.path, step.body)
+    assert traits() == mirrored
+    registered = await get(h1, "agent/service/w1")
+    for name in fields.keys() & {"Locality", "SocketPath"}:
+        assert registered[name] == fields[name]
+    assert [port["Name"] for port in registered.get("Ports", ())] == [port["Name"] for port in fields.get("Ports", ())]
 
 
 @pytest.mark.parametrize("was_mirrored", [True, False])

@@ -1,4 +1,4 @@
-"""The conversion of Consul's instances, the plan for the copies in Consul, and the steps of a handover."""
+"""The conversion of Consul's instances, and the plan for the copies in Consul."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import msgspec
 import pytest
 
 from discovery import limits
-from discovery.sync.consul import convert, copies, handover
+from discovery.sync.consul import convert, copies
 from discovery.sync.consul.convert import Selection
-from discovery.sync.consul.objects import Check, HealthEntry, NodeDump, NodeVersion, Service
+from discovery.sync.consul.objects import HealthEntry, NodeDump, NodeVersion
 
 MARK = {"discovery-sync": "consul"}
 
@@ -35,14 +35,6 @@ def entry(node: dict[str, Any] | None = None, checks: Any = (), **service: Any) 
 )  # fmt: skip
 def test_record_has_one_address_of_each_family(node: Any, service: Any, addresses: list[str]) -> None:
     assert convert.record(entry(node, **service)).body["addresses"] == addresses
-
-
-def test_service_with_several_ports_moves_with_its_default_port() -> None:
-    """Consul 1.22 sends ``Ports`` instead of ``Port`` for such a service."""
-    item = entry(Port=0, Ports=[{"Name": "admin", "Port": 81}, {"Name": "http", "Port": 80, "Default": True}])
-    assert convert.record(item).body["ports"] == [{"port": 80}]
-    (step,) = handover.steps({"a": item.service}, {}, {}, {}, 60)
-    assert step.body == {"ID": "a", "Name": "web", "Port": 80, "Checks": []}
 
 
 def test_record_keeps_the_failing_checks_if_there_are_too_many() -> None:
@@ -146,23 +138,3 @@ def test_one_plan_converges_without_a_gap_and_spares_other_clients(seed: int) ->
         assert bool(conflicts) == (allowed != places)
         assert consul.items["Service", "h1-discovery", "i0"] is guest
         assert "h1-discovery" not in [change.target for change in catalog.unused_nodes()]
-
-
-def test_handover_copies_only_what_is_missing_and_node_checks_first() -> None:
-    services = {id: Service(id, "web", port=80) for id in ("file", "app")}
-    services["proxy"] = Service("proxy", "web-proxy", kind="connect-proxy")
-    checks = [
-        Check("service:file", service_id="file"), Check("service:app", status="warning", service_id="app"),
-        Check("extra", service_id="file"), Check("service:proxy", service_id="proxy"), Check("serfHealth"),
-        Check("_node_maintenance", notes="a b"),
-    ]  # fmt: skip
-    by_id = {check.check_id: check for check in checks}
-    steps = list(handover.steps(services, by_id, {"file": services["file"]}, {"service:file": checks[0]}, 60))
-    assert [step.path.removeprefix("/v1/agent/") for step in steps] == [
-        "maintenance?enable=true&reason=a%20b",
-        "check/register",
-        "service/register",
-    ]
-    check = {"CheckID": "service:app", "Name": "service:app", "Status": "warning", "TTL": "60.000s"}
-    check["Notes"] = "(copied by consul-handover)"
-    assert steps[2].body == {"ID": "app", "Name": "web", "Port": 80, "Checks": [check]}

@@ -1,0 +1,171 @@
+"""The real Nomad at an edge, and while its host moves from the real Consul and back.
+
+The cluster is one that ``discovery init`` has made, and every program has its usual ports.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from harness.cluster.dns_query import query_dns
+from harness.cluster.requirements import require_client, require_tool
+from harness.cluster.setup_hosts import Machine, join_commands, machines
+from harness.consul.nomad import Nomad
+from harness.waiting import HOLD_POLL_S, eventually
+
+pytestmark = pytest.mark.long
+WAIT_S = 120  # Nomad compares its services with the agent's every 30 s
+SPARE = "--data-dir /var/lib/discovery/spare --http 127.0.0.1:8510 --dns 127.0.0.1:8610"
+USUAL = "--http 127.0.0.1:8500 --dns 127.0.0.1:8600"
+
+
+class Daemon:
+    def __init__(self, machine: Machine, name: str, command: str) -> None:
+        self.machine, self.name, self.log = machine, name, machine.folder / f"{name}.log"
+        self.log.unlink(missing_ok=True)
+        self.process = machine.start(f"echo $$ > {name}.pid; exec {command}", self.log.name)
+
+    def wait_for(self, text: str) -> Daemon:
+        eventually(lambda: text in self.log.read_text() or self.process.poll() is not None, WAIT_S, text)
+        assert text in self.log.read_text()
+        return self
+
+    def stop(self) -> None:
+        self.machine.output(f"kill $(cat {self.name}.pid)")
+        self.process.wait(WAIT_S)
+
+
+def start_edge(host: Machine, name: str, options: str) -> Daemon:
+    command = f"discovery edge --config /etc/discovery/discovery.toml --ca-file /etc/discovery/ca.pem {options}"
+    return Daemon(host, name, command).wait_for("ready id=")
+
+
+def start_consul(machine: Machine, options: str) -> Daemon:
+    config = "-data-dir /var/lib/consul -hcl 'disable_update_check = true' -disable-host-node-id"
+    command = f"{require_client('consul')} agent {config} -bind {machine.address} {options}"
+    return Daemon(machine, "consul", command).wait_for("Synced node info")
+
+
+def create_token(node: Machine) -> str:
+    return json.loads(node.output("discovery tokens create t --allow read --allow register:default --json"))["token"]
+
+
+def resolves(server: Machine, name: str) -> bool:
+    with server.network.inside():
+        return bool(query_dns((server.address, 8600), f"{name}.service.consul.", timeout_s=30).addresses)
+
+
+def wait_for_dns(servers: list[Machine], **expected: bool) -> None:
+    def matches() -> bool:
+        return all(resolves(server, name) == is_in for server in servers for name, is_in in expected.items())
+
+    eventually(matches, WAIT_S, f"{expected} in DNS")
+
+
+@contextlib.contextmanager
+def unchanged_dns(servers: list[Machine], expected: dict[str, bool]) -> Iterator[None]:
+    """Fail if any response during the block differs from ``expected``."""
+    stopped, results = threading.Event(), []
+
+    def poll() -> None:
+        while not stopped.wait(HOLD_POLL_S):
+            for server in servers:
+                for name in expected:
+                    try:
+                        results.append((server.name, name, resolves(server, name)))
+                    except Exception as error:
+                        results.append((server.name, name, repr(error)))
+
+    thread = threading.Thread(target=poll)
+    thread.start()
+    try:
+        yield
+    finally:
+        stopped.set()
+        thread.join()
+    assert set(results) == {(server.name, *item) for server in servers for item in expected.items()}
+
+
+def check_types(host: Machine, token: str) -> dict[str, list[str]]:
+    """Return the types of the checks that the agent on port 8500 has, by service."""
+    checks = json.loads(host.output(f"curl -fsS -H 'X-Consul-Token: {token}' localhost:8500/v1/agent/checks"))
+    types: dict[str, list[str]] = {}
+    for check in checks.values():
+        types.setdefault(check["ServiceName"], []).append(check["Type"])
+    return {name: sorted(found) for name, found in types.items()}
+
+
+def test_nomad_runs_a_job_at_an_edge(tmp_path: Path) -> None:
+    with machines(tmp_path, ["n1", "web1"]) as (node, host):
+        host.output(join_commands(node.output("discovery init"))[1])
+        nomad = Nomad(host, create_token(node))
+        nomad.run("shop")
+        wait_for_dns([node], shop=True, nomad=True, **{"v1.shop": True, "nomad-client": True})
+        eventually(lambda: "successful" in nomad.command("job deployments -latest shop"), WAIT_S, "the deployment")
+        assert nomad.node()["Attributes"]["consul.dns.port"] == "8600"
+        assert not re.findall(r".*\[(?:WARN|ERROR)\] +(?:client\.fingerprint_mgr\.consul|consul\.sync).*", nomad.log())
+
+        for is_healthy in (False, True):
+            nomad.set_health("shop", is_healthy=is_healthy)
+            wait_for_dns([node], shop=is_healthy)
+        nomad.command("job stop -detach shop")
+        eventually(lambda: not json.loads(node.output("discovery instances shop --json"))["instances"], WAIT_S)
+
+
+def test_tasks_keep_their_checks_through_a_handover_and_back(tmp_path: Path) -> None:
+    require_tool("curl", "curl")
+    with machines(tmp_path, ["n1", "server", "web1"]) as (node, server, host):
+        sides = [node, server]
+        join = join_commands(node.output("discovery init"))[1]
+        token = create_token(node)
+        start_consul(server, "-server -bootstrap -client 0.0.0.0")
+        consul = start_consul(host, f"-retry-join {server.address}")
+        Daemon(node, "sync", f"discovery sync consul --source {server.address} --direction both")
+        nomad = Nomad(host, token)
+        for name in ("shop", "sick", "dies", "ends"):
+            nomad.run(name)
+        wait_for_dns(sides, shop=True, sick=True, dies=True, ends=True, nomad=True, **{"nomad-client": True})
+        nomad.set_health("sick", is_healthy=False)
+        wait_for_dns(sides, sick=False)
+        real = check_types(host, token)
+        assert real["shop"] == ["http"]
+        del real["ends"]
+
+        stop = re.search(r"^stop +(.*)", host.output(f"{join} --http-port 8510 --dns-port 8610"), re.M)[1]
+        host.output(f"{stop}; flock /var/lib/discovery/lock true")
+        host.output("cd /var/lib/discovery; mkdir spare; cp -p agent-id spare/")
+        handover = f"DISCOVERY_TOKEN={token} discovery sync consul-handover --source :8500 --server :8510"
+
+        with unchanged_dns(sides, {"shop": True, "v1.shop": True, "sick": False, "nomad": True, "nomad-client": True}):
+            spare = start_edge(host, "spare", SPARE)
+            host.output(handover)
+            assert "renew check" in host.output(handover)
+            nomad.set_health("dies", is_healthy=False)
+            nomad.command("job stop -detach ends")
+            host.output(f"{require_client('consul')} leave")
+            consul.process.wait(WAIT_S)
+            unit = start_edge(host, "unit", USUAL)
+            spare.stop()
+            eventually(lambda: check_types(host, token) == real, WAIT_S, "Nomad's own checks at the edge")
+            wait_for_dns(sides, dies=False, ends=False)
+            nomad.set_health("dies", is_healthy=True)
+            wait_for_dns(sides, dies=True)
+
+            spare = start_edge(host, "spare", SPARE)
+            host.output("rm -r /var/lib/consul/services /var/lib/consul/checks")
+            unit.stop()
+            start_consul(host, f"-retry-join {server.address}")
+            nomad.set_health("dies", is_healthy=False)
+            host.output(f"{handover} --back")
+            spare.stop()
+            eventually(lambda: check_types(host, token) == real, WAIT_S, "Nomad's own checks in Consul")
+            wait_for_dns(sides, dies=False)
+            nomad.set_health("dies", is_healthy=True)
+            wait_for_dns(sides, dies=True)
