@@ -7,87 +7,26 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import re
 import shlex
-import signal
 import socket
-import subprocess
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import pytest
+
 from harness.cluster.nodes import Node, free_port, running_cluster
-from harness.cluster.requirements import require_client, require_tool
+from harness.cluster.requirements import require_tool
 from harness.consul.server import Consul, running_consul
-from harness.consul.sync import PROGRAM, environment
+from harness.consul.sync import PROGRAM
+from harness.guides import Terminal, commands
 from harness.waiting import HOLD_POLL_S, eventually
 
 PAGE = (Path(__file__).parents[2] / "docs/guides/migration.md").read_text()
 SERVICES = ("web", "api")
-END = "exit status:"
-
-
-def commands(title: str) -> list[tuple[str, list[str]]]:
-    """Return the commands under a heading, each with its output."""
-    text = re.split(r"\n##+ ", PAGE.partition(f"\n### {title}\n")[2])[0]
-    steps: list[tuple[str, list[str]]] = []
-    for line in "".join(re.findall(r"^```console\n(.*?)^```$", text, re.M | re.S)).splitlines():
-        if line.startswith("$ "):
-            steps.append((line[2:], []))
-        else:
-            steps[-1][1].append(line)
-    assert steps
-    return steps
-
-
-class Terminal:
-    """A shell that runs the page's commands, with its addresses and paths replaced."""
-
-    def __init__(self, folder: Path, replacements: dict[str, str]) -> None:
-        self.log = folder / "terminal.log"
-        self._replacements = replacements
-        with self.log.open("ab") as log:
-            self._shell = subprocess.Popen(
-                ["bash"], cwd=folder, env=environment(folder), text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE,
-                stderr=log, start_new_session=True,
-            )  # fmt: skip
-        self.run(f'consul() {{ {require_client("consul")} "$@" >&2; }}')
-
-    def localize(self, text: str) -> str:
-        pattern = "|".join(rf"{re.escape(old)}\b" for old in sorted(self._replacements, key=len, reverse=True))
-        return re.sub(pattern, lambda match: self._replacements[match[0]], text)
-
-    def run(self, command: str) -> tuple[int, list[str]]:
-        assert self._shell.stdin is not None
-        assert self._shell.stdout is not None
-        self._shell.stdin.write(f"{re.sub(' &$', ' >&2 &', command)}\necho {END}$?\n")
-        self._shell.stdin.flush()
-        lines = []
-        while not (line := self._shell.stdout.readline()).startswith(END):
-            assert line, "the shell has exited"
-            lines.append(line.rstrip("\n"))
-        return int(line.removeprefix(END)), lines
-
-    def step(self, command: str, expected: list[str]) -> None:
-        """Run a command of the page. Like a user, wait for an edge to be ready, and repeat a query."""
-        command, expected = self.localize(command), list(map(self.localize, expected))
-        if command.startswith(("dig", "curl")):
-            eventually(lambda: self.run(command)[1] == expected, 60, f"{expected} from {command}")
-            return
-        starts = self.log.read_text().count("ready id=")
-        status, lines = self.run(command)
-        assert status == 0, f"{command}\n{self.log.read_text()[-3000:]}"
-        assert not expected or sorted(lines) == sorted(expected)
-        if command.startswith("discovery edge"):
-            eventually(lambda: self.log.read_text().count("ready id=") > starts or self.run("kill -0 $!")[0], 60)
-            assert self.log.read_text().count("ready id=") > starts, self.log.read_text()[-3000:]
-
-    def close(self) -> None:
-        os.killpg(self._shell.pid, signal.SIGKILL)
-        self._shell.communicate()
 
 
 class EdgeUnit(Node):
@@ -108,7 +47,8 @@ class Host:
         listener = stack.enter_context(socket.create_server((self.address, 0), backlog=4096))
         self.port = listener.getsockname()[1]
         check = {"tcp": f"{self.address}:{self.port}", "interval": "2s"}
-        (folder / "consul.d/web.json").write_text(json.dumps({"service": {"name": "web", "port": 80, "check": check}}))
+        web = {"name": "web", "port": 80, "tags": ["v1"], "weights": {"passing": number, "warning": 1}, "check": check}
+        (folder / "consul.d/web.json").write_text(json.dumps({"service": web}))
         options = ["-config-dir", str(folder / "consul.d")]
         self.consul = Consul(name, folder, host=self.address, servers=0, join=[server], options=options)
         self.edge = EdgeUnit("edge", folder, self.consul.http_port, self.consul.dns_port, host=self.address)
@@ -116,7 +56,7 @@ class Host:
         self.terminal = Terminal(folder, {
             **{f"127.0.0.1:{old}": f"{self.address}:{new}" for old, new in ports.items()},
             "/etc/discovery": str(folder), "/etc/consul.d": str(folder / "consul.d"), "web1": name,
-            "/var/lib/consul": str(self.consul.data), "/var/lib/discovery": str(folder / "data"),
+            "/opt/consul": str(self.consul.data), "/var/lib/discovery": str(folder / "data"),
             "http://10.0.1.1:8500": node.url,
         })  # fmt: skip
         for part in (self.consul, self.edge, self.terminal):
@@ -126,8 +66,9 @@ class Host:
         self.consul.start()
 
     def register(self) -> None:
-        body = {"Name": "api", "Port": 81, "Check": {"TTL": "10m", "Status": "passing"}}
-        self.consul.wait_ready().call("PUT", "/v1/agent/service/register", body)
+        """Register ``api`` with the agent that has Consul's port."""
+        body = {"Name": "api", "Port": 81, "Tags": ["v1"], "Weights": {"Passing": 5, "Warning": 1}}
+        self.consul.call("PUT", "/v1/agent/service/register", {**body, "Check": {"TTL": "10m", "Status": "passing"}})
 
     def follow(self, steps: list[tuple[str, list[str]]]) -> None:
         for command, expected in steps:
@@ -149,6 +90,12 @@ def view(agent: Node, service: str) -> dict[str, Counter[str]]:
         entries = agent.request("GET", f"/v1/health/service/{service}{query}", timeout_s=30).json()
         result[name] = Counter(entry["Service"]["Address"] or entry["Node"]["Address"] for entry in entries)
     return result
+
+
+def shares(agent: Node) -> dict[str, list[tuple[int, int]]]:
+    """Return the SRV weight and the port of each instance, under the name of its tag."""
+    answers = {name: agent.query(f"v1.{name}.service.consul.", "SRV", tcp=True).answers for name in SERVICES}
+    return {name: sorted((int(a.split()[1]), int(a.split()[2])) for a in found) for name, found in answers.items()}
 
 
 @contextlib.contextmanager
@@ -184,6 +131,7 @@ def test_hosts_move_and_roll_back_without_a_gap(tmp_path: Path) -> None:
         node = stack.enter_context(running_cluster(tmp_path, 1)).nodes[0]
         hosts = [Host(number, tmp_path, server, node, stack) for number in (1, 2, 3)]
         for host in hosts:
+            host.consul.wait_ready()
             host.register()
         operator = Terminal(tmp_path, {
             "10.0.0.1": server.url, "10.0.1.1": node.url, "10.0.1.1:8500": node.url,
@@ -192,7 +140,7 @@ def test_hosts_move_and_roll_back_without_a_gap(tmp_path: Path) -> None:
         })  # fmt: skip
         stack.callback(operator.close)
         server.call("PUT", "/v1/kv/config/color", b"blue")
-        for step in commands("Prepare"):
+        for step in commands(PAGE, "Prepare"):
             operator.step(*step)
         once = Counter(host.address for host in hosts)
 
@@ -207,7 +155,9 @@ def test_hosts_move_and_roll_back_without_a_gap(tmp_path: Path) -> None:
             return found.keys() == once.keys()
 
         eventually(settled, 60, "each instance once on both sides")
-        move, (*rollback, remove) = commands("Move a host"), commands("Roll back")
+        before = shares(server)
+        assert shares(node) == before == {"web": [(1, 80), (2, 80), (3, 80)], "api": [(5, 81)] * 3}
+        move, (*rollback, remove) = commands(PAGE, "Move a host"), commands(PAGE, "Roll back")
         first, second, third = hosts
         with polling(node, exact), polling(server, complete):
             with polling(third.consul, complete), ThreadPoolExecutor() as pool:
@@ -222,13 +172,68 @@ def test_hosts_move_and_roll_back_without_a_gap(tmp_path: Path) -> None:
             second.follow(move)
             eventually(settled, 60, "the end of the duplicates")
 
-        for step in commands("Finish"):
+        assert shares(node) == shares(server) == before
+        ((check, done),) = commands(PAGE, "Check the host")
+        assert "service:api" in "".join(first.terminal.run(first.terminal.localize(check))[1])
+        first.register()
+        first.terminal.step(check, done)
+        for step in commands(PAGE, "Finish"):
             operator.step(*step)
         assert first.edge.request("GET", "/v1/kv/config/color?raw").body == b"blue"
         with polling(node, exact):
             assert operator.run("kill $!; wait $!")[0] == 0
             operator.step(*remove)
         assert [item["Node"] for item in server.call("GET", "/v1/catalog/nodes")] == ["server"]
+
+
+@pytest.mark.long
+def test_checks_of_the_guide_can_fail(tmp_path: Path) -> None:
+    require_tool("curl", "curl")
+    (status, finished), (dry_run, _) = commands(PAGE, "Finish")
+    ((copies, no_copies),) = commands(PAGE, "Check the host")
+    with contextlib.ExitStack() as stack:
+        server = stack.enter_context(running_consul(tmp_path))
+        node = stack.enter_context(running_cluster(tmp_path, 1, options=["--http-anonymous", "none"])).nodes[0]
+        addresses = {"10.0.0.1": server.url, "10.0.1.1": node.url, "127.0.0.1:8500": node.url}
+        terminal = Terminal(tmp_path, {**addresses, "/opt/consul": str(tmp_path / "wrong")})
+        stack.callback(terminal.close)
+
+        def run(command: str) -> tuple[int, list[str]]:
+            return terminal.run(terminal.localize(command))
+
+        def register(name: str, address: str) -> None:
+            body = {"Node": "old", "Address": "10.1.0.1", "Service": {"Service": name, "Address": address}}
+            server.call("PUT", "/v1/catalog/register", body)
+
+        assert run(commands(PAGE, "Roll back")[0][0])[0] != 0
+        assert run(copies)[0] != 0
+        run(f"export DISCOVERY_TOKEN=$(cat {node.data}/operator-token)")
+        assert run(status)[1] == []  # no sync
+
+        for number in range(1000):  # a full page, before the mirrored instance
+            path = f"namespaces/default/services/aaa/instances/i{number}"
+            assert node.request("PUT", path, {"address": "10.2.0.1", "ttl": None}, headers=node.operator).status == 201
+        register("zz-legacy", "10.1.0.2")
+        run("discovery sync consul --source 10.0.0.1 --server 10.0.1.1 --direction both --kv / &")
+        terminal.step(status, ["current 1"])
+        server.call("PUT", "/v1/catalog/deregister", {"Node": "old"})
+        terminal.step(status, finished)
+        eventually(lambda: run(dry_run) == (0, []), 120, "nothing left to copy")
+        assert run(f"DISCOVERY_TOKEN= {status}")[1] == []
+        assert run(f'{copies} -H "X-Consul-Token: $DISCOVERY_TOKEN"') == (0, no_copies)
+
+        assert "Skipped" not in run(f"{dry_run} 2>&1")[1][-1]
+        register("unusable", "not an address")
+        assert "Skipped records: 1" in run(f"{dry_run} 2>&1")[1][-1]
+
+        run("kill $!; wait $!")
+        eventually(lambda: run(status)[1] != finished, 120, "the end of the sync")
+        server.call("PUT", "/v1/kv/color", b"blue")
+        assert run(dry_run)[1] == ["put-key color"]
+        assert node.request("PUT", "/v1/kv/color", b"red", headers=node.operator).status == 200
+        assert run(dry_run)[0] == 1
+        node.kill()
+        assert (run(status)[1], run(copies)[1], run(dry_run)[0]) == ([], [], 1)
 
 
 def agent_status(node: Node, name: str) -> str:

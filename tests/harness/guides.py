@@ -54,10 +54,11 @@ class Terminal:
         self._shell.stdin.write(f"{re.sub(' &$', ' >&2 &', command)}\necho {_END}$?\n")
         self._shell.stdin.flush()
         lines = []
-        while not (line := self._shell.stdout.readline()).startswith(_END):
+        while _END not in (line := self._shell.stdout.readline()):
             assert line, "the shell has exited"
             lines.append(line.rstrip("\n"))
-        return int(line.removeprefix(_END)), lines
+        unterminated, _, status = line.partition(_END)
+        return int(status), [*lines, unterminated] if unterminated else lines
 
     def step(self, command: str, expected: list[str]) -> None:
         """Run a command of the page. Like a user, wait for an edge to be ready, and repeat a query."""
