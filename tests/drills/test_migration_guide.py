@@ -47,7 +47,7 @@ class Host:
         listener = stack.enter_context(socket.create_server((self.address, 0), backlog=4096))
         self.port = listener.getsockname()[1]
         check = {"tcp": f"{self.address}:{self.port}", "interval": "2s"}
-        web = {"name": "web", "port": 80, "tags": ["v1"], "weights": {"passing": number, "warning": 1}, "check": check}
+        web = {"name": "web", "port": 80, "tags": ["v1"], "weights": {"passing": number}, "check": check}
         (folder / "consul.d/web.json").write_text(json.dumps({"service": web}))
         options = ["-config-dir", str(folder / "consul.d")]
         self.consul = Consul(name, folder, host=self.address, servers=0, join=[server], options=options)

@@ -20,7 +20,7 @@ from harness.cluster.setup_hosts import Machine, join_commands, machines
 from harness.consul.nomad import Nomad
 from harness.waiting import HOLD_POLL_S, eventually
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 WAIT_S = 120  # Nomad compares its services with the agent's every 30 s
 SPARE = "--data-dir /var/lib/discovery/spare --http 127.0.0.1:8510 --dns 127.0.0.1:8610"
 USUAL = "--http 127.0.0.1:8500 --dns 127.0.0.1:8600"
