@@ -112,12 +112,13 @@ def kubernetes(
     """Mirror Kubernetes Services and EndpointSlices."""
     # Imported late, so that other commands start without the Kubernetes client.
     from discovery.sync.kubernetes import kubeconfig as kubeconfigs
-    from discovery.sync.kubernetes.source import Cluster, KubernetesSource
 
     try:
         config = kubeconfigs.find(api, kubeconfig, api_token_file, api_ca, context=context)
     except kubeconfigs.KubeconfigError as error:
         raise click.UsageError(str(error)) from error
+    from discovery.sync.kubernetes.source import Cluster, KubernetesSource  # slow, so it follows the checks
+
     queue = WorkQueue()
     cache = ObjectCache(namespaces or ("",), set(exclude) - set(namespaces), queue.add)
     connection = Cluster(config, cache, selector)
