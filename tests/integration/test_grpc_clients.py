@@ -7,10 +7,11 @@ with the prefix ``wait:`` is called with wait-for-ready.
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import os
 import select
 import subprocess
-import sys
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -21,14 +22,17 @@ import grpc
 import pytest
 from google.protobuf.wrappers_pb2 import StringValue
 
+from discovery.security.server_tls import TlsFiles
 from discovery.system.process import raise_file_limit
 from harness.bench.dns_load import rss_mib
+from harness.cluster.certificates import Authority
+from harness.cluster.cli import run_cli
 from harness.cluster.edges import Edge, running_edge
 from harness.cluster.nodes import HOST, Node, free_port, running_node
 from harness.cluster.requirements import require_client, require_tool
 from harness.waiting import eventually, throughout
 
-pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(900)]
 
 UNAVAILABLE = "14"
 TARGETS = 2_000
@@ -41,11 +45,10 @@ class Site:
 
     node: Node
     edge: Edge
-    bootstrap: Path
     ports: dict[str, int]
 
     def write(self, method: str, path: str, body: object = None) -> None:
-        response = self.node.request(method, f"namespaces/default/services/{path}", body)
+        response = self.node.request(method, f"namespaces/default/services/{path}", body, headers=self.node.operator)
         assert response.status < 300, response.body
 
     def register(self, service: str, id: str, status: str = "ready") -> None:
@@ -95,12 +98,12 @@ def serve(name: str) -> tuple[grpc.Server, int]:
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     raise_file_limit()
     folder, xds = tmp_path_factory.mktemp("grpc"), f"--xds={HOST}:{free_port()}"
-    bootstrap = folder / "xds.json"
-    discovery = Path(sys.executable).with_name("discovery")
-    bootstrap.write_bytes(subprocess.check_output([discovery, "xds", "bootstrap", "--grpc", xds]))
     servers = {name: serve(name) for name in "ab"}
-    with running_node(folder) as node, running_edge(folder, [node.url], options=[xds]) as edge:
-        yield Site(node, edge, bootstrap, {name: port for name, (_, port) in servers.items()})
+    with (
+        running_node(folder, options=["--http-anonymous=read"]) as node,
+        running_edge(folder, [node.url], options=[xds]) as edge,
+    ):
+        yield Site(node, edge, {name: port for name, (_, port) in servers.items()})
     for server, _ in servers.values():
         server.stop(None).wait()
 
@@ -114,17 +117,69 @@ def command(language: str) -> list[str]:
 
 
 @pytest.fixture(params=["java", "go", "node", "python"])
-def client(site: Site, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Client]:
-    env = {"PATH": os.environ["PATH"], "GRPC_XDS_BOOTSTRAP": str(site.bootstrap)}
+def language(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
+@contextlib.contextmanager
+def running_client(language: str, folder: Path, *options: str, **env: str) -> Iterator[Client]:
+    """Run a program with the bootstrap file for these options."""
+    folder.mkdir(exist_ok=True)
+    (folder / "xds.json").write_text(run_cli("xds", "bootstrap", "--grpc", *options).stdout)
+    env |= {"PATH": os.environ["PATH"], "GRPC_XDS_BOOTSTRAP": str(folder / "xds.json")}
     with (
-        (tmp_path / "client.log").open("w") as log,
+        (folder / "client.log").open("w") as log,
         subprocess.Popen(
-            command(request.param), stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, env=env, text=True
+            command(language), stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, env=env, text=True
         ) as process,
     ):
-        yield Client(process, f"rpc-{process.pid}")
-        process.kill()
+        try:
+            yield Client(process, f"rpc-{process.pid}")
+        finally:
+            process.kill()
+
+
+@pytest.fixture
+def client(site: Site, language: str, tmp_path: Path) -> Iterator[Client]:
+    with running_client(language, tmp_path, *site.edge.options) as running:
+        yield running
     assert "rejected xDS response" not in site.edge.log()
+
+
+def test_bootstrap_with_tls_and_a_token(site: Site, language: str, tmp_path: Path) -> None:
+    authority, files = Authority(tmp_path), TlsFiles(str(tmp_path / "e2.pem"), str(tmp_path / "e2-key.pem"), "")
+    authority.install(files, authority.issue("e2", HOST))
+    (tmp_path / "token").write_text(site.node.create_token(f"reader-{language}", "read"))
+    options = [f"--xds={HOST}:{free_port()}", f"--token-file={tmp_path}/token"]
+    edge_options, env = [*options, "--http-anonymous=none"], {}
+    if language != "node":  # its library has no TLS for xDS
+        options += [f"--ca-file={authority.ca}"]
+        edge_options += [f"--http-cert={files.cert}", f"--http-key={files.key}"]
+    if language == "java":  # its library ignores the files in the bootstrap
+        store, keytool = tmp_path / "trusted.p12", require_tool("keytool", "default-jre-headless")
+        add = [keytool, "-importcert", "-noprompt", "-file", authority.ca, "-keystore", store, "-storepass", "changeit"]
+        subprocess.run(add, check=True)
+        env["JAVA_TOOL_OPTIONS"] = f"-Djavax.net.ssl.trustStore={store} -Djavax.net.ssl.trustStorePassword=changeit"
+    with (
+        running_edge(tmp_path, [site.node.url], f"closed-{language}", options=edge_options),
+        running_client(language, tmp_path, *options, **env) as client,
+    ):
+        site.register(client.service, "a")
+        client.wait_for("a")
+
+
+def test_calls_continue_without_the_edge_and_follow_it_after_its_restart(site: Site, client: Client) -> None:
+    site.register(client.service, "a")
+    client.wait_for("a")
+    site.edge.kill()
+    try:
+        site.withdraw(client.service, "a", "deregistered")
+        throughout(lambda: set(client.call()) == {"a"}, 1, "the calls")
+    finally:
+        site.edge.restart()
+    client.wait_for(UNAVAILABLE)
+    site.register(client.service, "b")
+    client.wait_for("b")
 
 
 @pytest.mark.parametrize("is_split", [False, True], ids=["plain", "split"])
@@ -160,24 +215,28 @@ def test_call_with_wait_for_ready_waits_for_the_next_instance(site: Site, client
         client.wait_for(new)
 
 
-def test_host_can_have_2000_targets(site: Site, client: Client) -> None:
-    """Java and Go open a connection per target. A port number makes another target for the same service."""
-    targets = [f"xds:///{client.service}:{number}" for number in range(1, TARGETS + 1)]
-
-    def call_all() -> Counter[str]:
-        results = Counter[str]()
-        for start in range(0, TARGETS, 100):
-            client.send(*targets[start : start + 100])
-            results += client.receive()
-        return results
-
-    site.register(client.service, "a")
-    client.wait_for("a")
+def test_host_can_have_2000_targets(site: Site, language: str, tmp_path: Path) -> None:
+    """Java and Go open a connection per target, and the others one per program. Each port number is another target."""
+    service, programs = f"many-{language}", 1 if language in ("java", "go") else 20
+    batches = [[f"xds:///{service}:{start + n}" for n in range(100)] for start in range(1, TARGETS, 100)]
+    site.register(service, "a")
+    eventually(lambda: site.edge.query(f"{service}.default").addresses, WAIT_S, "the instance at the edge")
     before = rss_mib([site.edge.node_process()])
-    assert call_all() == {"a": TARGETS}
-    growth = rss_mib([site.edge.node_process()]) - before
-    print(f"the edge grew by {growth:.0f} MiB")
-    assert growth < 150
-    site.register(client.service, "b")
-    site.withdraw(client.service, "a", "draining")
-    eventually(lambda: call_all() == {"b": TARGETS}, 120, "the change at every target")
+    with contextlib.ExitStack() as stack:
+        clients = [
+            stack.enter_context(running_client(language, tmp_path / str(number), *site.edge.options))
+            for number in range(programs)
+        ]
+
+        def call_all() -> Counter[str]:
+            results = Counter[str]()
+            for client, batch in zip(itertools.cycle(clients), batches):
+                client.send(*batch)
+                results += client.receive()
+            return results
+
+        assert call_all() == {"a": TARGETS}
+        assert rss_mib([site.edge.node_process()]) - before < 150
+        site.register(service, "b")
+        site.withdraw(service, "a", "draining")
+        eventually(lambda: call_all() == {"b": TARGETS}, 300, "the change at every target")

@@ -129,6 +129,11 @@ def bootstrap(
         _read_token(token_file) if token_file else "",
     )
     _warn_about_exposure(connection, listen, admin)
+    if grpc and connection.tls is not None:
+        output.note(
+            "note: gRPC in Java needs the CA in the JVM's trust store. gRPC in Node.js has no TLS for xDS, so give it "
+            "an edge on loopback"
+        )
     document = xds_bootstrap.grpc(connection) if grpc else xds_bootstrap.envoy(connection, listen, admin)
     click.echo(json.dumps(document, indent=2))
 

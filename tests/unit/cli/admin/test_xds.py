@@ -79,6 +79,7 @@ def test_grpc_gets_servers_certificates_and_token(tmp_path: Path) -> None:
     assert [server["server_uri"] for server in document["xds_servers"]] == ["n1:8502", "[::1]:9"]
     assert document["xds_servers"][1]["channel_creds"] == [{"type": "tls", "config": files}]
     assert document["node"] == {"id": "app", "locality": {}, "metadata": {messages.TOKEN_KEY: TOKEN}}
+    assert "JVM's trust store" in result.stderr
 
 
 @pytest.mark.parametrize(
