@@ -11,7 +11,7 @@ already connected to, so the first calls of a channel would ignore the shares.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from discovery.api.handlers.envoy_endpoints import split_prefix
@@ -21,6 +21,7 @@ from discovery.api.xds.protos import HttpConnectionManager, Listener, Router
 from discovery.model import Policy
 
 _DEFAULT_NAMESPACE: Final = "default"
+_CACHED_MAX: Final = 4_096  # each new target of a client makes the server send all its listeners again
 _TARGET: Final = re.compile(
     r"(?P<prefixes>(?:_instances\.|_ipv6\.){0,2}(?:_[\w-]{1,63}\._tcp\.)?)"
     r"(?P<host>[\w.-]{1,254})"
@@ -67,9 +68,10 @@ def parse_target(name: str, zone: str) -> Target | None:
     return Target(prefixes, host, service_of(host, zone) if "." in host else (_DEFAULT_NAMESPACE, host))
 
 
-def encode_listener(name: str, clusters: Mapping[str, int]) -> EncodedResource:
+@lru_cache(_CACHED_MAX)
+def encode_listener(name: str, clusters: tuple[tuple[str, int], ...]) -> EncodedResource:
     """Encode a listener that divides the calls among weighted clusters. If there is none, the calls fail."""
-    weighted = [{"name": cluster, "weight": {"value": weight}} for cluster, weight in clusters.items()]
+    weighted = [{"name": cluster, "weight": {"value": weight}} for cluster, weight in clusters]
     action: dict[str, Any] = {"weighted_clusters": {"clusters": weighted}}
     if len(weighted) == 1:
         action = {"cluster": weighted[0]["name"]}

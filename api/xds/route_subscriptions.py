@@ -72,7 +72,7 @@ class ListenerSubscription(FullStateSubscription):
 
     async def _state(self) -> Update:
         targets = in_slices(self._targets.items())
-        return combine([encode_listener(name, self._clusters(target)) async for name, target in targets])
+        return combine([encode_listener(name, (*self._clusters(target).items(),)) async for name, target in targets])
 
     def _clusters(self, target: Target) -> dict[str, int]:
         """Return the weighted clusters of a target, or none if it is invalid or the client may not read it."""
