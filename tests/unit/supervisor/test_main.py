@@ -16,6 +16,7 @@ from typing import Any, cast
 import pytest
 
 from discovery.config.loader import load
+from discovery.config.reload import Change
 from discovery.core.feature_levels import LEVEL
 from discovery.raft.protocol.identity import Identity
 from discovery.raft.storage.data_dir import FORMAT, DataDirectory
@@ -347,4 +348,19 @@ def test_reader_that_fails_or_hangs_keeps_the_daemon_running(
     supervisor._apply_reading(reader.finish(os.waitstatus_to_exitcode(os.waitpid(reader.pid, 0)[1])))
     assert "SIGHUP: reload failed, keeping the current configuration: " in caplog.text
     assert reason in caplog.text
+    close(supervisor)
+
+
+def test_changed_records_replace_only_the_workers(factory: Factory, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The container agent keeps running, and the node process does not read its other files, which may be in flux."""
+    supervisor = factory.supervisor(helpers={"agent": 0})
+    children, sent = supervisor._children, []
+    children.start_due(time.monotonic())
+    children.node_ready = True
+    monkeypatch.setattr(children, "notify_node", lambda **news: sent.append(news))
+    monkeypatch.setattr(supervisor, "_save_records", lambda reading: True)
+    monkeypatch.setattr(supervisor._launcher, "settings", lambda: {"ttl": 5}, raising=False)
+    supervisor._apply_reread(config_reader.Reading(Change(load(None, {}, {}), (), ())))
+    supervisor._reload()
+    assert (sent, len(children.retiring), factory.recorder.signals) == ([{"records": {"ttl": 5}}], 2, [])
     close(supervisor)
