@@ -47,6 +47,11 @@ def start_edge(host: Machine, name: str, options: str) -> Daemon:
     return Daemon(host, name, command).wait_for("ready id=")
 
 
+def stop_joined_edge(host: Machine, join_output: str) -> None:
+    (command,) = re.findall(r"^stop +(.*)", join_output, re.M)
+    host.output(f"{command}; flock /var/lib/discovery/lock true")
+
+
 def start_consul(machine: Machine, options: str) -> Daemon:
     config = "-data-dir /var/lib/consul -hcl 'disable_update_check = true' -disable-host-node-id"
     command = f"{require_client('consul')} agent {config} -bind {machine.address} {options}"
@@ -102,9 +107,10 @@ def check_types(host: Machine, token: str) -> dict[str, list[str]]:
     return {name: sorted(found) for name, found in types.items()}
 
 
-def test_nomad_runs_a_job_at_an_edge(tmp_path: Path) -> None:
+def test_job_at_an_edge_follows_its_check_through_a_cut_and_a_restart(tmp_path: Path) -> None:
+    require_tool("dig", "bind9-dnsutils")
     with machines(tmp_path, ["n1", "web1"]) as (node, host):
-        host.output(join_commands(node.output("discovery init"))[1])
+        joined = host.output(join_commands(node.output("discovery init"))[1])
         nomad = Nomad(host, create_token(node))
         nomad.run("shop")
         wait_for_dns([node], shop=True, nomad=True, **{"v1.shop": True, "nomad-client": True})
@@ -112,7 +118,15 @@ def test_nomad_runs_a_job_at_an_edge(tmp_path: Path) -> None:
         assert nomad.node()["Attributes"]["consul.dns.port"] == "8600"
         assert not re.findall(r".*\[(?:WARN|ERROR)\] +(?:client\.fingerprint_mgr\.consul|consul\.sync).*", nomad.log())
 
-        for is_healthy in (False, True):
+        host.network.isolate(host.number)
+        nomad.set_health("shop", is_healthy=False)
+        eventually(lambda: not host.output("dig @127.0.0.1 -p 8600 shop.service.consul +short"), WAIT_S, "the failure")
+        host.network.heal()
+        wait_for_dns([node], shop=False, nomad=True)
+
+        stop_joined_edge(host, joined)
+        start_edge(host, "unit", USUAL)
+        for is_healthy in (True, False):
             nomad.set_health("shop", is_healthy=is_healthy)
             wait_for_dns([node], shop=is_healthy)
         nomad.command("job stop -detach shop")
@@ -138,8 +152,7 @@ def test_tasks_keep_their_checks_through_a_handover_and_back(tmp_path: Path) -> 
         assert real["shop"] == ["http"]
         del real["ends"]
 
-        stop = re.search(r"^stop +(.*)", host.output(f"{join} --http-port 8510 --dns-port 8610"), re.M)[1]
-        host.output(f"{stop}; flock /var/lib/discovery/lock true")
+        stop_joined_edge(host, host.output(f"{join} --http-port 8510 --dns-port 8610"))
         host.output("cd /var/lib/discovery; mkdir spare; cp -p agent-id spare/")
         handover = f"DISCOVERY_TOKEN={token} discovery sync consul-handover --source :8500 --server :8510"
 
