@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
-from discovery.config.schema import AUTO, Config
+from discovery.config.schema import Config
 from discovery.core import inputs
 from discovery.definitions.model import File
 
@@ -27,8 +27,7 @@ class _Setting(NamedTuple):
 
 
 def _serves_zone(name: str, config: Config) -> bool:
-    zones = {"consul" if zone == AUTO else zone for zone in inputs.one_or_many(config.dns.consul_zone)}
-    return name.lower().rstrip(".") in zones
+    return name.lower().rstrip(".") in config.dns.consul_zones
 
 
 def _has_address(address: str, config: Config) -> bool:

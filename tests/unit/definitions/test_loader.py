@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery.config.schema import Agent, Checks, Config
+from discovery.config.schema import Agent, Checks, Config, Dns
 from discovery.definitions import agent_settings, hcl, loader
 from discovery.definitions.model import Name
 
@@ -249,5 +249,6 @@ def test_agent_settings_get_a_warning_until_the_option_is_set(load, tmp_path):
         "enable_local_script_checks": "--checks-scripts", "acl.tokens.default": "--http-anonymous",
     }  # fmt: skip
     assert {key: options[key] in remedy for key, remedy in found.items()} == dict.fromkeys(options, True)
-    config = Config(datacenter="east", agent=Agent(meta={"Rack": "a"}), checks=Checks(scripts=True))
-    assert found.keys() - remedies(config).keys() == {"datacenter", "node_meta", "enable_local_script_checks"}
+    dns = Dns(consul_zone="consul,corp", only_passing=True, listen=("127.0.0.1:53",))
+    config = Config(datacenter="east", agent=Agent(meta={"Rack": "a"}), checks=Checks(scripts=True), dns=dns)
+    assert remedies(config).keys() == {"watches", "acl.tokens.default"}
