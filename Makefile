@@ -42,7 +42,7 @@ export PYTHONSAFEPATH := 1
 # The tests start hundreds of processes. Without cached bytecode, each would take twice as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-system test-long check lint types coverage simulate bench fmt man protos pictures packages clients programs slow-programs wheels lock clean
+.PHONY: help run test test-setup test-system test-long check lint types coverage simulate bench fmt man protos pictures packages clients programs slow-programs wheels lock clean
 
 help:
 	@echo 'make run          Run three nodes and a sample service. Ctrl-C stops them. Data is in .run/.'
@@ -73,10 +73,16 @@ QUICK := -q -m "not long and not system"
 # The tests of a file often share a cluster, so each file stays on one worker. Files start in the order of the arguments.
 BY_FILE := --dist loadfile --no-loadscope-reorder
 
-test: $(STAMP)
+# Compile the tests once. Otherwise every worker of the first run would compile them all.
+$(STAMP).compiled: $(STAMP)
+	@$(PYTEST) -q --collect-only tests >/dev/null; touch $@
+
+test: $(STAMP) $(if $(T),,$(STAMP).compiled)
 	@$(PYTEST) $(QUICK) $(or $(T),-n $(PROCESS_WORKERS) $(BY_FILE) $(filter tests/integration/%,$(ORDERED_FILES)) $(CPU_BOUND))
 
-test-system: $(STAMP) packages clients programs wheels
+test-setup: packages clients programs wheels $(STAMP).compiled
+
+test-system: test-setup
 	@$(PYTEST) -q -m "system and not long" -n $(SYSTEM_WORKERS) $(BY_FILE) $(or $(T),$(ORDERED_FILES) $(CPU_BOUND))
 
 # The parts run one after another, because some measure speed. A failed part does not stop the others.

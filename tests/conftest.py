@@ -36,6 +36,7 @@ os.environ["DISCOVERY_PROFILE"] = ""  # no test may use the machine's client pro
 
 def pytest_configure(config: pytest.Config) -> None:
     requirements.allowed = "not system" not in config.option.markexpr
+    gc.set_threshold(50_000, 50, 100)  # as rarely as the daemon
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -47,10 +48,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Keep the garbage collector from scanning thousands of collected tests, and run it as rarely as the daemon."""
+    """Keep the garbage collector from scanning thousands of collected tests."""
     gc.collect()
     gc.freeze()
-    gc.set_threshold(50_000, 50, 100)
 
 
 @pytest.fixture(name="require_root")
