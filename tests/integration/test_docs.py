@@ -111,6 +111,8 @@ def test_toml_examples_are_valid_configurations(page: Path, tmp_path: Path) -> N
     secret.chmod(0o600)
     Authority(tmp_path).files("n1")
     (tmp_path / "db.lab").write_text("".join(blocks(page, "zone")))
+    for included in re.findall(r"^\$INCLUDE (\w+)", (tmp_path / "db.lab").read_text(), re.M):
+        (tmp_path / included).write_text("included A 10.0.0.99\n")
     for number, block in enumerate(blocks(page, "toml")):
         if block.startswith("# drill.toml"):
             parsed = plan.parse(block)

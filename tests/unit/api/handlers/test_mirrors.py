@@ -71,7 +71,7 @@ async def test_bulk_registration_accepts_mirrors_with_the_tags_of_consul(client:
     ]
     results = (await client.request("POST", "/api/v1/registrations", {"instances": items})).json["results"]
     assert results[0]["instance"]["tags"] == body["tags"]
-    assert [result["problem"]["errors"][0]["field"] for result in results[1:]] == ["tags", "mirror.sync"]
+    assert [result["problem"]["errors"][0]["field"] for result in results[1:]] == ["tags[0]", "mirror.sync"]
 
 
 async def test_mirrored_instance_inherits_no_host(client: Any, registry: Any) -> None:

@@ -68,7 +68,7 @@ def test_top_level_commands_are_grouped() -> None:
 def test_server_options_are_grouped(path: str) -> None:
     listed = sections(help_of(path))
     assert set(listed["Options"]) <= {"--config", "--json", "-h", "--help"}
-    assert listed["Logging"] == ["--log-format", "--log-level"]
+    assert listed["Logging"] == ["--dns-query-log", "--log-format", "--log-level"]
 
 
 @pytest.mark.parametrize(

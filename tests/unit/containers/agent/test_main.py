@@ -101,7 +101,7 @@ def test_engine_url_must_be_a_socket_or_a_tcp_address(url: str) -> None:
             "invalid engine URL 'tcp://proxy': use unix:///path/to/socket or tcp://HOST:PORT",
         ),
         (["--engine", "unix:///d", "--host-address", "0.0.0.0"], "must not be the unspecified address"),
-        (["--engine", "unix:///d", "--host-address", "host"], "must be an IPv4 or IPv6 address"),
+        (["--engine", "unix:///d", "--host-address", "host.example.com"], "must be an IPv4 or IPv6 address"),
         (["--engine", "unix:///d", "--listen", "9100"], "give a host too"),
         (["--engine", "unix:///d", "--ttl", "0.1"], "ttl must be 1 s to 24 h"),
         (["--engine", "unix:///d", "--namespace", "a b"], "namespace must be"),
