@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 import stat
@@ -13,18 +14,24 @@ from msgspec.structs import replace
 
 from discovery import limits
 from discovery.definitions import assembly, consul_format, hcl, toml_format
-from discovery.definitions.model import DEFINITIONS_MAX, TOO_DEEP, Directory, File, InvalidFile
+from discovery.definitions.model import ANY_SERVICE, DEFINITIONS_MAX, TOO_DEEP, Directory, File, InvalidFile
 from discovery.system import user_files
 
 SUFFIXES: Final = (".json", ".hcl", ".toml")
 FILES_MAX: Final = 1_000
 FILE_BYTES_MAX: Final = 512 * 1024
-_MENTION: Final = re.compile(r"""\b(?:(serv\w{0,8}id)|id|name)"?\s*+[=:]\s*+["']\s*+([^"'\n]++)["']""", re.I)
+_MENTION: Final = re.compile(
+    r"""\b(?:(serv[\w-]{0,8}(?:id|name)(?<!server_name)|service)|id|name)["']?\s*+[=:]\s*+"""
+    r"""(?:["'“”]\s*+([^"'“”\n]++)|(\w[\w.-]*+))""",
+    re.I,
+)
+_SERVICE_KEY: Final = re.compile(r"""\bservices?["\s=:]*+[{\[\]]""", re.I)
+_CHECK_FILE: Final = re.compile(r"(?:\d+[-_.])?(.*?)[-_.]?(?:health[-_]?)?(?:checks?|health)(?:[-_.](.*))?", re.I)
 
 
 def load(directory: Path, datacenter: str) -> Directory:
     """Return what the files define for an agent that has never read them."""
-    return assembly.assemble(read(directory, datacenter), ())
+    return assembly.assemble(read(directory, datacenter), (), {})
 
 
 def definition_files(directory: Path) -> list[Path]:
@@ -62,21 +69,30 @@ def _read_file(path: Path, datacenter: str, room: int) -> File:
         if len(file.definitions) > room:
             raise InvalidFile(f"the directory has more than {DEFINITIONS_MAX} definitions")
     except InvalidFile as error:
-        mentions = _MENTION.findall(text)
-        return File(
-            error=_line_prefix(str(error), text) + str(error),
-            is_usable=False,
-            mentions=frozenset(value.strip() for key, value in mentions if not key),
-            checked=frozenset(value.strip() for key, value in mentions if key),
-        )
+        return _invalid(path, str(error), text)
     return replace(file, size=len(text))
 
 
-def _read_text(path: Path) -> str:
+def _invalid(path: Path, error: str, text: str) -> File:
+    """Return an invalid file, with what its text or else its name says about the services that it concerns."""
+    error = _line_prefix(error, text) + error
+    if not text:
+        with contextlib.suppress(InvalidFile):
+            text = _read_text(path, errors="replace")
+    found = [(key, (quoted or bare).strip()) for key, quoted, bare in _MENTION.findall(text)]
+    checked = {value for key, value in found if key}
+    named = None if checked or _SERVICE_KEY.search(text) else _CHECK_FILE.fullmatch(path.stem)
+    if named and (named[1] or named[2] or not text):
+        checked = {named[1] or named[2] or ANY_SERVICE}
+    mentions = frozenset(value for key, value in found if not key)
+    return File(error=error, is_usable=False, mentions=mentions, checked=frozenset(checked))
+
+
+def _read_text(path: Path, errors: str = "strict") -> str:
     try:
         if not stat.S_ISREG(path.stat().st_mode):
             raise InvalidFile("is not a regular file")
-        return user_files.read_text(path, max_bytes=FILE_BYTES_MAX, utf16=True)
+        return user_files.read_text(path, max_bytes=FILE_BYTES_MAX, errors=errors, utf16=True)
     except OSError as error:
         raise InvalidFile(f"cannot be read: {error.strerror}") from None
     except user_files.InvalidFile as error:

@@ -11,6 +11,8 @@ from discovery.api.agents.entries import Name
 from discovery.checks.results import Script
 
 DEFINITIONS_MAX: Final = 1_000
+ANY_SERVICE: Final = ""
+"""Stands for the ``service_id`` of a check that could belong to any service."""
 TOO_DEEP: Final = f"must not nest deeper than {limits.FILE_DEPTH_MAX} levels"
 
 
@@ -54,7 +56,7 @@ class File(msgspec.Struct, frozen=True):
         is_empty: it has nothing but white space, as after a failed write.
         is_directory: it stands for a directory that cannot be listed.
         mentions: the IDs and names in the text of an invalid file.
-        checked: the values of ``service_id`` in that text.
+        checked: the values of ``service_id`` in that text, or else the service that the file's name suggests.
     """
 
     definitions: tuple[Definition, ...] = ()
@@ -77,7 +79,8 @@ class Directory(msgspec.Struct, frozen=True):
         written: the same definitions as the files have them.
         errors, warnings: each starts with the path of its file.
         ignored: the top-level keys that define no service or check.
-        incomplete: by service ID, why a service may lack a check, and therefore must not be added.
+        incomplete: by service ID, why a service may lack a check, and therefore must not be added or lose one.
+        awaited: by path, the values of ``service_id`` in the checks that cannot be used.
         former: what the previous reading defined.
         has_unread_files: a file has been invalid for as long as the agent remembers, and may define anything.
         is_settling: a file keeps its definitions for a moment, because it may still be being written.
@@ -89,6 +92,7 @@ class Directory(msgspec.Struct, frozen=True):
     warnings: tuple[str, ...] = ()
     ignored: tuple[str, ...] = ()
     incomplete: dict[str, str] = {}
+    awaited: dict[str, list[str]] = {}
     former: frozenset[Name] = frozenset()
     has_unread_files: bool = False
     is_settling: bool = False

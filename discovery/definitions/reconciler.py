@@ -249,11 +249,11 @@ class Reconciler:
         released = plan.released(transport.store, view, due)
         due = [item for item in due if item.name in self._unsent or item.service_id not in released]
         await _send_all(sorted(due, key=_phase), _phase, lambda item: self._send(item, now))
-        outdated = {item.service_id for item in definitions if item.name in self._unsent}
+        outdated = {item.service_id for item in definitions if item.name in self._unsent} | directory.incomplete.keys()
         for name in sorted(self._obsolete, reverse=True):  # services first, so that none is left without its checks
             service_id = plan.checked_service(transport.store, view, name)
             if service_id in outdated or Name("service", service_id or "") in self._obsolete:
-                continue  # it keeps this check until its new definition or its removal is accepted
+                continue  # it keeps this check until its whole new definition or its removal is accepted
             if await self._attempt(name, f"deregister {name}, which no file defines", self._deregister, name, now):
                 self._obsolete.discard(name)
                 self._tokens.pop(name, None)

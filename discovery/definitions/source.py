@@ -30,11 +30,13 @@ class _Saved(msgspec.Struct, frozen=True):
     Args:
         definitions: :attr:`Directory.written`. On the disk, they have no tokens.
         unread: the files that have been invalid since the first reading; ``None`` until the directory was listed.
+        awaited: :attr:`Directory.awaited`.
     """
 
     format: Literal[1]
     definitions: tuple[Definition, ...] = ()
     unread: tuple[str, ...] | None = None
+    awaited: dict[str, list[str]] = {}
 
 
 class Source:
@@ -58,16 +60,16 @@ class Source:
         """
         last = self._last or self._read_saved()
         files = loader.read(Path(self._config.services_dir), self._config.datacenter)
-        shrunken = assembly.shrunken(files, last.definitions, self._sizes) if is_automatic else set()
+        shrunken = assembly.shrunken(files, last.definitions, last.awaited, self._sizes) if is_automatic else set()
         settling = self._settling(files, shrunken)
         self._sizes = {
             path: file.size if file.is_usable else self._sizes.get(path, 0) for path, file in (files | settling).items()
         }
-        directory = assembly.assemble(files | settling, last.definitions)
+        directory = assembly.assemble(files | settling, last.definitions, last.awaited)
         unread = last.unread
         if not any(file.is_directory for file in files.values()):
             unread = tuple(path for path, file in files.items() if file.error and (unread is None or path in unread))
-        self._last = _Saved(1, directory.written, unread)
+        self._last = _Saved(1, directory.written, unread, directory.awaited)
         self._save(self._last)
         self._log(directory, agent_settings.warnings(files, self._config), self._logged if is_automatic else set())
         return replace(directory, has_unread_files=unread != (), is_settling=bool(settling))

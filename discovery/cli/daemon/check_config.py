@@ -112,13 +112,14 @@ def _check_service_files(config: Config) -> tuple[tuple[str, ...], list[str]]:
     from discovery.definitions import agent_settings, assembly, loader  # slow to import
 
     files = loader.read(Path(config.services_dir), config.datacenter)
-    directory = assembly.assemble(files, ())
+    directory = assembly.assemble(files, (), {})
     notes = [*directory.warnings, *agent_settings.warnings(files, config)]
     if directory.ignored:
         notes.append(f"{config.services_dir}: these keys are ignored: {', '.join(directory.ignored)}")
     if directory.scripts and not config.checks.scripts:
         notes.append(f"without --checks-scripts, these checks stay critical: {', '.join(directory.scripts)}")
-    return directory.errors, notes
+    left_out = tuple(f"service {id!r} cannot be added: {reason}" for id, reason in directory.incomplete.items())
+    return directory.errors + left_out, notes
 
 
 def _certificate_warnings(config: Config) -> Iterator[str]:

@@ -13,7 +13,7 @@ from discovery.checks.allowlist import Allowlist
 from discovery.checks.scripts import Scripts
 from discovery.config.schema import Config
 from discovery.core.agents import AgentInfo
-from discovery.definitions import plan, source
+from discovery.definitions import plan, reconciler, source
 from discovery.definitions.host import Host
 from discovery.definitions.reconciler import Reconciler
 from discovery.definitions.record_file import RecordFile
@@ -59,6 +59,8 @@ class Agent:
             path = self.files / f"{name}.json"
             if content is None:
                 path.unlink()
+            elif isinstance(content, bytes):
+                path.write_bytes(content)
             else:
                 path.write_text(content if isinstance(content, str) else json.dumps(content))
 
@@ -92,11 +94,58 @@ async def agent(registry, agent_scope, tmp_path):
         ({"a": {"service": DB}, "b": json.dumps({"check": CHECK})[:-5]}, set()),
         ({"a": {"service": {"name": "x", "check": {"id": "c", "ttl": "1m"}}}, "b": {"service": DB, "check": CHECK}},
          {"x", "c"}),
+        ({"a": {"service": DB}, "b": {"check": {**CHECK, "service_id": "DBs"}}}, set()),
+        ({"a": {"service": {**DB, "id": "main"}}, "b": {"check": {**CHECK, "ttl": 30}}}, set()),
+        ({"a": {"service": DB}, "b": {"check": {"name": "c", "service_name": "db", "ttl": "5m"}}}, set()),
+        ({"a": {"service": DB}, "b": {"check": {"name": "c", "service": "db", "ttl": "5m"}}}, set()),
+        ({"a": {"service": DB}, "b": '{"check": {"service-id": db}}'}, set()),
+        ({"a": {"service": DB}, "b": b'{"check": {"notes": "\xe9", "service_id": "db"}}'}, set()),
+        ({"a": {"service": DB}, "10-db_healthcheck": '{"check": {'}, set()),
     ],
-    ids=["file", "other file", "node", "refused", "typo", "name for ID", "invalid", "cut off", "duplicate"],
+    ids=["file", "other file", "node", "refused", "typo", "name for ID", "invalid", "cut off", "duplicate",
+         "typo in other file", "invalid with name", "service_name", "service", "unquoted", "latin-1", "file name"],
 )  # fmt: skip
 async def test_service_never_appears_without_its_checks(agent, files, ids):
     assert await agent.reload(**files) == ids
+    assert agent.served == set()
+
+
+@pytest.mark.parametrize(("name", "ids"), [("db-check", {"web"}), ("checks", set()), ("consul", {"db", "web"})])
+async def test_unreadable_file_holds_back_the_services_that_its_name_suggests(agent, name, ids):
+    (agent.files / f"{name}.hcl").symlink_to("missing")
+    assert await agent.reload(a={"services": [DB, {"name": "web"}]}) == ids
+
+
+async def test_faults_of_another_instance_or_of_the_node_hold_back_nothing(agent):
+    agent.write(**{"web-1-health": {"service": {"name": "web-1-health", "prot": 1}}})
+    files = {"b": {"check": {**CHECK, "service_id": "web-2"}}, "checks": {"check": {"name": "disk", "ttl": 30}}}
+    assert await agent.reload(a={"service": {"name": "web-1"}}, **files) == {"web-1"}
+
+
+@pytest.mark.parametrize("bad", [{"check": {**CHECK, "ttl": 30}}, {"check": {**CHECK, "name": "taken"}}])
+async def test_service_stays_held_back_until_the_file_of_its_check_is_usable(agent, bad):
+    await agent.reload(z={"check": {"name": "taken", "ttl": "5m"}})
+    assert await agent.reload(a={"service": DB}, b=bad) == {"taken"}
+    away = agent.files.rename(agent.data / "away")
+    assert await agent.start() == {"taken"}
+    away.rename(agent.files)
+    for content in ("", "{", None):
+        agent.now += reconciler.REFUSAL_RETRY_S
+        assert await agent.reload(True, b=content) == {"taken"}
+    agent.now += reconciler.REFUSAL_RETRY_S
+    assert await agent.reload(True) == {"taken", "db"}
+
+
+async def test_last_good_check_does_not_stand_in_for_that_of_another_file(agent):
+    await agent.reload(a={"service": DB}, b={"check": CHECK}, c={"check": {**CHECK, "name": "d", "ttl": 30}})
+    assert await agent.reload(b="{") == set()
+
+
+@pytest.mark.parametrize("moved", [{**CHECK, "ttl": 30}, {**CHECK, "service_id": "dbb"}])
+async def test_service_keeps_its_old_check_while_the_new_one_is_faulty(agent, moved):
+    await agent.reload(a={"service": {**DB, "check": {"ttl": "1m"}}})
+    assert await agent.reload(a={"service": DB}, b={"check": moved}) == {"db", "service:db"}
+    assert await agent.reload(b={"check": CHECK}) == {"db", "c"}
     assert agent.served == set()
 
 
