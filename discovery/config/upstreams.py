@@ -69,8 +69,9 @@ def parse(entry: str) -> list[Target]:
     hosts, _ = read_resolv_conf(source)
     if not hosts:
         raise NoNameServers("has no usable nameserver line")
-    if private_names.is_site_name(zone):
-        hosts = list(filter(private_names.is_private_server, hosts))
+    private = list(filter(private_names.is_private_server, hosts))
+    if private_names.is_site_name(zone) or (private and zone.rpartition(".")[2] in private_names.PRIVATE_DOMAINS):
+        hosts = private
     if not hosts:
         raise NoNameServers("has no nameserver with a private address")
     return [Target(zone, host, DNS_PORT) for host in hosts]

@@ -15,6 +15,11 @@ SITE_ZONES: Final = (
     *(f"{octet}.100.in-addr.arpa" for octet in range(64, 128)),
 )  # fmt: skip
 """The zones of *site names*, which a site's own resolver may know and a public one must not see."""
+PRIVATE_DOMAINS: Final = ("internal", "intranet", "private", "corp", "home", "lan", "localdomain")
+"""The top-level domains that sites use and the internet does not have (RFC 6762 appendix G).
+
+No standard tells a resolver to block them, so they get the public upstreams if there are no private ones.
+"""
 _PRIVATE_SERVERS: Final = (
     SHARED_RANGE,
     *map(ipaddress.ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")),

@@ -28,6 +28,7 @@ LOCALHOST_TTL_S: Final = 86400
 SITE: Final[Labels] = (b"",)
 """Stands for all site names among the forward zones. No name has an empty label."""
 _SITE_ZONES: Final[frozenset[Labels]] = frozenset(map(name.from_text, private_names.SITE_ZONES))
+_PRIVATE_DOMAINS: Final[frozenset[Labels]] = frozenset(map(name.from_text, private_names.PRIVATE_DOMAINS))
 _SPECIAL_USE_TEXT: Final = (
     "localhost", "invalid", "onion", "alt", "resolver.arpa", "0.in-addr.arpa", "127.in-addr.arpa",
     "254.169.in-addr.arpa", "2.0.192.in-addr.arpa", "100.51.198.in-addr.arpa", "113.0.203.in-addr.arpa",
@@ -80,8 +81,10 @@ class Routes:
         for length in self._lengths:
             suffix = labels[len(labels) - length :] if length <= len(labels) else None
             if suffix is not None and suffix in self._zones:
-                if suffix or not is_special_use(labels):
+                if suffix:
                     return suffix
+                if not is_special_use(labels):
+                    return SITE if labels[-1:] in _PRIVATE_DOMAINS and SITE in self._zones else suffix
                 is_site_name = len(labels) > 1 and _is_in(labels, _SITE_ZONES)  # NXDOMAIN for `local` denies our zone
                 return SITE if is_site_name and SITE in self._zones else None
         return None

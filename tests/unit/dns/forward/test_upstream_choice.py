@@ -78,6 +78,15 @@ def test_site_name_goes_only_to_private_upstreams(server, name) -> None:
     assert (public.ask(name, "PTR"), public.asked) == (("NXDOMAIN", []), set())
 
 
+@pytest.mark.parametrize("name", ["db.corp.internal", "nas.lan", "dc01.corp", "nas.home", "pc.localdomain"])
+@pytest.mark.parametrize("is_zone", [False, True])
+def test_private_top_level_domain_goes_to_public_upstreams_only_without_others(server, tmp_path, name, is_zone) -> None:
+    for hosts in ([PUBLIC, PRIVATE], [PUBLIC]):
+        forwarding = server(f"{name}=" * is_zone + write_resolv_conf(tmp_path / "resolv.conf", *hosts))
+        forwarding.ask(name, rcode="REFUSED")
+        assert forwarding.asked == {hosts[-1]}
+
+
 @pytest.mark.parametrize("name", ["local", "a.invalid", "a.onion", "1.0.0.127.in-addr.arpa", "7.0.0.10.in-addr.arpa"])
 def test_other_special_names_and_registered_addresses_stay_local(server, name) -> None:
     private = server(PRIVATE)
