@@ -8,11 +8,14 @@ infrequently. If another running container, on any host, holds the instance id, 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import random
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
 
 from discovery import limits
 from discovery.client import bulk
@@ -34,6 +37,7 @@ from discovery.containers.agent.registrar import REGISTRY_ERRORS, Registrar
 from discovery.containers.agent.tasks import BackgroundTasks, wait_for_event
 from discovery.containers.agent.telemetry import ID_TAKEN, REJECTED_BY_REGISTRY, Telemetry
 from discovery.containers.model.desired import META_ENGINE, META_HOST, META_ID, META_NAME, Claim, Key
+from discovery.core.health import hold_of
 
 logger: Final = logging.getLogger(__name__)
 
@@ -285,6 +289,17 @@ class Reconciler:
                 renewal.schedule(now, ok=lost is not None)
                 if lost and key in lost and self._mark_lost(key, renewal.lease):
                     self._trigger(key)
+                elif lost is not None and (current := self.planner.registered.get(key)) and hold_of(current.status):
+                    self._start_task(self._restore_hold(key, current))
+
+    async def _restore_hold(self, key: Key, current: Registered) -> None:
+        """Report a paused or stopping container again if an operator has made it ready, as `maintenance off` does."""
+        with contextlib.suppress(*REGISTRY_ERRORS):  # the next heartbeat tries again
+            async with self._request_slots:
+                response = await self._client.send("GET", instance_path(key))
+            if response.ok and response.value["status"] == "ready" and self.planner.registered.get(key) is current:
+                self.planner.mark_registered(key, replace(current, status="ready"))
+                self._trigger(key)
 
     async def _renew(self, due: list[tuple[Key, Renewal]]) -> set[Key]:
         """Send one batch of heartbeats, and return the instances that their leases no longer hold."""
