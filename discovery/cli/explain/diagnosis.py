@@ -31,7 +31,10 @@ _CAUSES: Final = {
         "waiting for a check to pass",
         "Check the port and path. For the probe's output, pass the agent that runs the check as --server.",
     ),
-    "not_ready": ("set to not_ready", "Register it with the status ready, or look at the program that set the status."),
+    "not_ready": (
+        "set to not_ready",
+        "The container agent and discovery run log which check fails. For other clients, set the status to ready.",
+    ),
     "failing_but_ready": ("failing a check, but still ready", "Fix the service before min_healthy lets it go."),
     "source_status": ("not ready at their source", "Fix it at the source. The sync copies its status from there."),
     "query_filter": ("excluded by the query's filters", "Change the query or the instances."),
