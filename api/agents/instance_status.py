@@ -21,10 +21,10 @@ from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.records import ServiceRecord
 from discovery.api.handlers.instances import status_response
 from discovery.api.request.context import Call
-from discovery.api.schema import requests
+from discovery.api.schema import codec, requests
 from discovery.command import Batch, Guards, SetStatus, Written
 from discovery.core import feature_levels, health
-from discovery.errors import NotFound, Overloaded, RegistryError
+from discovery.errors import NotFound, Overloaded, PreconditionFailed, RegistryError
 
 VERDICT_WAIT_S: Final = 1.0
 VERDICT_POLL_S: Final = 0.02
@@ -35,11 +35,23 @@ async def put(call: Call) -> web.StreamResponse:
     parameters = call.parameters
     location = requests.names(parameters["namespace"], parameters["service"], parameters["id"])
     command = SetStatus(*location, requests.status_body(call.body), holder=call.lease_option())
+    if call.flag("keep_drain"):
+        await _require_drain_to_last(call, command)
     record = await _consul_service(call, command)
     if record is not None:
         return await _response(call, command, await _set_hold(call, command, record))
     write = partial(_resume, call) if await _is_resumed(call, command) else call.write
     return await _response(call, command, await write(command))
+
+
+async def _require_drain_to_last(call: Call, command: SetStatus) -> None:
+    """Refuse a report that would end a drain. The store has no record of those that were set at feature level 6."""
+    if not command.holder:
+        codec.reject("keep_drain", "needs the parameter lease", "true")
+    await call.registry.barrier()
+    record = call.store.instance(command.namespace, command.service, command.id)
+    if record is not None and health.hold_of(record.spec.status) and call.store.drain(record.spec) is None:
+        raise PreconditionFailed(f"this request would end the status {record.spec.status}; report when it has ended")
 
 
 async def _response(call: Call, command: SetStatus, result: Written) -> web.StreamResponse:

@@ -49,6 +49,7 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
     "if_revision": (_number(0), "Write only if the resource has this revision; 0: only if it does not exist"),
     "index": (_number(0), "Block until the resource's X-Registry-Index exceeds this value, or `wait` ends"),
     "instances": (_TEXT, "Comma-separated list of SERVICE/ID"),
+    "keep_drain": (_FLAG, "With `lease`: fail with 412 if the request would end the status draining or maintenance"),
     "key_prefix": (_TEXT, "Watch the keys with this prefix"),
     "kind": (_TEXT, "Only these comma-separated kinds: key, token, member, setting, status or cluster"),
     "lease": ({"type": "string", "pattern": LEASE_PATTERN}, "The lease that the instance or key is attached to"),

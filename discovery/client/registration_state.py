@@ -76,6 +76,7 @@ class RegistrationState(Renewal):
         self._attempt_key = ""  # reused while the outcome is unknown, so that a retry does not conflict with itself
         self._status: str | None = None  # None: use the status in the body, or leave it to the server
         self._reported_status: str | None = None
+        self._deferred_status: str | None = None  # what was reported for the end of the current drain
         self._conflict: Response | None = None  # the last response, if it said that the id is taken
         self._sent_status: str | None = None  # the last status that may have reached a server
         self._leaving = self._skip_drain = self._draining = False
@@ -176,7 +177,7 @@ class RegistrationState(Renewal):
         timeout_s = min(max(self.interval_s, 2.0), REGISTER_TIMEOUT_S_MAX)
         headers = {"Idempotency-Key": f"{self._attempt_key}-{status}"}
         path = with_lease(with_query(self.path, self._condition), self.lost_lease)
-        self._sent_status = status
+        self._sent_status, self._deferred_status = status, None
         response: Response = yield Request("PUT", path, body, headers, timeout_s)
         self._last_response = response
         self._reported_status = status
@@ -188,7 +189,7 @@ class RegistrationState(Renewal):
         return Request("GET", with_query(self.path, {"consistency": "strong"}), timeout_s=self.timeout_s)
 
     def _report_status(self, status: str | None) -> Operation[float | None]:
-        """Report a new status, unless an operator has drained the instance.
+        """Report a new status. If an operator has drained the instance, it applies when the drain ends.
 
         Return the delay until the next step, or ``None`` if the report is postponed and a heartbeat is due instead.
         """
@@ -196,7 +197,9 @@ class RegistrationState(Renewal):
         if response.ok and response.json()["status"] not in (*CHECK_STATUSES, self._sent_status):
             self._log_once(f"another client set the status to {response.json()['status']}; leaving it unchanged")
             self._reported_status = None  # the last report was overwritten, so report again after the drain
+            yield from self._defer_status(status)
             return None
+        self._deferred_status = None
         if response.ok:
             self._sent_status, self._reported_status = status, None  # unknown until the response arrives
             response = yield self._request(
@@ -206,6 +209,18 @@ class RegistrationState(Renewal):
             return self._on_renew_response(response)
         self._reported_status = status
         return 0.0  # a status change does not renew the lease, so send a heartbeat now
+
+    def _defer_status(self, status: str | None) -> Operation[None]:
+        """Report the status in which a drain must end. A registry that would end the drain instead refuses."""
+        if status == self._deferred_status or status not in CHECK_STATUSES:
+            return
+        self._deferred_status = None  # unknown until the response arrives
+        body = json.dumps({"status": status}).encode()
+        response: Response = yield self._request("PUT", "/status?keep_drain=true", body, timeout_s=self.timeout_s)
+        if response.ok:
+            self._sent_status = status
+        if not errors.is_temporary(response):
+            self._deferred_status = status
 
     def _request(self, method: str, suffix: str, body: bytes | None = None, *, timeout_s: float) -> Request:
         """Return a request that names the lease, so that it cannot affect a successor's registration."""

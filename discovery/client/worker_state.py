@@ -147,7 +147,7 @@ class WorkerState(RegistrationState):
             return min((yield from self._heartbeat()), 10 * TURN_RETRY_S)
         try:
             if self._is_outvoted(status):
-                self._reported_status = None  # try again at each heartbeat
+                self._reported_status = self._deferred_status = None  # try again at each heartbeat
                 return None
             record = self.workers.read()
             self._sent_status = record.status or self._sent_status

@@ -210,9 +210,9 @@ def test_status_is_registered_and_changes_are_reported_before_the_next_heartbeat
     assert client.bodies[3] == b'{"status": "ready"}'
 
 
-def test_status_set_by_an_operator_is_kept_until_reverted() -> None:
+def test_drain_at_a_server_without_keep_drain_is_kept_until_reverted() -> None:
     messages: list[str] = []
-    client = FakeClient(CREATED, MAINTENANCE, RENEWED, MAINTENANCE, RENEWED, READY, NOT_READY, RENEWED)
+    client = FakeClient(CREATED, MAINTENANCE, REFUSED, RENEWED, MAINTENANCE, RENEWED, READY, NOT_READY, RENEWED)
     state = registration(client, messages)
     state.step()
     state.set_status("not_ready")
@@ -223,7 +223,7 @@ def test_status_set_by_an_operator_is_kept_until_reverted() -> None:
 
 
 def test_check_that_passes_and_fails_again_during_a_drain_is_reported_afterwards() -> None:
-    client = FakeClient(CREATED, MAINTENANCE, RENEWED, READY, NOT_READY)
+    client = FakeClient(CREATED, MAINTENANCE, REFUSED, RENEWED, READY, NOT_READY)
     state = registration(client)
     for status in ("not_ready", "ready", "not_ready"):
         state.set_status(status)

@@ -163,6 +163,30 @@ def test_no_worker_ends_an_operators_drain(host: Server) -> None:
     assert host.status == "ready"
 
 
+@pytest.mark.parametrize("hold", ["draining", "maintenance"])
+@pytest.mark.parametrize("reports", [["not_ready"], ["not_ready", "ready"], ["not_ready", "ready", "not_ready"]])
+def test_drain_ends_in_the_last_status_of_the_worker(host: Server, hold: str, reports: list[str]) -> None:
+    worker = host.start("ready")
+    host.run(0.1)
+    host.statuses.clear()
+    host.operator_sets(hold)
+    for status in reports:
+        host.set_status(worker, status)
+    assert host.statuses == {hold}
+    host.operator_sets("ready")
+    assert host.status == reports[-1]
+
+
+def test_report_does_not_end_a_drain_that_the_registry_has_not_recorded(host: Server) -> None:
+    worker = host.start("ready")
+    host.run(0.1)
+    host.operator_sets("draining")
+    host.registry.store._tables.drains.discard(("default", "web", "a"))  # as for a drain that 0.1.0 has set
+    host.set_status(worker, "not_ready")
+    host.run(TTL_S)
+    assert host.status == "draining"
+
+
 def test_new_server_ends_a_drain_as_any_new_process_does(host: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     worker = host.start()
     host.run(0.1)
