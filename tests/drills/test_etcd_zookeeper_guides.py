@@ -67,7 +67,11 @@ class Migration:
     def failing_checks(self, title):
         """Return the programs of a step's queries whose output is not that of the page."""
         localize = self.operator.localize
-        queries = [step for step in commands(self.page, title) if step[0].startswith(("dig", "discovery sync status"))]
+        queries = [
+            step
+            for step in commands(self.page, title)
+            if step[0].startswith(("dig", "discovery sync status")) or "--dry-run" in step[0]
+        ]
         outputs = [(command, self.operator.run(localize(command))[1], lines) for command, lines in queries]
         return [command.split()[0] for command, found, lines in outputs if found != list(map(localize, lines))]
 
@@ -109,7 +113,7 @@ class Migration:
             error.add_note(str(self.shares()))
             raise
 
-    def run(self, mistake):
+    def run(self, mistake, add_malformed, delete_malformed):
         """Follow the guide. ``mistake`` replaces a part of the first registration, so that it cannot take over."""
         everyone, ready = list(ADDRESSES), dict.fromkeys(ADDRESSES, "ready")
         assert self.failing_checks("Move the clients") == ["dig"]
@@ -142,6 +146,10 @@ class Migration:
         self.expect(["x3"], {"x1": "ready", "x2": "ready"})
         assert self.failing_checks("Finish") == ["discovery"]
         self.follow("Register an instance", self.hosts["x3"])
+        self.expect([], ready)
+        add_malformed()
+        assert self.failing_checks("Finish") == ["discovery"]
+        delete_malformed()
         self.follow("Finish")
         self.expect([], ready)
 
@@ -168,14 +176,18 @@ def test_etcd_guide(tmp_path: Path, stack: contextlib.ExitStack) -> None:
     replacements = {"10.0.0.2:2379": etcd.url, "@10.0.0.2": f"@{host} -p {port}"}
     migration = Migration("etcd.md", "api", "api.default", tmp_path, replacements, stack)
     etcd.write({f"/skydns/internal/corp/api/{id}": {"host": a, "port": migration.port} for id, a in ADDRESSES.items()})
-    migration.run(mistake=("--hostname x1", "--priority 10 --weight 100"))
+    key = "/skydns/internal/corp/Pay/x1"
+    malformed = lambda: etcd.write({key: {"host": "10.0.2.9"}}), lambda: etcd.write({key: None})
+    migration.run(("--hostname x1", "--priority 10 --weight 100"), *malformed)
 
 
 def test_zookeeper_guide(tmp_path: Path, stack: contextlib.ExitStack, zookeeper: ZooKeeper) -> None:
     replacements = {"10.0.0.2:2181": zookeeper.address}
     migration = Migration("zookeeper.md", "orders", "_service._tcp.orders.default", tmp_path, replacements, stack)
-    with zookeeper.curator("orders", migration.port, ADDRESSES):
-        migration.run(mistake=("service=8080 --check-tcp service", "http=8080 --check-tcp http"))
+    with zookeeper.curator("orders", migration.port, ADDRESSES), zookeeper.session() as client:
+        path = "/services/orders/thrift"
+        malformed = lambda: client.create(path, b"\x0c\x00\x01"), lambda: client.delete(path)
+        migration.run(("service=8080 --check-tcp service", "http=8080 --check-tcp http"), *malformed)
 
 
 def test_last_instance_stops_while_the_sync_restarts(tmp_path: Path, node: Node, zookeeper: ZooKeeper) -> None:
