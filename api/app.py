@@ -96,6 +96,7 @@ class Settings(msgspec.Struct, frozen=True):
         certificate_names: returns the DNS names in the current HTTPS certificate.
         link: makes this an edge, and connects it to the nodes. It takes precedence over ``elsewhere``.
         reload: reloads the configuration as SIGHUP does.
+        definition_errors: returns how many errors keep services or checks of this host's files from being registered.
         authority: the cluster's CA, with which hosts join; ``None`` without its key.
         host: the agent's record of what the clients on its host have registered.
         dns_addresses: the addresses on which this host serves DNS, ``IP:PORT``.
@@ -113,6 +114,7 @@ class Settings(msgspec.Struct, frozen=True):
     certificate_names: Callable[[], Iterable[str]] = tuple
     link: Link | None = None
     reload: Callable[[], Awaitable[None]] | None = None
+    definition_errors: Callable[[], int] = int
     authority: Authority | None = None
     host: Host | None = None
     dns_addresses: tuple[str, ...] = ()
@@ -130,6 +132,7 @@ class App:
         self.link: Final = _link(settings)
         self._is_member: Final = self.link is None
         self.reload: Final = settings.reload
+        self.definition_errors: Final = settings.definition_errors
         self.authority: Final = settings.authority
         self.anonymous: Final = settings.anonymous
         self.allowed: Final = settings.allowed

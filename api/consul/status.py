@@ -167,7 +167,7 @@ def _stats(request: ConsulRequest, node: NodeRecord) -> dict[str, dict[str, str]
     }
     stats = {
         "consul": consul,
-        "agent": {"check_monitors": "0"},
+        "agent": {"check_monitors": "0", "definition_errors": str(request.call.app.definition_errors())},
         "build": {"version": VERSION, "revision": discovery.__version__, "prerelease": ""},
         "runtime": {},
     }

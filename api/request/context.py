@@ -227,6 +227,10 @@ class Application(Protocol):
     def reload(self) -> Callable[[], Awaitable[None]] | None:
         """Reloads the configuration as SIGHUP does; ``None`` without a supervisor."""
 
+    @property
+    def definition_errors(self) -> Callable[[], int]:
+        """Returns how many errors keep services or checks of this host's files from being registered."""
+
     def caller(self, call: Call) -> Caller:
         """Identify the client of a request, and the agent that it called."""
 

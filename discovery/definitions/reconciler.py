@@ -130,6 +130,10 @@ class Reconciler:
         if self._refusals:
             raise ConfigError(f"reloaded, but {next(iter(self._refusals.values()))[0]}")
 
+    def error_count(self) -> int:
+        """Return the number of errors in the files, plus the requests for them that the registry has refused."""
+        return len(self._refusals) + (len(self._directory.errors) if self._directory else 0)
+
     async def run(self) -> None:
         """Reconcile until canceled."""
         clock = asyncio.get_running_loop().time

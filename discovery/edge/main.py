@@ -283,6 +283,7 @@ class Edge:
         self._services = LocalServices(config, self._host, transport, self._checks, control.request_reload)
         self._agent_loop.host = self._services.reconciler
         self._frontend.request_reload = self._services.request_reload
+        self._frontend.definition_errors = self._services.reconciler.error_count
         self._xds = self._xds_server() if settings.xds_fds else None
 
     def _xds_server(self) -> XdsServer:

@@ -67,6 +67,7 @@ class Frontend:
         cert_reloader: holds the HTTPS certificate; ``None`` for plain HTTP.
         local_token: the token in the data directory; ``None`` if requests need no token.
         request_reload: reloads the configuration as SIGHUP does. Set it before :meth:`start`.
+        definition_errors: counts the errors of the service files. Set it before :meth:`start`.
     """
 
     def __init__(self, settings: NodeSettings, registry: Registry, renewer: Renewer | None = None) -> None:
@@ -77,6 +78,7 @@ class Frontend:
         self._runner: web.ServerRunner | None = None
         self.agent = describe_agent(settings)
         self.request_reload: Callable[[], Awaitable[None]] | None = None
+        self.definition_errors: Callable[[], int] = int
         self.cert_reloader = _https_reloader(settings.config, renewer)
         self.local_token = _create_local_token(settings.config)
 
@@ -101,6 +103,7 @@ class Frontend:
             authority=authority,
             host=record,
             reload=self.request_reload,
+            definition_errors=self.definition_errors,
             names=accepted_names(self._settings) | host.names(),
             agent=self.agent,
             certificate_names=self._certificate_names,

@@ -112,6 +112,7 @@ class Node:
         self._registry.samples.append(self._checks.samples)
         self._services = self._local_services()
         self._frontend.request_reload = self._services.request_reload
+        self._frontend.definition_errors = self._services.reconciler.error_count
         self._xds = self._xds_server() if settings.xds_fds else None
 
     def _local_services(self) -> LocalServices:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import json
 import signal
 import urllib.request
 from collections.abc import Iterator
@@ -16,6 +17,9 @@ import pytest
 from discovery.core import consul_names
 from harness.cluster.certificates import Authority
 from harness.cluster.nodes import Node, free_port, running_cluster
+from harness.cluster.requirements import require_tool
+from harness.cluster.setup_hosts import join_commands, machines
+from harness.consul.daemons import start_consul, start_edge, stop_joined_edge
 from harness.consul.server import MANAGEMENT_TOKEN, Consul, running_consul
 from harness.consul.sync import run_sync, running_sync
 from harness.waiting import eventually
@@ -328,6 +332,42 @@ def test_handover_refuses_what_it_cannot_see_or_keep(tmp_path: Path) -> None:
         proxy = {"Kind": "connect-proxy", "Port": 1, "Proxy": {"DestinationServiceName": "db"}}
         agent.call("PUT", "/v1/agent/service/register", {"ID": "_nomad-task-1-sidecar-proxy", "Name": "p", **proxy})
         assert "Nomad runs tasks of the service mesh" in refusal()
+
+
+@pytest.mark.long
+def test_handover_refuses_while_the_edge_cannot_register_its_service_files(tmp_path: Path) -> None:
+    require_tool("curl", "curl")
+    with machines(tmp_path, ["n1", "web1"]) as (node, host):
+        join = join_commands(node.output("discovery init"))[1]
+        token = node.output("discovery tokens create web --allow read --allow register:default").strip()
+        web = {"name": "web", "port": 80, "check": {"ttl": "1h", "status": "passing"}}
+
+        def define(**fields: Any) -> None:
+            host.output(f"mkdir -p /etc/consul.d; echo '{json.dumps({'service': web | fields})}' >/etc/consul.d/a.json")
+
+        def get(path: str) -> str:
+            return host.shell(f"curl -fsS -H 'X-Consul-Token: {token}' {path}").stdout
+
+        define()
+        start_consul(host, "-server -bootstrap -config-dir /etc/consul.d")
+        stop_joined_edge(host, host.output(f"{join} --http-port 8510 --dns-port 8610"))
+        start_edge(host, "spare", "--services-dir /etc/consul.d")
+        handover = "discovery sync consul-handover --source :8500 --server :8510 --one-way"
+        assert "(401 from" in host.shell(f"DISCOVERY_TOKEN=web.wrong {handover}").stderr
+        handover = f"DISCOVERY_TOKEN={token} {handover}"
+
+        wait(lambda: "service definition refused" in (host.folder / "spare.log").read_text(), "the refusal")
+        assert "has errors in its service files" in host.shell(handover).stderr
+        assert json.loads(get("localhost:8510/v1/agent/services")) == {}
+
+        define(token=token)
+        wait(lambda: "web" in get("localhost:8510/v1/agent/services"), "the service")
+        host.output("echo { >/etc/consul.d/b.json")
+        wait(
+            lambda: "has errors in its service files" in host.shell(f"{handover} --dry-run").stderr, "the invalid file"
+        )
+        host.output("rm /etc/consul.d/b.json")
+        wait(lambda: host.shell(handover).stdout == "the Consul agent of web1 can stop now\n", "the handover")
 
 
 def test_agent_does_not_restore_a_service_file_that_was_handed_back(tmp_path: Path) -> None:

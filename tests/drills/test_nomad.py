@@ -17,6 +17,7 @@ import pytest
 from harness.cluster.dns_query import query_dns
 from harness.cluster.requirements import require_client, require_tool
 from harness.cluster.setup_hosts import Machine, join_commands, machines
+from harness.consul.daemons import Daemon, start_consul, start_edge, stop_joined_edge
 from harness.consul.nomad import Nomad
 from harness.waiting import HOLD_POLL_S, eventually
 
@@ -24,38 +25,6 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 WAIT_S = 120  # Nomad compares its services with the agent's every 30 s
 SPARE = "--data-dir /var/lib/discovery/spare --http 127.0.0.1:8510 --dns 127.0.0.1:8610"
 USUAL = "--http 127.0.0.1:8500 --dns 127.0.0.1:8600"
-
-
-class Daemon:
-    def __init__(self, machine: Machine, name: str, command: str) -> None:
-        self.machine, self.name, self.log = machine, name, machine.folder / f"{name}.log"
-        self.log.unlink(missing_ok=True)
-        self.process = machine.start(f"echo $$ > {name}.pid; exec {command}", self.log.name)
-
-    def wait_for(self, text: str) -> Daemon:
-        eventually(lambda: text in self.log.read_text() or self.process.poll() is not None, WAIT_S, text)
-        assert text in self.log.read_text()
-        return self
-
-    def stop(self) -> None:
-        self.machine.output(f"kill $(cat {self.name}.pid)")
-        self.process.wait(WAIT_S)
-
-
-def start_edge(host: Machine, name: str, options: str) -> Daemon:
-    command = f"discovery edge --config /etc/discovery/discovery.toml --ca-file /etc/discovery/ca.pem {options}"
-    return Daemon(host, name, command).wait_for("ready id=")
-
-
-def stop_joined_edge(host: Machine, join_output: str) -> None:
-    (command,) = re.findall(r"^stop +(.*)", join_output, re.M)
-    host.output(f"{command}; flock /var/lib/discovery/lock true")
-
-
-def start_consul(machine: Machine, options: str) -> Daemon:
-    config = "-data-dir /var/lib/consul -hcl 'disable_update_check = true' -disable-host-node-id"
-    command = f"{require_client('consul')} agent {config} -bind {machine.address} {options}"
-    return Daemon(machine, "consul", command).wait_for("Synced node info")
 
 
 def create_token(node: Machine) -> str:

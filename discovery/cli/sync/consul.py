@@ -168,14 +168,18 @@ def handover(
                 move.require_no_sessions()
             if back:
                 move.require_sync()
+            else:
+                move.require_applied_files()
             move.copy(grace_s, dry_run=dry_run)
             if dry_run:
                 return
             move.wait_for_new_agent(wait_s)
             if back:
                 move.release(wait_s)
-            elif not one_way:
-                move.wait_for_copies(wait_s)
+            else:
+                if not one_way:
+                    move.wait_for_copies(wait_s)
+                move.require_applied_files()  # an agent that had just started may have been refused since
     except HandoverError as error:
         raise click.ClickException(printable(str(error))) from error
     click.echo(f"the {old.system} agent of {printable(old.node)} can stop now")

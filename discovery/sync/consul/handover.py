@@ -16,6 +16,7 @@ from urllib.parse import quote
 import msgspec
 
 from discovery.client.http import Client
+from discovery.client.problem import format_problem
 from discovery.client.protocol import Unreachable
 from discovery.core import consul_names
 from discovery.sync.consul import copies, handover_plan, objects
@@ -76,6 +77,8 @@ class Agent:
         except (SourceUnavailable, Unreachable) as error:
             raise HandoverError(str(error)) from error
         if response.status != HTTPStatus.OK:
+            if not path.startswith("/v1/"):
+                raise HandoverError(format_problem(response))
             text = response.body[:300].decode(errors="replace").strip()
             raise HandoverError(f"discovery at {response.server} returned {response.status} for {path}: {text}")
         return response.body
@@ -166,6 +169,15 @@ class Handover:
                 f"the {self._old.system} agent has sessions, which do not move: {names}. Their locks could get a "
                 "second holder. Stop their users or point them at a server first; see docs/guides/migration.md"
             )
+
+    def require_applied_files(self) -> None:
+        """Refuse to continue if the discovery agent cannot register its files, because copies of them would expire."""
+        match self._discovery.read("/v1/agent/self", _ANY):
+            case {"Stats": {"agent": {"definition_errors": count}}} if count != "0":
+                raise HandoverError(
+                    "the discovery agent has errors in its service files, so their checks would not run; see its log. "
+                    "If it lacks a permission, give each definition a token; see docs/guides/service-files.md"
+                )
 
     def require_sync(self) -> None:
         """Refuse to continue without the sync, because the instances that :meth:`release` leaves would expire."""
