@@ -620,6 +620,10 @@ class Upgrade:
             fresh.run("settings", "--consul-zone", "--server", fresh.url)
         resolves([fresh, edge], "best.query.consul.", "10.2.0.8")
         expected = {query: answer for query, answer in self.answers["n1"].items() if query not in self.data.hosted}
+        if "tokens" in expected:  # the leader revokes those of the backup's nodes, which are not members here
+            kept = [token for token in expected["tokens"]["tokens"] if not token["name"].startswith("operator-n")]
+            expected["tokens"] = {"tokens": kept}
+            eventually(lambda: len(call(fresh, "GET", "tokens")["tokens"]) <= len(kept), WAIT_S, "the revocations")
         assert self.data.changes(expected, fresh) == []
 
 
