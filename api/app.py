@@ -114,10 +114,10 @@ class Settings(msgspec.Struct, frozen=True):
     certificate_names: Callable[[], Iterable[str]] = tuple
     link: Link | None = None
     reload: Callable[[], Awaitable[None]] | None = None
-    definition_errors: Callable[[], int] = int
     authority: Authority | None = None
     host: Host | None = None
     dns_addresses: tuple[str, ...] = ()
+    definition_errors: Callable[[], int] = int
 
 
 class App:
