@@ -106,11 +106,14 @@ async def test_backup_header_is_computed_in_a_thread(client: Any, monkeypatch: p
 
 async def test_disconnect_frees_the_backup_slot(client: Any) -> None:
     await fill(client, 200, 200_000)
-    for _ in range(limits.HTTP_BACKUPS_MAX + 1):
-        async with client.session.get(f"http://127.0.0.1:{client.port}{PATH}") as response:
-            assert response.status == 200
-            response.close()
-        await until(lambda: not client.server.is_busy())
+    started = 0
+    async with asyncio.timeout(60):  # a slot is freed some time after its disconnect, and a leaked one never
+        while started <= limits.HTTP_BACKUPS_MAX:
+            async with client.session.get(f"http://127.0.0.1:{client.port}{PATH}") as response:
+                assert response.status in (200, 503)
+                started += response.status == 200
+                response.close()
+            await until(lambda: not client.server.is_busy())
 
 
 async def test_concurrent_backups_are_limited(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
