@@ -1,37 +1,32 @@
 """Decide which definitions apply, given the files of a directory and what applied before. No I/O.
 
 A file that cannot be used keeps its last good definitions, and affects no other file, with one exception: a service is
-neither added nor stripped of a check while a check that is meant for it is missing.
+neither added nor stripped of a check while a check that may be meant for it cannot be used. A check may be meant for
+any service unless its ``service_id`` names one in the files.
 """
 
 from __future__ import annotations
 
-import difflib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import PurePath
-from typing import Final
 
 from msgspec.structs import replace
 
 from discovery import limits
 from discovery.api.agents.entries import Name
-from discovery.definitions.model import ANY_SERVICE, Definition, Directory, File
+from discovery.definitions.model import Definition, Directory, File
 
 Files = Mapping[str, File]
 Awaited = Mapping[str, Sequence[str]]
-_NEAR_MISS: Final = 0.75
-_NO_DIGITS: Final = str.maketrans("", "", "0123456789")
-_GUESSES_MAX: Final = 20
-"""How many unknown service IDs get a search for similar ones, which compares each with every service."""
 
 
-def assemble(files: Files, previous: Sequence[Definition], awaited: Awaited) -> Directory:
+def assemble(files: Files, previous: Sequence[Definition], awaited: Awaited, held: Collection[str] = ()) -> Directory:
     """Return the definitions in force.
 
     Args:
         files: by path, as :func:`discovery.definitions.loader.read` returns them.
         previous: :attr:`Directory.written` of the previous reading.
-        awaited: :attr:`Directory.awaited` of the previous reading.
+        awaited, held: those of the previous reading.
     """
     fresh = [item for file in files.values() for item in file.definitions]
     defined = {item.name for item in fresh}
@@ -39,34 +34,49 @@ def assemble(files: Files, previous: Sequence[Definition], awaited: Awaited) -> 
     written, duplicates = _without_duplicates(kept, fresh, previous)
     errors = [f"{path}: {file.error}" for path, file in files.items() if file.error]
     errors += [f"{item.file}: {reason}" for item, reason in duplicates]
-    services = _Services(written)
+    definitions = _with_checks_in_services(written)
+    services = {item.name for item in definitions if item.name.kind == "service"}
     missing = dict(_missing_checks(files, kept, duplicates, awaited))
-    incomplete = {
-        id: reason
-        for (path, text), reason in missing.items()
-        for id in services.meant_by(text, may_guess=text not in files.get(path, File()).mentions)
+    unattached = {
+        (item.file, item.service_id): f"{item.file}: {item.name} is for the service ID {item.service_id!r}, which no "
+        "file defines: correct its service_id, or remove it"
+        for item in definitions
+        if item.name.kind == "check" and item.service_id and Name("service", item.service_id) not in services
     }
+    reasons = {id: reason for (_, id), reason in (unattached | missing).items()}
+    known = {name.id for name in services | defined if name.kind == "service"}
+    known |= {id for file in files.values() if file.has_service for id in file.mentions}
+    incomplete = {id: reason for id, reason in reasons.items() if Name("service", id) in services}
+    strays = {id: reason for id, reason in reasons.items() if id not in known}
     warnings = [f"{path}: {warning}" for path, file in files.items() for warning in file.warnings]
-    for check in (item for item in written if item.service_id and item.service_id not in services.by_id):
-        meant = services.meant_by(check.service_id, may_guess=True, file=check.file)
-        reason = f"{check.name} is for the service ID {check.service_id!r}, which no file defines"
-        incomplete |= dict.fromkeys(meant, f"{check.file}: {reason}")
-        remedy = f", so service {meant[0]!r} is not added" if meant else ""
-        warnings.append(f"{check.file}: {reason}{remedy}: correct its service_id")
+    warnings += unattached.values()
     warnings += dict.fromkeys(filter(None, (_why_kept(item, files) for item in kept)))
     still_awaited: dict[str, list[str]] = {}
     for path, text in sorted(missing):
         still_awaited.setdefault(path, []).append(text)
     return Directory(
-        definitions=_with_checks_in_services(written),
+        definitions=definitions,
         written=tuple(written),
         errors=tuple(sorted(errors)),
         warnings=tuple(warnings),
         ignored=tuple(sorted({key for file in files.values() for key in file.settings})),
         incomplete=incomplete,
+        strays=strays,
+        held=frozenset(id for id in _unproven(definitions, previous, held) if strays or id in incomplete),
         awaited=still_awaited,
         former=frozenset(name for item in previous for name in item.names),
     )
+
+
+def _unproven(definitions: Sequence[Definition], previous: Sequence[Definition], held: Collection[str]) -> set[str]:
+    """Return the IDs of the services that are new, have fewer checks than before, or were already held back."""
+    before = {item.name: len(item.check_ids) for item in _with_checks_in_services(previous)}
+    return {
+        item.name.id
+        for item in definitions
+        if item.name.kind == "service"
+        and (item.name not in before or len(item.check_ids) < before[item.name] or item.name.id in held)
+    }
 
 
 def shrunken(files: Files, previous: Sequence[Definition], awaited: Awaited, sizes: Mapping[str, int]) -> set[str]:
@@ -147,54 +157,13 @@ def _missing_checks(
     for path, file in files.items():
         if file.checked:
             has_last_good = {item.service_id for item in checks if item.file == path or item.name.id in file.mentions}
+            if not file.size and any(item.file == path for item in kept):
+                continue  # it has become unreadable, and nothing shows that it has changed
             reason = f"{path} may have a check for it, but is invalid"
             yield from (((path, text), reason) for text in file.checked - has_last_good)
     for item, reason in duplicates:
         if item.name.kind == "check" and item.service_id:
             yield (item.file, item.service_id), f"{item.file}: {reason}"
-
-
-class _Services:
-    """The defined services, among which to find the owner of a check."""
-
-    def __init__(self, definitions: Sequence[Definition]) -> None:
-        self.by_id: Final = {item.name.id: item for item in definitions if item.name.kind == "service"}
-        checked = {item.service_id for item in definitions if item.check_ids}
-        self._unchecked: Final = [item for id, item in self.by_id.items() if id not in checked]
-        self._by_name: dict[str, list[str]] = {}
-        for id, item in self.by_id.items():
-            self._by_name.setdefault(item.body["name"], []).append(id)
-        self._guesses = 0
-
-    def meant_by(self, text: str, *, may_guess: bool, file: str = "") -> list[str]:
-        """Return the IDs of the services that a ``service_id`` seems to mean.
-
-        That is the service with that ID, or else those with that *name*. Otherwise only services without checks are
-        candidates: those in ``file``, or else those with a similar ID or name.
-        """
-        if text in self.by_id:
-            return [text]
-        meant = self._by_name.get(text) or [
-            item.name.id for item in self._unchecked if text == ANY_SERVICE or item.file == file
-        ]
-        if meant or not may_guess or self._guesses >= _GUESSES_MAX:
-            return meant
-        self._guesses += 1
-        return [
-            item.name.id
-            for item in self._unchecked
-            if not _is_sibling(text, item.name.id) and _is_similar(text, item.name.id, item.body["name"])
-        ]
-
-
-def _is_sibling(one: str, other: str) -> bool:
-    """Return whether two IDs differ only in their numbers, as those of two instances do."""
-    bare = one.translate(_NO_DIGITS)
-    return bare == other.translate(_NO_DIGITS) and bare not in (one, other)
-
-
-def _is_similar(text: str, *others: str) -> bool:
-    return bool(difflib.get_close_matches(text[:60].lower(), [other[:60].lower() for other in others], 1, _NEAR_MISS))
 
 
 def _with_checks_in_services(definitions: Sequence[Definition]) -> tuple[Definition, ...]:

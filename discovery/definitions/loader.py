@@ -26,7 +26,7 @@ _MENTION: Final = re.compile(
     re.I,
 )
 _SERVICE_KEY: Final = re.compile(r"""\bservices?["\s=:]*+[{\[\]]""", re.I)
-_CHECK_FILE: Final = re.compile(r"(?:\d+[-_.])?(.*?)[-_.]?(?:health[-_]?)?(?:checks?|health)(?:[-_.](.*))?", re.I)
+_CHECK_KEY: Final = re.compile(r"""\bchecks?["\s=:]*+[{\[\]]""", re.I)
 
 
 def load(directory: Path, datacenter: str) -> Directory:
@@ -74,18 +74,24 @@ def _read_file(path: Path, datacenter: str, room: int) -> File:
 
 
 def _invalid(path: Path, error: str, text: str) -> File:
-    """Return an invalid file, with what its text or else its name says about the services that it concerns."""
-    error = _line_prefix(error, text) + error
+    """Return an invalid file, with what its text says about the services that it concerns."""
+    prefix = _line_prefix(error, text)
     if not text:
         with contextlib.suppress(InvalidFile):
             text = _read_text(path, errors="replace")
-    found = [(key, (quoted or bare).strip()) for key, quoted, bare in _MENTION.findall(text)]
-    checked = {value for key, value in found if key}
-    named = None if checked or _SERVICE_KEY.search(text) else _CHECK_FILE.fullmatch(path.stem)
-    if named and (named[1] or named[2] or not text):
-        checked = {named[1] or named[2] or ANY_SERVICE}
-    mentions = frozenset(value for key, value in found if not key)
-    return File(error=error, is_usable=False, mentions=mentions, checked=frozenset(checked))
+    found = [(key.lower(), (quoted or bare).strip()) for key, quoted, bare in _MENTION.findall(text)]
+    service = _SERVICE_KEY.search(text)
+    before_services = text[: service.start()] if service else text
+    has_check = not text or error.startswith("check ") or bool(_CHECK_KEY.search(before_services))
+    checked = {value for key, value in found if key.endswith("id") or (key and has_check)}
+    return File(
+        size=len(text),
+        error=prefix + error,
+        is_usable=False,
+        mentions=frozenset(value for key, value in found if not key),
+        checked=frozenset(checked or ([ANY_SERVICE] if has_check else [])),
+        has_service=bool(service),
+    )
 
 
 def _read_text(path: Path, errors: str = "strict") -> str:

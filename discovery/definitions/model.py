@@ -56,7 +56,8 @@ class File(msgspec.Struct, frozen=True):
         is_empty: it has nothing but white space, as after a failed write.
         is_directory: it stands for a directory that cannot be listed.
         mentions: the IDs and names in the text of an invalid file.
-        checked: the values of ``service_id`` in that text, or else the service that the file's name suggests.
+        checked: the ``service_id`` of each separate check that it may have.
+        has_service: that text seems to define a service.
     """
 
     definitions: tuple[Definition, ...] = ()
@@ -69,6 +70,7 @@ class File(msgspec.Struct, frozen=True):
     is_directory: bool = False
     mentions: frozenset[str] = frozenset()
     checked: frozenset[str] = frozenset()
+    has_service: bool = False
 
 
 class Directory(msgspec.Struct, frozen=True):
@@ -80,6 +82,8 @@ class Directory(msgspec.Struct, frozen=True):
         errors, warnings: each starts with the path of its file.
         ignored: the top-level keys that define no service or check.
         incomplete: by service ID, why a service may lack a check, and therefore must not be added or lose one.
+        strays: by ``service_id``, why a check belongs to no service in the files. It may be meant for any of them.
+        held: the services that were added or lost a check while they were incomplete, or while there were strays.
         awaited: by path, the values of ``service_id`` in the checks that cannot be used.
         former: what the previous reading defined.
         has_unread_files: a file has been invalid for as long as the agent remembers, and may define anything.
@@ -92,6 +96,8 @@ class Directory(msgspec.Struct, frozen=True):
     warnings: tuple[str, ...] = ()
     ignored: tuple[str, ...] = ()
     incomplete: dict[str, str] = {}
+    strays: dict[str, str] = {}
+    held: frozenset[str] = frozenset()
     awaited: dict[str, list[str]] = {}
     former: frozenset[Name] = frozenset()
     has_unread_files: bool = False

@@ -16,7 +16,7 @@ from discovery.api.agents.entries import Correction, Name
 from discovery.api.consul.protocol import names, records
 from discovery.api.consul.protocol.records import CheckRecord, ServiceRecord
 from discovery.core import agents, consul_names
-from discovery.definitions.model import Definition
+from discovery.definitions.model import Definition, Directory
 from discovery.model import KeyRecord
 from discovery.store import Store
 
@@ -58,6 +58,21 @@ def _own_entry(store: Store, view: View, name: Name) -> ServiceRecord | CheckRec
 def is_registered(store: Store, view: View, name: Name) -> bool:
     """Return whether the store has an entry from this agent's files."""
     return _own_entry(store, view, name) is not None
+
+
+def why_held(store: Store, view: View, directory: Directory, id: str) -> str:
+    """Return why a service must not be added or lose a check, or an empty string."""
+    strays = directory.strays.items() if id in directory.held else ()
+    reasons = (reason for other, reason in strays if not _is_from_client(store, view, other))
+    return directory.incomplete.get(id) or next(reasons, "")
+
+
+def _is_from_client(store: Store, view: View, id: str) -> bool:
+    """Return whether a client on the agent's host has registered a service."""
+    entry = _entry(store, view.agent if view.per_agent else names.CLUSTER_NODE, Name("service", id)) if id else None
+    return (
+        isinstance(entry, ServiceRecord) and not entry.file_agent and (view.per_agent or entry.origin == view.address)
+    )
 
 
 def checked_service(store: Store, view: View, name: Name) -> str | None:

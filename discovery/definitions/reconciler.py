@@ -253,11 +253,13 @@ class Reconciler:
         released = plan.released(transport.store, view, due)
         due = [item for item in due if item.name in self._unsent or item.service_id not in released]
         await _send_all(sorted(due, key=_phase), _phase, lambda item: self._send(item, now))
-        outdated = {item.service_id for item in definitions if item.name in self._unsent} | directory.incomplete.keys()
+        outdated = {item.service_id for item in definitions if item.name in self._unsent}
         for name in sorted(self._obsolete, reverse=True):  # services first, so that none is left without its checks
             service_id = plan.checked_service(transport.store, view, name)
             if service_id in outdated or Name("service", service_id or "") in self._obsolete:
                 continue  # it keeps this check until its whole new definition or its removal is accepted
+            if service_id and plan.why_held(transport.store, view, directory, service_id):
+                continue
             if await self._attempt(name, f"deregister {name}, which no file defines", self._deregister, name, now):
                 self._obsolete.discard(name)
                 self._tokens.pop(name, None)
@@ -311,7 +313,7 @@ class Reconciler:
         assert self._view is not None
         assert self._directory is not None
         store, name = self._transport.store, definition.name
-        reason = self._directory.incomplete.get(name.id) if name.kind == "service" else None
+        reason = plan.why_held(store, self._view, self._directory, name.id) if name.kind == "service" else ""
         if reason and not plan.is_registered(store, self._view, name):
             raise ConsulError(409, reason)
         if reason := plan.conflict(store, self._view, definition):

@@ -19,9 +19,11 @@ from discovery.definitions.reconciler import Reconciler
 from discovery.definitions.record_file import RecordFile
 from discovery.errors import ConfigError
 from discovery.node.local_services import NodeTransport
+from harness.api.server import serving
 
 DB = {"name": "db", "port": 1}
 CHECK = {"name": "c", "service_id": "db", "ttl": "5m"}
+STRAY = {**CHECK, "service_id": "frontend"}
 REFUSED = {"name": "r", "service_id": "db", "tcp": "192.0.2.1:1", "interval": "1s"}
 
 
@@ -110,16 +112,60 @@ async def test_service_never_appears_without_its_checks(agent, files, ids):
     assert agent.served == set()
 
 
-@pytest.mark.parametrize(("name", "ids"), [("db-check", {"web"}), ("checks", set()), ("consul", {"db", "web"})])
-async def test_unreadable_file_holds_back_the_services_that_its_name_suggests(agent, name, ids):
-    (agent.files / f"{name}.hcl").symlink_to("missing")
-    assert await agent.reload(a={"services": [DB, {"name": "web"}]}) == ids
+@pytest.mark.parametrize(
+    "bad",
+    [
+        {"check": STRAY},
+        {"check": {**STRAY, "ttl": 30}},
+        {"check": {"name": "c", "sevrice_id": "db", "ttl": "5m"}},
+        {"service": {"name": "x"}, "check": {"name": "c", "sevrice_id": "db", "ttl": "5m"}},
+        {"check": {"name": "disk", "ttl": 30}},
+        '{"check": {"name": "c", "serv',
+        None,
+    ],
+    ids=["unknown ID", "invalid", "misspelled key", "after a service", "node check", "cut off", "unreadable"],
+)
+async def test_check_of_an_unknown_service_holds_back_only_new_services(agent, bad):
+    await agent.reload(old={"services": [{"name": "old"}, {"name": "gone"}]})
+    (agent.files / "b.json").symlink_to("missing") if bad is None else agent.write(b=bad)
+    new = {"services": [DB, {"name": "web", "check": {"ttl": "1m"}}]}
+    assert await agent.reload(a=new, old={"service": {"name": "old", "tags": ["v2"]}}) == {"old"}
+    assert [record.spec.tags for record in agent.registry.store.all_instances()] == [("v2",)]
+    await agent.transport.deregister(plan.Name("service", "old"), "")
+    assert await agent.start() == {"old"}
+    agent.write(b=None)
+    assert await agent.reload(b={"check": CHECK}) == {"old", "db", "c", "web", "service:web"}
+    assert "db" not in agent.served
 
 
-async def test_faults_of_another_instance_or_of_the_node_hold_back_nothing(agent):
-    agent.write(**{"web-1-health": {"service": {"name": "web-1-health", "prot": 1}}})
-    files = {"b": {"check": {**CHECK, "service_id": "web-2"}}, "checks": {"check": {"name": "disk", "ttl": 30}}}
-    assert await agent.reload(a={"service": {"name": "web-1"}}, **files) == {"web-1"}
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"b": {"service": {**DB, "prot": 1, "check": {"ttl": "1m"}}}},
+        {"b": {"service": {**DB, "prot": 1}}, "c": {"check": CHECK}},
+        {"b": {"check": CHECK, "service": {**DB, "prot": 1}}},
+        {"b": {"service": DB}, "c": {"check": {**CHECK, "ttl": 30}}},
+        {"consul": '{"enable_script_checks": true, "watches": [{"type": "checks", "service": "other"}],}'},
+    ],
+    ids=["inline check", "check in another file", "check in the same file", "invalid check", "settings"],
+)
+async def test_fault_that_belongs_to_another_service_holds_back_nothing(agent, files):
+    assert await agent.reload(a={"service": {"name": "web"}}, **files) == {"web"}
+
+
+async def test_file_that_becomes_unreadable_holds_back_nothing(agent):
+    await agent.reload(a={"service": DB})
+    agent.write(a=None)
+    (agent.files / "a.json").symlink_to("missing")
+    assert await agent.reload(b={"service": {"name": "b"}}) == {"db", "b"}
+
+
+async def test_check_for_the_service_of_a_client_holds_back_nothing_once_that_is_registered(agent):
+    assert await agent.reload(a={"service": DB}, b={"check": STRAY}) == set()
+    async with serving(agent.registry, agent=agent.transport.agent()) as client:
+        assert (await client.request("PUT", "/v1/agent/service/register", {"Name": "frontend"})).status == 200
+    agent.now += reconciler.REFUSAL_RETRY_S
+    assert await agent.reload(True) == {"db", "c"}
 
 
 @pytest.mark.parametrize("bad", [{"check": {**CHECK, "ttl": 30}}, {"check": {**CHECK, "name": "taken"}}])
@@ -141,7 +187,7 @@ async def test_last_good_check_does_not_stand_in_for_that_of_another_file(agent)
     assert await agent.reload(b="{") == set()
 
 
-@pytest.mark.parametrize("moved", [{**CHECK, "ttl": 30}, {**CHECK, "service_id": "dbb"}])
+@pytest.mark.parametrize("moved", [{**CHECK, "ttl": 30}, STRAY])
 async def test_service_keeps_its_old_check_while_the_new_one_is_faulty(agent, moved):
     await agent.reload(a={"service": {**DB, "check": {"ttl": "1m"}}})
     assert await agent.reload(a={"service": DB}, b={"check": moved}) == {"db", "service:db"}

@@ -108,6 +108,6 @@ def test_check_config_names_the_file_of_init_that_serve_would_not_read(tmp_path:
 
 
 def test_check_config_fails_if_a_service_would_be_left_out(tmp_path: Path) -> None:
-    (tmp_path / "a.hcl").write_text('service { name = "web" } check { name = "c" service_id = "wbe" ttl = "1s" }')
+    (tmp_path / "a.hcl").write_text('service { name = "web" } check { name = "c" service_id = "front" ttl = "1s" }')
     [fault] = json_report("--services-dir", str(tmp_path))["faults"]
-    assert fault.startswith(f"service 'web' cannot be added: {tmp_path}/a.hcl: check 'c' is for the service ID 'wbe'")
+    assert fault.startswith(f"no new service can be added: {tmp_path}/a.hcl: check 'c' is for the service ID 'front'")
