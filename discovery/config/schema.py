@@ -199,6 +199,8 @@ OPTIONS: Final[tuple[Option, ...]] = (
            "Register each published port as Registrator does, using SERVICE_* variables and labels"),
     Option("containers.registrator_internal", "boolean", CONTAINERS, "",
            "Register each exposed port at the container's address, as Registrator does with -internal"),
+    Option("containers.registrator_strict", "boolean", CONTAINERS, "",
+           "Register as Registrator does, and refuse a service whose SERVICE_CHECK_* check cannot be run"),
     Option("containers.listen", "text", CONTAINERS, "IP:PORT",
            "Address of the container agent's /metrics, /healthz and /events"),
     Option("checks.allow", "list", INTEGRATIONS, "CIDR",
@@ -314,6 +316,7 @@ class Containers(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     compose: bool = False
     registrator: bool = False
     registrator_internal: bool = False
+    registrator_strict: bool = False
 
 
 class Checks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

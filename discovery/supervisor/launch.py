@@ -310,6 +310,7 @@ class Launcher:
             compose=containers.compose,
             registrator=containers.registrator,
             registrator_internal=containers.registrator_internal,
+            registrator_strict=containers.registrator_strict,
             log_format=self.config.log.format,
             log_level=self.config.log.level,
         )

@@ -51,7 +51,7 @@ The agent does not need a node on this host. In the engine's PID namespace (in a
 container exits directly from the kernel. SIGTERM stops the agent and leaves the registrations in place: the next agent
 takes them over, or their leases expire.""",
     option_sections={
-        "Containers without labels": ("--compose", "--registrator", "--registrator-internal"),
+        "Containers without labels": ("--compose", "--registrator", "--registrator-internal", "--registrator-strict"),
         "Registration": ("--host", "--host-address", "--network", "--namespace", "--ttl"),
         "Monitoring": ("--listen", "--log-format", "--log-level"),
         **CONNECTION_SECTION,
@@ -64,6 +64,7 @@ takes them over, or their leases expire.""",
 @click.option("--compose", is_flag=True, help=BY_KEY["containers.compose"].help)
 @click.option("--registrator", is_flag=True, help=BY_KEY["containers.registrator"].help)
 @click.option("--registrator-internal", is_flag=True, help=BY_KEY["containers.registrator_internal"].help)
+@click.option("--registrator-strict", is_flag=True, help=BY_KEY["containers.registrator_strict"].help)
 @click.option(
     "--host",
     metavar="NAME",
@@ -100,7 +101,7 @@ takes them over, or their leases expire.""",
 def agent(
     engines: Sequence[str], host: str | None, host_address: str, network: str, namespace: str, ttl_s: float | None,
     listen: str, log_format: str, log_level: str, servers: Sequence[str], token_file: Path | None,
-    compose: bool, registrator: bool, registrator_internal: bool,
+    compose: bool, registrator: bool, registrator_internal: bool, registrator_strict: bool,
 ) -> None:  # fmt: skip
     """Register Docker and Podman containers by their labels.
 
@@ -121,7 +122,8 @@ def agent(
         engines=urls, servers=tuple(servers) or (DEFAULT_SERVER,), host=host or default_host(),
         host_address=host_address, network=network, namespace=namespace, ttl_s=ttl_s, listen=listen,
         token=options.fixed_token(), token_file=str(token_file or ""), log_format=log_format, log_level=log_level,
-        compose=compose, registrator=registrator, registrator_internal=registrator_internal, learns=True,
+        compose=compose, registrator=registrator, registrator_internal=registrator_internal,
+        registrator_strict=registrator_strict, learns=True,
     )  # fmt: skip
     if errors := validate_settings(settings):
         raise click.UsageError("; ".join(errors))

@@ -1,7 +1,7 @@
 """Run the checks of claims, and pass the claims on with the status that the checks give them.
 
 The agent probes because it may be the only one that can reach a container, and because it also combines the result with
-the container's own health. A claim is held back until its check has a result. An instance therefore never appears
+the container's own health. A claim is held back until its checks have results. An instance therefore never appears
 unchecked, and a restarted agent adopts a registration without changing its status.
 """
 
@@ -43,7 +43,7 @@ class ClaimChecker:
 
     def set_claims(self, container: str, claims: Sequence[Claim], cause: Cause) -> None:
         """Replace a container's claims, and start and stop its checks accordingly."""
-        wanted = {(claim.started_at, claim.check): claim for claim in claims if claim.check is not None}
+        wanted = {(claim.started_at, check): claim for claim in claims for check in claim.checks}
         running = self._probes.pop(container, {})
         for subject in running.keys() - wanted.keys():
             running.pop(subject).cancel()
@@ -58,9 +58,9 @@ class ClaimChecker:
     def _publish(self, container: str, claims: Sequence[Claim], cause: Cause) -> None:
         checked = []
         for claim in claims:
-            passes = True if claim.check is None else self._passing.get((container, (claim.started_at, claim.check)))
-            if passes is not None:
-                checked.append(claim if passes or claim.status != "ready" else replace(claim, status="not_ready"))
+            results = [self._passing.get((container, (claim.started_at, check))) for check in claim.checks]
+            if None not in results:
+                checked.append(claim if all(results) or claim.status != "ready" else replace(claim, status="not_ready"))
         self._reconciler.set_claims(container, checked, cause)
 
     async def _probe(self, claim: Claim, check: Check) -> None:

@@ -58,7 +58,10 @@ class Agent:
             settings.namespace,
             None if settings.ttl_s is None else round(settings.ttl_s * 1000),
             Sources(
-                settings.compose, settings.registrator or settings.registrator_internal, settings.registrator_internal
+                settings.compose,
+                settings.registrator or settings.registrator_internal or settings.registrator_strict,
+                settings.registrator_internal,
+                settings.registrator_strict,
             ),
         )
         self.listen_address: tuple[str, int] | None = None

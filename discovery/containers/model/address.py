@@ -7,6 +7,7 @@ network by name. Swarm's ingress network is used only if it is named.
 
 from __future__ import annotations
 
+import dataclasses
 import ipaddress
 
 import msgspec
@@ -51,6 +52,30 @@ def resolve_endpoint(container: Container, spec: ServiceSpec, options: Options) 
     if spec.address_mode == HOST or container.network_mode == "host":
         return _host_endpoint(spec.ports, options)
     return _network_endpoint(container, spec, options)
+
+
+def check_endpoint(container: Container, spec: ServiceSpec, port: Port, options: Options) -> Endpoint | FieldError:
+    """Return where the agent probes a container port: the registered endpoint, unless a label gives the address.
+
+    Labels and exposed ports can come from the image, whose author must not choose what the agent connects to. The
+    probe therefore goes to an endpoint that the engine attributes to the container: a labeled address that is its own,
+    else its published port, else the address that it would have without the label.
+    """
+    spec = dataclasses.replace(spec, ports=(port,))
+    if not spec.overrides_address:
+        return resolve_endpoint(container, spec, options)
+    own = {validation.canonical_address(ip) for network in container.networks for ip in (network.ipv4, network.ipv6)}
+    if addresses := tuple(address for address in spec.addresses if address in own):
+        return Endpoint(addresses, spec.ports)
+    for mode in (PUBLISHED, None):
+        endpoint = resolve_endpoint(container, dataclasses.replace(spec, addresses=(), address_mode=mode), options)
+        if isinstance(endpoint, Endpoint):
+            return endpoint
+    rule = (
+        f"cannot be run: the agent knows no address of the container itself, and does not probe {PREFIX}address; "
+        "start the agent with --host-address, attach the container to a network, or replace the check by a HEALTHCHECK"
+    )
+    return FieldError("SERVICE_CHECK_*", rule)
 
 
 def _host_endpoint(ports: tuple[Port, ...], options: Options) -> Endpoint | FieldError:

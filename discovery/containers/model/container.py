@@ -127,6 +127,11 @@ class Container(msgspec.Struct, frozen=True):
         """Whether the container passes its health check or has none."""
         return self.health in _HEALTHY_STATES
 
+    @property
+    def has_health_check(self) -> bool:
+        """Whether the engine runs a ``HEALTHCHECK`` for the container."""
+        return self.health not in ("", "none")
+
     def bindings(self, port: Port) -> tuple[Binding, ...]:
         """Return the host addresses and ports at which a container port is published."""
         return self.published.get(f"{port.port}/{port.protocol}", ())

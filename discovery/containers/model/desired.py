@@ -49,7 +49,7 @@ class Claim(msgspec.Struct, frozen=True):
         container: the full container id.
         name: the container's name, for messages.
         body: the body of the registration request, without the status.
-        check: a probe that must also pass for the instance to be ready.
+        checks: probes that must also pass for the instance to be ready.
     """
 
     key: Key
@@ -58,7 +58,7 @@ class Claim(msgspec.Struct, frozen=True):
     started_at: str
     body: Mapping[str, object]
     status: Status
-    check: Check | None = None
+    checks: tuple[Check, ...] = ()
 
 
 class DesiredState(msgspec.Struct, frozen=True):
@@ -88,8 +88,12 @@ def desired_state(container: Container, options: Options, *, stopping: bool = Fa
         if isinstance(endpoint, FieldError):
             errors.append(endpoint)
             continue
+        checks = _checks(container, spec, options.address)
+        if isinstance(checks, FieldError):
+            errors.append(checks)
+            continue
         status = instance_status(container, spec, stopping=stopping)
-        claims.append(_build_claim(container, spec, endpoint, options, status))
+        claims.append(_build_claim(container, spec, endpoint, options, status, checks))
         warnings += [endpoint.warning] if endpoint.warning else []
     unique_errors = {(error.field, error.rule, str(error.value)): error for error in errors}
     return DesiredState(tuple(claims), tuple(unique_errors.values()), tuple(dict.fromkeys(warnings)), declared.skipped)
@@ -104,9 +108,21 @@ def instance_status(container: Container, spec: ServiceSpec, *, stopping: bool =
     return "not_ready" if spec.require_healthy and not container.healthy else "ready"
 
 
+def _checks(container: Container, spec: ServiceSpec, options: address.Options) -> tuple[Check, ...] | FieldError:
+    """Return the checks of a service with their targets, or the reason why one has no target."""
+    checks = []
+    for port, check in spec.checks:
+        endpoint = address.check_endpoint(container, spec, port, options)
+        if isinstance(endpoint, FieldError):
+            return endpoint
+        checks.append(msgspec.structs.replace(check, target=endpoint.addresses[0], port=endpoint.ports[0].port))
+    return tuple(checks)
+
+
 def _build_claim(
-    container: Container, spec: ServiceSpec, endpoint: address.Endpoint, options: Options, status: Status
-) -> Claim:
+    container: Container, spec: ServiceSpec, endpoint: address.Endpoint, options: Options, status: Status,
+    checks: tuple[Check, ...],
+) -> Claim:  # fmt: skip
     agent_meta = {META_ID: container.short_id, META_HOST: options.host, META_ENGINE: container.engine}
     agent_meta |= {META_NAME: container.name} if container.name else {}
     resolved = dataclasses.replace(
@@ -118,11 +134,8 @@ def _build_claim(
         ttl_ms=spec.ttl_ms or options.ttl_ms,
     )
     key = (spec.namespace, spec.service, spec.id or container.short_id)
-    check = spec.check and msgspec.structs.replace(
-        spec.check, target=endpoint.addresses[0], port=endpoint.ports[0].port
-    )
     name = container.name or container.short_id
-    return Claim(key, container.id, name, container.started_at, resolved.body(), status, check)
+    return Claim(key, container.id, name, container.started_at, resolved.body(), status, checks)
 
 
 def _hostname(container: Container, spec: ServiceSpec) -> str | None:

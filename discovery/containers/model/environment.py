@@ -41,7 +41,7 @@ def service_variables(environment: object) -> dict[str, str | None]:
 
 
 def _is_safe_to_keep(setting: str, value: str) -> bool:
-    if setting in FIELDS:
+    if setting in FIELDS or not value:  # an empty value unsets a setting
         return len(value) <= _VALUE_CHARS_MAX
     if setting.startswith(CHECK_PREFIX) or len(value) > _SCANNED_CHARS_MAX:
         return False

@@ -66,7 +66,7 @@ class ServiceSpec:
         address_mode: ``host``, ``published``, or ``None`` for the container's own addresses.
         host, locality: where the container runs, or ``None`` to inherit it.
         require_healthy: whether the instance is ready only while the health check passes.
-        check: what the container agent probes, without its port and target.
+        checks: the container ports that the container agent probes, each with a check that has no target yet.
     """
 
     service: str
@@ -86,7 +86,12 @@ class ServiceSpec:
     require_healthy: bool = True
     host: str | None = None
     locality: str | None = None
-    check: Check | None = None
+    checks: tuple[tuple[Port, Check], ...] = ()
+
+    @property
+    def overrides_address(self) -> bool:
+        """Whether a label gives an endpoint that need not be the container's."""
+        return bool(self.addresses) or self.address_mode == HOST
 
     def body(self, addresses: tuple[str, ...] = ()) -> dict[str, Any]:
         """Return the body of the registration request. ``addresses`` is used if the labels specify none."""

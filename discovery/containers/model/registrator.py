@@ -19,7 +19,6 @@ from discovery.containers.model import compose
 from discovery.containers.model.container import Container
 from discovery.containers.model.environment import CHECK_PREFIX, CHECK_TYPES, FIELDS, VARIABLE
 from discovery.containers.model.labels import (
-    HOST,
     PREFIX,
     PUBLISHED,
     RESERVED_META_PREFIX,
@@ -30,12 +29,14 @@ from discovery.containers.model.labels import (
 from discovery.containers.model.services import Declared, parse_services
 from discovery.core import consul_names, inputs, validation
 from discovery.errors import FieldError
-from discovery.model import Check, Port, is_name
+from discovery.model import Check, CheckType, Port, is_name
 
 _UNESCAPED_COMMA: Final = re.compile(r"(?<!\\),")
 _IMAGE_ID: Final = re.compile(r"(sha256:)?[0-9a-f]{12,64}|")
 _CHECK_DEFAULT_MS: Final = 10_000  # Registrator's interval, and Consul's timeout
 _META_PAIRS_MAX: Final = limits.META_PAIRS_MAX - 4  # the agent adds four keys
+_UNSUPPORTED_CHECKS: Final = ("check_cmd", "check_script", "check_ttl")  # Registrator prefers them to TCP and gRPC
+_SUPPORTED: Final = "only HTTP, HTTPS, TCP and gRPC checks are supported"
 
 
 class _Setting(NamedTuple):
@@ -47,12 +48,15 @@ class _Setting(NamedTuple):
     value: str | None
 
 
-def declared_services(container: Container, labels: Mapping[str, str], namespace: str, *, internal: bool) -> Declared:
+def declared_services(
+    container: Container, labels: Mapping[str, str], namespace: str, *, internal: bool, strict: bool
+) -> Declared:
     """Return one service for each published port or, if ``internal`` is set, for each exposed port.
 
     Args:
         labels: the container's ``discovery.`` labels, which override the derived settings.
         namespace: the default for containers without a namespace label.
+        strict: whether every service needs its check. Otherwise some are served without it, as in release 0.7.0.
     """
     settings = _settings(container)
     own_ports = internal or container.network_mode == "host"
@@ -69,18 +73,17 @@ def declared_services(container: Container, labels: Mapping[str, str], namespace
     common = {**({} if own_ports else {f"{PREFIX}address": PUBLISHED}), **labels}
     specs: list[ServiceSpec] = []
     errors: list[FieldError] = []
+    warnings: set[str] = set()
     for port, own in wanted.items():
+        notes = {setting.variable: _warning(setting) for setting in own.values()}
         try:
-            specs.append(_spec(container, port, own, common, namespace, several=len(ports) > 1))
+            spec = _spec(container, port, own, common, namespace, several=len(ports) > 1)
+            spec, check_notes = _with_check(container, spec, port, own, strict=strict)
+            specs.append(spec)
+            warnings.update((notes | check_notes).values())
         except InvalidLabels as invalid:
             errors += [error for error in invalid.errors if error not in errors]
-    warnings = {_warning(setting) for own in wanted.values() for setting in own.values()} - {""}
-    for position, spec in enumerate(specs):
-        # Labels can come from the image, whose author must not choose what the agent connects to.
-        if spec.check and (spec.addresses or spec.address_mode == HOST):
-            warnings.add(f"ignoring SERVICE_CHECK_*: {PREFIX}address names an address that is not the container's")
-            specs[position] = dataclasses.replace(spec, check=None)
-    return Declared(tuple(specs), tuple(errors), tuple(sorted(warnings)))
+    return Declared(tuple(specs), tuple(errors), tuple(sorted(warnings - {""})))
 
 
 def _settings(container: Container) -> list[_Setting]:
@@ -99,6 +102,10 @@ def _settings_for_port(settings: list[_Setting], port: Port) -> dict[str, _Setti
     return {key: setting for key, setting in applicable.items() if setting.value != ""}
 
 
+def _usable_values(settings: Mapping[str, _Setting]) -> dict[str, str]:
+    return {key: setting.value for key, setting in settings.items() if setting.value and not _warning(setting)}
+
+
 def _spec(
     container: Container,
     port: Port,
@@ -108,8 +115,8 @@ def _spec(
     *,
     several: bool,
 ) -> ServiceSpec:
-    """Return the service of one port. Raises :class:`InvalidLabels`."""
-    values = {key: setting.value for key, setting in settings.items() if setting.value and not _warning(setting)}
+    """Return the service of one port, without its check. Raises :class:`InvalidLabels`."""
+    values = _usable_values(settings)
     name = values.get("name") or _default_name(container)
     if several and not ("name" in values and settings["name"].port):
         name = f"{name}-{port.port}"
@@ -131,8 +138,7 @@ def _spec(
     ports = tuple(
         named for named in spec.ports if named.name and (named.port, named.protocol) == (port.port, port.protocol)
     )
-    pairs, check = tuple(sorted(meta.items())), _check(values, settings)
-    return dataclasses.replace(spec, ports=ports or (port,), tags=spec.tags or tags, meta=pairs, check=check)
+    return dataclasses.replace(spec, ports=ports or (port,), tags=spec.tags or tags, meta=tuple(sorted(meta.items())))
 
 
 def _default_name(container: Container) -> str:
@@ -143,12 +149,46 @@ def _default_name(container: Container) -> str:
     return member[1] if member else compose.dns_name(container.name or container.short_id)
 
 
-def _check(values: Mapping[str, str], settings: Mapping[str, _Setting]) -> Check | None:
+def _with_check(
+    container: Container, spec: ServiceSpec, port: Port, settings: Mapping[str, _Setting], *, strict: bool
+) -> tuple[ServiceSpec, dict[str, str]]:
+    """Return the service with the check of its port, and warnings by variable. Raises :class:`InvalidLabels`."""
+    values = _usable_values(settings)
+    kind = next((kind for kind in CHECK_TYPES if CHECK_PREFIX + kind in values), None)
+    warnings = {}
+    if variable := _unsupported_check(settings, kind):
+        if container.has_health_check and spec.require_healthy:
+            warnings[variable] = f"ignoring {variable}: the container's HEALTHCHECK replaces it"
+        elif strict:
+            rule = (
+                f"cannot be run: {_SUPPORTED}; replace it by one of them, add a HEALTHCHECK without "
+                f"{PREFIX}health=ignore, or set the empty label {variable}= to do without it"
+            )
+            raise InvalidLabels((FieldError(variable, rule),))
+        else:
+            remedy = "use one of them, or a HEALTHCHECK; --registrator-strict refuses such a service"
+            warnings[variable] = f"ignoring {variable}: {_SUPPORTED}; {remedy}"
+    if kind is None:
+        return spec, warnings
+    if spec.overrides_address and not strict:
+        variable = settings[CHECK_PREFIX + kind].variable
+        return spec, warnings | {variable: f"ignoring {variable}: with {PREFIX}address, it needs --registrator-strict"}
+    return dataclasses.replace(spec, checks=((port, _check(kind, values, settings)),)), warnings
+
+
+def _unsupported_check(settings: Mapping[str, _Setting], kind: CheckType | None) -> str:
+    """Return the variable of a check that is wanted instead of ``kind`` and cannot be run, or an empty string."""
+    if kind in ("http", "https"):
+        return ""
+    keys = [key for key in _UNSUPPORTED_CHECKS if key in settings]
+    if kind is None:  # any other unusable setting is probably a misspelled check
+        keys += [key for key, setting in settings.items() if key.startswith(CHECK_PREFIX) and _warning(setting)]
+    return settings[keys[0]].variable if keys else ""
+
+
+def _check(kind: CheckType, values: Mapping[str, str], settings: Mapping[str, _Setting]) -> Check:
     """Return the check of one port, with Consul's defaults and bounds. Raises :class:`InvalidLabels`."""
     own = {key.removeprefix(CHECK_PREFIX): value for key, value in values.items() if key.startswith(CHECK_PREFIX)}
-    kind = next((kind for kind in CHECK_TYPES if kind in own), None)
-    if kind is None:
-        return None
 
     def invalid(key: str, rule: str) -> InvalidLabels:
         return InvalidLabels((FieldError(settings[CHECK_PREFIX + key].variable, rule),))
@@ -183,7 +223,7 @@ def _is_on(value: str | None) -> bool:
 def _warning(setting: _Setting) -> str:
     """Return a message if the setting cannot be used, or an empty string."""
     if setting.key.startswith(CHECK_PREFIX) and setting.key not in FIELDS:
-        reason = "only HTTP, HTTPS, TCP and gRPC checks are supported; use one of them, or a HEALTHCHECK"
+        reason = f"{_SUPPORTED}; use one of them, or a HEALTHCHECK"
     elif setting.key.startswith(RESERVED_META_PREFIX):
         reason = f"the metadata prefix {RESERVED_META_PREFIX!r} is reserved"
     elif setting.value is None:

@@ -32,11 +32,13 @@ class Sources(msgspec.Struct, frozen=True):
         compose: whether each Compose service is registered by its name.
         registrator: whether each port is registered according to Registrator's rules.
         registrator_internal: whether those rules use exposed ports and container addresses instead of published ones.
+        registrator_strict: whether a service is refused rather than registered without its Registrator check.
     """
 
     compose: bool = False
     registrator: bool = False
     registrator_internal: bool = False
+    registrator_strict: bool = False
 
 
 def is_candidate(labels: Mapping[str, str], sources: Sources) -> bool:
@@ -81,7 +83,8 @@ def select_services(container: Container, sources: Sources, namespace: str) -> D
     except InvalidLabels as invalid:
         return Declared(errors=invalid.errors)
     if sources.registrator:
-        parts.append(registrator.declared_services(container, labels, namespace, internal=sources.registrator_internal))
+        internal, strict = sources.registrator_internal, sources.registrator_strict
+        parts.append(registrator.declared_services(container, labels, namespace, internal=internal, strict=strict))
     return _combine(parts)
 
 
@@ -123,11 +126,12 @@ def _reachable_ports(container: Container, spec: ServiceSpec) -> tuple[Port, ...
 
 
 def _combine(parts: list[Declared]) -> Declared:
-    """Join the services of several sources. Those that share a name and an id become one, with all of their ports."""
+    """Join the services of several sources. Those with one name and id become one, with all ports and checks."""
     specs: dict[tuple[str, str, str | None], ServiceSpec] = {}
     for spec in (spec for part in parts for spec in part.specs):
         first = specs.get(key := (spec.namespace, spec.service, spec.id), spec)
-        specs[key] = dataclasses.replace(first, ports=tuple(dict.fromkeys(first.ports + spec.ports)))
+        ports, checks = dict.fromkeys(first.ports + spec.ports), dict.fromkeys(first.checks + spec.checks)
+        specs[key] = dataclasses.replace(first, ports=tuple(ports), checks=tuple(checks))
     errors = tuple(error for part in parts for error in part.errors)
     warnings = tuple(warning for part in parts for warning in part.warnings)
     return Declared(tuple(specs.values()), errors, warnings, "" if specs or errors else parts[-1].skipped)

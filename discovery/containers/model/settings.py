@@ -29,6 +29,7 @@ class Settings(msgspec.Struct, frozen=True):
         registrator: whether Registrator's variables and labels are read.
         registrator_internal: the same, with exposed ports and container addresses instead of published ones.
         learns: whether it learns the members. The agent of a node or an edge uses only that one.
+        registrator_strict: like ``registrator``, and no service is registered without its check.
     """
 
     engines: tuple[str, ...]
@@ -47,6 +48,7 @@ class Settings(msgspec.Struct, frozen=True):
     registrator: bool = False
     registrator_internal: bool = False
     learns: bool = False
+    registrator_strict: bool = False
 
 
 def validate_settings(settings: Settings) -> Sequence[str]:

@@ -127,7 +127,7 @@ def test_options_become_settings_and_token_stays_in_its_file(tmp_path: Path, mon
     assert (actual.log_format, actual.log_level) == ("json", "error")
 
 
-@pytest.mark.parametrize("flag", ["compose", "registrator", "registrator_internal"])
+@pytest.mark.parametrize("flag", ["compose", "registrator", "registrator_internal", "registrator_strict"])
 def test_source_option_is_off_by_default_and_becomes_a_setting(flag: str, monkeypatch: pytest.MonkeyPatch) -> None:
     captured = list[Settings]()
     monkeypatch.setattr("discovery.cli.daemon.agent.log.setup", lambda *_, **__: None)

@@ -625,6 +625,24 @@ async def test_registrator_check_decides_the_status_and_stops_with_the_container
         assert not env.watcher._checker._probes
 
 
+async def test_instance_with_an_address_label_is_ready_only_while_all_its_checks_pass(env: WatcherEnv) -> None:
+    servers = [await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0) for _ in range(2)]
+    async with servers[0], servers[1]:
+        ports = {
+            f"{port}/tcp": [{"HostIp": "127.0.0.1", "HostPort": str(server.sockets[0].getsockname()[1])}]
+            for port, server in enumerate(servers, 80)
+        }
+        env.use(env.engine.url, registrator=True, registrator_strict=True)
+        env.add_container()
+        variables = ["ID=a", "80_NAME=web", "81_NAME=web", "CHECK_TCP=true", "CHECK_INTERVAL=1s"]
+        config = {"Labels": {"discovery.address": "127.0.0.9"}, "Env": [f"SERVICE_{each}" for each in variables]}
+        env.engine.containers[ID] |= {"Config": config, "NetworkSettings": {"Ports": ports}}
+        await env.start()
+        await env.wait_for_state("ready")
+        servers[1].close()
+        await env.wait_for_state("not_ready")
+
+
 async def test_environment_is_not_kept_or_logged(env: WatcherEnv, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG)
     env.use(env.engine.url, registrator=True, registrator_internal=True)

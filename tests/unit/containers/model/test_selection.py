@@ -18,6 +18,8 @@ from harness.containers.samples import ID, inspection
 
 OFF, COMPOSE, REGISTRATOR = Sources(), Sources(compose=True), Sources(registrator=True)
 INTERNAL = Sources(registrator=True, registrator_internal=True)
+STRICT = Sources(registrator=True, registrator_strict=True)
+STRICT_INTERNAL = Sources(registrator=True, registrator_internal=True, registrator_strict=True)
 BUILT = {"com.docker.compose.project": "shop", "com.docker.compose.service": "web"}
 MEMBER = {**BUILT, "com.docker.compose.container-number": "1", "com.docker.compose.oneoff": "False"}
 TASK = {"com.docker.stack.namespace": "shop", "com.docker.swarm.service.name": "shop_web"}
@@ -32,6 +34,8 @@ def state(
     env: str = "",
     networks: dict[str, str] | None = None,
     mode: str = "default",
+    health: str = "",
+    host: str = HOST,
     **config: Any,
 ) -> DesiredState:
     """Return the desired state of a container. ``ports`` has words of the form ``[[IP:]HOST_PORT:]PORT/PROTOCOL``."""
@@ -46,8 +50,9 @@ def state(
         HostConfig={"NetworkMode": mode},
         NetworkSettings={"Networks": attached, "Ports": bindings},
     )
+    payload["State"] = {**payload["State"], "Health": {"Status": health}}
     container = parse_inspection("/run/d.sock", payload, variables=sources.registrator)
-    return desired_state(container, Options("h1", address.Options(HOST), sources=sources))
+    return desired_state(container, Options("h1", address.Options(host), sources=sources))
 
 
 def services(desired: DesiredState) -> list[str]:
@@ -308,14 +313,94 @@ def test_registrator_check_probes_the_published_port(env: str, fields: dict[str,
     desired = state(REGISTRATOR, {}, "8000:80/tcp 81:81/tcp", " ".join(f"SERVICE_80_CHECK_{v}" for v in env.split()))
     statuses = (429,) if "HTTP" in env else ()
     check = Check(**{"port": 8000, "target": HOST, "timeout_ms": 10_000, "warning_statuses": statuses, **fields})
-    assert ([claim.check for claim in desired.claims], desired.warnings, meta(desired)) == ([check, None], (), {})
+    assert ([claim.checks for claim in desired.claims], desired.warnings, meta(desired)) == ([(check,), ()], (), {})
 
 
-@pytest.mark.parametrize("address", ["10.0.0.7", "host"])
-def test_labels_cannot_direct_a_check_away_from_the_container(address: str) -> None:
-    desired = state(INTERNAL, {"discovery.address": address}, "80/tcp", "SERVICE_CHECK_TCP=true")
-    assert desired.claims[0].check is None
-    assert "SERVICE_CHECK" in desired.warnings[0]
+def targets(desired: DesiredState) -> list[str]:
+    return [f"{check.target}:{check.port}" for claim in desired.claims for check in claim.checks]
+
+
+@pytest.mark.parametrize(
+    ("label", "ports", "options", "target"),
+    [
+        ("host", "80:80/tcp", {}, f"{HOST}:80"),
+        ("host", "80/tcp", {"mode": "host"}, f"{HOST}:80"),
+        ("host", "8500/tcp", {}, f"{OWN}:8500"),  # that port of the host belongs to another program
+        (HOST, "8000:8500/tcp", {}, f"{HOST}:8000"),
+        ("10.0.0.7", "80/tcp", {}, f"{OWN}:80"),
+        ("10.0.0.7", "8000:80/tcp", {"host": ""}, f"{OWN}:80"),
+        ("127.0.0.1", "10.1.1.1:8000:80/tcp", {}, "10.1.1.1:8000"),
+        ("10.0.0.7,10.2.0.2", "8000:80/tcp", {"networks": {"bridge": OWN, "lan": "10.2.0.2"}}, "10.2.0.2:80"),
+    ],
+)
+def test_labels_cannot_direct_a_check_away_from_the_container(
+    label: str, ports: str, options: dict[str, Any], target: str
+) -> None:
+    desired = state(STRICT_INTERNAL, {"discovery.address": label}, ports, "SERVICE_CHECK_TCP=true", **options)
+    assert (targets(desired), desired.warnings) == ([target], ())
+    assert desired.claims[0].body["addresses"] == label.replace("host", HOST).split(",")
+
+
+def test_service_is_refused_if_its_check_has_no_way_to_the_container() -> None:
+    labels = {"discovery.address": "10.0.0.7"}
+    desired = state(STRICT, labels, "80/tcp", "SERVICE_CHECK_TCP=true", mode="host", host="")
+    assert desired.claims == ()
+    assert "--host-address" in desired.errors[0].rule
+
+
+@pytest.mark.parametrize("other", ["", "SERVICE_CHECK_TCP=true"])  # Registrator prefers the former to TCP
+@pytest.mark.parametrize("variable", ["SERVICE_CHECK_SCRIPT", "SERVICE_80_CHECK_CMD", "SERVICE_CHECK_TTL"])
+def test_service_is_refused_if_its_check_cannot_be_run(variable: str, other: str) -> None:
+    desired = state(STRICT, {}, "8000:80/tcp", f"{variable}=hunter2 {other}")
+    assert (desired.claims, [error.field for error in desired.errors]) == ((), [variable])
+    assert "HEALTHCHECK" in desired.errors[0].rule
+    assert "hunter2" not in repr(desired)
+
+
+@pytest.mark.parametrize(
+    ("labels", "env", "health", "statuses"),
+    [
+        ({}, "SCRIPT=x", "healthy", ["ready"]),
+        ({}, "SCRIPT=x", "starting", ["not_ready"]),
+        ({}, "SCRIPT=x", "none", []),
+        ({"discovery.health": "ignore"}, "SCRIPT=x", "healthy", []),
+        ({"SERVICE_CHECK_SCRIPT": ""}, "SCRIPT=x", "", ["ready"]),
+        ({}, "SCRIPT=", "", ["ready"]),
+        ({}, "SCRIPT=x HTTP=/", "", ["ready"]),
+        ({}, "HTPP=/", "", []),
+        ({}, "NOTES=x TCP=true", "", ["ready"]),
+        ({}, "INTERVAL=5s", "", ["ready"]),
+    ],
+)
+def test_remedies_for_a_check_that_cannot_be_run(
+    labels: dict[str, str], env: str, health: str, statuses: list[str]
+) -> None:
+    desired = state(STRICT, labels, "8000:80/tcp", " ".join(f"SERVICE_CHECK_{v}" for v in env.split()), health=health)
+    assert ([claim.status for claim in desired.claims], bool(desired.errors)) == (statuses, not statuses)
+
+
+@pytest.mark.parametrize(
+    ("labels", "env"),
+    [
+        ({}, "SERVICE_CHECK_TTL=30s"),
+        ({"discovery.address": "host"}, "SERVICE_CHECK_TCP=true"),
+        ({"discovery.address": "10.0.0.7"}, "SERVICE_CHECK_HTTP=/ SERVICE_CHECK_INTERVAL=often"),
+    ],
+)
+def test_service_that_0_7_0_served_unchecked_stays_until_the_operator_opts_in(labels: dict[str, str], env: str) -> None:
+    desired = state(REGISTRATOR, labels, "8000:80/tcp", env)
+    assert [(claim.status, claim.checks) for claim in desired.claims] == [("ready", ())]
+    [warning] = desired.warnings
+    assert env.partition("=")[0] in warning
+    assert "--registrator-strict" in warning
+
+
+def test_ports_that_share_an_instance_keep_all_their_checks() -> None:
+    env = "SERVICE_ID=a SERVICE_81_CHECK_TCP=1 SERVICE_82_CHECK_HTTP=/ " + " ".join(
+        f"SERVICE_{port}_NAME=web" for port in (80, 81, 82)
+    )
+    desired = state(REGISTRATOR, {}, "8000:80/tcp 8001:81/tcp 8002:82/tcp", env)
+    assert (len(desired.claims), targets(desired)) == (1, [f"{HOST}:8001", f"{HOST}:8002"])
 
 
 def test_port_is_registered_only_for_an_address_family_that_it_is_published_on() -> None:
