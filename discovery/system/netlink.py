@@ -14,6 +14,7 @@ _NLM_F_REQUEST_DUMP: Final = 0x301
 _NLMSG_ERROR, _NLMSG_DONE = 2, 3
 _NLA_TYPE_MASK: Final = 0x3FFF
 _IFA_ADDRESS, _IFA_LOCAL = 1, 2  # linux/if_addr.h; on a point-to-point link, IFA_LOCAL is the local end
+_IFA_LABEL: Final = 3
 _IFA_F_DADFAILED: Final = 0x08
 _IFA_F_TEMPORARY_OR_DEPRECATED: Final = 0x01 | 0x20  # in IPv4, the first bit marks a secondary address
 _IFLA_MASTER, _IFLA_LINKINFO, _IFLA_INFO_KIND = 10, 18, 1  # linux/if_link.h
@@ -61,6 +62,12 @@ def addresses(*, lasting: bool = False) -> list[Address]:
     return [address for data in _dump(_RTM_GETADDR, _ADDRESS.size) for address in parse_addresses(data, lasting)]
 
 
+def labels() -> dict[Address, str]:
+    """Return the label of each IPv4 address: its interface's name, or an alias such as ``eth1:1``. Raises OSError."""
+    entries = (entry for data in _dump(_RTM_GETADDR, _ADDRESS.size) for entry in _labeled_addresses(data))
+    return {address: label for address, label in entries if label}
+
+
 def _dump(request: int, size: int) -> Iterator[bytes]:
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as sock:
         sock.settimeout(1)
@@ -95,6 +102,10 @@ def is_last_message(data: bytes) -> bool:
 
 def parse_addresses(data: bytes, lasting: bool = False) -> Iterator[Address]:
     """Yield each global-scope address that did not fail duplicate detection."""
+    return (address for address, _ in _labeled_addresses(data, lasting))
+
+
+def _labeled_addresses(data: bytes, lasting: bool = False) -> Iterator[tuple[Address, str]]:
     for kind, payload in _messages(data):
         if kind != _RTM_NEWADDR or len(payload) < _ADDRESS.size:
             continue
@@ -106,7 +117,8 @@ def parse_addresses(data: bytes, lasting: bool = False) -> Iterator[Address]:
         attributes = dict(_attributes(payload[_ADDRESS.size :]))
         packed = attributes.get(_IFA_LOCAL) or attributes.get(_IFA_ADDRESS)
         if packed is not None:
-            yield Address(index, socket.inet_ntop(family, packed), prefix)
+            label = os.fsdecode(attributes.get(_IFA_LABEL, b"").rstrip(b"\0"))
+            yield Address(index, socket.inet_ntop(family, packed), prefix), label
 
 
 def parse_links(data: bytes) -> Iterator[Link]:

@@ -1,7 +1,7 @@
 """Choose one of this host's IP addresses by interface or network, for every option that takes this host's address.
 
 A *selector* is ``interface:NAME`` or a network in CIDR notation. ``NAME`` alone means the same if the host has such an
-interface, or if the option takes no host names.
+interface, or if the option takes no host names. An alias such as ``eth1:1`` is no host name, so it needs no prefix.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from discovery.system import netlink
 
 PREFIX: Final = "interface:"
 _WORD: Final = re.compile(r"[A-Za-z][\w-]{0,14}(\.\d{1,4})?", re.ASCII)  # the suffix is that of a VLAN
+_ALIAS: Final = re.compile(rf"{_WORD.pattern}:[\w.-]+", re.ASCII)  # an IPv6 address has at least two colons
 _USUAL_INTERFACE: Final = re.compile(r"((eth|wlan|bond|br|wg|tun|ib|docker|tailscale)\d+|(en|wl)[opsx]\d\w*)(\.\d+)?")
 _ENDPOINT: Final = re.compile(r"(?P<scheme>\w+://)?(?P<host>.+?)(?P<rest>(:\d+)?/?)")
 _LISTED_MAX: Final = 8
@@ -42,11 +43,13 @@ class Candidate(NamedTuple):
 
     Args:
         is_transient: it is a temporary or deprecated IPv6 address (RFC 8981).
+        alias: its label, such as ``eth1:1``, if that is not the name of its interface.
     """
 
     interface: str
     ip: str
     is_transient: bool = False
+    alias: str = ""
 
 
 def selector_of(text: str, *, host_names: bool = True) -> str:
@@ -54,7 +57,7 @@ def selector_of(text: str, *, host_names: bool = True) -> str:
     text = text.strip()
     if text.startswith(PREFIX) or "/" in text:
         return text
-    if _has_interface(text) or (not host_names and _WORD.fullmatch(text)):
+    if _has_interface(text) or _ALIAS.fullmatch(text) or (not host_names and _WORD.fullmatch(text)):
         return PREFIX + text
     return ""
 
@@ -78,7 +81,7 @@ def resolve(text: str, *, host_names: bool = True, warn: Callable[[str], None] =
 def resolve_endpoint(text: str, *, warn: Callable[[str], None] = lambda _: None) -> str:
     """Like :func:`resolve`, for the host of ``HOST:PORT`` or of a URL."""
     match = _ENDPOINT.fullmatch(text)
-    if match is None or not re.fullmatch(rf"({PREFIX})?[^/:]+|[\da-fA-F:.]+/\d+", match["host"]):
+    if match is None or not re.fullmatch(rf"({PREFIX})?([^/:]+|{_ALIAS.pattern})|[\da-fA-F:.]+/\d+", match["host"]):
         return text
     address = resolve(match["host"], warn=warn)
     return f"{match['scheme'] or ''}{f'[{address}]' if ':' in address else address}{match['rest']}"
@@ -87,11 +90,14 @@ def resolve_endpoint(text: str, *, warn: Callable[[str], None] = lambda _: None)
 def choose(selector: str, candidates: Sequence[Candidate]) -> str:
     """Return the one address that a selector matches. IPv4 and lasting addresses come first. Raises InvalidValue."""
     if selector.startswith(PREFIX):
-        matches = [each for each in candidates if each.interface == selector.removeprefix(PREFIX)]
+        matches = _on_interface(selector.removeprefix(PREFIX), candidates)
     else:
         matches = _in_network(selector, candidates)
     if not matches:
-        raise NoAddress(f"matches no address of this host, which has {_describe(candidates) or 'only local ones'}")
+        reason = f"matches no address of this host, which has {_describe(candidates) or 'only local ones'}"
+        if re.fullmatch(rf"{PREFIX}.+:\d+", selector):
+            reason += "; it is read as an interface alias, because an address has no port"
+        raise NoAddress(reason)
     best = min(map(_rank, matches))
     matches = [each for each in matches if _rank(each) == best]
     if len({each.ip for each in matches}) > 1:
@@ -101,6 +107,12 @@ def choose(selector: str, candidates: Sequence[Candidate]) -> str:
 
 def _rank(candidate: Candidate) -> tuple[bool, bool]:
     return ":" in candidate.ip, candidate.is_transient
+
+
+def _on_interface(name: str, candidates: Sequence[Candidate]) -> list[Candidate]:
+    """Return the addresses of an alias or an interface. An interface with only aliases has their addresses."""
+    named = [each for each in candidates if (each.alias or each.interface) == name]
+    return named or [each for each in candidates if each.interface == name]
 
 
 def _in_network(text: str, candidates: Sequence[Candidate]) -> list[Candidate]:
@@ -115,7 +127,7 @@ def _in_network(text: str, candidates: Sequence[Candidate]) -> list[Candidate]:
 
 
 def _describe(candidates: Sequence[Candidate]) -> str:
-    listed = ", ".join(f"{each.ip} ({each.interface})" for each in candidates[:_LISTED_MAX])
+    listed = ", ".join(f"{each.ip} ({each.alias or each.interface})" for each in candidates[:_LISTED_MAX])
     return listed + (f" and {len(candidates) - _LISTED_MAX} more" if candidates[_LISTED_MAX:] else "")
 
 
@@ -130,7 +142,11 @@ def _candidates() -> list[Candidate]:
     """Return the addresses that other hosts may reach, which excludes loopback and link-local ones."""
     try:
         names, lasting = dict(socket.if_nameindex()), set(netlink.addresses(lasting=True))
-        return [Candidate(names.get(each.link, ""), each.ip, each not in lasting) for each in netlink.addresses()]
+        aliases = {each: label for each, label in netlink.labels().items() if label != names.get(each.link)}
+        return [
+            Candidate(names.get(each.link, ""), each.ip, each not in lasting, aliases.get(each, ""))
+            for each in netlink.addresses()
+        ]
     except OSError as error:
         reason = f"cannot list this host's addresses ({error.strerror or error}); a systemd unit must allow AF_NETLINK"
         raise NoAddress(reason) from error

@@ -161,7 +161,11 @@ def _list(text: str) -> tuple[str, ...]:
 def _addresses(text: str) -> tuple[str, ...]:
     addresses = tuple(map(validation.canonical_address, _list(text)))
     if errors := validation.addresses(addresses):
-        raise inputs.InvalidValue(errors[0].rule)
+        remedy = (
+            f", {HOST!r} or {PUBLISHED!r}; choose a container network with {PREFIX}network, "
+            "and an interface or CIDR of the host with the agent's --host-address"
+        )
+        raise inputs.InvalidValue(errors[0].rule + (remedy if errors[0].rule == validation.ADDRESS_RULE else ""))
     return addresses
 
 

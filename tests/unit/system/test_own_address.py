@@ -5,6 +5,8 @@ from __future__ import annotations
 import random
 import socket
 import struct
+import subprocess
+import sys
 from ipaddress import ip_address, ip_network
 
 import pytest
@@ -20,6 +22,7 @@ from harness.cluster.cli import run_cli
 HOST = [
     Candidate("eth0", "2001:db8::7"),
     Candidate("eth0", "10.0.0.7"),
+    Candidate("eth0", "172.32.0.7", alias="eth0:1"),
     Candidate("eth1.100", "10.1.0.7"),
     Candidate("vpn", "fd00::99", is_transient=True),
     Candidate("vpn", "fd00::7"),
@@ -40,6 +43,8 @@ def host(monkeypatch: pytest.MonkeyPatch) -> None:
         ("eth0", "10.0.0.7"),
         (" interface:eth0 ", "10.0.0.7"),
         ("eth1.100", "10.1.0.7"),
+        ("eth0:1", "172.32.0.7"),
+        ("interface:eth0:1", "172.32.0.7"),
         ("vpn", "fd00::7"),
         ("10.1.0.0/16", "10.1.0.7"),
         ("10.0.0.0/255.255.255.0", "10.0.0.7"),
@@ -57,6 +62,8 @@ def test_resolve(text: str, address: str) -> None:
     ("text", "message"),
     [
         ("interface:eth7", r"matches no address of this host, which has .*10.0.0.7 \(eth0\)"),
+        ("eth0:2", r"matches no address of this host, which has .*172.32.0.7 \(eth0:1\)"),
+        ("db:8080", "is read as an interface alias, because an address has no port"),
         ("lo", "matches no address"),
         ("172.16.0.0/12", "matches no address"),
         ("10.0.0.8/24", "matches no address"),  # the address of another host
@@ -69,6 +76,21 @@ def test_resolve(text: str, address: str) -> None:
 def test_errors_list_the_addresses(text: str, message: str) -> None:
     with pytest.raises(InvalidValue, match=message):
         own_address.resolve(text)
+
+
+@pytest.mark.system
+def test_alias_of_a_real_interface_is_chosen() -> None:
+    program = (
+        "from discovery.system.own_address import resolve, resolve_endpoint; "
+        "print(resolve('v0:1'), resolve('v0'), resolve_endpoint('http://v0:1:8500'))"
+    )
+    script = (
+        "ip link add v0 type veth peer name v1 && ip address add 10.0.0.4/24 dev v0 && "
+        'ip address add 10.0.0.5/24 dev v0 label v0:1 && exec "$0" -c "$1"'
+    )
+    command = ["unshare", "-n", "sh", "-c", script, sys.executable, program]
+    result = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert result.stdout == "10.0.0.5 10.0.0.4 http://10.0.0.5:8500\n"
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -104,6 +126,9 @@ def test_only_ipv6_addresses_are_transient(flags: int, kept: int) -> None:
         ("raft.advertise", "eth0:8300", "10.0.0.7:8300"),
         ("raft.advertise", "fd00::/8:8300", "[fd00::7]:8300"),
         ("raft.advertise", "[fd00::1]:8300", "[fd00::1]:8300"),
+        ("raft.advertise", "eth0:1:8300", "172.32.0.7:8300"),
+        ("http.advertise", "http://interface:eth0:1:8500", "http://172.32.0.7:8500"),
+        ("dns.advertise", "eth0:1", "172.32.0.7"),
         ("raft.advertise", "n1:8300", "n1:8300"),
         ("http.advertise", "http://interface:eth0:8500/", "http://10.0.0.7:8500"),
         ("http.advertise", "http://10.1.0.0/16:8500", "http://10.1.0.7:8500"),

@@ -403,6 +403,13 @@ def test_ports_that_share_an_instance_keep_all_their_checks() -> None:
     assert (len(desired.claims), targets(desired)) == (1, [f"{HOST}:8001", f"{HOST}:8002"])
 
 
+@pytest.mark.parametrize("label", ["eth1", "eth1:1", "interface:eth1", "10.0.0.0/8"])
+def test_address_label_that_names_an_interface_or_network_gives_the_remedy(label: str) -> None:
+    [error] = state(OFF, {**WEB, "discovery.address": label}).errors
+    assert (error.field, error.value) == ("discovery.address", label)
+    assert "--host-address" in error.rule
+
+
 def test_port_is_registered_only_for_an_address_family_that_it_is_published_on() -> None:
     assert services(state(REGISTRATOR, {}, ":::8001:80/tcp 0.0.0.0:8000:80/tcp")) == [f"redis.default {HOST} 8000/tcp"]
     desired = state(REGISTRATOR, {}, ":::8001:80/tcp")
