@@ -190,13 +190,16 @@ def _definition(kind: Kind, fields: object, file: str, datacenter: str) -> Defin
         checks = [check for check in parsing.object_list(body, "Checks") if not check_definition.is_blank(check)]
         body |= {"checks": checks} if "checks" in body else {}
     token = next(filter(None, [*_take_tokens([body, *checks])]), "")
+    address = ""
+    ports: tuple[int, ...] = ()
     scripts = [_take_script(check) for check in checks]
     if kind == "service":
         if (weights := body.get("weights")) and isinstance(weights, dict):
             body["weights"] = {"warning": 1, **weights}  # only Consul's API takes a missing one as 0
         registration = parsing.service(names.CLUSTER_NODE, body, datacenter=datacenter)
         id = service_id = registration.record.id
-        label = registration.record.label
+        label, address = registration.record.label, registration.address
+        ports = (registration.port, *(item["Port"] for item in registration.record.extra.get("Ports", ())))
         check_ids = tuple(check.id for check in registration.checks)
     else:
         id = parsing.check(names.CLUSTER_NODE, body, None, datacenter=datacenter).id
@@ -206,7 +209,9 @@ def _definition(kind: Kind, fields: object, file: str, datacenter: str) -> Defin
     if LIVENESS_CHECK in check_ids:
         reject(f"the check ID {LIVENESS_CHECK} is reserved: choose another")
     by_id = {id: script for id, script in zip(check_ids, scripts, strict=True) if script is not None}
-    return Definition(Name(kind, id), file, body, service_id, check_ids, by_id, token, label)
+    return Definition(
+        Name(kind, id), file, body, service_id, check_ids, by_id, token, label, address=address, ports=ports
+    )
 
 
 def _take_tokens(bodies: Iterable[dict[str, Any]]) -> Iterator[str]:

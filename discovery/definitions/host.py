@@ -94,6 +94,7 @@ class Host:
         self._corrections: Final[dict[Name, asyncio.Event]] = {}
         self._ticked_s = self._resumed_s = clock()
         self._has_overrides = True
+        self._hidden: set[Location] = set()
         self._is_publishing = False
         self._saved_version = self.record.version
         self._saving: Final = asyncio.Lock()
@@ -155,7 +156,7 @@ class Host:
 
     def _publish(self) -> None:
         self._is_publishing = False
-        overrides = self.record.overrides(self._state.store, self.clock())
+        overrides = self.record.overrides(self._state.store, self.clock()) | dict.fromkeys(self._hidden)
         self._has_overrides = bool(overrides)
         self._override(overrides)
 
@@ -267,6 +268,12 @@ class Host:
             if own is None or own.spec.status != "ready"
         )
         return not any(stored is not None and stored.spec.status == "ready" for stored in dead)
+
+    def hide(self, locations: set[Location]) -> None:
+        """Leave these instances, and no earlier ones, out of the host's DNS."""
+        if locations != self._hidden:
+            self._hidden = locations
+            self._publish()
 
     def regain_contact(self, caught_up_s: float) -> None:
         """Compare the record with the store, which has everything up to a time, unless the agent has paused since."""

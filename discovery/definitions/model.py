@@ -27,6 +27,7 @@ class Definition(msgspec.Struct, frozen=True):
         token: the token to register it with; empty for the agent's own permission.
         label: the registry's name for the service that it defines; empty for a check.
         lacks_token: it was read from the data directory, which does not have its token.
+        address, ports: where its service listens. The address is empty if it is the agent's.
     """
 
     name: Name
@@ -38,6 +39,8 @@ class Definition(msgspec.Struct, frozen=True):
     token: str = ""
     label: str = ""
     lacks_token: bool = False
+    address: str = ""
+    ports: tuple[int, ...] = ()
 
     @property
     def names(self) -> set[Name]:

@@ -6,13 +6,13 @@ after a restart or a restore. Any other registration of the same ID clears that 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from typing import Final
 
 import msgspec
 
 from discovery.api.agents import entries
-from discovery.api.agents.entries import Correction, Name
+from discovery.api.agents.entries import Correction, Entry, Location, Name
 from discovery.api.consul.protocol import names, records
 from discovery.api.consul.protocol.records import CheckRecord, ServiceRecord
 from discovery.core import agents, consul_names
@@ -96,6 +96,33 @@ def released(store: Store, view: View, definitions: Iterable[Definition]) -> set
         and (stored := store.instance(names.NAMESPACE, item.label, consul_names.mirror_id(view.agent, item.service_id)))
         and stored.spec.mirror is not None
     }
+
+
+def outdated(recorded: Iterable[tuple[Name, Entry]], directory: Directory, known: Container[Name]) -> set[Location]:
+    """Return the instances of the services that the files have removed, renamed, or moved to another address or port.
+
+    Args:
+        known: what the files have defined at some time. An unread file may define anything else.
+    """
+    defined = {item.name: item for item in directory.definitions}
+
+    def is_outdated(name: Name, entry: Entry) -> bool:
+        if name in defined:
+            return not _is_at(entry, defined[name])
+        return name in known or not directory.has_unread_files
+
+    return {
+        entry.location for name, entry in recorded if entry.is_from_file and entry.location and is_outdated(name, entry)
+    }
+
+
+def _is_at(entry: Entry, definition: Definition) -> bool:
+    assert entry.service is not None
+    assert entry.instance is not None
+    spec = entry.instance.spec
+    address = "" if entry.service.inherits_address else spec.addresses[0]
+    has_ports = all(port.port in definition.ports for port in spec.ports)
+    return has_ports and (spec.service, address) == (definition.label, definition.address)
 
 
 def conflict(store: Store, view: View, definition: Definition) -> str:

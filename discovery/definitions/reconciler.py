@@ -185,7 +185,20 @@ class Reconciler:
         self._scripts.replace(directory.scripts)
 
     async def reconcile(self, now: float) -> None:
-        """Register and remove whatever is due. Raises RegistryError during an outage."""
+        """Register and remove whatever is due. Raises RegistryError during an outage.
+
+        The host's DNS then leaves out the addresses that the files no longer have, until a pass succeeds.
+        """
+        try:
+            await self._send_due(now)
+        except RegistryError:
+            if self._directory is not None:
+                recorded = ((name, item.entry) for name, item in self._host.record.items.items())
+                self._host.hide(plan.outdated(recorded, self._directory, self._tokens))
+            raise
+        self._host.hide(set())
+
+    async def _send_due(self, now: float) -> None:
         host = self._host
         if host.may_regain_contact:
             started_s = host.clock()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import signal
 import subprocess
@@ -13,6 +14,7 @@ from typing import Any
 import pytest
 
 from harness.cluster.edges import running_edge
+from harness.cluster.link import Link
 from harness.cluster.nodes import Node, running_cluster
 from harness.waiting import eventually
 
@@ -175,6 +177,28 @@ def test_registration_waits_for_a_quorum(tmp_path: Path, files: Path) -> None:
         eventually(lambda: "read 1 definitions" in first.log())
         second.start().wait_ready()
         eventually(lambda: len(first.request("GET", "/v1/catalog/service/web?stale").json()) == 2)
+
+
+def test_cut_off_edge_stops_serving_what_its_files_have_removed_or_moved(tmp_path: Path, files: Path) -> None:
+    def define(**addresses: str) -> None:
+        write(files / "a.json", services=[{"name": name, "address": at, "port": 80} for name, at in addresses.items()])
+
+    def served() -> list[str]:
+        return [at for name in ("kept", "moved", "gone") for at in edge.query(f"{name}.default").answers]
+
+    define(kept="10.0.0.1", moved="10.0.0.2", gone="10.0.0.3")
+    with (
+        running_cluster(tmp_path, 1) as cluster,
+        contextlib.closing(Link(cluster.leader().http_port)) as link,
+        running_edge(tmp_path, [link.url], options=["--services-dir", str(files)]) as edge,
+    ):
+        eventually(lambda: served() == ["10.0.0.1", "10.0.0.2", "10.0.0.3"])
+        link.cut()
+        define(kept="10.0.0.1", moved="10.0.0.4")
+        eventually(lambda: served() == ["10.0.0.1"], 40, what="the changed files during the cut")
+        link.heal()
+        link.disconnect()
+        eventually(lambda: served() == ["10.0.0.1", "10.0.0.4"], 40, what="the new address")
 
 
 def test_check_config_validates_the_directory(files: Path) -> None:

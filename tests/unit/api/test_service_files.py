@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 
 import pytest
@@ -17,7 +18,7 @@ from discovery.definitions import plan, reconciler, source
 from discovery.definitions.host import Host
 from discovery.definitions.reconciler import Reconciler
 from discovery.definitions.record_file import RecordFile
-from discovery.errors import ConfigError
+from discovery.errors import ConfigError, NotApplied
 from discovery.node.local_services import NodeTransport
 from harness.api.server import serving
 
@@ -32,15 +33,19 @@ class Agent:
 
     Attributes:
         served: the services that have been ready at any revision.
+        hidden: the services that the host's DNS leaves out.
     """
 
     def __init__(self, registry, folder):
         self.registry, self.data, self.files, self.now = registry, folder, folder / "files", 0.0
         self.files.mkdir()
-        self.served = set()
+        self.served, self.hidden = set(), set()
+
+    def _override(self, overrides):
+        self.hidden = {service for (_, service, _), record in overrides.items() if record is None}
 
     async def start(self):
-        host = Host(RecordFile(self.data, "n1", "boot"), self.registry, lambda overrides: None, clock=lambda: self.now)
+        host = Host(RecordFile(self.data, "n1", "boot"), self.registry, self._override, clock=lambda: self.now)
         info = host.identify(AgentInfo("n1", "10.0.0.1"))
         await agent_membership.register(self.registry, info, "n1")
         files = source.Source(Config(data_dir=str(self.data), services_dir=str(self.files)), lambda: self.now)
@@ -282,3 +287,37 @@ async def test_agent_removes_its_own_entries_without_their_token(agent):
     agent.transport.deregister = refuse
     assert await agent.reload(a={"service": DB}) == {"db"}
     assert records.check_by_id(agent.registry.store.key, "n1", "serfHealth") is not None
+
+
+WEB = {"name": "web", "id": "w", "address": "FD00::0:1", "ports": [{"name": "a", "port": 1}, {"name": "b", "port": 2}]}
+
+
+@pytest.mark.parametrize(
+    ("web", "hidden"),
+    [
+        (None, {"web"}),
+        ({"service": {**WEB, "address": "10.0.0.9"}}, {"web"}),
+        ({"service": {**WEB, "address": ""}}, {"web"}),
+        ({"service": {**WEB, "ports": [{"name": "a", "port": 1}, {"name": "b", "port": 3}]}}, {"web"}),
+        ({"service": {**WEB, "name": "www"}}, {"web"}),
+        ({"service": {**WEB, "tags": ["v2"]}}, set()),
+        ("{", set()),
+    ],
+    ids=["removed", "address", "inherited address", "port", "name", "tags", "invalid"],
+)
+async def test_host_stops_serving_an_outdated_address_during_an_outage(agent, web, hidden):
+    async def reload_in_vain(**files):
+        with pytest.raises(NotApplied):
+            await agent.reload(**files)
+        await asyncio.sleep(0)
+        return agent.hidden
+
+    await agent.reload(a={"services": [DB, {"name": "portless"}]}, b={"service": WEB})
+    agent.registry.failure = NotApplied("no leader")
+    assert await reload_in_vain(b=web) == hidden
+    assert await reload_in_vain(b={"service": WEB}) == set()
+    assert await reload_in_vain(b=web) == hidden
+    agent.registry.failure = None
+    await agent.reload()
+    await asyncio.sleep(0)
+    assert agent.hidden == set()
