@@ -46,12 +46,18 @@ def doubling_aliases(first: str, second: str) -> str:
     return f"a0: &a0 {first}\n" + "".join(f"a{n + 1}: &a{n + 1} {second.replace('*', f'*a{n}')}\n" for n in range(40))
 
 
+def export(count: int, value_bytes: int) -> str:
+    rest = f'",\n\t\t"flags": 0,\n\t\t"value": "{"AAAA" * (value_bytes // 3)}"\n\t}}'
+    return "[" + ",\n\t".join(f'{{\n\t\t"key": "app/{n}{rest}' for n in range(count)) + "]"
+
+
 IMPORT = "kv import {file}"
 KUBERNETES = "sync kubernetes --kubeconfig {file}"
 SOURCE = f"--source https://{NOWHERE} --dry-run"
 SERVE = "check-config --data-dir {dir}/data"
 TOO_DEEP = f"deeper than {limits.FILE_DEPTH_MAX} levels"
 LONG_ENTRY = f"entry 1: must not be longer than {limits.KV_IMPORT_ENTRY_CHARS_MAX} characters"
+FULL_STORE = f"at most {limits.KEYS_MAX} keys of {limits.KEYS_BYTES_MAX} bytes"
 MANY_VALUES = f"more than {limits.KUBECONFIG_VALUES_MAX} values"
 LARGE_FILE = larger_than(limits.FILE_BYTES_MAX)
 LARGE_TOKEN = larger_than(limits.TOKEN_FILE_BYTES_MAX)
@@ -77,6 +83,9 @@ CASES = {
     "import-long-value": Case(IMPORT, lambda: '[{"key": "a", "value": "' + "A" * 60_000_000 + '"}]', LONG_ENTRY),
     "import-wide-entry": Case(IMPORT, lambda: '[{"key": "a", "b": [' + "{}," * 20_000_000 + "{}]}]", LONG_ENTRY),
     "import-depth": Case(IMPORT, lambda: "[" * 60_000_000, TOO_DEEP),
+    "import-keys": Case(IMPORT, lambda: export(limits.KEYS_MAX + 1, 9), FULL_STORE),
+    "import-keys-stdin": Case("kv import --consul -", lambda: export(limits.KEYS_MAX + 1, 9), FULL_STORE),
+    "import-bytes": Case(IMPORT, lambda: export(limits.KEYS_BYTES_MAX // 300, 300), FULL_STORE),
     "value-size": Case("kv put a --file {file}", HUGE, LARGE_FILE),
     # Kubeconfigs
     "kubeconfig-size": Case(KUBERNETES, HUGE, LARGE_FILE),

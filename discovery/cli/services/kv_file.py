@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import itertools
 import json
 import re
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
+
+import msgspec
 
 from discovery import limits
 from discovery.core import inputs, validation
@@ -20,6 +23,8 @@ _FLAGS_MAX: Final = 2**64 - 1
 _FIELDS: Final = ("key", "flags", "value")
 _SCOPE_FIELDS: Final = ("namespace", "partition")  # written by Consul Enterprise
 _IGNORED_NAMES_MAX: Final = 10  # in the note
+_PIECE_CHARS: Final = 32 * 1024  # small enough for the CPU cache, and for the allocator to reuse
+_CUTS_MAX: Final = 4  # attempts to find the end of the last whole entry in a part
 _TOO_DEEP: Final = f"must not nest deeper than {limits.FILE_DEPTH_MAX} levels"
 _SPACE: Final = re.compile(r"[ \t\n\r]*")
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
@@ -56,7 +61,7 @@ class Import:
 
     def __init__(self, text: Iterable[str], prefix: str, consul: bool) -> None:
         self._values: dict[str, bytes] = {}  # each after 8 bytes of flags; a million tuples would need too much memory
-        self._bytes = 0
+        self._tally = _Tally()
         self._ignored: set[str] = set()
         self._notes: dict[str, str] = {}
         for number, item in enumerate(_JsonList(text), 1):
@@ -101,11 +106,65 @@ class Import:
         if earlier not in (None, data):
             self._notes.setdefault("used the last of several entries with the same key", entry.key)
         self._values[entry.key] = data
-        self._bytes += len(entry.key) + len(entry.value) if earlier is None else len(data) - len(earlier)
-        if len(self._values) > limits.KEYS_MAX or self._bytes > limits.KEYS_BYTES_MAX:
+        self._tally.add(1, len(entry.key) + len(entry.value))
+
+
+class _Tally:
+    """The size of a file's entries, including those that repeat a key."""
+
+    def __init__(self) -> None:
+        self._keys = self._bytes = 0
+
+    def add(self, keys: int, size: int) -> None:
+        """Count entries. Raises :class:`InvalidExport` once there are too many."""
+        self._keys += keys
+        self._bytes += size
+        if self._keys > limits.KEYS_MAX or self._bytes > limits.KEYS_BYTES_MAX:
             raise InvalidExport(
                 f"a cluster holds at most {limits.KEYS_MAX} keys of {limits.KEYS_BYTES_MAX} bytes in all"
             )
+
+
+class _Sized(msgspec.Struct, gc=False):
+    """The fields of an entry that count toward the limits, as Consul's export and its API spell them."""
+
+    key: str = ""
+    value: bytes | None = None
+    Key: str = ""
+    Value: bytes | None = None
+
+
+_decode_sized: Final = msgspec.json.Decoder(list[_Sized]).decode
+
+
+def require_room(text: Iterable[str], prefix: str) -> None:
+    """Raise :class:`InvalidExport` if a file has more than a cluster holds, many times faster than :class:`Import`.
+
+    It stops without an error at anything unusual or invalid, and leaves the decision to that class.
+    """
+    tally, rest = _Tally(), ""
+    for part in text:
+        start = 0
+        while piece := part[start : start + max(_PIECE_CHARS, 2 * len(rest))]:
+            start += len(piece)
+            entries, rest = _whole_entries(rest + piece)
+            keys = [entry.key or entry.Key for entry in entries]
+            if len(rest) > limits.KV_IMPORT_ENTRY_CHARS_MAX or not all(keys):
+                return
+            values = [entry.value or entry.Value or b"" for entry in entries]
+            tally.add(len(keys), len(prefix) * len(keys) + len("".join(keys)) + len(b"".join(values)))
+
+
+def _whole_entries(text: str) -> tuple[list[_Sized], str]:
+    """Decode the entries that follow the first ``[`` or comma. Return them, and the remaining text."""
+    text = text.lstrip()
+    end = len(text)
+    for _ in range(_CUTS_MAX if text.startswith(("[", ",")) else 0):
+        if (end := text.rfind("}", 0, end)) < 0:
+            break
+        with contextlib.suppress(msgspec.DecodeError, RecursionError):  # the brace may be inside an entry
+            return _decode_sized(f"[{text[1 : end + 1]}]".encode(errors="replace")), text[end + 1 :]
+    return [], text
 
 
 class _JsonList:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import json
 import os
-from collections.abc import Iterable, Mapping, Sequence
+import tempfile
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from http import HTTPStatus
 from http.client import HTTPResponse, IncompleteRead
 from typing import Any, Final
@@ -24,6 +26,7 @@ from discovery.model import KeyRecord
 from discovery.system import user_files
 
 _LINE_BYTES_MAX: Final = 2 * limits.CONSUL_STORED_VALUE_BYTES_MAX
+_COPY_MEMORY_BYTES_MAX: Final = 16 * 1024 * 1024
 
 Keys = dict[str, tuple[bytes, bool]]
 """The value of each key, and whether it has a lease."""
@@ -131,11 +134,8 @@ def import_(file: str, consul: bool, prefix: str, as_json: bool, **connection: A
     keys are kept. The keys are written in transactions of up to 128; if one fails, the import is safe to repeat.
     """
     file = file if os.path.exists(file) else file.removeprefix("@")  # Consul's spelling is @FILE
-    text = user_files.stream_text(
-        file, stdin=True, max_bytes=limits.KV_IMPORT_BYTES_MAX, errors="surrogateescape", utf16=True
-    )
     try:
-        entries = kv_file.Import(text, prefix, consul)
+        entries = _read_import(file, prefix, consul)
     except user_files.InvalidFile as error:
         output.fail(str(error))
     except kv_file.InvalidExport as error:
@@ -158,6 +158,52 @@ def import_(file: str, consul: bool, prefix: str, as_json: bool, **connection: A
         output.print_json({"imported": len(entries)})
     else:
         click.echo(f"imported {_count(len(entries), 'Consul key' if consul else 'native key')}")
+
+
+def _read_import(file: str, prefix: str, consul: bool) -> kv_file.Import:
+    """Read a file twice: quickly for its size, and then for its entries. Raises InvalidFile and InvalidExport."""
+
+    def read() -> Iterator[str]:
+        return user_files.stream_text(
+            file, stdin=True, max_bytes=limits.KV_IMPORT_BYTES_MAX, errors="surrogateescape", utf16=True
+        )
+
+    if file != user_files.STDIN and os.path.isfile(file):
+        kv_file.require_room(read(), prefix)
+        return kv_file.Import(read(), prefix, consul)
+    with contextlib.closing(_Rereadable(read())) as pipe:
+        kv_file.require_room(pipe.first(), prefix)
+        return kv_file.Import(pipe.again(), prefix, consul)
+
+
+class _Rereadable:
+    """The text of a pipe, with a copy of what was read. A large copy goes to a temporary file without a name."""
+
+    def __init__(self, parts: Iterator[str]) -> None:
+        self._parts = parts
+        self._copy = tempfile.SpooledTemporaryFile(_COPY_MEMORY_BYTES_MAX)  # noqa: SIM115
+        self._sizes: list[int] = []
+
+    def first(self) -> Iterator[str]:
+        """Yield the parts, and copy them."""
+        for part in self._parts:
+            try:
+                self._sizes.append(self._copy.write(part.encode(errors="surrogatepass")))
+                self._copy.flush()
+            except OSError as error:
+                output.fail(f"cannot keep a copy of the input: {error}", hint="set TMPDIR, or import a regular file")
+            yield part
+
+    def again(self) -> Iterator[str]:
+        """Yield all parts from the start, including those that :meth:`first` has not reached."""
+        self._copy.seek(0)
+        yield from (self._copy.read(size).decode(errors="surrogatepass") for size in self._sizes)
+        yield from self._parts
+
+    def close(self) -> None:
+        """Discard the copy."""
+        with contextlib.suppress(OSError):
+            self._copy.close()
 
 
 def _write(client: http.Client, batch: Sequence[Entry], consul: bool) -> http.Response:

@@ -9,7 +9,7 @@ import random
 import pytest
 
 from discovery import limits
-from discovery.cli.services import kv_file
+from discovery.cli.services import kv_file, kv_transfer
 from discovery.cli.services.kv_file import Entry
 
 
@@ -106,8 +106,31 @@ def test_error_names_its_line_after_earlier_text_is_dropped(monkeypatch) -> None
 @pytest.mark.parametrize("limit", ["KEYS_MAX", "KEYS_BYTES_MAX"])
 def test_import_refuses_more_than_a_cluster_holds(monkeypatch, limit: str) -> None:
     monkeypatch.setattr(limits, limit, 2)
-    with pytest.raises(kv_file.InvalidExport, match=r"entry 4 .*: a cluster holds at most"):
+    with pytest.raises(kv_file.InvalidExport, match=r"entry 3 .*: a cluster holds at most"):
         kv_file.Import([json.dumps([{"key": key} for key in "aabc"])], "", consul=False)
+
+
+@pytest.mark.parametrize("size", [1, 7, 50, 10_000])
+@pytest.mark.parametrize(("limit", "room"), [("KEYS_MAX", 40), ("KEYS_BYTES_MAX", 40 * 8)])
+def test_quick_count_agrees_with_the_import(monkeypatch, size: int, limit: str, room: int) -> None:
+    entries = [{"key": f"}},{n}", "value": "MQ==", "x": {}} for n in range(10, 30)]
+    text = json.dumps(entries + [{"Key": f'ü"{n}', "Value": "MQ=="} for n in range(10, 30)], indent=1)
+    parts = [text[start : start + size] for start in range(0, len(text), size)]
+    for read in (kv_file.require_room, lambda parts, prefix: kv_file.Import(parts, prefix, consul=True)):
+        monkeypatch.setattr(limits, limit, room)
+        read(parts, "ab/")
+        monkeypatch.setattr(limits, limit, room - 1)
+        with pytest.raises(kv_file.InvalidExport, match="a cluster holds at most"):
+            read(parts, "ab/")
+
+
+@pytest.mark.parametrize("field", ["key", "KEY"], ids=["counted", "count stops early"])
+def test_import_reads_all_of_a_large_pipe(cli, server, monkeypatch, field: str) -> None:
+    monkeypatch.setattr(kv_transfer, "_COPY_MEMORY_BYTES_MAX", 1)
+    data = json.dumps([{field: f"ü{n}", "value": "AAAA" * 100_000} for n in range(9)], ensure_ascii=False)
+    assert cli("kv", "import", "-", input=data.encode()).exit_code == 0
+    keys = [item["put"]["key"] for request in server.requests for item in request.json()["then"]]
+    assert keys == [f"ü{n}" for n in range(9)]
 
 
 def test_failed_import_says_how_many_keys_were_written(cli, server) -> None:
