@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import re
 import stat
 from itertools import islice
@@ -34,10 +35,16 @@ def load(directory: Path, datacenter: str) -> Directory:
     return assembly.assemble(read(directory, datacenter), (), {})
 
 
-def definition_files(directory: Path) -> list[Path]:
+def definition_files(directory: Path) -> list[str]:
     """Return the files to read, in order, without hidden ones such as the lock files of editors. Raises OSError."""
-    paths = (path for path in directory.iterdir() if path.suffix.lower() in SUFFIXES)
-    return sorted(path for path in paths if not path.name.startswith(".") and not path.is_dir())
+    with os.scandir(directory) as entries:
+        named = (item for item in entries if item.name.lower().endswith(SUFFIXES) and not item.name.startswith("."))
+        return sorted(item.path for item in named if not _is_directory(item))
+
+
+def _is_directory(entry: os.DirEntry[str]) -> bool:
+    """Return whether an entry leads to a directory. Only a symbolic link costs a system call."""
+    return os.path.isdir(entry) if entry.is_symlink() else entry.is_dir()
 
 
 def read(directory: Path, datacenter: str) -> dict[str, File]:
@@ -49,7 +56,7 @@ def read(directory: Path, datacenter: str) -> dict[str, File]:
     if len(paths) > FILES_MAX:
         return _unlisted(directory, f"has more than {FILES_MAX} files: combine them")
     files, room = {}, DEFINITIONS_MAX
-    for path in paths:
+    for path in map(Path, paths):
         file = files[str(path)] = _read_file(path, datacenter, room)
         room -= len(file.definitions)
     return files
