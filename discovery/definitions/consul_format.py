@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from discovery.api.agents.entries import Kind, Name
 from discovery.api.consul.protocol import check_definition, known_fields, names, parsing
-from discovery.api.consul.protocol.request import ConsulError, fold_keys, reject, string_field
+from discovery.api.consul.protocol.fields import ConsulError, fold_keys, reject, string_field
 from discovery.checks.results import Script
 from discovery.core.agents import LIVENESS_CHECK
 from discovery.definitions.model import DEFINITIONS_MAX, Definition, File, InvalidFile

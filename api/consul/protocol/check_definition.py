@@ -17,8 +17,9 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery import limits
+from discovery.api.consul.protocol.fields import ConsulError, duration_ms, reject, string_field
+from discovery.api.consul.protocol.known_fields import fold
 from discovery.api.consul.protocol.records import ACTIVE_KINDS, CheckRecord, Status, key_of
-from discovery.api.consul.protocol.request import ConsulError, duration_ms, fold, reject, string_field
 from discovery.checks import urls
 from discovery.checks.allowlist import Allowlist
 from discovery.checks.redaction import HIDDEN

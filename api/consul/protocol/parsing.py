@@ -15,9 +15,9 @@ import msgspec
 
 from discovery import limits
 from discovery.api.consul.protocol import check_definition, names
+from discovery.api.consul.protocol.fields import reject, string_field
 from discovery.api.consul.protocol.known_fields import fold
 from discovery.api.consul.protocol.records import STATUSES, CheckRecord, NodeRecord, ServiceRecord, Status, instance_of
-from discovery.api.consul.protocol.request import reject, string_field
 from discovery.core import consul_names, inputs, validation
 from discovery.core.agents import Caller
 from discovery.core.default_port import PREFERRED_NAME

@@ -15,7 +15,7 @@ import contextlib
 import re
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, TypeVar
 from urllib.parse import unquote_plus
 
 import msgspec
@@ -23,6 +23,12 @@ from aiohttp import hdrs, web
 
 from discovery import limits
 from discovery.api.consul.protocol.blocking import catch_up, wait_for_change
+from discovery.api.consul.protocol.fields import DATA_FIELDS as DATA_FIELDS
+from discovery.api.consul.protocol.fields import ConsulError as ConsulError
+from discovery.api.consul.protocol.fields import duration_ms as duration_ms
+from discovery.api.consul.protocol.fields import fold_keys as fold_keys
+from discovery.api.consul.protocol.fields import reject as reject
+from discovery.api.consul.protocol.fields import string_field as string_field
 from discovery.api.consul.protocol.known_fields import KnownFields
 from discovery.api.consul.protocol.known_fields import fold as fold
 from discovery.api.http import problem, read_budget
@@ -57,20 +63,6 @@ _encode: Final = msgspec.json.Encoder().encode
 Envelope = tuple[Mapping[str, object], str] | None
 Version = TypeVar("Version")
 Result = TypeVar("Result")
-
-
-class ConsulError(Exception):
-    """An error response: the status and the plain text that Consul clients match on."""
-
-    def __init__(self, status: int, text: str) -> None:
-        super().__init__(text)
-        self.status = status
-        self.text = text
-
-
-def reject(text: str, status: int = 400) -> NoReturn:
-    """Raise :class:`ConsulError`."""
-    raise ConsulError(status, text)
 
 
 class ConsulRequest:
@@ -506,47 +498,6 @@ def decode_object(data: bytes, known: KnownFields | None = None) -> dict[str, An
     value = decode_folded(data, known)
     if not isinstance(value, dict):
         reject("Request decode failed: must be a JSON object")
-    return value
-
-
-def fold_keys(value: Any) -> Any:
-    """Fold the field names of all nested objects, except inside :data:`DATA_FIELDS`. See :func:`fold`."""
-    if isinstance(value, dict):
-        folded = {}
-        for name, item in value.items():
-            key = fold(name)
-            folded[key] = fold_keys(item) if isinstance(item, (dict, list)) and key not in DATA_FIELDS else item
-        return folded
-    if isinstance(value, list):
-        return [fold_keys(item) for item in value]
-    return value
-
-
-DATA_FIELDS: Final = frozenset(
-    {"meta", "servicemeta", "nodemeta", "taggedaddresses", "servicetaggedaddresses", "header"}
-)
-"""Fields whose objects have client-defined keys, which must not be folded."""
-
-
-def duration_ms(name: str, value: object) -> int:
-    """Parse a duration with a unit (``10s``, ``1m30s``) or a number of nanoseconds. Only zero rounds to 0 ms.
-
-    Raises:
-        ConsulError: if the value is not a duration or is negative.
-    """
-    try:
-        return inputs.duration_ms(value, bare_unit=None if isinstance(value, str) else "ns")
-    except inputs.InvalidValue as error:
-        reject(f"Invalid {name}: {f'{value[:40]!r} ' if isinstance(value, str) else ''}{error}")
-
-
-def string_field(fields: Mapping[str, Any], name: str, default: str = "") -> str:
-    """Return a string field of a folded body. ``null`` counts as absent. Raises :class:`ConsulError`."""
-    value = fields.get(fold(name))
-    if value is None:
-        return default
-    if not isinstance(value, str):
-        reject(f"Request decode failed: {name} must be a string")
     return value
 
 

@@ -155,6 +155,8 @@ def test_missing_directory_dangling_link_and_pipe_are_errors(tmp_path):
     assert "cannot read the directory" in loader.load(tmp_path / "missing", "dc1").errors[0]
     (tmp_path / "a.json").symlink_to("missing")
     os.mkfifo(tmp_path / "b.json")
+    (tmp_path / "c.json").mkdir()
+    (tmp_path / "d.json").symlink_to("c.json")
     link, pipe = loader.load(tmp_path, "dc1").errors
     assert "cannot be read" in link
     assert "not a regular file" in pipe
@@ -252,3 +254,9 @@ def test_agent_settings_get_a_warning_until_the_option_is_set(load, tmp_path):
     dns = Dns(consul_zone="consul,corp", only_passing=True, listen=("127.0.0.1:53",))
     config = Config(datacenter="east", agent=Agent(meta={"Rack": "a"}), checks=Checks(scripts=True), dns=dns)
     assert remedies(config).keys() == {"watches", "acl.tokens.default"}
+
+
+def test_reading_files_does_not_import_the_http_server():
+    """That import would triple the time that ``check-config`` takes."""
+    code = "import sys, discovery.definitions.loader; sys.exit('aiohttp' in sys.modules)"
+    assert subprocess.call([sys.executable, "-c", code]) == 0
