@@ -55,9 +55,9 @@ class KeepAlive(threading.Thread):
         self._drain_s = drain_s
         self.finished = threading.Event()
 
-    def leave(self, *, skip_drain: bool = False) -> None:
+    def leave(self, *, skip_drain: bool = False, detail: str = "") -> None:
         """Start draining and then deregistering. ``skip_drain`` removes the delay between them. Does not block."""
-        self._registration.leave(skip_drain=skip_drain)
+        self._registration.leave(skip_drain=skip_drain, detail=detail)
         self._registration.wakeup.set()
 
     def set_status(self, status: str) -> None:

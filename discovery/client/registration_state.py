@@ -80,6 +80,7 @@ class RegistrationState(Renewal):
         self._conflict: Response | None = None  # the last response, if it said that the id is taken
         self._sent_status: str | None = None  # the last status that may have reached a server
         self._leaving = self._skip_drain = self._draining = False
+        self._leave_detail = ""
         self.phase: Phase = "registering"
         self.error = ""
         self._last_response: Response | None = None  # to a request to register
@@ -98,8 +99,14 @@ class RegistrationState(Renewal):
         if not self._leaving:
             self._status = status
 
-    def leave(self, *, skip_drain: bool = False) -> None:
-        """Make :meth:`keep` drain and deregister. ``skip_drain`` removes the delay between the two. Thread-safe."""
+    def leave(self, *, skip_drain: bool = False, detail: str = "") -> None:
+        """Make :meth:`keep` drain and deregister. Thread-safe.
+
+        Args:
+            skip_drain: removes the delay between the two.
+            detail: as in :meth:`remove`. Only that of the first call counts.
+        """
+        self._leave_detail = self._leave_detail if self._leaving else detail
         self._skip_drain |= skip_drain
         self._leaving = True
 
@@ -129,7 +136,7 @@ class RegistrationState(Renewal):
             if drain_s is not None:
                 yield from self.start_drain()
                 yield from self._advance_until(lambda: self._skip_drain, clock, clock() + drain_s)
-            yield from self.remove()
+            yield from self.remove(detail=self._leave_detail)
         finally:
             self.phase = "closed"
 

@@ -13,6 +13,8 @@ CheckStatus = Literal["passing", "warning", "critical"]
 CHECK_STATUSES: Final[tuple[CheckStatus, ...]] = ("passing", "warning", "critical")  # from best to worst
 Hold = Literal["draining", "maintenance"]
 """A status that keeps an instance out of service until whoever set it ends it."""
+COMMAND_FAILED: Final = "the command failed"
+"""The start of the ``detail`` with which ``discovery run`` deregisters an application that has crashed."""
 
 
 class State(NamedTuple):

@@ -8,6 +8,7 @@ An *owner* is the name that the replicas of one sync share. Its keys are below `
 ``connected/LEASE``         empty while a replica follows the source, or the parts that it follows; short lease
 ``stale``                   a :class:`Stale`, while no replica does; attached to a lease of the instances
 ``source``                  the identity of the source, if it has one; attached to a lease of the instances
+``takeover/NS/SERVICE/ID``  what became of the registration that replaced a mirrored instance; no lease
 ``service/NAMESPACE/NAME``  a *claim*: the settings that a Kubernetes sync wants for a service; no lease
 ==========================  ==========================================================================
 
@@ -37,6 +38,7 @@ REPLICA: Final = "replica"
 CONNECTED: Final = "connected"
 STALE: Final = "stale"
 SOURCE: Final = "source"
+TAKEOVER: Final = "takeover"
 CLAIM: Final = "service"
 NO_REPLICA: Final = "no replica of the sync is connected"
 """The reason in a stale key that the leader has written for a site."""

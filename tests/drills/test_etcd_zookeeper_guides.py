@@ -141,6 +141,11 @@ class Migration:
         self.listeners["x2"].close()
         self.expect([], ready | {"x2": "not_ready"}, serving=("x1", "x3"))
         assert self.failing_checks("Finish") == ["dig"]
+        self.hosts["x2"].run("kill $!; wait $!")
+        eventually(lambda: "withholding mirrored instance" in self.operator.log.read_text(), WAIT_S, "the warning")
+        self.expect([], {"x1": "ready", "x3": "ready"}, serving=("x1", "x3"))
+        self.follow("Register an instance", self.hosts["x2"])
+        self.expect([], ready | {"x2": "not_ready"}, serving=("x1", "x3"))
         self.listen("x2")
         self.hosts["x3"].run("kill $!; wait $!")
         self.expect(["x3"], {"x1": "ready", "x2": "ready"})
@@ -151,6 +156,7 @@ class Migration:
         assert self.failing_checks("Finish") == ["discovery"]
         delete_malformed()
         self.follow("Finish")
+        assert self.node.request("GET", "kv/sync/?prefix=true").json()["items"] == []
         self.expect([], ready)
 
 

@@ -93,6 +93,8 @@ def test_instance_leaves_dns_when_the_command_exits(node: Node, run: Run, tmp_pa
     assert process.wait(60) == 7
     wait_for_dns(node, "ending", False)
     assert events(node, "ending")[-1] in ("deregistered", "drained")
+    last = node.request("GET", "events?namespace=default&service=ending").json()["events"][-1]
+    assert last["detail"] == "the command failed: exit status 7"
 
 
 def test_instance_expires_after_sigkill_of_wrapper_and_command(node: Node, run: Run) -> None:

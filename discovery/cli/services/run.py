@@ -19,6 +19,7 @@ from discovery.cli.services.run_process import TERMINATION_SIGNALS, Child, Start
 from discovery.client.registration import LEAVE_TIMEOUT_S, KeepAlive, Registration
 from discovery.client.servers import to_list
 from discovery.core import validation
+from discovery.core.health import COMMAND_FAILED
 from discovery.model import Instance, Port
 
 DEREGISTER_TIMEOUT_S: Final = 3 * LEAVE_TIMEOUT_S  # limits the delay of a signal if no server responds
@@ -234,7 +235,8 @@ def _supervise(child: Child, keep_alive: KeepAlive, shutdown: Shutdown) -> int:
         if now >= shutdown.kill_at and child.exit_code is None:
             _log("the command did not exit within --grace and was killed")
             child.kill_all()
-    keep_alive.leave(skip_drain=True)
+    failure = f"{COMMAND_FAILED}: exit status {child.exit_code}" if child.exit_code else ""
+    keep_alive.leave(skip_drain=True, detail=failure)
     keep_alive.finished.wait(DEREGISTER_TIMEOUT_S)
     return child.exit_code
 

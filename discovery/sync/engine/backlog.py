@@ -17,10 +17,12 @@ import msgspec
 
 from discovery.client import bulk
 from discovery.sync.engine import takeover
+from discovery.sync.engine.history import TakeoverHistories
 from discovery.sync.engine.model import ActualState, DesiredState, InstanceEvent, Key, pack, printable, unpack
 from discovery.sync.engine.registry import InstanceDelete, InstancePut, PermanentError, WriteResult
 from discovery.sync.engine.registry_copy import Own, RegistryCopy, ServiceCopy
 from discovery.sync.engine.source import Comparison, ReplicaContext, States
+from discovery.sync.engine.telemetry import log_incomplete_takeover
 
 if TYPE_CHECKING:
     from discovery.sync.engine.records import AdapterSource
@@ -39,12 +41,14 @@ class _Pending(msgspec.Struct):
         new: changed since they were last selected.
         postponed: written by another process. They wait for the next poll, since the cache usually catches up.
         attempted: selected before, and not yet found to be equal.
+        untracked: changed since the history of their takeover was last advanced.
         everything: any ID may differ.
     """
 
     new: dict[str, None] = {}
     postponed: dict[str, None] = {}
     attempted: dict[str, None] = {}
+    untracked: set[str] = set()
     everything: bool = False
 
 
@@ -59,6 +63,7 @@ class Backlog(Comparison):
         self._context = context
         self._queue, self._trust, self._leases = context.queue, context.trust, context.leases
         self._copy = RegistryCopy(context.registry, context.keep_alive)
+        self._histories = TakeoverHistories(context)
         self._pending: dict[Key, _Pending] = {}
         self._postponed: set[Key] = set()
 
@@ -66,7 +71,8 @@ class Backlog(Comparison):
         """Compare every service with the copy again. With ``existing``, read them again too."""
         if existing is not None:
             self._copy.invalidate(existing)
-        keys = sorted({*self._copy.services, *self._source.services()})
+        self._load_histories()
+        keys = sorted({*self._copy.services, *self._source.services(), *self._histories.services()})
         for key in keys:
             self._pending.setdefault(key, _Pending()).everything = True
         self._queue.add(keys, background=True)
@@ -80,10 +86,19 @@ class Backlog(Comparison):
         self._postponed = set()
         covered = set(filter(self._context.covers, {event.namespace for event in events}))
         self._queue.add([event.key for event in events if event.namespace in covered and self._copy.apply(event)])
+        self._load_histories()
+        self._histories.save()
+
+    def _load_histories(self) -> None:
+        """Queue the records whose history another process has written."""
+        for key, id in self._histories.load():
+            if self._context.covers(key[0]):
+                self._copy.service(key).changed_ids.add(id)
+                self._queue.add([key])
 
     def is_waiting(self) -> bool:
-        """Return whether any ID is postponed."""
-        return bool(self._postponed)
+        """Return whether any ID is postponed, or a history is not saved yet."""
+        return bool(self._postponed) or self._histories.is_saving
 
     def skip(self, key: Key) -> None:
         """Drop the changes of a service."""
@@ -107,6 +122,8 @@ class Backlog(Comparison):
     def _select(self, key: Key, everything: bool) -> States:
         service = self._copy.refresh(key)
         pending = self._collect(key, service)
+        self._histories.update(key, (self._server(key, service, id) for id in pending.untracked))
+        pending.untracked = set()
         selected: dict[str, bytes | None] = {}
         withdrawn: set[str] = set()
         scanned_max, selected_max = (sys.maxsize, sys.maxsize) if everything else (SCANNED_MAX, SELECTED_MAX)
@@ -115,7 +132,7 @@ class Backlog(Comparison):
             if id in selected or id in pending.postponed or self._settle(key, service, id, body):
                 continue
             own = service.own.get(id)
-            if own and body is None and (self._is_replaced(service, id, own.body) or self._source.has_withdrawn):
+            if own and body is None and (self._is_replaced(key, service, id, own.body) or self._source.has_withdrawn):
                 withdrawn.add(id)
                 self._trust.accept(key, id, own.revision)
             elif is_new and not everything and self._trust.revision(key, id) != (own.revision if own else 0):
@@ -137,7 +154,7 @@ class Backlog(Comparison):
         """Return the desired state of the selected instances according to the source, and whether the cache differs."""
         service = self._copy.service(key)
         bodies = self._source.read(key, frozenset(actual.ids or ()) - actual.withdrawn, timeout_s)
-        desired = _desired({id: body for id, body in bodies.items() if not self._is_replaced(service, id, body)})
+        desired = _desired({id: body for id, body in bodies.items() if not self._is_replaced(key, service, id, body)})
         return desired, desired != _desired({id: self._wanted(key, service, id) for id in actual.ids or ()})
 
     def read(self, key: Key) -> ActualState:
@@ -166,35 +183,49 @@ class Backlog(Comparison):
     def _collect(self, key: Key, service: ServiceCopy) -> _Pending:
         """Add the IDs that have changed on either side to a service's backlog."""
         pending = self._pending.setdefault(key, _Pending())
-        pending.new.update(self._source.take_changes(key))
+        changed, recorded = self._source.take_changes(key), self._histories.bodies(key)
         texts = {text for text, _ in service.changed_marks}
         if pending.everything or len(texts) > SEARCHED_MARKS_MAX:
-            pending.new.update(dict.fromkeys([*self._source.ids(key), *service.own, *self._trust.ids(key)]))
+            changed |= dict.fromkeys([*self._source.ids(key), *service.own, *self._trust.ids(key), *dict(recorded)])
         elif texts:
-            bodies = itertools.chain(self._source.bodies(key), ((id, own.body) for id, own in service.own.items()))
-            pending.new.update({id: None for id, body in bodies if any(map(body.lower().__contains__, texts))})
-        pending.new.update(dict.fromkeys(service.changed_ids))
+            written = ((id, own.body) for id, own in service.own.items())
+            bodies = itertools.chain(self._source.bodies(key), written, recorded)
+            changed |= {id: None for id, body in bodies if any(map(body.lower().__contains__, texts))}
+        changed |= dict.fromkeys(service.changed_ids)
+        pending.new.update(changed)
+        if self._histories.is_needed:
+            pending.untracked.update(id for id in changed if service.marks or self._histories.get(key, id))
         pending.everything, service.changed_ids, service.changed_marks = False, set(), set()
         return pending
 
+    def _server(self, key: Key, service: ServiceCopy, id: str) -> tuple[str, bytes | None, list[takeover.Native]]:
+        """Return an ID, the last known body of its record unless that is gone, and the registrations of its server."""
+        body = self._source.body(key, id)
+        if body is None and not self._source.is_gone(key, id):
+            own, history = service.own.get(id), self._histories.get(key, id)
+            body = own.body if own else history.body.encode() if history else None
+        holder = other.native if (other := service.foreign.get(id)) else None
+        return id, body, [] if body is None else takeover.registrations(id, unpack(body), service.marks, holder)
+
     def _wanted(self, key: Key, service: ServiceCopy, id: str) -> bytes | None:
         body = self._source.body(key, id)
-        outcome = takeover.Outcome(False) if body is None else self._takeover(service, id, body)
+        if body is None and self._source.is_unread:
+            body = self._histories.recent_body(key, id)
+        outcome = takeover.Outcome(False) if body is None else self._takeover(key, service, id, body)
         if outcome != service.warnings.pop(id, None) and outcome.missing:
-            fields = *key, id, outcome.successor, printable(outcome.missing)
-            if outcome.is_replaced:
-                logger.warning("mirrored instance %s/%s/%s is replaced by %s, which lacks its %s", *fields)
-            else:
-                logger.warning("keeping mirrored instance %s/%s/%s; to replace it, register %s with %s", *fields)
+            log_incomplete_takeover(key, id, outcome)
         if outcome.missing:
             service.warnings[id] = outcome
         return None if outcome.is_replaced else body
 
-    def _is_replaced(self, service: ServiceCopy, id: str, body: bytes) -> bool:
-        """Return whether a mirrored instance must give way to one that the sync does not own."""
-        return self._takeover(service, id, body).is_replaced
+    def _is_replaced(self, key: Key, service: ServiceCopy, id: str, body: bytes) -> bool:
+        """Return whether a mirrored instance must give way to one that the sync does not own, or that has failed."""
+        return self._takeover(key, service, id, body).is_replaced
 
-    def _takeover(self, service: ServiceCopy, id: str, body: bytes) -> takeover.Outcome:
+    def _takeover(self, key: Key, service: ServiceCopy, id: str, body: bytes) -> takeover.Outcome:
+        history = self._histories.get(key, id)
+        if history and history.state == "failed" and history.describes(body.decode()):
+            return takeover.Outcome(True)
         holder = other.native if (other := service.foreign.get(id)) else None
         if holder is None and (other or not service.marks):
             return takeover.Outcome(other is not None)
@@ -211,7 +242,7 @@ class Backlog(Comparison):
             return body is None
         if body is None:  # an instance that the cache has never had may be in a scope that is not loaded
             is_unknown = not (self._source.is_complete or self._trust.revision(key, id))
-            return not self._is_replaced(service, id, own.body) and (is_unknown or self._source.protects(key, id))
+            return not self._is_replaced(key, service, id, own.body) and (is_unknown or self._source.protects(key, id))
         if own.body != body or not self._leases.is_shared(own.lease):
             return False
         own.body = body

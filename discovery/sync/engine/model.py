@@ -45,6 +45,7 @@ class InstanceEvent(msgspec.Struct, frozen=True, gc=False):
     id: str
     kind: str
     revision: int
+    detail: str = ""
 
     @property
     def key(self) -> Key:
@@ -143,6 +144,7 @@ class ActualState(msgspec.Struct, frozen=True):
         ids: the only IDs that this state describes, or ``None`` for all.
         has_more: the owner has instances outside ``ids``.
         withdrawn: the instances that must be removed whatever the source has, so that needs no confirmation.
+        others: the instances of other clients, as the API shows them. Only a read of the whole service has them.
     """
 
     instances: dict[str, Body] = {}
@@ -153,6 +155,7 @@ class ActualState(msgspec.Struct, frozen=True):
     ids: frozenset[str] | None = None
     has_more: bool = False
     withdrawn: frozenset[str] = frozenset()
+    others: tuple[Body, ...] = ()
 
     @property
     def version(self) -> Version:

@@ -15,7 +15,7 @@ import msgspec
 from discovery.client.protocol import Response
 from discovery.core import sync_keys
 from discovery.sync.engine.model import Coverage, InstanceEvent, Key, SourceIdentity
-from discovery.sync.engine.registry import Registry
+from discovery.sync.engine.registry import Registry, decode_events
 
 
 class Changes(msgspec.Struct):
@@ -32,14 +32,7 @@ class Changes(msgspec.Struct):
     missed: bool = False
 
 
-class _Events(msgspec.Struct):
-    """The response of ``GET /api/v1/events``."""
-
-    events: list[InstanceEvent]
-
-
 _UNDATED: Final = sync_keys.Stale(math.inf)  # a key that no sync wrote: it never expires any data
-_decode_events: Final = msgspec.json.Decoder(_Events).decode
 
 
 class Observer:
@@ -53,6 +46,7 @@ class Observer:
         partial: the parts of the source that each partly connected replica follows, by its lease.
         stale: the value of the stale key, if it exists.
         source, source_revision: the stored identity of the source, and the revision of its key or 0.
+        takeovers: the revision and the value of each takeover key, by service and instance ID.
     """
 
     def __init__(self, registry: Registry) -> None:
@@ -64,6 +58,7 @@ class Observer:
         self.stale: sync_keys.Stale | None = None
         self.source: SourceIdentity | None = None
         self.source_revision = 0
+        self.takeovers: dict[tuple[Key, str], tuple[int, bytes]] = {}
         self._registry = registry
         self._owner = registry.owner
         own = self._owner.prefix
@@ -137,7 +132,7 @@ class Observer:
         leases: dict[int, str] = {}
         claimants: dict[Key, dict[str, int]] = {}
         self.connected, self.partial, self.stale = set(), {}, None
-        self.source, self.source_revision = None, 0
+        self.source, self.source_revision, self.takeovers = None, 0, {}
         for item in items:
             owner, kind, name = sync_keys.split(item["key"])
             if service := sync_keys.claimed_service(item["key"]):
@@ -147,6 +142,9 @@ class Observer:
                     leases[int(name)] = item["lease"]
             elif (owner, kind) == (self._owner.name, sync_keys.CONNECTED) and item["lease"]:
                 self._add_follower(item["lease"], base64.b64decode(item["value_base64"]))
+            elif (owner, kind) == (self._owner.name, sync_keys.TAKEOVER) and name.count("/") == 2:
+                namespace, service_name, id = name.split("/")
+                self.takeovers[(namespace, service_name), id] = item["revision"], base64.b64decode(item["value_base64"])
             elif item["key"] == sync_keys.stale_key(self._owner.sync):
                 self.stale = sync_keys.decode_stale(base64.b64decode(item["value_base64"])) or _UNDATED
             elif item["key"] == f"{self._owner.prefix}{sync_keys.SOURCE}":
@@ -185,5 +183,5 @@ class Observer:
             self.skip_events()
             return
         self._events_revision = int(response.headers["x-registry-revision"])
-        events = (event for event in _decode_events(response.body).events if self._owner.owns_id(event.id))
+        events = decode_events(response.body).events
         self._changes.events = list({(event.key, event.id): event for event in events}.values())

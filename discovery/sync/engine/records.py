@@ -149,6 +149,10 @@ class Scope:
                 del self.protected[name]
             self._on_change(released, False)
 
+    def hides(self, key: Key, id: str) -> bool:
+        """Return whether the record of an instance may be in an unreadable entry."""
+        return bool(self._unreadable(key, id))
+
     def protects(self, key: Key, id: str) -> bool:
         """Return whether a mirrored instance without a record must stay, and remember it if so."""
         if (key, id) not in self._expired and (path := self._unreadable(key, id)):
@@ -327,6 +331,17 @@ class AdapterSource(Source):
     def is_complete(self) -> bool:
         """Whether a record that is not in the cache does not exist."""
         return all(scope.loaded for scope in self._kept)
+
+    @property
+    def is_unread(self) -> bool:
+        """Whether no scope has been listed or withdrawn yet."""
+        return not (self.has_withdrawn or any(scope.loaded for scope in self.scopes))
+
+    def is_gone(self, key: Key, id: str) -> bool:
+        """Return whether the source is known to have no record for an instance that is not in the cache."""
+        with self._lock:
+            is_known = self.is_complete and not self.has_withdrawn and self.body(key, id) is None
+            return is_known and not any(scope.hides(key, id) for scope in self.scopes)
 
     def services(self) -> list[Key]:
         """Return the services that have records."""

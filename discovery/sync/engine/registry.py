@@ -22,7 +22,16 @@ from discovery.client.protocol import API, Operation, Request, Response, Unreach
 from discovery.client.runner import Sender, drive
 from discovery.core import feature_levels, sync_keys
 from discovery.core.sync_keys import Settings
-from discovery.sync.engine.model import ActualState, Body, Claim, Key, Owner, StoredSettings, registered_body
+from discovery.sync.engine.model import (
+    ActualState,
+    Body,
+    Claim,
+    InstanceEvent,
+    Key,
+    Owner,
+    StoredSettings,
+    registered_body,
+)
 
 REQUEST_S_MAX: Final = 5.0  # timeout per server, after which the next one is tried
 CONNECTIONS: Final = 16  # concurrent writes share a Raft round trip
@@ -84,6 +93,13 @@ WriteResult = int | TemporaryError | PermanentError | ConcurrentWrite
 """The new revision of an instance (0 after its removal), or why it was not written."""
 
 
+class _Events(msgspec.Struct):
+    """The response of ``GET /api/v1/events``."""
+
+    events: list[InstanceEvent]
+
+
+decode_events: Final = msgspec.json.Decoder(_Events).decode
 _Outcome = Response | TemporaryError
 
 
@@ -207,6 +223,11 @@ class Registry:
         """Yield all instances of a service."""
         return self.items(f"{_service_path(key)}/instances", "instances")
 
+    def events(self, key: Key) -> list[InstanceEvent]:
+        """Return the events of a service that the registry still has, oldest first."""
+        query = urlencode({"namespace": key[0], "service": key[1], "consistency": "strong"})
+        return decode_events(self.request("GET", f"events?{query}").body).events
+
     def get_instances(self, key: Key, ids: Sequence[str], keep_alive: Callable[[], object]) -> Iterator[Any]:
         """Yield each of these instances, or ``None`` if it does not exist."""
         for start in range(0, len(ids), bulk.ITEMS_MAX):
@@ -223,7 +244,8 @@ class Registry:
         """Return a service's instances, without its settings and claims."""
         views = list(self.instances(key))
         own = {view["id"]: registered_body(view) for view in views if self.owner.owns(view)}
-        return ActualState(own, {view["id"]: view["revision"] for view in views})
+        others = tuple(view for view in views if view["id"] not in own)
+        return ActualState(own, {view["id"]: view["revision"] for view in views}, others=others)
 
     def read_settings(self, key: Key) -> StoredSettings:
         """Return a service's settings."""

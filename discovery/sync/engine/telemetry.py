@@ -12,6 +12,7 @@ from prometheus_client import CollectorRegistry, Counter, Gauge
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from discovery.sync.engine.model import Key, printable
+from discovery.sync.engine.takeover import Outcome
 
 logger: Final = logging.getLogger(__name__)
 
@@ -122,6 +123,15 @@ class Telemetry:
         """Record which data of a service could not be converted. Each message is logged once."""
         for text in _replace(self._warnings, key, warnings):
             logger.warning("skipping unsupported data of %s/%s: %s", *key, text)
+
+
+def log_incomplete_takeover(key: Key, id: str, outcome: Outcome) -> None:
+    """Log what a registration lacks of the mirrored instance ``id``."""
+    fields = *key, id, outcome.successor, printable(outcome.missing)
+    if outcome.is_replaced:
+        logger.warning("mirrored instance %s/%s/%s is replaced by %s, which lacks its %s", *fields)
+    else:
+        logger.warning("keeping mirrored instance %s/%s/%s; to replace it, register %s with %s", *fields)
 
 
 def _replace(messages: dict[Key, Sequence[str]], key: Key, texts: Sequence[str]) -> list[str]:

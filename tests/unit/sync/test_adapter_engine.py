@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import json
 import random
 import threading
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -15,6 +17,7 @@ from msgspec.structs import replace
 from discovery import command, limits, model
 from discovery.client.protocol import Response
 from discovery.core import sync_keys
+from discovery.core.health import COMMAND_FAILED
 from discovery.sync.engine import backlog, leases, tasks
 from discovery.sync.engine.adapter import Malformed, Record, Sink
 from discovery.sync.engine.model import Coverage, Key, Owner, SourceIdentity, SourceUnavailable
@@ -375,6 +378,161 @@ def test_mirrored_instance_stays_away_while_its_successor_fails(world: World) ->
     assert world.mirrored() == {}
 
 
+def act(world: World, steps: str, id: str = "own") -> None:
+    """Play the life of a registration of the server 10.0.0.1. The replicas run at each comma."""
+    for step in steps.replace(",", " ,").split():
+        current = world.registry.store.instance("default", "web", id)
+        if step == ",":
+            world.run(1.5)
+        elif step == "deregister":
+            world.deregister(id)
+        elif step == "crash":
+            world.registry.apply(command.Deregister("default", "web", id, detail=f"{COMMAND_FAILED}: exit status 1"))
+        elif step == "expire":
+            version = world.registry.store.lease(current.lease).version
+            world.registry.apply(command.Evict(1, ((current.lease, version, None),)))
+        elif step == "stop":
+            world.replicas.clear()
+        elif step == "start":
+            world.start()
+        elif step == "start-cut-off":
+            world.start(*SCOPES)
+            world.run(CONNECTED_TTL_S + 1)  # until then it leaves the work to its predecessor
+        else:
+            path, body = f"/api/v1/namespaces/default/services/web/instances/{id}", {"status": step}
+            if current and not current.spec.mirror:
+                path += "/status"
+            else:
+                body |= {"address": "10.0.0.1", "port": 80, "ttl": 3600}
+            assert world.registry.send("PUT", path, json.dumps(body).encode()).ok
+    world.run(2)
+
+
+def takeover_keys(world: World) -> list[str]:
+    return [key for key, _ in world.registry.store.keys(f"{OWNER.prefix}takeover/", None, 10)]
+
+
+@pytest.mark.parametrize(("id", "replicas"), [("own", 1), ("own", 2), ("a", 1)])
+@pytest.mark.parametrize(
+    "steps",
+    [
+        "expire",
+        "draining crash",
+        "not_ready, expire",
+        "not_ready, deregister",
+        "not_ready, draining, deregister, not_ready",
+        "not_ready draining, deregister",
+        "not_ready, deregister not_ready, draining, deregister",
+        "draining deregister not_ready",
+        "not_ready, expire, stop start",
+        "stop expire start",
+        "stop not_ready draining deregister start",
+        "stop deregister not_ready expire start",
+        "stop start-cut-off, expire, start",
+    ],
+)
+def test_mirrored_instance_of_a_failed_server_stays_away(world: World, steps: str, id: str, replicas: int) -> None:
+    world.put(record("a"), record("b", 2))
+    act(world, "start " * replicas + ", ready", id)
+    states = world.history(world.mirrored)
+    act(world, steps, id)
+    assert states == [{"b": 2}]
+
+
+@pytest.mark.parametrize("id", ["own", "a"])
+@pytest.mark.parametrize(
+    "steps",
+    [
+        "draining, deregister",
+        "not_ready, ready, deregister",
+        "not_ready, expire, not_ready, ready, draining deregister",
+        "stop draining deregister start",
+        "stop start-cut-off, draining, deregister",
+    ],
+)
+def test_rollback_of_a_healthy_server_restores_its_mirrored_instance(world: World, steps: str, id: str) -> None:
+    world.put(record("a"), record("b", 2))
+    act(world, f"start, ready, {steps}", id)
+    assert world.mirrored() == {"a": 1, "b": 2}
+    act(world, "not_ready", id)  # it was a restart, after which the application does not come up
+    assert world.mirrored() == {"b": 2}
+
+
+def test_instance_that_was_restored_with_the_id_of_its_successor_survives_a_restart(world: World) -> None:
+    world.put(record("a"))
+    act(world, "start, ready", "a")
+    world.registry.failures[f"PUT kv/{OWNER.prefix}takeover/"] = 503
+    act(world, "deregister, stop start", "a")
+    assert world.mirrored() == {"a": 1}
+
+
+def test_first_registration_that_never_passes_changes_nothing(world: World) -> None:
+    world.put(record("a"))
+    act(world, "start")
+    states = world.history(world.mirrored)
+    act(world, "not_ready, expire, not_ready, deregister")
+    assert (states, takeover_keys(world)) == ([{"a": 1}], [])
+
+
+def test_failure_outlasts_the_leases_of_the_sync(world: World) -> None:
+    world.put(record("a"), record("b", 2))
+    act(world, "start, ready, expire, stop")
+    world.run(TTL_S + 1, 10)
+    act(world, "start")
+    assert world.mirrored() == {"b": 2}
+
+
+def test_failure_is_remembered_while_its_key_is_refused(world: World) -> None:
+    world.put(record("a"))
+    world.registry.failures[f"PUT kv/{OWNER.prefix}takeover/"] = 403
+    act(world, "start, ready, expire")
+    assert (world.mirrored(), takeover_keys(world)) == ({}, [])
+    world.registry.failures.clear()
+    world.run(leases.ANNOUNCE_RETRY_S, 1)
+    assert (world.mirrored(), len(takeover_keys(world))) == ({}, 1)
+
+
+@pytest.mark.parametrize("remedy", ["delete the key", "recreate the record", "move the record"])
+def test_withheld_instance_can_be_released(world: World, caplog: pytest.LogCaptureFixture, remedy: str) -> None:
+    world.put(record("a"))
+    act(world, "start, ready, expire")
+    [key] = takeover_keys(world)
+    assert caplog.text.count(f"discovery kv delete {key}\n") == 1
+    if remedy == "delete the key":
+        world.registry.apply(command.Delete(key))
+    elif remedy == "recreate the record":
+        world.entries.clear()
+        world.run(1)
+    world.put(record("a", 2 if remedy == "move the record" else 1))
+    world.run(2)
+    assert (list(world.mirrored()), takeover_keys(world)) == (["a"], [])
+
+
+@pytest.mark.parametrize("end", ["the record is gone", "--keep-stale"])
+def test_instance_that_was_restored_without_the_source_is_removed_again(world: World, end: str) -> None:
+    world.put(record("a"))
+    act(world, "start, ready, stop start-cut-off, deregister")
+    assert world.mirrored() == {"a": 1}
+    if end == "the record is gone":
+        world.entries.clear()
+        world.replicas[0].down.clear()
+    world.run(2 if end == "the record is gone" else KEEP_STALE_S + CONNECTED_TTL_S, 1)
+    assert world.mirrored() == {}
+
+
+def test_rollback_of_unknown_age_waits_for_the_source(world: World) -> None:
+    world.put(record("a"))
+    act(world, "start, ready, stop deregister start-cut-off")
+    assert world.mirrored() == {}
+
+
+def test_consul_decides_the_health_of_a_restored_instance(world: World) -> None:
+    world.put(record("a"))
+    world.start(owner=Owner("old", kind="consul"))
+    act(world, "ready, not_ready, expire")
+    assert world.mirrored() == {"a": 1}
+
+
 @pytest.mark.parametrize(
     ("mirrored", "kept", "remedy"),
     [
@@ -614,6 +772,7 @@ class Chaos:
     def __init__(self, world: World, seed: int) -> None:
         self.world, self.random = world, random.Random(seed)
         self.native: dict[tuple[str, str], int] = {}
+        self.registrations: Counter[tuple[str, str]] = Counter()
 
     def change(self) -> None:
         world, service, id = self.world, self.random.choice(SCOPES), self.random.choice("abcdefgh")
@@ -626,6 +785,7 @@ class Chaos:
             id = self.random.choice([id, "own"])
             world.register(id, number, service=service)
             self.native[service, id] = number
+            self.registrations[service, id] += 1
         elif self.native:
             service, id = self.random.choice(sorted(self.native))
             world.deregister(id, service)
@@ -672,12 +832,19 @@ class Chaos:
         world.run(0.25)
         victim.before_request = lambda request: None
 
+    def is_withheld(self, service: str, id: str) -> bool:
+        """Return whether a server counts as failed. Here that needs a registration that has moved to another one."""
+        stored = self.world.registry.store.key(f"{OWNER.prefix}takeover/default/{service}/{id}")
+        history = json.loads(stored.value) if stored else {}
+        return history.get("state") == "failed" and self.registrations[service, history["successor"]] > 1
+
     def check(self, label: str) -> None:
         for service in SCOPES:
             native = {id: number for (name, id), number in self.native.items() if name == service}
             records = [entry for entry in self.world.entries.values() if entry.key[1] == service]
             numbers = {entry.id: int(entry.body["address"][-1]) for entry in records}
             expected = {id: n for id, n in numbers.items() if id not in native and n not in native.values()}
+            expected = {id: n for id, n in expected.items() if not self.is_withheld(service, id)}
             assert self.world.mirrored(service) == expected, label
             assert self.world.registry.store.instances("default", service).keys() == {*expected, *native}, label
 
@@ -694,7 +861,8 @@ def test_two_replicas_match_the_source_within_3_s_of_each_fault(world: World, se
         assert world.registry.store.index_of_catalog() == revision, f"round {number} does not come to rest"
     world.replicas.clear()
     world.run(TTL_S, TTL_S)
-    assert (marks, world.mirrored(), world.registry.store.keys("")) == ([None], {}, [])
+    keys = [key for key, _ in world.registry.store.keys("") if not key.startswith(f"{OWNER.prefix}takeover/")]
+    assert (marks, world.mirrored(), keys) == ([None], {}, [])
 
 
 def test_replica_adds_its_reason_to_the_leaders_mark_and_removes_it_once_connected(world: World) -> None:

@@ -113,7 +113,8 @@ def show_signals(run: Callable[..., Wrapped], *options: str) -> Wrapped:
 def test_instance_is_registered_while_the_command_runs(run, server) -> None:
     wrapped = run("sh", "-c", "read line < /dev/null; sleep 0.5; exit 3")
     assert wrapped.exit_code() == 3
-    assert requests(server) == ["PUT ", "PUT /heartbeat?lease=00aa", "PUT /status?lease=00aa", "DELETE ?lease=00aa"]
+    delete = "DELETE ?detail=the+command+failed%3A+exit+status+3&lease=00aa"
+    assert requests(server) == ["PUT ", "PUT /heartbeat?lease=00aa", "PUT /status?lease=00aa", delete]
 
 
 def test_exit_code_is_128_plus_the_fatal_signal(run) -> None:
