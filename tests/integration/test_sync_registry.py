@@ -49,6 +49,9 @@ class FixedSource(Source):
     def services(self) -> list[Key]:
         return list(SERVICES)
 
+    def has(self, key: Key) -> bool:
+        return key in SERVICES
+
     def cached(self, key: Key, level: int, timeout_s: float = 0) -> DesiredState:
         return SERVICES[key]
 

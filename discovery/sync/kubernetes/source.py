@@ -16,6 +16,7 @@ from prometheus_client.core import Metric
 
 from discovery.core import feature_levels
 from discovery.core.sync_keys import Settings
+from discovery.sync.engine import takeover
 from discovery.sync.engine.model import (
     ActualState,
     Claim,
@@ -28,7 +29,7 @@ from discovery.sync.engine.model import (
 )
 from discovery.sync.engine.plan import NEWEST_CLAIM
 from discovery.sync.engine.source import Comparison, ReplicaContext, Source, States
-from discovery.sync.engine.telemetry import WatchStatus, watch_metrics
+from discovery.sync.engine.telemetry import WatchStatus, log_incomplete_takeover, watch_metrics
 from discovery.sync.engine.trust import RECHECK_S
 from discovery.sync.kubernetes.cache import RESOURCES, ObjectCache
 from discovery.sync.kubernetes.convert import AnswerMode, desired_state, located
@@ -129,6 +130,10 @@ class KubernetesSource(Source):
         """Return the cached Services."""
         return self._cache.services()
 
+    def has(self, key: Key) -> bool:
+        """Return whether a Service is cached."""
+        return self._cache.get(key)[0] is not None
+
     def cached(self, key: Key, level: int) -> DesiredState | None:
         """Return the desired state according to the cache, or ``None`` until its namespace is listed."""
         if "" in self._withdrawn or key[0] in self._withdrawn:
@@ -208,11 +213,17 @@ class ServiceComparison(Comparison):
         self._source = source
         self._context = context
         self._registry, self._observer, self._trust = context.registry, context.observer, context.trust
+        self._incomplete: dict[Key, dict[str, takeover.Outcome]] = {}  # the takeovers that have been logged
 
     def observe(self, events: Sequence[InstanceEvent], failing: Collection[Key]) -> None:
-        """Queue the service of each event, unless that is the last write which this replica has seen or sent."""
-        unknown = (e for e in events if self._trust.revision(e.key, e.id) != (0 if e.is_removal else e.revision))
-        self._context.queue.add(sorted({e.key for e in unknown} | {e.key for e in events if e.key in failing}))
+        """Queue the service of each event, unless that is the last write which this replica has seen or sent.
+
+        The instances of other clients matter only in the cluster's Services, where they may take over.
+        """
+        own = [e for e in events if self._registry.owner.owns_id(e.id)]
+        unknown = (e for e in own if self._trust.revision(e.key, e.id) != (0 if e.is_removal else e.revision))
+        shared = filter(self._source.has, {e.key for e in events if not self._registry.owner.owns_id(e.id)})
+        self._context.queue.add(sorted({*shared, *(e.key for e in unknown), *(e.key for e in own if e.key in failing)}))
 
     def resync(self, existing: Sequence[Key] | None) -> None:
         """Queue every service that the cluster has or the owner has written."""
@@ -224,7 +235,8 @@ class ServiceComparison(Comparison):
         if (desired := self._source.cached(key, self._registry.level)) is None:
             return None
         self._context.telemetry.set_warnings(key, desired.warnings)
-        return desired, self.read(key, with_settings=desired.settings is not None)
+        actual = self.read(key, with_settings=desired.settings is not None)
+        return self._without_replaced(key, desired, actual), actual
 
     def reread(self, key: Key, cached: DesiredState) -> States:
         """Read a service with its settings, which the API server may want although the cache does not."""
@@ -233,7 +245,18 @@ class ServiceComparison(Comparison):
     def fetch(self, key: Key, actual: ActualState, timeout_s: float) -> tuple[DesiredState, bool]:
         """Return the desired state according to the API server, and whether the cache differs."""
         desired = self._source.fetch(key, self._registry.level, timeout_s)
-        return desired, desired != self._source.cached(key, self._registry.level)
+        return self._without_replaced(key, desired, actual), desired != self._source.cached(key, self._registry.level)
+
+    def _without_replaced(self, key: Key, desired: DesiredState, actual: ActualState) -> DesiredState:
+        """Leave out the pods whose own registrations take over."""
+        outcomes, logged = takeover.outcomes(desired.instances, actual.others), self._incomplete.pop(key, {})
+        for id, outcome in outcomes.items():
+            if outcome.missing:
+                self._incomplete.setdefault(key, {})[id] = outcome
+                if outcome != logged.get(id):
+                    log_incomplete_takeover(key, id, outcome)
+        kept = {id: body for id, body in desired.instances.items() if not (id in outcomes and outcomes[id].is_replaced)}
+        return msgspec.structs.replace(desired, instances=kept)
 
     def read(self, key: Key, *, with_settings: bool = False) -> ActualState:
         """Read a service. Its settings and claims are skipped if they are neither requested nor known to be claimed."""

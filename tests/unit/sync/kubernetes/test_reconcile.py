@@ -1020,3 +1020,39 @@ def test_policy_written_just_before_the_settings_are_deleted_stays(world: World)
     world.cluster.delete("web")
     world.run(2)
     assert world.registry.settings() == theirs
+
+
+# Takeover
+
+
+def register_pod(world: World, port: str = "http", **fields: Any) -> None:
+    """Register the first pod of ``web`` as its application would."""
+    world.registry.register(
+        model.Instance("default", "web", "app:own", ("10.1.0.1",), (model.Port(port, 80),), **fields)
+    )
+    world.run(2)
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_pod_that_registers_itself_has_one_instance(world: World, replicas: int) -> None:
+    world.cluster.set("web", "a", "b")
+    for _ in range(replicas):
+        world.start()
+    for status, pods in (("not_ready", ["a", "b", "own"]), ("ready", ["b", "own"]), ("not_ready", ["b", "own"])):
+        register_pod(world, status=status)
+        assert world.registry.pods() == pods
+    world.replicas.clear()
+    world.start()
+    world.run(2)
+    assert world.registry.pods() == ["b", "own"]
+    world.registry.apply(command.Deregister("default", "web", "app:own"))
+    world.run(2)
+    assert world.registry.pods() == ["a", "b"]
+
+
+def test_pod_stays_until_its_registration_keeps_its_names(world: World, caplog: pytest.LogCaptureFixture) -> None:
+    world.cluster.set("web", "a")
+    world.start()
+    register_pod(world, "web")
+    assert world.registry.pods() == ["a", "own"]
+    assert caplog.text.count("to replace it, register app:own with port http=80") == 1
