@@ -4,7 +4,7 @@ A zone file is written for DNS, so a record that BIND would serve and this serve
 usually has other readers too, so an entry that this server cannot use is skipped with a warning.
 
 Loading has two passes. :class:`_Reader` reads the files and enforces the limits, which is quick. :class:`_Table` then
-parses the records.
+parses the records. :func:`reread` replaces a file that has become invalid with its last valid content.
 """
 
 from __future__ import annotations
@@ -12,14 +12,17 @@ from __future__ import annotations
 import contextlib
 import functools
 import ipaddress
+import json
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
+import msgspec
+
 from discovery import limits
-from discovery.config import record_files
+from discovery.config import record_files, valid_changes
 from discovery.config.record_data import KEY_TYPES, quoted
 from discovery.config.record_files import Host, Record, Text
 from discovery.config.schema import Config
@@ -32,6 +35,8 @@ from discovery.system.user_files import InvalidFile
 
 _WITH_ORIGIN: Final = re.compile(r"([A-Za-z0-9_-][A-Za-z0-9_.-]*|[0-9][0-9/.-]*(?i:in-addr\.arpa)\.?) *= *(.+)")
 _WARNINGS_MAX: Final = 10
+_RECORDS_RULE: Final = "all files together may have {} records; serve the rest from another server, with --dns-forward"
+_INCLUDES_RULE: Final = "all zone files together may use $INCLUDE {} times"
 _HOST_NAME_RULE: Final = "must be a DNS name of ASCII letters, digits, hyphens or underscores, and not an address"
 
 
@@ -47,23 +52,39 @@ class Loaded(NamedTuple):
     """The snapshot of all records (:mod:`discovery.core.static_records`), and the problems with the files.
 
     Attributes:
-        unusable: the hosts files that have text, but not one valid address.
         versions: of every path that was tried, from just before it was read.
+        contents: the text that the snapshot was made from, encoded for :func:`reread`.
     """
 
     snapshot: bytes
     warnings: tuple[str, ...]
     errors: tuple[FileError, ...]
-    unusable: tuple[str, ...] = ()
     versions: Versions = MappingProxyType({})
+    contents: bytes = b""
 
 
-class _ZoneFile(NamedTuple):
-    """A zone file, and the files that it includes by the path of the including file and the name in the directive."""
+class _File(NamedTuple):
+    """The content of a hosts file or zone file.
 
-    file: Text
-    origin: str | None
-    includes: tuple[tuple[tuple[str, str], Text], ...]
+    Attributes:
+        includes: the files that it includes, by the path of the including file and the name in the directive.
+        record_count, include_count: its share of the limits on all files together.
+    """
+
+    path: str
+    text: str
+    is_zone: bool
+    origin: str | None = None
+    includes: tuple[tuple[tuple[str, str], Text], ...] = ()
+    record_count: int = 0
+    include_count: int = 0
+
+
+class _Parsed(NamedTuple):
+    """The records of a zone file up to its first error, and the arguments of that InvalidFile."""
+
+    records: list[Record]
+    error: FileError | None
 
 
 def configured_zones(config: Config) -> Zones:
@@ -91,19 +112,115 @@ def load(config: Config) -> Loaded:
 def load_with_errors(config: Config) -> Loaded:
     """Read all files, and collect the first error of each."""
     errors: list[FileError] = []
-    reader, hosts, zones = _Reader(), [], []
-    for path in config.dns.hosts_files:
-        with _collecting(errors, path):
-            hosts.append(reader.hosts_file(path))
+    reader, files = _Reader(), []
+    for entry in _configured_files(config):
+        with _collecting(errors, entry.path):
+            files.append(reader.read(entry))
         if reader.is_full:
-            return Loaded(b"", (), tuple(errors), versions=reader.versions)
-    for origin, path in map(split_entry, config.dns.zone_files):
-        with _collecting(errors, path):
-            zones.append(reader.zone_file(path, origin))
-        if reader.is_full:
-            return Loaded(b"", (), tuple(errors), versions=reader.versions)
-    loaded = _compile(tuple(hosts), tuple(zones), configured_zones(config), config.dns.ttl)
-    return loaded._replace(errors=(*errors, *loaded.errors), versions=reader.versions)
+            return Loaded(b"", (), tuple(errors), reader.versions)
+    loaded = _compile_once(tuple(files), configured_zones(config), config.dns.ttl)
+    return loaded._replace(errors=(*errors, *loaded.errors), versions=reader.versions, contents=_encode(files))
+
+
+def reread(config: Config, contents: bytes) -> Loaded:
+    """Read all files again. One that is invalid, or that conflicts with the others, keeps its previous content.
+
+    Args:
+        contents: those of the last valid result for the same configuration.
+
+    Returns:
+        A valid snapshot, and an error for each file that has kept its previous content.
+    """
+    old, zones, ttl = _decode(contents), configured_zones(config), config.dns.ttl
+    new, errors, versions = _read_changes(old)
+    parse = functools.cache(functools.partial(_parse, ttl=ttl))
+
+    def files_with(changed: Collection[int]) -> list[_File]:
+        return [new[index] if index in changed else file for index, file in enumerate(old)]
+
+    @functools.lru_cache(1)
+    def attempt(changed: frozenset[int]) -> Loaded:
+        files = files_with(changed)
+        early = _limit_errors(old, files) or _syntax_errors([new[index] for index in sorted(changed)], parse)
+        return Loaded(b"", (), tuple(early)) if early else _compile(files, zones, ttl, parse)
+
+    paths = {index: file.path for index, file in new.items()}
+    used, refused = valid_changes.select(paths, lambda changed: attempt(changed).errors)
+    for index, error in refused.items():
+        is_own = error.path == paths[index]
+        errors.append(error if is_own else FileError(paths[index], f"conflicts with {InvalidFile(*error)}", None))
+    return attempt(used)._replace(errors=tuple(errors), versions=versions, contents=_encode(files_with(used)))
+
+
+def _configured_files(config: Config) -> list[_File]:
+    """Return the files that the options name, without their content."""
+    hosts = [_File(path, "", is_zone=False) for path in config.dns.hosts_files]
+    zones = map(split_entry, config.dns.zone_files)
+    return hosts + [_File(path, "", is_zone=True, origin=origin) for origin, path in zones]
+
+
+def _read_changes(old: Sequence[_File]) -> tuple[dict[int, _File], list[FileError], Versions]:
+    """Read each file on its own. Return the changed ones by index, the errors of the others, and all versions."""
+    new: dict[int, _File] = {}
+    errors: list[FileError] = []
+    versions: dict[bytes, Version | None] = {}
+    for index, previous in enumerate(old):
+        reader = _Reader()
+        with _collecting(errors, previous.path):
+            if (file := reader.read(previous)) != previous:
+                if not file.is_zone and _lacks_addresses(file.text):
+                    raise InvalidFile(file.path, "no line starts with an IP address")
+                new[index] = file
+        versions = reader.versions | versions
+    return new, errors, versions
+
+
+def _lacks_addresses(text: str) -> bool:
+    """Return whether a hosts file has entries but not one valid address, as an error page has."""
+    has_entries = False
+    for _, fields in record_files.host_lines(text):
+        has_entries = True
+        with contextlib.suppress(ValueError):
+            ipaddress.ip_address(fields[0])
+            return False
+    return has_entries
+
+
+def _limit_errors(old: Sequence[_File], new: Sequence[_File]) -> list[FileError]:
+    """Check the limits on all files together. An error names the file that has grown most."""
+
+    def most_grown(size: Callable[[_File], int]) -> str:
+        return max(zip(old, new, strict=True), key=lambda pair: size(pair[1]) - size(pair[0]))[1].path
+
+    if sum(file.include_count for file in new) > (limit := limits.DNS_ZONE_INCLUDES_MAX):
+        return [FileError(most_grown(lambda file: file.include_count), _INCLUDES_RULE.format(limit), None)]
+    limit = limits.DNS_STATIC_RECORDS_MAX
+    if sum(file.record_count for file in new) > limit:  # too high if hosts files share addresses
+        reader = _Reader()
+        try:
+            for file in new:
+                reader.count(file)
+        except InvalidFile:
+            return [FileError(most_grown(lambda file: file.record_count), _RECORDS_RULE.format(limit), None)]
+    return []
+
+
+def _syntax_errors(files: Sequence[_File], parse: Callable[[_File], _Parsed]) -> list[FileError]:
+    errors: list[FileError] = []
+    for file in files:
+        with _collecting(errors, file.path):
+            if file.is_zone and (error := parse(file).error) is not None:
+                raise InvalidFile(*error)
+    return errors
+
+
+def _encode(files: Sequence[_File]) -> bytes:
+    """Encode the files. Unlike msgspec, :mod:`json` accepts the surrogates that stand for bytes other than UTF-8."""
+    return json.dumps(files, ensure_ascii=False).encode(errors="surrogatepass")
+
+
+def _decode(contents: bytes) -> list[_File]:
+    return msgspec.convert(json.loads(contents), list[_File])
 
 
 @contextlib.contextmanager
@@ -129,15 +246,27 @@ class _Reader:
         """Whether the files together have exceeded a limit."""
         return self._records > limits.DNS_STATIC_RECORDS_MAX or self._includes > limits.DNS_ZONE_INCLUDES_MAX
 
-    def hosts_file(self, path: str) -> Text:
-        """Read a hosts file. Each name counts as a record, and so does the first use of an address."""
-        file = self._read(path)
+    def read(self, entry: _File) -> _File:
+        """Return a file with its current content."""
+        records, includes = self._records, self._includes
+        file = self._zone_file(entry.path, entry.origin) if entry.is_zone else self._hosts_file(entry.path)
+        return file._replace(record_count=self._records - records, include_count=self._includes - includes)
+
+    def count(self, file: _File) -> None:
+        """Count the records of a file. In a hosts file, each name is one, and so is the first use of an address."""
+        if file.is_zone:
+            self._count_records(file.record_count, file.path, 1)
+            return
         for line, (address, *names) in record_files.host_lines(file.text):
-            self._count_records(max(1, len(names) + (address not in self._addresses)), path, line)
+            self._count_records(max(1, len(names) + (address not in self._addresses)), file.path, line)
             self._addresses.add(address)
+
+    def _hosts_file(self, path: str) -> _File:
+        file = _File(*self._read(path), is_zone=False)
+        self.count(file)
         return file
 
-    def zone_file(self, path: str, origin: str | None) -> _ZoneFile:
+    def _zone_file(self, path: str, origin: str | None) -> _File:
         """Read a zone file and the files that it includes."""
         file = self._read(path)
         includes: dict[tuple[str, str], Text] = {}
@@ -153,7 +282,7 @@ class _Reader:
             records, generated = entry.measure()
             self._count_records(records, entry.path, entry.line)
             self._count_text(generated, entry.path, entry.line)
-        return _ZoneFile(file, origin, tuple(includes.items()))
+        return _File(*file, is_zone=True, origin=origin, includes=tuple(includes.items()))
 
     def _exists(self, path: str) -> bool:
         file = os.fsencode(user_files.expand(path))
@@ -182,14 +311,12 @@ class _Reader:
     def _count_records(self, count: int, path: str, line: int) -> None:
         self._records += count
         if self.is_full:
-            rule = f"all files together may have {limits.DNS_STATIC_RECORDS_MAX} records"
-            raise InvalidFile(path, f"{rule}; serve the rest from another server, with --dns-forward", line)
+            raise InvalidFile(path, _RECORDS_RULE.format(limits.DNS_STATIC_RECORDS_MAX), line)
 
     def _count_include(self, file: Text) -> None:
         self._includes += 1
         if self.is_full:
-            rule = f"is one too many: all zone files together may use $INCLUDE {limits.DNS_ZONE_INCLUDES_MAX} times"
-            raise InvalidFile(file.path, rule)
+            raise InvalidFile(file.path, f"is one too many: {_INCLUDES_RULE.format(limits.DNS_ZONE_INCLUDES_MAX)}")
         self._zone_bytes += len(file.text)
 
     def _count_text(self, size: int, path: str, line: int) -> None:
@@ -199,32 +326,49 @@ class _Reader:
             raise InvalidFile(path, f"a zone file may have {limit} bytes with all that it includes and generates", line)
 
 
+def _parse(file: _File, ttl: int) -> _Parsed:
+    includes = dict(file.includes)
+    entries = record_files.zone_entries(Text(file.path, file.text), lambda parent, name: includes[parent, name])
+    records: list[Record] = []
+    try:
+        for record in record_files.parse_zone(entries, file.origin, ttl):
+            records.append(record)
+    except InvalidFile as error:
+        return _Parsed(records, FileError(error.path, error.rule, error.line))
+    return _Parsed(records, None)
+
+
 @functools.lru_cache(1)  # the supervisor validates the configuration, and then needs the same result
-def _compile(hosts_files: Sequence[Text], zone_files: Sequence[_ZoneFile], zones: Zones, ttl: int) -> Loaded:
+def _compile_once(files: Sequence[_File], zones: Zones, ttl: int) -> Loaded:
+    return _compile(files, zones, ttl, functools.partial(_parse, ttl=ttl))
+
+
+def _compile(files: Sequence[_File], zones: Zones, ttl: int, parse: Callable[[_File], _Parsed]) -> Loaded:
     table, parsed = _Table(zones), []
     errors: list[FileError] = []
-    for zone_file in zone_files:
-        with _collecting(errors, zone_file.file.path):
-            parsed.append((zone_file.file.path, table.parse_zone_file(zone_file, ttl)))
+    for file in files:
+        if file.is_zone:
+            with _collecting(errors, file.path):
+                parsed.append((file.path, table.define_zone(file.path, parse(file))))
     for path, records in parsed:
         with _collecting(errors, path):
             table.add_zone_file(records)
-    for file in hosts_files:
-        with _collecting(errors, file.path):
-            table.add_hosts_file(file, ttl)
+    for file in files:
+        if not file.is_zone:
+            with _collecting(errors, file.path):
+                table.add_hosts_file(file, ttl)
     warnings = table.warnings[:_WARNINGS_MAX]
     if len(table.warnings) > _WARNINGS_MAX:
         warnings.append(f"skipping {len(table.warnings) - _WARNINGS_MAX} more entries of the hosts and zone files")
-    return Loaded(static_records.encode(table.names), tuple(warnings), tuple(errors), tuple(table.unusable))
+    return Loaded(static_records.encode(table.names), tuple(warnings), tuple(errors))
 
 
 class _Table:
-    """The second pass: the records of all files. Every zone file must be parsed before the first record is added."""
+    """The second pass: the records of all files. Every zone must be defined before the first record is added."""
 
     def __init__(self, zones: Zones) -> None:
         self.names: dict[str, dict[int, RecordSet]] = {}
         self.warnings: list[str] = []
-        self.unusable: list[str] = []
         self._zones = zones
         self._soa_files: dict[str, str] = {}
         self._seen: set[tuple[str, int, bytes]] = set()
@@ -232,22 +376,21 @@ class _Table:
     def _skip(self, place: Record | Host, what: str) -> None:
         self.warnings.append(f"{place.path}:{place.line}: skipping {what}")
 
-    def parse_zone_file(self, zone_file: _ZoneFile, ttl: int) -> list[Record]:
-        """Return the records of a zone file, and add the zone that its SOA record defines."""
-        includes = dict(zone_file.includes)
-        entries = record_files.zone_entries(zone_file.file, lambda parent, name: includes[parent, name])
-        records, soa = [], None
-        for record in record_files.parse_zone(entries, zone_file.origin, ttl):
+    def define_zone(self, path: str, parsed: _Parsed) -> list[Record]:
+        """Add the zone that the SOA record of a zone file defines, and return the file's records."""
+        soa = None
+        for record in parsed.records:
             if record.rtype == SOA:
                 if soa is None:
                     soa = record
                     self._add_zone(record)
                 elif (record.owner, record.data) != (soa.owner, soa.data):  # the output of an AXFR repeats it
                     raise InvalidFile(record.path, "a second SOA record; put each zone in its own file", record.line)
-            records.append(record)
-        if not records:
-            self.warnings.append(f"{zone_file.file.path} has no records")
-        return records
+        if parsed.error is not None:
+            raise InvalidFile(*parsed.error)
+        if not parsed.records:
+            self.warnings.append(f"{path} has no records")
+        return parsed.records
 
     def _add_zone(self, soa: Record) -> None:
         zone, path = soa.owner, soa.path
@@ -293,20 +436,15 @@ class _Table:
             return f"is delegated, but this server sends no referrals; add --dns-forward {owner}=ADDRESS"
         return None
 
-    def add_hosts_file(self, file: Text, ttl: int) -> None:
+    def add_hosts_file(self, file: _File, ttl: int) -> None:
         """Add the records of a hosts file."""
-        lines = invalid = 0
         for line, (address, *names) in record_files.host_lines(file.text):
-            lines += 1
             try:
                 host = Host(file.path, line, ipaddress.ip_address(address))
             except ValueError:
-                invalid += 1
                 self.warnings.append(f"{file.path}:{line}: skipping the line: {quoted(address)} is not an IP address")
             else:
                 self._add_host(host, names, ttl)
-        if lines and invalid == lines:
-            self.unusable.append(file.path)
 
     def _add_host(self, host: Host, names: Sequence[str], ttl: int) -> None:
         """Add the records of one line. The first name of an address becomes its PTR record."""

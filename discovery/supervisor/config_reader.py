@@ -35,10 +35,15 @@ class Sources(msgspec.Struct, frozen=True):
 
 
 class Reread(msgspec.Struct, frozen=True):
-    """A reload of only the hosts and zone files: the watched paths, and the digest of their settled versions."""
+    """A reload of only the hosts and zone files: the watched paths, and the digest of their settled versions.
+
+    Args:
+        contents: the last valid content of the files (:attr:`Reading.contents`).
+    """
 
     paths: tuple[bytes, ...]
     digest: str
+    contents: bytes = b""
 
 
 class _Request(msgspec.Struct, frozen=True):
@@ -52,8 +57,10 @@ class Reading(msgspec.Struct, frozen=True):
     """The change of the options and the snapshot of the static records, or why they could not be read.
 
     Args:
-        versions: of the hosts and zone files. After a :class:`Reread`, they are also there if a file is invalid.
+        versions: of the hosts and zone files, valid or not.
         is_outdated: whether a file has changed again since it settled, so that a :class:`Reread` has no result.
+        contents: the text that the static records were made from. The supervisor only keeps it for the next reader.
+        kept: the path and the error of each file that has kept its previous content in a :class:`Reread`.
     """
 
     change: reload.Change | None = None
@@ -62,6 +69,8 @@ class Reading(msgspec.Struct, frozen=True):
     warnings: tuple[str, ...] = ()
     versions: dict[bytes, file_changes.Version | None] = {}
     is_outdated: bool = False
+    contents: bytes = b""
+    kept: tuple[tuple[str, str], ...] = ()
 
 
 class ConfigReader:
@@ -116,19 +125,18 @@ def _read(request: _Request) -> Reading:
 
 
 def _reread(config: Config, reread: Reread) -> Reading:
-    loaded = static_names.load_with_errors(config)
+    loaded = static_names.reread(config, reread.contents)
     if file_changes.digest(file_changes.versions(reread.paths)) != reread.digest:
         return Reading(is_outdated=True)
-    errors = [str(user_files.InvalidFile(*error)) for error in loaded.errors]
-    errors += [f"{path}: no line starts with an IP address" for path in loaded.unusable]
-    if errors:
-        return Reading(error=_encodable(errors[0]), versions=dict(loaded.versions))
     return _reading(reload.compare(config, config), loaded)
 
 
 def _reading(change: reload.Change, loaded: static_names.Loaded) -> Reading:
     warnings = tuple(map(_encodable, loaded.warnings))
-    return Reading(change, loaded.snapshot, warnings=warnings, versions=dict(loaded.versions))
+    kept = tuple((_encodable(error.path), _encodable(str(user_files.InvalidFile(*error)))) for error in loaded.errors)
+    return Reading(
+        change, loaded.snapshot, warnings=warnings, versions=dict(loaded.versions), contents=loaded.contents, kept=kept
+    )
 
 
 def _encodable(text: str) -> str:

@@ -26,6 +26,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from discovery import __version__
 from discovery.config.schema import Config
 from discovery.errors import ConfigError, CorruptData
@@ -74,10 +76,12 @@ def serve(config: Config, sources: Sources | None = None) -> int:
         try:
             effective = effective_config(sockets.addresses(), config)
             launcher = launch.Launcher(effective, sockets, directory.path, sources.file if sources else None)
+            contents = b""
             try:
                 loaded = launch.load_static_records(config)
                 launcher.save_static_records(loaded.snapshot)
                 launcher.save_versions(loaded.versions)
+                contents = loaded.contents
             except ConfigError as error:
                 if handover is None:
                     logger.error("cannot start the daemon: %s", error.detail)
@@ -85,7 +89,7 @@ def serve(config: Config, sources: Sources | None = None) -> int:
                 logger.error(
                     "cannot load the static DNS records; reload the configuration", extra={"error": error.detail}
                 )
-            return Supervisor(launcher, signals, directory.fd, handover, sources).run()
+            return Supervisor(launcher, signals, directory.fd, handover, sources, contents).run()
         finally:
             directory.remove()
             sockets.close()
@@ -118,6 +122,7 @@ class Supervisor:
         directory_fd: holds the lock on the private directory.
         handover: the state from before a re-execution, or ``None`` at the first start.
         sources: see :func:`serve`.
+        contents: the last valid content of the hosts and zone files (:attr:`Reading.contents`).
     """
 
     def __init__(
@@ -127,7 +132,9 @@ class Supervisor:
         directory_fd: int,
         handover: upgrade.Handover | None,
         sources: Sources | None,
+        contents: bytes = b"",
     ) -> None:
+        self._contents = contents
         self._sources = sources
         self._reload_requested = self._workers_outdated = self._helpers_outdated = False
         self._reread: Reread | None = None
@@ -291,8 +298,8 @@ class Supervisor:
     def _start_reading(self) -> None:
         if self._reload_requested:
             self._reload_requested, reread = False, None
-        elif self._reread is not None:
-            self._reread, reread = None, self._reread
+        elif self._reread is not None:  # another reader may have finished since it was requested
+            self._reread, reread = None, replace(self._reread, contents=self._contents)
         else:
             return
         try:
@@ -339,8 +346,11 @@ class Supervisor:
             return  # the node process reports the newer change too
         try:
             if reading.change is None:
-                self._launcher.save_versions(reading.versions or self._launcher.versions)
                 raise ConfigError(reading.error)
+            for path, error in reading.kept:
+                logger.warning(
+                    "keeping the last valid records of a hosts or zone file", extra={"file": path, "error": error}
+                )
             if self._save_records(reading):
                 logger.info("a hosts file or zone file has changed; loading the new static DNS records")
                 self._children.notify_node(records=self._launcher.settings())
@@ -354,7 +364,9 @@ class Supervisor:
             for warning in reading.warnings:
                 logger.warning("check the configuration", extra={"reason": warning})
         self._launcher.save_versions(reading.versions)
-        return self._launcher.save_static_records(reading.static_records)
+        has_changed = self._launcher.save_static_records(reading.static_records)
+        self._contents = reading.contents
+        return has_changed
 
     # Upgrade
 

@@ -62,13 +62,17 @@ def test_hosts_and_zone_files_are_reread(tmp_path):
 
         (volume.path / "part").write_text(f"a A 10.0.1.3\n$INCLUDE {tmp_path}/later\n")
         eventually(lambda: all("later' cannot be read" in server.log() for server in both), TIMEOUT_S)
+        (volume.path / "hosts").write_text("10.0.0.3 nas\n---\n")
+        wait_for(both, "nas", "10.0.0.3")
         wait_for(both, "a.lab.example", "10.0.1.2")
         (tmp_path / "later").write_text("b A 10.0.1.4\n")
         wait_for(both, "b.lab.example", "10.0.1.4")
 
         (volume.path / "..data/hosts").unlink()
         eventually(lambda: all("hosts: cannot be read" in server.log() for server in both), TIMEOUT_S)
-        wait_for(both, "nas", "10.0.0.2")
+        (tmp_path / "later").write_text("b A 10.0.1.5\n")
+        wait_for(both, "b.lab.example", "10.0.1.5")
+        wait_for(both, "nas", "10.0.0.3")
         assert "SIGHUP" not in node.log() + edge.log()
 
 
