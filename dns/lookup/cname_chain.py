@@ -6,7 +6,7 @@ in Consul, that name then has the address of the instance's node. The same appli
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterable
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -70,15 +70,23 @@ def _way_out(catalog: Catalog, cname: LookupResult, looped: Container[bytes], rt
         return None
     turn = next(catalog.origin.turns)
     first = hash((turn, turn)) % len(instances)  # plain rotation would fall into step with pairs of A and AAAA queries
-    addresses = Addresses()
-    for instance in instances[first:] + instances[:first]:
-        source = node_of(catalog, instance.spec) if instance.alias in looped else instance
-        if source is not None and source.alias not in looped:
-            addresses.add_instance(source)
-    if not (addresses.v4 or addresses.v6 or addresses.aliases):
+    addresses = addresses_outside_loop(catalog, instances[first:] + instances[:first], looped.__contains__)
+    if addresses is None:
         return None
     result = address_records(catalog.origin.settings, addresses, rtype, cname.cname_ttl, None)
     return replace(result, instances=cname.instances)
+
+
+def addresses_outside_loop(
+    catalog: Catalog, instances: Iterable[PublishedInstance], is_looped: Callable[[bytes], bool]
+) -> Addresses | None:
+    """Return the addresses of ``instances``, with the node in place of each whose host name is in the loop, if any."""
+    addresses = Addresses()
+    for instance in instances:
+        source = node_of(catalog, instance.spec) if is_looped(instance.alias) else instance
+        if source is not None and not is_looped(source.alias):
+            addresses.add_instance(source)
+    return addresses if addresses.v4 or addresses.v6 or addresses.aliases else None
 
 
 def node_of(catalog: Catalog, spec: Instance) -> PublishedInstance | None:

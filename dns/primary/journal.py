@@ -103,6 +103,7 @@ class JournaledZone(Zone):
         self.change_count = 0
         self.last_delta = Delta((-1, -1), [], [])
         self._journal: deque[UndoEntry] | None = None
+        self._with_cname: set[ServiceKey] = set()
 
     def start_journal(self) -> None:
         """Start logging changes. Called when the full sync is complete."""
@@ -116,6 +117,10 @@ class JournaledZone(Zone):
         """
         served = (view.key for view in list(self.views()) if view.namespace)
         return chain(served, list(filter(_is_transferred, self.overridden)))
+
+    def keys_with_cname(self) -> set[ServiceKey]:
+        """Return at least those of :meth:`keys` that have a CNAME in a transfer."""
+        return self._with_cname.union(filter(_is_transferred, self.overridden))
 
     def state(self, key: ServiceKey) -> ServiceState:
         """Return a snapshot of one service."""
@@ -173,6 +178,13 @@ class JournaledZone(Zone):
             if (was_published := is_published(spec, previous)) != is_published(spec, settings):
                 self._append(key, spec.id, spec if was_published else None)
         return removed, added
+
+    def _reindex(self, view: ServiceView, previous_types: frozenset[ServiceType]) -> None:
+        super()._reindex(view, previous_types)
+        if view.may_have_cname() and view.namespace and not view.is_empty():
+            self._with_cname.add(view.key)
+        elif self._with_cname:
+            self._with_cname.discard(view.key)
 
     def _append(self, key: ServiceKey, id: str, previous: Instance | Service | None) -> None:
         entries = self._journal

@@ -10,7 +10,7 @@ can pause between any two. The DNS-SD lists of a namespace are assembled from wh
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from itertools import compress, islice
 from typing import Final
 
@@ -28,6 +28,7 @@ from discovery.dns.zone.catalog import ADDRESS_TYPES, Origin, Zone
 from discovery.dns.zone.instance import Addresses, HostGroup, PublishedInstance, rdata, srv_rdata
 from discovery.dns.zone.service import DNSSD_PROTOCOLS, ServiceType, ServiceView
 from discovery.dns.zone.settings import Settings
+from discovery.model import Service
 
 CHUNK_RECORDS: Final = 32  # records per yielded RRset; 32 of the largest (SVCB, 1.5 KB) still fit in one message
 _STEP_INSTANCES: Final = 256
@@ -67,32 +68,57 @@ def apex_records(origin: Origin) -> Iterator[RRSet]:
         yield from _resolved(apex, (*below, *origin.labels), kind)
 
 
-def service_records(origin: Origin, view: ServiceView) -> Iterator[RRSet | None]:
+def service_records(origin: Origin, view: ServiceView, loops: Mapping[bytes, Addresses]) -> Iterator[RRSet | None]:
     """Yield all records of one service, including its entries in the namespace's DNS-SD lists. ``None`` is a pause.
 
     Args:
         origin: the result of :func:`transfer_origin`.
         view: must not change during the iteration.
+        loops: by owner, what replaces a CNAME that is in a loop (:mod:`discovery.dns.primary.loops`).
     """
     zone = SingleServiceZone(origin, view)
     labels = (view.name, view.namespace, b"svc", *origin.labels)
     ttl = view.ttl_cap(origin.settings.ttl)
     yield from _alias_records(origin, view, ttl)
     if (target := view.external_name()) is not None:
-        yield from _cname(view.wire, ttl, name.to_wire(name.from_text(target)))
+        if view.wire not in loops:
+            yield RRSet(codes.CNAME, ttl, [rdata(name.to_wire(name.from_text(target)))], view.wire)
         return
-    yield from _hosts(view, ttl)
+    yield from _hosts(view, ttl, loops)
     if view.is_virtual():
         yield from _virtual(zone, view, labels)
     else:
-        yield from _headless(zone, view, ttl)
+        yield from _headless(zone, view, ttl, loops)
+
+
+def cnames(view: ServiceView) -> Iterator[tuple[bytes, bytes, list[PublishedInstance]] | None]:
+    """Yield the owner, target and instances of the CNAMEs of a service and its hosts. ``None`` is a pause."""
+    if (external := view.external_name()) is not None:
+        yield view.wire, name.to_wire(name.from_text(external)), []
+        return
+    for label, host in view.hosts.items():
+        if isinstance(host, HostGroup) and (target := cname_target(host.addresses)) is not None:
+            yield _prepend(label, view.wire), target, list(host.instances)
+        else:
+            yield None
+    if not view.is_virtual() and (target := cname_target((yield from _selected_addresses(view)))) is not None:
+        yield view.wire, target, (yield from _selected(view, list(view.published.values())))
+
+
+def cname_target(addresses: Addresses) -> bytes | None:
+    """Return the target of a name that is a CNAME. It depends only on the set of host names."""
+    return min(addresses.aliases.best()) if addresses.is_alias() else None
+
+
+def transferred_aliases(origin: Origin, settings: Service | None) -> list[str]:
+    """Return the aliases of a service that are in the main zone."""
+    aliases = () if settings is None else settings.aliases
+    return [alias for alias in aliases if is_within(alias, origin.name) and origin.zones.alias_rule(alias) is None]
 
 
 def _alias_records(origin: Origin, view: ServiceView, ttl: int) -> Iterator[RRSet]:
     """Yield a CNAME at each alias in the main zone, and at its TCP and UDP port names unless it is a wildcard."""
-    for alias in view.settings.aliases if view.settings is not None else ():
-        if not is_within(alias, origin.name) or origin.zones.alias_rule(alias) is not None:
-            continue
+    for alias in transferred_aliases(origin, view.settings):
         owner = name.to_wire(name.from_text(alias))
         yield RRSet(codes.CNAME, ttl, [rdata(view.wire)], owner)
         for key in () if alias.startswith("*") or view.external_name() is not None else sorted(view.types()):
@@ -109,27 +135,22 @@ def _resolved(zone: SingleServiceZone, labels: Labels, kind: Kind) -> Iterator[R
             yield replace(rrset, owner=owner)
 
 
-def _cname(owner: bytes, ttl: int, target: bytes) -> Iterator[RRSet]:
-    """Yield a CNAME, unless it would point to itself."""
-    if target != owner:
-        yield RRSet(codes.CNAME, ttl, [rdata(target)], owner)
-
-
-def _hosts(view: ServiceView, ttl: int) -> Iterator[RRSet]:
+def _hosts(view: ServiceView, ttl: int, loops: Mapping[bytes, Addresses]) -> Iterator[RRSet]:
     """Yield the address records or the CNAME at each instance hostname and unique label."""
     for label, host in view.hosts.items():
         owner = _prepend(label, view.wire)
         if isinstance(host, PublishedInstance):
             yield from additional_addresses(host, ttl, owner)
         else:
-            yield from _addresses(host.addresses, ttl, owner)
+            yield from _addresses(host.addresses, ttl, owner, loops)
 
 
-def _addresses(addresses: Addresses, ttl: int, owner: bytes) -> Iterator[RRSet]:
-    """Yield the A and AAAA records of a name, or a CNAME that depends only on its set of aliases."""
-    if addresses.is_alias():
-        target = min(addresses.aliases.best(), key=lambda alias: (alias == owner, alias))
-        yield from _cname(owner, addresses.aliases.ttls.minimum(ttl), target)
+def _addresses(addresses: Addresses, ttl: int, owner: bytes, loops: Mapping[bytes, Addresses]) -> Iterator[RRSet]:
+    """Yield the A and AAAA records or the CNAME of a name."""
+    if owner in loops:
+        addresses, ttl = loops[owner], addresses.aliases.ttls.minimum(ttl)
+    if (target := cname_target(addresses)) is not None:
+        yield RRSet(codes.CNAME, addresses.aliases.ttls.minimum(ttl), [rdata(target)], owner)
     for rtype in ADDRESS_TYPES:
         rotation = addresses.of_type(rtype)
         if rotation:
@@ -149,10 +170,12 @@ def _virtual(zone: SingleServiceZone, view: ServiceView, labels: Labels) -> Iter
                 yield _type_listing(zone, view, key, names)
 
 
-def _headless(zone: SingleServiceZone, view: ServiceView, ttl: int) -> Iterator[RRSet | None]:
+def _headless(
+    zone: SingleServiceZone, view: ServiceView, ttl: int, loops: Mapping[bytes, Addresses]
+) -> Iterator[RRSet | None]:
     """Yield the RRsets of a headless service in chunks. They have a record per instance, or per instance and port."""
     addresses = yield from _selected_addresses(view)
-    yield from _addresses(addresses, ttl, view.wire)
+    yield from _addresses(addresses, ttl, view.wire, loops)
     is_alias = addresses.is_alias()
     if not is_alias:
         for rtype, members, encode in (

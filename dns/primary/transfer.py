@@ -6,19 +6,20 @@ serve queries in between. A transfer always contains one consistent state of the
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator, Mapping
 from heapq import merge
 from itertools import groupby
 from operator import itemgetter
 from typing import Final
 
-from discovery.dns.primary import journal, records
+from discovery.dns.primary import journal, loops, records
 from discovery.dns.primary.journal import Delta, JournaledZone, Row, ServiceKey, ServiceState, UndoEntry
 from discovery.dns.protocol import codes, message
 from discovery.dns.protocol.message import Query
 from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.zone.catalog import Origin
-from discovery.dns.zone.service import ServiceType
+from discovery.dns.zone.instance import Addresses
+from discovery.dns.zone.service import ServiceType, ServiceView
 
 MESSAGE_BYTES: Final = 16 * 1024  # approximate; compression pointers cannot reach further (RFC 1035 section 4.1.4)
 _SORT_CHUNK: Final = 1024
@@ -66,6 +67,7 @@ def axfr(zone: JournaledZone, origin: Origin) -> Iterator[RRSet | None]:
     current_soa = soa(origin, zone.serial)
     yield current_soa
     yield from records.apex_records(origin)
+    looped = yield from loops.find(origin, states)
     ordered = yield from _sort_in_chunks(list(states))
     for namespace, keys in groupby(ordered, itemgetter(0)):
         exists, types = False, set[ServiceType]()
@@ -73,7 +75,7 @@ def axfr(zone: JournaledZone, origin: Origin) -> Iterator[RRSet | None]:
             view = yield from states.pop(key).build_view(origin, key)
             exists = exists or view.exists()
             types |= view.types()
-            yield from records.service_records(origin, view)
+            yield from records.service_records(origin, view, looped.get(key, {}))
         if exists:
             yield from records.namespace_records(origin, namespace.encode(), types)
     yield current_soa
@@ -103,7 +105,8 @@ def ixfr(zone: JournaledZone, origin: Origin, serial: int) -> Iterator[RRSet | N
     delta is cached, because secondaries are notified together and request the same one.
     """
     if zone.last_delta.span != (serial, zone.serial):
-        states = yield from journal.snapshot(zone, {entry.key for entry in zone.changes_since(serial)})
+        changed = {entry.key for entry in zone.changes_since(serial)}
+        states = yield from journal.snapshot(zone, changed | zone.keys_with_cname())
         if zone.oldest_serial > serial:
             yield from axfr(zone, origin)
             return
@@ -137,17 +140,36 @@ def _compute_delta(
     changes: dict[ServiceKey, list[UndoEntry]],
     namespaces: dict[str, tuple[bool, set[ServiceType]]],
 ) -> Generator[None, None, tuple[list[Row], list[Row]]]:
-    """Return the deleted and the added records, in a deterministic order."""
+    """Return the deleted and the added records, in a deterministic order.
+
+    Args:
+        states: the changed services, and all that have a CNAME.
+    """
     deleted: list[Row] = []
     added: list[Row] = []
+    undone: dict[ServiceKey, ServiceState] = {}
+    for key, entries in changes.items():
+        undone[key] = journal.undo(states[key], entries)
+        yield
+    old_loops: loops.Loops = {}
+    new_loops: loops.Loops = {}
+    if (yield from loops.may_affect(origin, [*undone.values(), *(states[key] for key in changes)])):
+        old_loops = yield from loops.find(origin, states | undone)
+        new_loops = yield from loops.find(origin, states)
+    for key in sorted((old_loops.keys() | new_loops.keys()) - changes.keys()):  # only a loop can change their records
+        view = yield from states[key].build_view(origin, key)
+        new = yield from _service_rows(origin, view, new_loops.get(key, {}))
+        old = yield from _service_rows(origin, view, old_loops.get(key, {}))
+        deleted += sorted(old - new)
+        added += sorted(new - old)
     for namespace, keys in groupby(sorted(changes), itemgetter(0)):
         current, previous = (
             _NamespaceRecords(origin, namespace, *namespaces[namespace]),
             _NamespaceRecords(origin, namespace, *namespaces[namespace]),
         )
         for key in keys:
-            new = yield from current.rows(states[key], key)
-            old = yield from previous.rows(journal.undo(states.pop(key), changes[key]), key)
+            new = yield from current.rows(states.pop(key), key, new_loops.get(key, {}))
+            old = yield from previous.rows(undone.pop(key), key, old_loops.get(key, {}))
             deleted += sorted(old - new)
             added += sorted(new - old)
         deleted += sorted(previous.browse_rows() - current.browse_rows())
@@ -164,22 +186,30 @@ class _NamespaceRecords:
         self._exists = exists
         self._types = set(types)
 
-    def rows(self, state: ServiceState, key: ServiceKey) -> Generator[None, None, set[Row]]:
+    def rows(
+        self, state: ServiceState, key: ServiceKey, looped: Mapping[bytes, Addresses]
+    ) -> Generator[None, None, set[Row]]:
         """Return all records of a service, and remember its types for :meth:`browse_rows`."""
         view = yield from state.build_view(self._origin, key)
         self._exists = self._exists or view.exists()
         self._types |= view.types()
-        rows: set[Row] = set()
-        for rrset in records.service_records(self._origin, view):
-            if rrset is not None:
-                rows |= _rows(rrset)
-            yield
-        return rows
+        return (yield from _service_rows(self._origin, view, looped))
 
     def browse_rows(self) -> set[Row]:
         """Return the namespace's DNS-SD enumeration records."""
         sets = records.namespace_records(self._origin, self._namespace, self._types) if self._exists else ()
         return {row for rrset in sets for row in _rows(rrset)}
+
+
+def _service_rows(
+    origin: Origin, view: ServiceView, looped: Mapping[bytes, Addresses]
+) -> Generator[None, None, set[Row]]:
+    rows: set[Row] = set()
+    for rrset in records.service_records(origin, view, looped):
+        if rrset is not None:
+            rows |= _rows(rrset)
+        yield
+    return rows
 
 
 def _rows(rrset: RRSet) -> set[Row]:

@@ -244,6 +244,11 @@ class ServiceView:
         settings = self.settings
         return settings.external_name if settings is not None and settings.type == "external" else None
 
+    def may_have_cname(self) -> bool:
+        """Return whether it is external, has an alias, or has had an instance whose address is a host name."""
+        settings = self.settings
+        return self._had_alias or (settings is not None and (settings.type == "external" or bool(settings.aliases)))
+
     def is_virtual(self) -> bool:
         """Return whether the service has virtual IPs."""
         return self.settings is not None and self.settings.type == "virtual"

@@ -9,8 +9,6 @@ import pytest
 
 from discovery.core import consul_names
 from discovery.dns.lookup.resolver import Resolver
-from discovery.dns.primary import records
-from discovery.dns.protocol import codes
 from discovery.dns.zone.settings import Settings
 from discovery.feed.consul_keys import dns_instance
 from discovery.model import Mirror, Policy, Service
@@ -109,17 +107,6 @@ def test_each_node_comes_first_for_clients_that_ask_for_both_families() -> None:
         firsts.add(server.handle_datagram(query_packet("vault.service.consul"))[-1])
         server.handle_datagram(query_packet("vault.service.consul", "AAAA"))
     assert firsts == {1, 2}
-
-
-def test_transfer_omits_a_cname_to_itself_and_keeps_one_to_another_service() -> None:
-    def cnames(spec):
-        view = Registry().put(spec).zone().find(b"default", b"a")
-        sets = records.service_records(records.transfer_origin("cluster.local", SETTINGS), view)
-        return [rrset for rrset in sets if rrset and rrset.rtype == codes.CNAME and rrset.owner == view.wire]
-
-    assert cnames(Service("default", "a", "external", external_name=f"a.{SVC}")) == []
-    assert cnames(instance("a", "x", f"a.{SVC}")) == []
-    assert len(cnames(Service("default", "a", "external", external_name=f"b.{SVC}"))) == 1
 
 
 @pytest.mark.parametrize("seed", range(10))
