@@ -1,6 +1,6 @@
 """Convert the names and record data of zone files to the wire format. No I/O.
 
-dnslib encodes the records. Each field is checked first, because dnslib ignores surplus fields, accepts malformed
+dnslib encodes most records. Each field is checked first, because dnslib ignores surplus fields, accepts malformed
 addresses, reads escapes as octal and leaves some relative names incomplete (``docs/decisions/040-zone-files.md``).
 """
 
@@ -22,6 +22,7 @@ DATA_BYTES_MAX: Final = limits.DNS_STATIC_RECORD_BYTES_MAX
 NAME_CHARS_MAX: Final = 253
 _LABEL_BYTES_MAX: Final = 63
 _BROWSED_NAME: Final = re.compile(r"(?:[^.\\]|\\.)++\._[a-z0-9-]+\._(tcp|udp)(\..*)?", re.IGNORECASE | re.ASCII)
+_PLAIN_NAME: Final = re.compile(r"[A-Za-z0-9_*-]{1,63}(?:\.[A-Za-z0-9_*-]{1,63})*+")
 _LOCATION: Final = re.compile(
     r"(\d{1,2})(?: (\d\d?)(?: (\d\d?(?:\.\d{1,3})?))?)? ([NS]) "
     r"(\d{1,3})(?: (\d\d?)(?: (\d\d?(?:\.\d{1,3})?))?)? ([EW]) "
@@ -68,6 +69,9 @@ def domain(text: str, origin: str | None) -> str:
     Args:
         origin: completes ``@`` and a name without a final dot. If it is ``None``, those are errors.
     """
+    name = text[:-1] if text.endswith(".") else f"{text}.{origin or ''}"
+    if len(name) <= NAME_CHARS_MAX and _PLAIN_NAME.fullmatch(name):  # most names need not be split into labels
+        return name.lower()
     return name_text.join(_labels(text, origin)).lower()
 
 
@@ -117,6 +121,8 @@ def _wire(labels: Sequence[bytes]) -> bytes:
 
 
 def _pack(record: Any) -> bytes:
+    if isinstance(record, bytes):
+        return record
     buffer = _UncompressedBuffer()
     record.pack(buffer)
     return bytes(buffer.data)
@@ -143,7 +149,7 @@ class _Fields:
             raise InvalidRecord(f"invalid {what} {quoted(text)}: use a number from 0 to {(1 << bits) - 1}")
         return int(text)
 
-    def address(self, version: int) -> tuple[int, ...]:
+    def address(self, version: int) -> bytes:
         """Return the bytes of an IP address."""
         text = self.take("address")
         try:
@@ -154,7 +160,7 @@ class _Fields:
             raise InvalidRecord(
                 f"invalid address {quoted(text)}: an {self._rtype} record needs an IPv{version} address"
             )
-        return tuple(address.packed)
+        return address.packed
 
     def name(self, what: str = "target") -> Any:
         """Return a name as a dnslib label."""
@@ -303,8 +309,8 @@ def _service_value(key: str, value: str) -> bytes:
 
 
 _PARSERS: Final[dict[str, Callable[[_Fields], Any]]] = {
-    "A": lambda fields: dnslib.A(fields.address(4)),
-    "AAAA": lambda fields: dnslib.AAAA(fields.address(6)),
+    "A": lambda fields: fields.address(4),
+    "AAAA": lambda fields: fields.address(6),
     "CAA": _caa,
     "CNAME": lambda fields: dnslib.CNAME(fields.name()),
     "HINFO": lambda fields: dnslib.TXT([fields.string("CPU"), fields.string("operating system")]),

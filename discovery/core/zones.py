@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 RESERVED_LABELS: Final = ("svc", "dns", "dns-version")
 """The labels directly below the apex of the main zone whose names the server generates."""
 REVERSE_ROOTS: Final = ("in-addr.arpa", "ip6.arpa")
+_REVERSE_SUFFIXES: Final = tuple(f".{root}" for root in REVERSE_ROOTS)
 
 
 def is_within(name: str, zone: str) -> bool:
@@ -20,7 +21,7 @@ def is_within(name: str, zone: str) -> bool:
 
 def is_reverse(name: str) -> bool:
     """Return whether a name is at or below ``in-addr.arpa`` or ``ip6.arpa``."""
-    return any(is_within(name, root) for root in REVERSE_ROOTS)
+    return f".{name}".endswith(_REVERSE_SUFFIXES)
 
 
 def forward_zones(entries: Iterable[str]) -> tuple[str, ...]:
