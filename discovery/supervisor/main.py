@@ -299,7 +299,8 @@ class Supervisor:
         if self._reload_requested:
             self._reload_requested, reread = False, None
         elif self._reread is not None:  # another reader may have finished since it was requested
-            self._reread, reread = None, replace(self._reread, contents=self._contents)
+            reread = replace(self._reread, contents=self._contents)
+            self._reread = None
         else:
             return
         try:
