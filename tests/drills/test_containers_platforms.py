@@ -144,6 +144,30 @@ def test_registrator_service_keeps_its_name_tags_and_check(nodes: Cluster, engin
 
 
 @pytest.mark.long
+def test_strict_agent_serves_no_registrator_service_unchecked(nodes: Cluster, engine: Engine, tmp_path: Path) -> None:
+    def passing(name: str) -> list[str]:
+        entries = nodes.running[0].request("GET", f"/v1/health/service/{name}?passing").json()
+        return [entry["Service"]["Address"] for entry in entries]
+
+    with socket.create_server(("127.0.0.1", 0)) as port, running_agent(nodes, engine, tmp_path, OPTIONS) as env:
+        for name, check, host_port in (("script", "SCRIPT", free_port()), ("nat", "TCP", port.getsockname()[1])):
+            engine.run(
+                name, labels={"discovery.address": "127.0.0.9"}, ExposedPorts={"80/tcp": {}},
+                host={"PortBindings": {"80/tcp": [{"HostIp": "127.0.0.1", "HostPort": str(host_port)}]}},
+                Env=[f"SERVICE_NAME={name}", f"SERVICE_CHECK_{check}=true", "SERVICE_CHECK_INTERVAL=1s"],
+            )  # fmt: skip
+        eventually(lambda: passing("script") and passing("nat"), TIMEOUT_S, "both services without the option")
+        env.agent.kill()
+        with running_agent(nodes, engine, tmp_path, [*OPTIONS, "--registrator-strict"]) as strict:
+            eventually(lambda: not passing("script"), TIMEOUT_S, "the refusal")
+            assert strict.agent.has_logged("SERVICE_CHECK_SCRIPT cannot be run", "HEALTHCHECK")
+            eventually(lambda: strict.agent.has_logged("/nat/", "updated"), TIMEOUT_S, "the adoption")
+            assert passing("nat") == ["127.0.0.9"]
+            port.close()
+            eventually(lambda: not passing("nat"), TIMEOUT_S, "the failed check")
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["docker", "podman"])
 def test_shared_network_ends_with_its_owner(nodes: Cluster, engine: Engine, tmp_path: Path, kind: str) -> None:
     with contextlib.ExitStack() as stack:
