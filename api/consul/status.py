@@ -20,7 +20,7 @@ from discovery.api.consul.protocol.names import node_id
 from discovery.api.consul.protocol.records import NodeRecord
 from discovery.api.consul.protocol.request import ConsulRequest, local_address, reject
 from discovery.api.request.pagination import in_slices
-from discovery.config.validation import is_loopback, split_address
+from discovery.config.addresses import is_loopback, split_address
 from discovery.raft.protocol.types import MemberStatus
 from discovery.registry import topics
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from discovery import limits
-from discovery.config.validation import is_loopback
+from discovery.config.addresses import is_loopback
 from discovery.core.host_tokens import EDGE_RULES
 from discovery.errors import Conflict
 from discovery.model import Token

@@ -21,7 +21,7 @@ from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import Body, Field
 from discovery.command import DropToken, PutToken
-from discovery.config.validation import split_address
+from discovery.config.addresses import split_address
 from discovery.core import host_tokens, trust
 from discovery.errors import Conflict, NotFound, Unavailable
 from discovery.raft.protocol.addresses import same_address

@@ -10,7 +10,7 @@ from typing import Final
 
 from discovery.checks import urls
 from discovery.checks.results import OUTPUT_CHARS_MAX, Outcome, ProbeResult
-from discovery.config.validation import join_address
+from discovery.config.addresses import join_address
 from discovery.model import Check
 
 TARGET_CHARS_MAX: Final = 200

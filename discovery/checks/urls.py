@@ -8,7 +8,7 @@ from urllib.parse import quote, urljoin, urlsplit
 
 from msgspec.structs import replace
 
-from discovery.config.validation import join_address
+from discovery.config.addresses import join_address
 from discovery.core import validation
 from discovery.model import Check, CheckType, is_host_name
 

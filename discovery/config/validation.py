@@ -15,12 +15,24 @@ import socket
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
-from urllib.parse import SplitResult, urlsplit
+from urllib.parse import urlsplit
 
 import msgspec
 
 from discovery import limits, model
 from discovery.config import cluster_secret, static_names, upstreams
+from discovery.config.addresses import (
+    HOST_NAME,
+    PEER_RULE,
+    WILDCARDS,
+    advertised_host,
+    is_loopback,
+    is_wildcard,
+    listen_address,
+    parse_ip,
+    split_address,
+    split_url,
+)
 from discovery.config.engines import is_engine_url
 from discovery.config.schema import AUTO, OPTIONS, Config, RawConfig, value_of, with_value
 from discovery.core import inputs
@@ -35,56 +47,10 @@ from discovery.system.host import label as host_label
 
 CERT_LIFETIME_S_MIN: Final = 5
 CERT_LIFETIME_S_MAX: Final = 3650 * 86400
-HOST_NAME: Final = re.compile(
-    r"(?=.{1,253}\Z)[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?(\.[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?)*\.?", re.I
-)
-WILDCARDS: Final = ("0.0.0.0", "::")  # noqa: S104 -- only compared, never bound
 ANONYMOUS: Final = ("none", "read", "register", "operate")
 DATACENTER: Final = re.compile(r"[a-z0-9_-]{1,63}")
 RESERVED_DATACENTERS: Final = ("service", "node", "query", "addr")  # they would be ambiguous in DNS names
 META_KEY: Final = re.compile(rf"[A-Za-z0-9_-]{{1,{limits.META_KEY_CHARS_MAX}}}")
-PEER_RULE: Final = "must be HOST:PORT"
-
-
-def split_address(text: str) -> tuple[str, int] | None:
-    """Split ``HOST:PORT`` or ``[IPv6]:PORT`` into host and port. Return ``None`` if the text is invalid."""
-    host, colon, port = text.rpartition(":")
-    if not colon or not port.isascii() or not port.isdecimal() or len(port) > 5 or int(port) > 65535:
-        return None
-    if host.startswith("[") and host.endswith("]"):
-        return (host[1:-1], int(port)) if ":" in host else None
-    return (host, int(port)) if host and ":" not in host else None
-
-
-def join_address(host: str, port: int) -> str:
-    """Return ``HOST:PORT``, with an IPv6 host in brackets."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-
-
-def listen_address(text: str) -> tuple[str, int] | None:
-    """Return the canonical IP address and the port of a listen address, or ``None`` if it is invalid."""
-    parts = split_address(text)
-    ip = _parse_ip(parts[0]) if parts else None
-    return (str(ip), parts[1]) if parts and ip else None
-
-
-def is_loopback(text: str) -> bool:
-    """Return whether a listen address is reachable only from this host."""
-    parts = listen_address(text)
-    return parts is not None and ipaddress.ip_address(parts[0]).is_loopback
-
-
-def is_wildcard(text: str) -> bool:
-    """Return whether a listen address stands for all addresses of the host."""
-    parts = listen_address(text)
-    return parts is not None and parts[0] in WILDCARDS
-
-
-def _parse_ip(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
-    try:
-        return ipaddress.ip_address(text)
-    except ValueError:
-        return None
 
 
 def validate(config: Config, raw: RawConfig) -> Config:
@@ -231,7 +197,7 @@ def _check_peers(config: Config, raw: RawConfig) -> None:
 
 def _check_host_port(key: str, rule: str, text: str, raw: RawConfig) -> None:
     parts = split_address(text)
-    if parts is None or parts[1] == 0 or not (_parse_ip(parts[0]) or HOST_NAME.fullmatch(parts[0])):
+    if parts is None or parts[1] == 0 or not (parse_ip(parts[0]) or HOST_NAME.fullmatch(parts[0])):
         raw.reject(key, rule, text)
     if parts[0] in WILDCARDS:
         raw.reject(key, "must be an address that other hosts can connect to", text)
@@ -254,7 +220,7 @@ def _check_listeners(config: Config, raw: RawConfig) -> None:
 
 def _check_advertised(config: Config, raw: RawConfig) -> None:
     if config.http.advertise:
-        url = _split_url(config.http.advertise)
+        url = split_url(config.http.advertise)
         if (
             url.scheme not in (("https",) if config.http.cert else ("http", "https"))
             or not url.netloc
@@ -266,20 +232,12 @@ def _check_advertised(config: Config, raw: RawConfig) -> None:
             example = "https://10.0.0.1:8500, as --http-cert is set" if config.http.cert else "http://10.0.0.1:8500"
             raw.reject("http.advertise", f"must be a URL such as {example}", config.http.advertise)
         _check_host_port("http.advertise", "must be http://HOST:PORT", _with_port(url.netloc), raw)
-    if config.dns.advertise and (_parse_ip(config.dns.advertise) is None or config.dns.advertise in WILDCARDS):
+    if config.dns.advertise and (parse_ip(config.dns.advertise) is None or config.dns.advertise in WILDCARDS):
         raw.reject("dns.advertise", "must be an IP address that other hosts can reach", config.dns.advertise)
     if config.raft.advertise:
         _check_host_port("raft.advertise", PEER_RULE, config.raft.advertise, raw)
     if set(config.peers) - {config.id}:
         _check_advertise_required(config, raw)
-
-
-def _split_url(text: str) -> SplitResult:
-    """Split a URL. Return empty parts if it is malformed, for example if a bracket is missing."""
-    try:
-        return urlsplit(text)
-    except ValueError:
-        return SplitResult("", "", "", "", "")
 
 
 def _with_port(netloc: str) -> str:
@@ -366,12 +324,6 @@ def _check_https_certificate(config: Config, raw: RawConfig) -> None:
         server_tls.load_https(server_tls.TlsFiles(http.cert, http.key, http.client_ca), advertised_host(config))
     except server_tls.InvalidCertificate as error:
         raw.reject("http.client_ca" if error.part == "ca" else f"http.{error.part}", str(error))
-
-
-def advertised_host(config: Config) -> str:
-    """Return the host of the advertised URL, or an empty string if it is unset or invalid."""
-    host = _split_url(config.http.advertise).hostname or ""
-    return host if _parse_ip(host) or HOST_NAME.fullmatch(host) else ""
 
 
 # Numbers and backups
@@ -624,7 +576,7 @@ def _check_containers(config: Config, raw: RawConfig) -> None:
     for url in containers.engines:
         if not is_engine_url(url):
             raw.reject("containers.engines", "must be unix:///PATH or tcp://HOST:PORT", url)
-    if containers.host_address and (_parse_ip(containers.host_address) is None or containers.host_address in WILDCARDS):
+    if containers.host_address and (parse_ip(containers.host_address) is None or containers.host_address in WILDCARDS):
         raw.reject(
             "containers.host_address", "must be an IP address that other hosts can reach", containers.host_address
         )

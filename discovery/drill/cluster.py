@@ -12,7 +12,7 @@ from urllib.parse import quote, urlsplit
 
 import aiohttp
 
-from discovery.config.validation import split_address
+from discovery.config.addresses import split_address
 from discovery.drill.dns_client import dns_client
 from discovery.drill.plan import Plan
 from discovery.drill.report.observations import NO_ANSWER, SERVFAIL

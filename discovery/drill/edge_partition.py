@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import aiohttp
 
-from discovery.config.validation import split_address
+from discovery.config.addresses import split_address
 from discovery.drill import brake
 from discovery.drill.cluster import POLL_TIMEOUT, READ_TIMEOUT, ClusterError, RequestDenied
 from discovery.drill.context import POLL_INTERVAL_S, RECOVERY_TIMEOUT_S, DrillContext

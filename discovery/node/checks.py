@@ -8,8 +8,8 @@ from discovery.api.agents import check_results
 from discovery.api.consul.backend.active_checks import StoredChecks
 from discovery.checks.allowlist import Allowlist
 from discovery.checks.runner import Backend, Runner
+from discovery.config.addresses import is_loopback
 from discovery.config.schema import Config
-from discovery.config.validation import is_loopback
 from discovery.registry.service import Registry
 from discovery.system import shared_range
 

@@ -26,8 +26,8 @@ from discovery.api.join.authority import Authority
 from discovery.api.local_clients import Host
 from discovery.api.request.context import Registry
 from discovery.checks.allowlist import Allowlist
+from discovery.config.addresses import WILDCARDS, advertised_host, is_wildcard, split_address
 from discovery.config.schema import Config
-from discovery.config.validation import WILDCARDS, advertised_host, is_wildcard, split_address
 from discovery.core.agents import AgentInfo
 from discovery.core.validation import canonical_host, host_rule
 from discovery.dns.lookup.resolver import Resolver

@@ -17,7 +17,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from discovery.command import Deregister, Register, Written
-from discovery.config.validation import split_address
+from discovery.config.addresses import split_address
 from discovery.core import feature_levels, placement
 from discovery.errors import RegistryError
 from discovery.model import OWN_SERVICE, Instance, Port

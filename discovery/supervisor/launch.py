@@ -22,8 +22,9 @@ from urllib.parse import urlsplit
 import msgspec
 
 from discovery.config import static_names
+from discovery.config.addresses import is_loopback, is_wildcard, listen_address
 from discovery.config.schema import AUTO, Config, value_of
-from discovery.config.validation import is_loopback, is_wildcard, listen_address, read_secret
+from discovery.config.validation import read_secret
 from discovery.containers.model.settings import Settings as AgentSettings
 from discovery.errors import ConfigError
 from discovery.model import is_host_name

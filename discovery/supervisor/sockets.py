@@ -18,8 +18,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, TypeVar
 
+from discovery.config.addresses import WILDCARDS, join_address, listen_address
 from discovery.config.schema import BY_KEY, Config, RawConfig, value_of, with_value
-from discovery.config.validation import WILDCARDS, check_exposure, join_address, listen_address
+from discovery.config.validation import check_exposure
 from discovery.errors import ConfigError
 
 log: Final = logging.getLogger(__name__)

@@ -38,7 +38,7 @@ from discovery.api.consul.protocol.records import (
     service_by_id,
 )
 from discovery.api.consul.protocol.request import ConsulRequest, local_address
-from discovery.config.validation import split_address
+from discovery.config.addresses import split_address
 from discovery.core import acl, consul_names, health
 from discovery.core.agents import LIVENESS_CHECK
 from discovery.core.default_port import consul_port

@@ -18,9 +18,9 @@ from discovery.cli.common import output
 from discovery.cli.common.command import Command
 from discovery.cli.daemon.health_target import installed_config
 from discovery.cli.daemon.serve import OPTION_SECTIONS, serve
+from discovery.config.addresses import advertised_host
 from discovery.config.loader import load_with_errors
 from discovery.config.schema import OPTIONS, Config, RawConfig, value_of
-from discovery.config.validation import advertised_host
 from discovery.errors import ConfigError
 
 EPILOG: Final = """\b

@@ -23,9 +23,9 @@ from discovery.cli.setup.layout import Layout, rewrite
 from discovery.cli.setup.local import LocalDaemon
 from discovery.client.http import Client, Unreachable, path, with_query
 from discovery.client.problem import format_problem, printable
+from discovery.config.addresses import is_wildcard
 from discovery.config.loader import load
 from discovery.config.schema import Config
-from discovery.config.validation import is_wildcard
 from discovery.core import inputs, join_token
 from discovery.edge import removal
 from discovery.raft.protocol.identity import Identity

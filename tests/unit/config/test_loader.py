@@ -9,7 +9,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from discovery.config import loader, validation
+from discovery.config import addresses, loader, validation
 from discovery.errors import ConfigError
 from discovery.security.server_tls import TlsFiles
 from discovery.system import cpus
@@ -388,9 +388,9 @@ def test_short_cluster_secret_is_rejected(tmp_path: Path) -> None:
     ],
 )
 def test_split_address_and_join_address(text: str, parts: tuple[str, int] | None) -> None:
-    assert validation.split_address(text) == parts
+    assert addresses.split_address(text) == parts
     if parts:
-        assert validation.join_address(*parts) == text
+        assert addresses.join_address(*parts) == text
 
 
 @pytest.mark.parametrize("blank", ["", " ", "\n"])

@@ -1,0 +1,72 @@
+"""Parse and classify the ``HOST:PORT`` addresses and URLs of the configuration. No I/O."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from typing import Final
+from urllib.parse import SplitResult, urlsplit
+
+from discovery.config.schema import Config
+
+HOST_NAME: Final = re.compile(
+    r"(?=.{1,253}\Z)[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?(\.[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?)*\.?", re.I
+)
+WILDCARDS: Final = ("0.0.0.0", "::")  # noqa: S104 -- only compared, never bound
+PEER_RULE: Final = "must be HOST:PORT"
+
+
+def split_address(text: str) -> tuple[str, int] | None:
+    """Split ``HOST:PORT`` or ``[IPv6]:PORT`` into host and port. Return ``None`` if the text is invalid."""
+    host, colon, port = text.rpartition(":")
+    if not colon or not port.isascii() or not port.isdecimal() or len(port) > 5 or int(port) > 65535:
+        return None
+    if host.startswith("[") and host.endswith("]"):
+        return (host[1:-1], int(port)) if ":" in host else None
+    return (host, int(port)) if host and ":" not in host else None
+
+
+def join_address(host: str, port: int) -> str:
+    """Return ``HOST:PORT``, with an IPv6 host in brackets."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def listen_address(text: str) -> tuple[str, int] | None:
+    """Return the canonical IP address and the port of a listen address, or ``None`` if it is invalid."""
+    parts = split_address(text)
+    ip = parse_ip(parts[0]) if parts else None
+    return (str(ip), parts[1]) if parts and ip else None
+
+
+def is_loopback(text: str) -> bool:
+    """Return whether a listen address is reachable only from this host."""
+    parts = listen_address(text)
+    return parts is not None and ipaddress.ip_address(parts[0]).is_loopback
+
+
+def is_wildcard(text: str) -> bool:
+    """Return whether a listen address stands for all addresses of the host."""
+    parts = listen_address(text)
+    return parts is not None and parts[0] in WILDCARDS
+
+
+def parse_ip(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    """Return an IP address, or ``None`` if the text is not one."""
+    try:
+        return ipaddress.ip_address(text)
+    except ValueError:
+        return None
+
+
+def split_url(text: str) -> SplitResult:
+    """Split a URL. Return empty parts if it is malformed, for example if a bracket is missing."""
+    try:
+        return urlsplit(text)
+    except ValueError:
+        return SplitResult("", "", "", "", "")
+
+
+def advertised_host(config: Config) -> str:
+    """Return the host of the advertised URL, or an empty string if it is unset or invalid."""
+    host = split_url(config.http.advertise).hostname or ""
+    return host if parse_ip(host) or HOST_NAME.fullmatch(host) else ""
