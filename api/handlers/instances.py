@@ -319,7 +319,7 @@ async def _cached_list_response(call: Call, cached: CachedList) -> web.StreamRes
     store = call.store
     revision, terms = store.revision, store.lease_terms()
     ttls = [terms[id].ttl_ms for id in cached.leases]
-    remaining = await call.registry.remaining(cached.leases) if ttls else {}
+    remaining = await call.registry.remaining(cached.leases, recent=not call.strong) if ttls else {}
     headers = call.position_headers() if cached.has_policy else {}
     return call.bytes_response(cached.render(ttls, remaining, revision), cached.state[1], revision, JSON, headers)
 
@@ -421,7 +421,7 @@ async def instance_views(call: Call, records: Sequence[InstanceRecord]) -> list[
     """
     store = call.store
     leases: dict[int, Lease | None] = {id: store.brief_lease(id) for id in {record.lease for record in records} if id}
-    remaining = await call.registry.remaining(tuple(leases)) if leases else {}
+    remaining = await call.registry.remaining(tuple(leases), recent=not call.strong) if leases else {}
     zone = call.app.zone
     items: list[views.InstanceView] = []
     for start in range(0, len(records), SLICE):

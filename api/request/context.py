@@ -120,8 +120,8 @@ class Registry(NodeStats, Protocol):
     async def renew_lease(self, id: int) -> Lease:
         """Renew one lease. Raises NotFound."""
 
-    async def remaining(self, lease_ids: Sequence[int]) -> dict[int, int | None]:
-        """Return the remaining milliseconds on the leader's clock, ``None`` if unknown."""
+    async def remaining(self, lease_ids: Sequence[int], *, recent: bool = False) -> dict[int, int | None]:
+        """Return the remaining milliseconds on the leader's clock, ``None`` if unknown. ``recent`` ones can be old."""
 
     async def barrier(self) -> None:
         """Wait until local reads are linearizable. Raises Unavailable."""

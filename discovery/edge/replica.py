@@ -214,7 +214,7 @@ class Replica:
         await self.barrier()
         await self._node_state_received.wait()
 
-    async def remaining(self, lease_ids: Sequence[int]) -> dict[int, int | None]:
+    async def remaining(self, lease_ids: Sequence[int], *, recent: bool = False) -> dict[int, int | None]:
         """Return ``None`` for each lease, because an edge does not track the remaining time."""
         return dict.fromkeys(lease_ids)
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from functools import partial
 from operator import itemgetter
 from typing import Any, Final
@@ -28,6 +28,7 @@ from discovery.lease.checkpoints import Checkpointer
 from discovery.lease.evictions import Evictor
 from discovery.lease.leadership import Consensus, Leadership
 from discovery.lease.lessor import Lessor
+from discovery.lease.remaining import RemainingTimes
 from discovery.model import InstanceRecord
 from discovery.store import Store
 
@@ -113,6 +114,7 @@ class HeartbeatService:
         store: Callable[[], Store],
         evictions: Evictor,
         checkpoints: Checkpointer,
+        remaining: RemainingTimes,
     ) -> None:
         self._loop = asyncio.get_running_loop()  # cached, because looking it up makes a system call
         self._raft = raft
@@ -120,6 +122,7 @@ class HeartbeatService:
         self._store = store
         self._evictions = evictions
         self._checkpoints = checkpoints
+        self._remaining = remaining
         self._unconfirmed: list[asyncio.Future[int]] = []
         self._round_batcher = Batcher(lambda: self._spawn(self._run_round()), ROUND_S, BATCH_THRESHOLD)
         self._batch = _Batch()
@@ -370,9 +373,14 @@ class HeartbeatService:
         except msgspec.MsgspecError as error:
             _fail(batch, NotApplied(f"cannot decode the leader's heartbeat response: {error}"))
             return
+        self._remaining.forget(self._leases(batch.items))
         for start, count, future in batch.requests:
             if not future.done():
                 future.set_result(results[start : start + count])
+
+    def _leases(self, items: Sequence[Beat]) -> Iterator[int]:
+        for item, record in zip(items, self._store().records(items), strict=True):
+            yield item[3] if record is None else record.lease
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = self._loop.create_task(work)

@@ -13,6 +13,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -40,6 +41,7 @@ from discovery.lease.checkpoints import Checkpointer
 from discovery.lease.evictions import Evictor
 from discovery.lease.heartbeats import MISSING, Beat, HeartbeatResult, HeartbeatService, Records, summary
 from discovery.lease.leadership import BackgroundTasks, Consensus, Leadership, log_task_failure, require_feature_level
+from discovery.lease.remaining import RemainingTimes
 from discovery.model import Lease, lease_text
 from discovery.raft.protocol.types import RaftStatus, Role
 from discovery.registry import forwarded
@@ -55,12 +57,10 @@ STATE_INTERVAL_S: Final = 1.0
 CATCH_UP_POLL_S: Final = 0.01
 BOOTSTRAP_RETRY_S: Final = 0.1
 _VISIBLE: Final = "visible"
-_REMAINING: Final = "remaining"
+_EFFECT_LEASE: Final = attrgetter("id")
 _YES, _NO = b"\x01", b"\x00"
 _encoder: Final = msgspec.msgpack.Encoder()
 _revisions: Final[msgspec.msgpack.Decoder[tuple[int, int]]] = msgspec.msgpack.Decoder(tuple[int, int])
-_ids: Final[msgspec.msgpack.Decoder[list[int]]] = msgspec.msgpack.Decoder(list[int])
-_millis: Final[msgspec.msgpack.Decoder[list[int | None]]] = msgspec.msgpack.Decoder(list[int | None])
 
 
 class Registry:
@@ -124,13 +124,15 @@ class Registry:
         self._raft = raft
         self.evictions = Evictor(raft, self.lead, self._tasks, self._wall_ms, lambda: self.store)
         self.checkpoints = Checkpointer(raft, self.lead, self._tasks)
-        self._heartbeats = HeartbeatService(raft, self.lead, lambda: self.store, self.evictions, self.checkpoints)
+        self._remaining = RemainingTimes(raft, self.lead, self._clock)
+        self._heartbeats = HeartbeatService(
+            raft, self.lead, lambda: self.store, self.evictions, self.checkpoints, self._remaining
+        )
         self._carryover = Carryover(raft, self.lead, self._tasks, lambda: self.store, self.evictions)
         self.agents = AgentContacts(raft, self._tasks, self._heartbeats.beat, lambda: self.store.revision, self._clock)
         self._freshness = Freshness(raft.status, self._clock)
         self._disk_health = DiskHealth(raft, self._clock)
         raft.on_request(_VISIBLE, self._handle_visible)
-        raft.on_request(_REMAINING, self._handle_remaining)
 
     async def start(self) -> None:
         """Start publishing state to the workers.
@@ -276,6 +278,7 @@ class Registry:
     def _apply_lease_effects(self, effects: Sequence[LeaseEffect]) -> None:
         self._carryover.exclude(effects)
         if not self.lead.ready:
+            self._remaining.forget(map(_EFFECT_LEASE, effects))
             return
         lessor, now = self.lead.lessor, self.lead.now()
         for effect in effects:
@@ -405,32 +408,13 @@ class Registry:
             raise NotFound(f"lease {lease_text(id)} does not exist or has expired: grant a new one")
         return self.store.brief_lease(id) or Lease(id, ttl_ms)
 
-    async def remaining(self, lease_ids: Sequence[int]) -> dict[int, int | None]:
-        """Return each lease's remaining ms on the leader's clock, or ``None`` if unknown. Takes at most 1 s."""
-        if self.lead.ready:
-            return self._remaining_here(lease_ids)
-        leader = self.lead.leader
-        if leader is None or leader == self.node_id or not lease_ids:
-            return dict.fromkeys(lease_ids)
-        payload = _encoder.encode(list(lease_ids))
-        try:
-            response = await self.consensus().request(leader, _REMAINING, payload, limits.REMAINING_TIMEOUT_S)
-            return dict(zip(lease_ids, _millis.decode(response), strict=True))
-        except (RegistryError, msgspec.MsgspecError, ValueError):
-            return dict.fromkeys(lease_ids)
+    async def remaining(self, lease_ids: Sequence[int], *, recent: bool = False) -> dict[int, int | None]:
+        """Return each lease's remaining ms on the leader's clock, or ``None`` if unknown. Takes at most 1 s.
 
-    def _remaining_here(self, lease_ids: Sequence[int]) -> dict[int, int | None]:
-        return self.lead.lessor.remaining(lease_ids, self.lead.now())
-
-    def _handle_remaining(self, peer: str, payload: bytes) -> bytes:
-        if not self.lead.ready:
-            raise NotApplied(f"cannot read remaining lease TTLs: {self.node_id} is not the leader")
-        try:
-            ids = _ids.decode(payload)
-        except msgspec.MsgspecError as error:
-            raise InvalidInput(f"cannot decode lease IDs: {error}") from error
-        remaining = self._remaining_here(ids)
-        return _encoder.encode([remaining[id] for id in ids])
+        Args:
+            recent: a follower may reuse earlier answers, and hardly waits for the leader.
+        """
+        return await (self._remaining.recent if recent else self._remaining.exact)(lease_ids)
 
     # Reads and status
 

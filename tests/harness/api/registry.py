@@ -129,7 +129,7 @@ class MemoryRegistry:
             raise errors.NotFound("no such lease")
         return lease
 
-    async def remaining(self, lease_ids: Sequence[int]) -> dict[int, int | None]:
+    async def remaining(self, lease_ids: Sequence[int], *, recent: bool = False) -> dict[int, int | None]:
         leases = {id: self.store.lease(id) for id in lease_ids}
         return {id: lease.ttl_ms - 20 if lease and self.remaining_known else None for id, lease in leases.items()}
 

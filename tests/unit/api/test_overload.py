@@ -263,7 +263,7 @@ async def test_read_never_shares_a_response_that_started_before_it(
     late, *early = await connect(client, 4)
     release, builds, remaining_ms = asyncio.Event(), [], 1_000
 
-    async def remaining(ids: list[int]) -> dict[int, int]:
+    async def remaining(ids: list[int], *, recent: bool) -> dict[int, int]:
         builds.append(result := dict.fromkeys(ids, remaining_ms))
         await release.wait()
         return result

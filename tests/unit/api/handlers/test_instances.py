@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -390,6 +391,15 @@ async def test_unknown_service_has_an_empty_list_and_an_index(client: Any) -> No
     missing = await client.request("GET", FIRST)
     assert missing.status == 404
     assert "X-Registry-Index" in missing.headers
+
+
+@pytest.mark.parametrize("path", [FIRST, f"{WEB}/instances", f"{WEB}/selection"])
+async def test_only_strong_reads_wait_for_exact_lease_times(client: Any, registry: Any, path: str) -> None:
+    await client.request("PUT", FIRST, {"address": "10.0.0.7", "ttl": 10})
+    registry.remaining = AsyncMock(wraps=registry.remaining)
+    for query in ("", "?consistency=strong"):
+        assert (await client.request("GET", path + query)).status == 200
+    assert [call.kwargs for call in registry.remaining.mock_calls] == [{"recent": True}, {"recent": False}]
 
 
 async def test_remaining_lease_time_comes_from_the_leader_or_is_null(client: Any, registry: Any) -> None:
