@@ -3,16 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from typing import Protocol
 
 from discovery.core.acl import Access
 from discovery.core.agents import stored_settings
 from discovery.errors import Forbidden
-from discovery.store import Store
+from discovery.model import KeyRecord
 
 
-def are_limited(store: Store, access: Access) -> bool:
+class Keys(Protocol):
+    """A store, or a plan that turns each read into a condition of its write."""
+
+    def key(self, key: str, /) -> KeyRecord | None:
+        """Return one key."""
+
+
+def are_limited(keys: Keys, access: Access) -> bool:
     """Return whether a client's checks may probe only the addresses of their own instance or node."""
-    return not access.allows("operate") and stored_settings(store.key).check_targets == "instance"
+    return not access.allows("operate") and stored_settings(keys.key).check_targets == "instance"
 
 
 def require_own(targets: Iterable[str], addresses: Collection[str]) -> None:

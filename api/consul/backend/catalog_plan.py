@@ -108,7 +108,7 @@ class CatalogPlan:
 
     def _authorize_target(self, check: CheckRecord) -> None:
         """Require permission for the address that an agent would probe."""
-        if not (check.agent and check_targets.are_limited(self.plan.store, self._access)):
+        if not (check.agent and check_targets.are_limited(self.plan, self._access)):
             return
         location, active = (check.label, check.instance), check_definition.runnable(check)
         if not check.label:
@@ -330,7 +330,7 @@ class CatalogPlan:
         for check in self._view.checks_of(record.label, instance) if replace_checks else ():
             if check.id not in named and check.kind != MAINTENANCE:
                 self._delete_check(check)
-        if previous is not None and check_targets.are_limited(self.plan.store, self._access):
+        if previous is not None and check_targets.are_limited(self.plan, self._access):
             stored = self.plan.instance(record.label, instance)
             if stored is not None and stored.spec.addresses != spec.addresses:  # its other checks stay
                 for check in self._view.checks_of(record.label, instance):
@@ -434,7 +434,7 @@ class CatalogPlan:
     def _has_default_id(self, record: ServiceRecord) -> bool:
         location = (record.label, instance_of(record))
         spec = self.instances.specs.get(location)
-        if spec is None and (stored := self.plan.store.instance(names.NAMESPACE, *location)):
+        if spec is None and (stored := self.plan.instance(*location)):
             spec = stored.spec
         return is_default_id(record.id, record.name, _port(spec) if spec else 0)
 

@@ -63,6 +63,35 @@ async def test_concurrent_registrations_take_one_command_each_and_no_barrier(cli
     assert registry.store.counts("default", "web") == (5, 5)
 
 
+def on_host(port=80, **check):
+    service = {"Service": "web", "ID": "a", "Port": port}
+    return external("a") | {"Service": service} | ({"Check": {"Name": "c", "ServiceID": "a", **check}} if check else {})
+
+
+PROBE = {"TCP": "127.0.0.1:1", "Interval": "9s"}
+
+
+@pytest.mark.parametrize("scope", ["agent", "cluster"])
+@pytest.mark.parametrize(
+    ("path", "before", "after"),
+    [
+        (CATALOG, on_host(), on_host(81)),
+        (CATALOG, on_host(Status="passing"), on_host(Status="critical")),
+        (CATALOG, on_host(Status="critical"), on_host(81, Status="critical")),
+        (CATALOG, on_host(Status="passing"), on_host(Status="critical") | {"Service": None}),
+        (AGENT, {"Name": "web", "Check": CHECK}, {"Name": "web", "Port": 81, "Check": CHECK}),
+        (AGENT, {"Name": "other"}, {"Name": "web", "Check": PROBE}),
+        (AGENT, {"Name": "web", "Check": PROBE}, {"Name": "web", "Port": 81, "Check": PROBE}),
+    ],
+)
+async def test_update_takes_one_command_and_no_barrier(client, registry, scope, path, before, after):
+    registry.enable_agents(ClusterSettings(scope))
+    await put_all(client, path, [before])
+    commands, barriers = slow_writes(registry), registry.barriers
+    await put_all(client, path, [after])
+    assert (len(commands), registry.barriers) == (1, barriers)
+
+
 async def test_registration_without_a_leader_is_not_proposed(client, registry):
     commands = slow_writes(registry)
     registry.has_leader, registry.failure = lambda: False, errors.Unavailable("no quorum")
@@ -149,6 +178,17 @@ async def test_lagging_node_does_not_overlook_a_service_that_inherits_the_addres
     await put_all(client, CATALOG, [external("a")])
     lag(registry, stale)
     assert (await client.request("PUT", CATALOG, {"Node": "host", "Address": "not an address"})).status == 400
+
+
+@pytest.mark.parametrize("change", [{"Address": "10.0.0.4"}, {"Check": PROBE}])
+async def test_lagging_node_does_not_overlook_a_limit_on_check_targets(registry, change):
+    service = {"Name": "web", "Address": "10.0.0.3"}
+    async with serving(registry, "register") as client:
+        await put_all(client, AGENT, [service | {"Check": PROBE | {"TCP": "10.0.0.3:1"}}])
+        stale = Store.load(registry.store.snapshot().chunks())
+        registry.enable_agents(ClusterSettings("agent", check_targets="instance"))
+        lag(registry, stale)
+        assert (await client.request("PUT", AGENT, service | change)).status == 403
 
 
 def contents(store):
