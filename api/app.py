@@ -151,8 +151,8 @@ class App:
         self._raw: Final = RawEncoder(self._common_headers)
         self._head_key: object = None  # the inputs of the cached head prefix, see respond_json
         self._head_prefix = ""
-        self.list_cache: Final = ListCache()
-        self.candidate_cache: Final = CandidateCache()
+        self.list_cache: Final = ListCache(limits.LISTS_BYTES_MAX)
+        self.candidate_cache: Final = CandidateCache(limits.SELECTIONS_BYTES_MAX)
         CatalogIndex.attach(lambda: registry.store, registry.waiting)
         self.coalescer: Final = Coalescer(registry.waiting, lambda: registry.store.revision, now, self._raw)
         self.transfers: Final = Transfers()

@@ -30,6 +30,7 @@ from discovery.api.http import read_budget
 from discovery.api.request.pagination import in_slices
 from discovery.core import selection, sites
 from discovery.core.selection import Position
+from discovery.core.sized_cache import SizedCache
 from discovery.model import InstanceRecord, Service
 from discovery.store import Store
 
@@ -218,15 +219,14 @@ _Key = tuple[str, ResourceName, Encoding, Position, str]
 
 
 class _Entry:
-    """A place in the cache, and the bytes that it counts for. Its lock lets concurrent requests share one update."""
+    """A place in the cache. Its lock lets concurrent requests share one update."""
 
     def __init__(self) -> None:
         self.lock: Final = asyncio.Lock()
         self.assignment: _Assignment | None = None
-        self.size = 0
 
 
-class AssignmentCache:
+class AssignmentCache(SizedCache[_Key, _Entry]):
     """The most recently used assignments of one store, up to ``limits.ENVOY_CACHE_BYTES_MAX``.
 
     Clients use one service under several names, so the limit grows to ``limits.ENVOY_CACHE_COPIES_MAX`` times the
@@ -234,8 +234,7 @@ class AssignmentCache:
     """
 
     def __init__(self) -> None:
-        self._entries: Final[dict[_Key, _Entry]] = {}
-        self.bytes = 0
+        super().__init__(limits.ENVOY_CACHE_BYTES_MAX, limits.ENVOY_CACHE_COPIES_MAX)
 
     async def encode(
         self, store: Store, name: str, query: ResourceName, encoding: Encoding, position: Position
@@ -254,9 +253,10 @@ class AssignmentCache:
     async def _encode(self, store: Store, key: _Key) -> EncodedAssignment:
         _, query, _, _, namespace = key
         if len(store.instances(namespace, query.service)) < CACHED_INSTANCES_MIN:
-            self._drop(key)
+            self.drop(key)
             return await _Assignment(store, *key).update(store)
-        entry = self._entries[key] = self._entries.pop(key, _Entry())
+        if (entry := self.get(key)) is None:
+            self.put(key, entry := _Entry(), 0)
         async with entry.lock:
             assignment, entry.assignment = entry.assignment, None  # an interrupted update leaves it unusable
             if assignment is None or not assignment.adopt_settings(store):
@@ -264,25 +264,12 @@ class AssignmentCache:
             try:
                 encoded = await assignment.update(store)
             except BaseException:
-                self._drop(key)
+                self.drop(key)
                 raise
             entry.assignment = assignment
-            if self._entries.get(key) is entry:
-                self._resize(key, max(entry.size, assignment.size))  # a dict keeps its size after deletions
+            if self.entries.get(key) is entry:
+                self.put(key, entry, max(self.size(key), assignment.size))  # a dict keeps its size after deletions
             return encoded
-
-    def _resize(self, key: _Key, size: int) -> None:
-        entry = self._entries[key]
-        self.bytes += size - entry.size
-        entry.size = size
-        if self.bytes > limits.ENVOY_CACHE_BYTES_MAX:
-            largest = max(other.size for other in self._entries.values())
-            while self.bytes > max(limits.ENVOY_CACHE_BYTES_MAX, limits.ENVOY_CACHE_COPIES_MAX * largest):
-                self._drop(next(iter(self._entries)))
-
-    def _drop(self, key: _Key) -> None:
-        if (entry := self._entries.pop(key, None)) is not None:
-            self.bytes -= entry.size
 
 
 def _settings(store: Store, query: ResourceName) -> Service | None:

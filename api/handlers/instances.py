@@ -291,13 +291,15 @@ async def get(call: Call) -> web.StreamResponse:
 async def list_of_service(call: Call) -> web.StreamResponse:
     """List the instances of a service. The list is empty if the service does not exist."""
     store = call.store
-    cache = call.app.list_cache.for_store(store)
+    # An edge that replaces a corrupt state gets other content at the same revisions.
+    cache = call.app.list_cache.of(store)
     names = call.parameters["namespace"], call.parameters["service"]
-    if names not in cache:  # cached names were validated when their list was built
+    if (cached := cache.get(names)) is None:  # cached names were validated when their list was built
         names = requests.names(*names)[:2]
+        cached = cache.get(names)
     state = store.history, store.index_of_service(*names)
     unfiltered = PAGED_QUERY.isdisjoint(call.query)
-    if unfiltered and (cached := cache.get(names, state)) is not None:
+    if unfiltered and cached is not None and cached.state == state:
         return await _cached_list_response(call, cached)
     page = page_of(call)
     ids = names_after(store.instance_ids(*names), page.after)
@@ -310,7 +312,7 @@ async def list_of_service(call: Call) -> web.StreamResponse:
     if not unfiltered or next_after is not None or len(records) > SLICE:
         return await _page_response(call, records, next_after, state[1], revision, settings)
     entry = build_list(state, records, call.app.zone, settings)
-    cache.put(names, entry)
+    cache.of(store).put(names, entry, entry.size)
     return await _cached_list_response(call, entry)
 
 

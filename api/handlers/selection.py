@@ -156,7 +156,7 @@ async def _candidates(call: Call, service: Service, position: Position) -> Candi
         return await _scan(call, service, position)
     filters = frozenset(call.query.get("tag") or ()), call.option("meta"), call.option("port")
     key = store.history, service, position, filters
-    candidates = cache.get(store, key)
+    candidates, _ = cache.of(store).get(key) or (None, None)
     if candidates is None or (ids := _changed_ids(store, names, candidates.revision)) is None:
         candidates = await _scan(call, service, position)
     elif not ids:
@@ -169,7 +169,7 @@ async def _candidates(call: Call, service: Service, position: Position) -> Candi
         async for record in in_slices(_filter(call, service, map(by_id.get, ids))):
             place = bisect.bisect_left(candidates.records, record.spec.id, key=_ID)
             candidates.insert(place, record, selection.profile(record.spec, service.policy, position))
-    cache.put(store, key, candidates)
+    candidate_cache.keep(cache.of(store), key, candidates)
     return candidates
 
 

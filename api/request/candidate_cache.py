@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import weakref
 from collections import Counter
 from collections.abc import Hashable
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
-from discovery import limits
 from discovery.core.selection import Profile
+from discovery.core.sized_cache import SizedCache
 from discovery.model import InstanceRecord
 
 INSTANCES_MIN: Final = 1_000  # a smaller service is scanned in a few milliseconds
@@ -50,36 +49,13 @@ class Candidates(msgspec.Struct):
             del self.counts[profile], self.weights[profile]
 
 
-class _Entry(NamedTuple):
-    store: weakref.ref[object]
-    candidates: Candidates
-    size: int
-    expiry: asyncio.TimerHandle
+CandidateCache = SizedCache[Hashable, tuple[Candidates, asyncio.TimerHandle]]
+"""Candidates, current or not, each with the timer that drops it."""
 
 
-class CandidateCache:
-    """The most recently read candidates, up to ``limits.SELECTIONS_BYTES_MAX``."""
-
-    def __init__(self) -> None:
-        self._entries: Final[dict[Hashable, _Entry]] = {}
-        self.bytes = 0
-
-    def get(self, store: object, key: Hashable) -> Candidates | None:
-        """Return the candidates, current or not, if they are from this store. A snapshot can replace the store."""
-        entry = self._entries.get(key)
-        return entry.candidates if entry is not None and entry.store() is store else None
-
-    def put(self, store: object, key: Hashable, candidates: Candidates) -> None:
-        """Cache candidates, evicting the oldest ones if necessary."""
-        self._drop(key)
-        size = 32 * 1024 + 16 * len(candidates.records) + 400 * len(candidates.counts)  # the key can be a long query
-        expiry = asyncio.get_running_loop().call_later(LIFETIME_S, self._drop, key)
-        self._entries[key] = _Entry(weakref.ref(store), candidates, size, expiry)
-        self.bytes += size
-        while self.bytes > limits.SELECTIONS_BYTES_MAX:
-            self._drop(next(iter(self._entries)))
-
-    def _drop(self, key: Hashable) -> None:
-        if (entry := self._entries.pop(key, None)) is not None:
-            entry.expiry.cancel()
-            self.bytes -= entry.size
+def keep(cache: CandidateCache, key: Hashable, candidates: Candidates) -> None:
+    """Cache candidates for at most :data:`LIFETIME_S`."""
+    if (old := cache.get(key)) is not None:
+        old[1].cancel()
+    size = 32 * 1024 + 16 * len(candidates.records) + 400 * len(candidates.counts)  # the key can be a long query
+    cache.put(key, (candidates, asyncio.get_running_loop().call_later(LIFETIME_S, cache.drop, key)), size)

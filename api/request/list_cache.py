@@ -6,15 +6,14 @@ template for each response.
 
 from __future__ import annotations
 
-import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 import msgspec
 
-from discovery import limits
 from discovery.api.schema import views
 from discovery.api.schema.codec import encode, seconds
+from discovery.core.sized_cache import SizedCache
 from discovery.model import InstanceRecord, lease_text
 
 _NULL_LEASE: Final = b'"lease":null'  # cannot occur in a client's value, whose quotes would be escaped
@@ -38,6 +37,11 @@ class CachedList(msgspec.Struct, frozen=True, gc=False):
     leases: tuple[int, ...]
     template: bytes
     has_policy: bool = False
+
+    @property
+    def size(self) -> int:
+        """The estimated memory in bytes."""
+        return 500 + len(self.template) + 50 * len(self.leases)
 
     def render(self, ttls: Sequence[int], remaining: Mapping[int, int | None], revision: int) -> bytes:
         """Return the JSON at ``revision``. ``ttls`` (0 if unknown) and ``remaining`` are in milliseconds."""
@@ -67,44 +71,4 @@ def build_list(
     return CachedList(state, lease_ids, template.removesuffix(b"0}") + b"%b}", settings is not None)
 
 
-class ListCache:
-    """The most recently built lists, up to ``limits.LISTS_BYTES_MAX``."""
-
-    def __init__(self) -> None:
-        self._entries: Final[dict[Service, CachedList]] = {}
-        self._store: Callable[[], object] = lambda: None
-        self.bytes = 0
-
-    def for_store(self, store: object) -> ListCache:
-        """Return the cache, after clearing it if the store was replaced."""
-        # An edge (a read-only replica) that replaces a corrupt state gets other content at the same revisions.
-        if self._store() is not store:
-            self._store = weakref.ref(store)
-            self._entries.clear()
-            self.bytes = 0
-        return self
-
-    def __contains__(self, service: Service) -> bool:
-        """Return whether the service has a cached list, current or not."""
-        return service in self._entries
-
-    def get(self, service: Service, state: State) -> CachedList | None:
-        """Return the cached list of the service if it is from ``state``."""
-        entry = self._entries.get(service)
-        return entry if entry is not None and entry.state == state else None
-
-    def put(self, service: Service, entry: CachedList) -> None:
-        """Cache a list, evicting the oldest ones if necessary."""
-        self._drop(service)
-        self._entries[service] = entry
-        self.bytes += _size(entry)
-        while self.bytes > limits.LISTS_BYTES_MAX:
-            self._drop(next(iter(self._entries)))
-
-    def _drop(self, service: Service) -> None:
-        old = self._entries.pop(service, None)
-        self.bytes -= 0 if old is None else _size(old)
-
-
-def _size(entry: CachedList) -> int:
-    return 500 + len(entry.template) + 50 * len(entry.leases)
+ListCache = SizedCache[Service, CachedList]

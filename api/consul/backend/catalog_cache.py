@@ -6,7 +6,6 @@ token: readers check the permission for a service before they look it up. A *lab
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Hashable, Iterable
 from sys import getsizeof
 from typing import Final
@@ -15,6 +14,7 @@ import msgspec
 
 from discovery import limits
 from discovery.core.selection import Position
+from discovery.core.sized_cache import SizedCache
 
 _ENTRY_BYTES: Final = 250  # an instance or a name, with its place in a dictionary
 _VIEW_BYTES: Final = 800  # the dictionaries of a service
@@ -66,64 +66,61 @@ class _Service(msgspec.Struct):
 
     views: dict[View, dict[str, ListedInstance]] = {}
     responses: dict[Query, ShortResponse] = {}
-    bytes: int = 0
     has_mirrors: bool = False
+
+    def drop_responses(self) -> int:
+        """Drop all responses, and return their size."""
+        responses, self.responses = self.responses, {}
+        return sum(map(_response_size, responses, responses.values()))
 
 
 class CatalogCache:
     """The instances and the tags of the services that clients have listed.
 
     Attributes:
+        services: by label.
         tag_lists: by label. Use :meth:`put_tag_lists` to add one.
-        instance_bytes: at most ``limits.CONSUL_LISTS_BYTES_MAX``.
         tag_bytes: at most ``limits.CONSUL_TAG_LISTS_BYTES_MAX``.
     """
 
     def __init__(self) -> None:
-        self._services: Final[OrderedDict[str, _Service]] = OrderedDict()  # least recently read first
+        self.services: Final = SizedCache[str, _Service](limits.CONSUL_LISTS_BYTES_MAX)
         self.tag_lists: Final[dict[str, TagLists]] = {}
-        self.instance_bytes = 0
         self.tag_bytes = 0
 
     def get(self, label: str, view: View, ids: Iterable[str]) -> list[ListedInstance | None]:
         """Return the instances with these IDs, and ``None`` for each that is not cached."""
-        service = self._services.get(label)
+        service = self.services.get(label)
         if service is None or view not in service.views:
             return [None for _ in ids]
-        self._services.move_to_end(label)
         return list(map(service.views[view].get, ids))
 
     def put(self, label: str, view: View, id: str, instance: ListedInstance) -> bool:
         """Cache an instance, evicting other services if necessary. Return False if its own service fills the cache."""
-        service = self._services.get(label) or _Service()
+        service = self.services.get(label) or _Service()
         instances = service.views.get(view)
         old = None if instances is None else instances.get(id)
-        size = _size(instance) - (_size(old) if old else 0) + (_VIEW_BYTES if instances is None else 0)
-        if service.bytes + size > limits.CONSUL_LISTS_BYTES_MAX:
+        growth = _size(instance) - (_size(old) if old else 0) + (_VIEW_BYTES if instances is None else 0)
+        if (size := self.services.size(label) + growth) > limits.CONSUL_LISTS_BYTES_MAX:
             return False
         service.views.setdefault(view, {})[id] = instance
         service.has_mirrors |= bool(instance.mirrored_id)
-        self._services[label] = service
-        self._grow(label, size)
+        self.services.put(label, service, size)
         return True
 
     def response(self, label: str, query: Query) -> ShortResponse | None:
         """Return the response to a query for a service, if it is cached."""
-        service = self._services.get(label)
-        if service is None:
-            return None
-        self._services.move_to_end(label)
-        return service.responses.get(query)
+        service = self.services.get(label)
+        return None if service is None else service.responses.get(query)
 
     def put_response(self, label: str, query: Query, response: ShortResponse) -> None:
         """Cache a response until the service changes. It is kept only along with the service's instances."""
-        service = self._services.get(label)
+        service = self.services.get(label)
         if service is None or query in service.responses:
             return
-        if len(service.responses) == _RESPONSES_PER_SERVICE:
-            self._drop_responses(service)
+        freed = service.drop_responses() if len(service.responses) == _RESPONSES_PER_SERVICE else 0
         service.responses[query] = response
-        self._grow(label, _response_size(query, response))
+        self.services.put(label, service, self.services.size(label) - freed + _response_size(query, response))
 
     def put_tag_lists(self, label: str, lists: TagLists) -> None:
         """Cache the tags of a service if they fit. Each request reads all services, so eviction would gain nothing."""
@@ -134,17 +131,17 @@ class CatalogCache:
 
     def drop_instance(self, label: str, id: str) -> None:
         """Drop an instance from all views."""
-        if (service := self._services.get(label)) is not None:
-            self._drop_responses(service)
-            for instances in service.views.values():
-                if (old := instances.pop(id, None)) is not None:
-                    self._count(service, -_size(old))
-            if not any(service.views.values()):  # an emptied dictionary keeps its memory
-                self.instance_bytes -= self._services.pop(label).bytes
+        if (service := self.services.entries.get(label)) is None:
+            return
+        dropped = [instances.pop(id) for instances in service.views.values() if id in instances]
+        if any(service.views.values()):
+            self.services.shrink(label, service.drop_responses() + sum(map(_size, dropped)))
+        else:
+            self.services.drop(label)  # an emptied dictionary keeps its memory
 
     def drop_mirrors(self, label: str, node: str, service_id: str) -> None:
         """Drop the mirrored instances that a registration with this node and service ID hides."""
-        service = self._services.get(label)
+        service = self.services.entries.get(label)
         if service is not None and service.has_mirrors:
             cached = (item for instances in service.views.values() for item in instances.items())
             for hidden in [id for id, each in cached if each.mirrored_id == service_id and each.node == node]:
@@ -157,23 +154,9 @@ class CatalogCache:
 
     def clear(self) -> None:
         """Drop everything."""
-        self._services.clear()
+        self.services.clear()
         self.tag_lists.clear()
-        self.instance_bytes = self.tag_bytes = 0
-
-    def _drop_responses(self, service: _Service) -> None:
-        while service.responses:
-            self._count(service, -_response_size(*service.responses.popitem()))
-
-    def _grow(self, label: str, size: int) -> None:
-        self._services.move_to_end(label)
-        self._count(self._services[label], size)
-        while self.instance_bytes > limits.CONSUL_LISTS_BYTES_MAX:
-            self.instance_bytes -= self._services.popitem(last=False)[1].bytes
-
-    def _count(self, service: _Service, size: int) -> None:
-        service.bytes += size
-        self.instance_bytes += size
+        self.tag_bytes = 0
 
 
 def _size(instance: ListedInstance) -> int:

@@ -224,16 +224,19 @@ async def test_cache_is_bounded_in_bytes(client: Any, registry: Any, monkeypatch
     monkeypatch.setattr(limits, "CONSUL_LISTS_BYTES_MAX", 20_000)
     monkeypatch.setattr(limits, "CONSUL_TAG_LISTS_BYTES_MAX", 3_000)
     cache, counts = cache_of(registry), {"large": 40, **{f"s{number}": 2 for number in range(20)}}
+    monkeypatch.setattr(cache, "services", type(cache)().services)
     for name, count in counts.items():
         for id in range(count):
             registry.register(str(id), service=name, tags=("t" * 200, f"t{id}"))
     for name, count in [*counts.items()] * 2:
         assert len(await get(client, f"health/service/{name}?tag=t1")) == 1
         assert len(await get(client, f"health/service/{name}")) == count
-        views = [view for service in cache._services.values() for view in service.views.values()]
+        views = [view for service in cache.services.entries.values() for view in service.views.values()]
         held = [item for view in views for item in view.values()]
-        bodies = [response.body for service in cache._services.values() for response in service.responses.values()]
-        assert sum(len(item.json) for item in held) + sum(map(len, bodies)) <= cache.instance_bytes <= 20_000
+        bodies = [
+            response.body for service in cache.services.entries.values() for response in service.responses.values()
+        ]
+        assert sum(len(item.json) for item in held) + sum(map(len, bodies)) <= cache.services.bytes <= 20_000
     assert await get(client, "catalog/services") == uncached(registry)["catalog/services"]
     assert 0 < len(repr(cache.tag_lists)) < cache.tag_bytes <= 3_000
     for name in counts:
@@ -246,7 +249,7 @@ async def test_removed_service_leaves_nothing_in_the_cache(client: Any, registry
     registry.register("a")
     await get(client, "health/service/web")
     await client.request("DELETE", "/api/v1/namespaces/default/services/web/instances/a")
-    assert (cache_of(registry)._services, cache_of(registry).instance_bytes) == ({}, 0)
+    assert (cache_of(registry).services.entries, cache_of(registry).services.bytes) == ({}, 0)
 
 
 async def test_client_that_moves_between_nodes_misses_no_change_and_does_not_spin(

@@ -171,7 +171,7 @@ async def test_cached_candidates_equal_a_new_scan(
         monkeypatch.setattr(candidate_cache, "INSTANCES_MIN", instances_min)
         return (await client.request("GET", f"{SELECTION}?id=a,b,c,d,e,f&{query}")).json
 
-    monkeypatch.setattr(limits, "SELECTIONS_BYTES_MAX", 200_000)
+    monkeypatch.setattr(client.server.app, "candidate_cache", candidate_cache.CandidateCache(200_000))
     if limit:
         monkeypatch.setattr(limits, limit, 8)
     draw = random.Random(1).choice
