@@ -14,6 +14,7 @@ import asyncio
 import gc
 import itertools
 import math
+import signal
 import statistics
 import time
 from array import array
@@ -25,8 +26,9 @@ from typing import NamedTuple
 
 import uvloop
 
+from discovery import limits
 from harness.bench.dns_load import on_cpu_s, quantile
-from harness.bench.http_clients import Connection
+from harness.bench.http_clients import Connection, run_wrk
 from harness.bench.http_clusters import (
     PER_NAMESPACE,
     PER_SERVICE,
@@ -57,13 +59,15 @@ LIVE_CLIENTS = 600  # 54 ms of heartbeats; with fewer clients they would wait fo
 PROBE, PROBES_PER_S = Request("GET", "/healthz"), 100
 IDLE_S = 5.0
 
-RATES = "Maximum throughput at the leader"
+RATES = "Maximum throughput, at the leader unless stated"
+SHARES = "CPU time of the leader relative to that of a follower that serves local reads"
 TIMES = "Latency"
 MEMORY = "Memory of the largest member (PSS of all its processes)"
 LIVE = f"{MANY:,} instances with a {LIVE_TTL_S} s TTL and one request per heartbeat"
 REGISTER_MIN = {1: 1.0, 16: 1.5, 64: 2.0}
 BULK_CPU_MAX = 1.0
 HEARTBEAT_MIN, BATCHED_MIN_PER_S, LOCAL_MIN, STRONG_MIN = 1.5, 430_000, 1.5, 1.0
+LEADER_SHARE_MAX, FREEZES, FROZEN_MAX_MS = 0.05, 10, 50
 MEMORY_MAX_MIB, CORE_MAX, STALL_MAX_MS = 280, 50, 50
 NO_RATIO = Range.of([])
 
@@ -75,15 +79,17 @@ class Workload(NamedTuple):
         requests: returns the requests of one round.
         each: the number of requests per operation.
         clients: if not 0, the number of clients, whatever that of the other workloads.
+        port: if not 0, the member that gets the requests instead of the leader.
     """
 
     cluster: ClusterUnderTest
     requests: Callable[[], Sequence[Request]]
     each: float = 1
     clients: int = 0
+    port: int = 0
 
     def leader(self) -> int:
-        return self.cluster.leader()
+        return self.port or self.cluster.leader()
 
     def pids(self) -> Sequence[int]:
         return self.cluster.pids()
@@ -132,6 +138,7 @@ class Bench:
             "rate relative to etcd",
             "CPU relative to etcd",
         )
+        report.table(SHARES, "reads", "ratio (range)")
         report.table(TIMES, "measurement", "server", "p50", "p99", "max", "samples")
         report.table(MEMORY, "state", "server", "MiB")
         report.table(LIVE, "measurement", "value")
@@ -236,6 +243,24 @@ class Bench:
             ratio = self._compare(title, 64, partial(list_requests, strong=kind == "strong"))
             self._check_ratio(title, ratio, goal)
             self.report.compare(title, "etcd", ratio)
+
+    def follower_lists(self) -> None:
+        """List the same services at a follower, and measure how much that depends on the leader."""
+        title, requests = "list 5 instances, local read at a follower", partial(list_requests, strong=False)
+        workloads = [Workload(each, partial(requests, each), port=followers(each)[0]) for each in self.all]
+        self.report.compare(title, "etcd", self._rows(f"{title}, 64 clients", *measure(workloads, 64))[0])
+        for clients in (1, 64):
+            reads = f"{KNOWN // PER_SERVICE} services, {count_clients(clients)}"
+            share = Range.of([leader_share(self.ours, requests(self.ours), clients) for _ in range(3)])
+            self.report.row(SHARES, reads, str(share))
+            self.report.check_goal(
+                f"{title}, {reads}: leader's CPU relative to the follower's", share, LEADER_SHARE_MAX
+            )
+        times = [read_with_frozen_leader(self.ours, request) for request in requests(self.ours)[:FREEZES]]
+        self._times(f"{title}, leader frozen", {self.ours.name: times})
+        self.report.check_goal(
+            f"{title}, leader frozen", Range.of([1000 * each for each in times]), FROZEN_MAX_MS, " ms"
+        )
 
     # Latency
 
@@ -356,6 +381,29 @@ async def probe_latencies(port: int, seconds: float) -> list[float]:
 def followers(cluster: ClusterUnderTest) -> list[int]:
     leader = cluster.leader()
     return [port for port in cluster.ports if port != leader]
+
+
+def leader_share(cluster: DiscoveryCluster, requests: Sequence[Request], clients: int) -> float:
+    """Load a follower for a second. Return the leader's CPU time, including its idle work, relative to the follower's."""
+    port = followers(cluster)[0]
+    pids = [cluster.node(each).supervisor for each in (cluster.leader(), port)]
+    before = [on_cpu_s([pid]) for pid in pids]
+    run_wrk(port, requests, clients)
+    leader_s, follower_s = (on_cpu_s([pid]) - start for pid, start in zip(pids, before, strict=True))
+    return leader_s / follower_s
+
+
+def read_with_frozen_leader(cluster: DiscoveryCluster, request: Request) -> float:
+    """Return the seconds that a follower needs for a read whose lease times it does not know."""
+    leader = cluster.node(cluster.leader())
+    time.sleep(limits.REMAINING_AGE_S_MAX)
+    with Connection(followers(cluster)[0]) as connection:
+        leader.signal_processes(signal.SIGSTOP)
+        try:
+            sent = connection.send(request)
+            return connection.read_response() - sent
+        finally:
+            leader.signal_processes(signal.SIGCONT)
 
 
 def watch_latencies(cluster: ClusterUnderTest, turn: int, count: int) -> list[float]:
@@ -484,6 +532,7 @@ ROWS: dict[str, Callable[[Bench], None]] = {
     "keys": Bench.keys,
     "heartbeats": Bench.heartbeats,
     "lists": Bench.lists,
+    "follower": Bench.follower_lists,
     "watch": Bench.watch,
     "expiry": Bench.expiry,
     "gap": Bench.gap,

@@ -124,9 +124,12 @@ class DiscoveryCluster:
         return max(map(node_pss_mib, self._cluster.running))
 
     def kill(self, port: int) -> None:
-        node = next(node for node in self._cluster if node.http_port == port)
-        node.kill()
-        self._dead.append(node)
+        self.node(port).kill()
+        self._dead.append(self.node(port))
+
+    def node(self, port: int) -> Node:
+        """Return the member with this HTTP port."""
+        return next(node for node in self._cluster if node.http_port == port)
 
     def restart(self) -> None:
         while self._dead:
