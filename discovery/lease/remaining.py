@@ -60,6 +60,7 @@ class RemainingTimes:
         self._round_trip_s = math.inf  # the shortest in this term
         self._known: _Deadlines = {}  # replaced at `_known_until`, so a late response goes into a discarded one
         self._known_until = -math.inf
+        self._read: set[int] = set()  # since `_known` was replaced; the first request after that asks for them all
         self._batch = _Batch()
         self._batcher: Final = Batcher(self._flush, BATCH_S, BATCH_THRESHOLD)
         raft.on_request(KIND, self._handle)
@@ -79,6 +80,8 @@ class RemainingTimes:
         if self._leadership.ready:
             return self._here(ids)
         deadlines = self._current()
+        if len(self._read) + len(ids) <= limits.REMAINING_LEASES_MAX:
+            self._read.update(ids)
         if not all(map(deadlines.__contains__, ids)):
             deadlines = await self._join_batch(ids)
         now_ms = round(self._clock() * 1000)
@@ -118,6 +121,8 @@ class RemainingTimes:
             self._term, self._round_trip_s, self._known_until = self._leadership.term, math.inf, now
         if now >= self._known_until:
             self._known, self._known_until = {}, now + limits.REMAINING_AGE_S_MAX
+            self._batch.ids |= self._read
+            self._read = set()
         return self._known
 
     def _join_batch(self, ids: Sequence[int]) -> asyncio.Future[_Deadlines]:
@@ -135,7 +140,7 @@ class RemainingTimes:
         self._batcher.reset()
         batch, self._batch = self._batch, _Batch()
         ids = list(batch.ids)
-        if ids and (response := self._ask(ids)) is not None:
+        if batch.reads and (response := self._ask(ids)) is not None:
             response.add_done_callback(partial(self._receive, batch, ids, self._current(), self._clock()))
         else:
             batch.finish({})

@@ -384,7 +384,7 @@ def followers(cluster: ClusterUnderTest) -> list[int]:
 
 
 def leader_share(cluster: DiscoveryCluster, requests: Sequence[Request], clients: int) -> float:
-    """Load a follower for a second. Return the leader's CPU time, including its idle work, relative to the follower's."""
+    """Load a follower. Return the leader's CPU time, including its idle work, relative to the follower's."""
     port = followers(cluster)[0]
     pids = [cluster.node(each).supervisor for each in (cluster.leader(), port)]
     before = [on_cpu_s([pid]) for pid in pids]

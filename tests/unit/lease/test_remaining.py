@@ -78,6 +78,15 @@ async def test_leader_is_asked_again(patient, event: str) -> None:
     assert await follower.read({1: 9_000}, [1]) == [{1: 9_000}]
 
 
+async def test_one_request_refreshes_the_leases_that_are_being_read(patient) -> None:
+    follower = Follower()
+    await follower.read({1: 5_000, 2: 5_000}, [1], [2])
+    for asked in ([1, 2], [1]):
+        follower.now += limits.REMAINING_AGE_S_MAX
+        await follower.read({1: 9_000, 2: 9_000}, [1])
+        assert sorted(follower.requests[-1][0]) == asked
+
+
 async def test_read_does_not_wait_for_a_silent_leader() -> None:
     follower = Follower()
     assert await follower.times.recent([1]) == {1: None}
