@@ -6,8 +6,10 @@ unchanged) is therefore returned only after a read barrier. This makes every tra
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final
+from functools import partial
+from typing import Final
 
 import msgspec
 
@@ -16,6 +18,7 @@ from discovery.api.consul.backend.txn_plan import Op, OpError, OpResult, Recorde
 from discovery.api.consul.backend.write_locks import WriteLocks
 from discovery.api.consul.protocol.request import ConsulRequest, reject
 from discovery.command import Command, TxnDone, Written
+from discovery.errors import PreconditionFailed
 from discovery.store import Store
 
 ATTEMPTS_MAX: Final = 64
@@ -63,10 +66,8 @@ class TxnExecutor:
             plan = TxnPlan(ops, self._store(), expired_lock_delays)
             change = None if plan.errors else plan.transaction()
             if change is not None:
-                result = await self._write(change)
-                assert isinstance(result, TxnDone)
-                if result.succeeded:
-                    return _committed_outcome(ops, plan, result, expired_lock_delays)
+                with contextlib.suppress(PreconditionFailed):
+                    return _committed_outcome(ops, plan, await self._write(change), expired_lock_delays)
             elif caught_up:
                 if leases := await lock_delay.expired_leases(plan.delays, self._get_remaining_ms):
                     expired_lock_delays |= leases
@@ -77,13 +78,17 @@ class TxnExecutor:
         reject("Cannot commit the transaction because its keys keep changing; try again", 500)
 
 
-def _committed_outcome(ops: Sequence[Op], plan: TxnPlan, result: TxnDone, expired_lock_delays: set[int]) -> TxnOutcome:
-    """Return the results with the commit revision.
+def _committed_outcome(
+    ops: Sequence[Op], plan: TxnPlan, result: Written | TxnDone, expired_lock_delays: set[int]
+) -> TxnOutcome:
+    """Return the results with the commit revision. Raises PreconditionFailed if a guard has failed.
 
     The results of ``get-tree`` are rebuilt from the keys that the commit read. The revision guards do not cover whole
     prefixes, so keys may have been added since planning.
     """
-    if plan.read_prefixes:
+    if isinstance(result, TxnDone) and not result.succeeded:
+        raise PreconditionFailed("a key changed after it was read")
+    if isinstance(result, TxnDone) and plan.read_prefixes:
         trees = {prefix: item.items for prefix, item in zip(plan.read_prefixes, result.results, strict=False)}
         plan = TxnPlan(ops, RecordedView(plan.read_keys, trees), expired_lock_delays)
     return TxnOutcome(tuple(with_revision(item, result.revision) for item in plan.results))
@@ -98,20 +103,12 @@ def with_revision(result: OpResult, revision: int) -> OpResult:
     return msgspec.structs.replace(result, entry=committed)
 
 
-def executor_for(request: ConsulRequest) -> TxnExecutor:
-    """Return an executor that writes with the identity of the client."""
-    registry = request.call.registry
-
-    async def write(command: Command) -> Any:
-        return await registry.write(command, actor=request.call.actor)
-
-    return TxnExecutor(lambda: request.call.store, write, registry.barrier, registry.remaining)
-
-
 async def execute_txn(request: ConsulRequest, ops: Sequence[Op]) -> TxnOutcome:
     """Execute a client's transaction.
 
     Writes to the same key through the same node are serialized to avoid conflicts.
     """
+    registry = request.call.registry
+    write = partial(registry.write, actor=request.call.actor)
     async with WriteLocks(request.call.app, "key", [(op.key,) for op in ops]):
-        return await executor_for(request).execute(ops)
+        return await TxnExecutor(lambda: registry.store, write, registry.barrier, registry.remaining).execute(ops)

@@ -128,7 +128,7 @@ class TxnPlan:
         stored = names.kv_key(key)
         if stored not in self._entries:
             record = self._record(stored)
-            deleted = any(stored.startswith(prefix) for prefix in self._deleted_prefixes)
+            deleted = stored.startswith(tuple(self._deleted_prefixes))
             self._entries[stored] = None if record is None or deleted else kv_entry.read(record)
         return self._entries[stored]
 
@@ -148,12 +148,12 @@ class TxnPlan:
 
     # Operations
 
-    def _put(self, op: Op, new: KVEntry) -> None:
-        old = self._get(op.key)
+    def _put(self, op: Op, old: KVEntry | None, new: KVEntry) -> None:
         if old is None or not old.same(new):
-            record = self._record(names.kv_key(op.key))  # a key that is deleted and set again is only overwritten
+            stored = names.kv_key(op.key)
+            record = self._record(stored)  # a key that is deleted and set again is only overwritten
             new = msgspec.structs.replace(new, create=record.create_revision if record else 0, modify=0)
-            self._entries[names.kv_key(op.key)] = new
+            self._entries[stored] = new
         self.results.append(OpResult(op.key, new, with_value=False))
 
     def _remove(self, op: Op) -> None:
@@ -165,7 +165,8 @@ class TxnPlan:
 
     def set(self, op: Op) -> OpError | None:
         """Write the key unconditionally."""
-        self._put(op, kv_entry.written(self._get(op.key), op.value, op.flags))
+        old = self._get(op.key)
+        self._put(op, old, kv_entry.written(old, op.value, op.flags))
         return None
 
     def cas(self, op: Op) -> OpError | None:
@@ -196,17 +197,17 @@ class TxnPlan:
         self._lock_markers[names.lock_key(op.session, stored)] = LockRecord(
             stored, op.session, session.behavior, session.lock_delay_ms
         )
-        self._put(op, new)
+        self._put(op, old, new)
         return None
 
     def unlock(self, op: Op) -> OpError | None:
         """Write the key and release its lock. This fails for an ended session, whose lock delay must still apply."""
-        exists = self._session(op.session) is not None
-        new = kv_entry.unlocked(self._get(op.key), op.session, op.value, op.flags) if exists else None
+        old = None if self._session(op.session) is None else self._get(op.key)
+        new = kv_entry.unlocked(old, op.session, op.value, op.flags)
         if new is None:
             return _error(f'failed to unlock key "{op.key}", lock isn\'t held, or is held by another session')
         self._lock_markers[names.lock_key(op.session, names.kv_key(op.key))] = None
-        self._put(op, new)
+        self._put(op, old, new)
         return None
 
     def delete(self, op: Op) -> OpError | None:
@@ -301,23 +302,21 @@ class TxnPlan:
             else:
                 plan.delete(write.key)
 
-    def transaction(self) -> Txn | None:
+    def transaction(self) -> Txn | Put | None:
         """Return the conditional command, or ``None`` if nothing changes. It reads the trees before it writes.
 
-        That command cannot write below a tree that it deletes; such a transaction needs :meth:`add_writes`.
+        That command cannot write below a tree that it deletes; such a transaction needs :meth:`add_writes`. A write
+        that depends only on its own key becomes a ``Put``, which every node applies faster.
         """
         ops: list[TxnOp] = [*(Delete(prefix, prefix=True) for prefix in self._deleted_prefixes), *self._key_writes()]
-        if not self._changes_keys(ops):
+        revisions = {key: record.mod_revision if record else 0 for key, record in self.read_keys.items()}
+        match ops:
+            case [Put(key, value)] if revisions.keys() == {key} and not self.read_prefixes:
+                return Put(key, value, if_revision=revisions[key])
+        if all(op.key.startswith(names.LOCKS) for op in ops):  # lock markers only mirror the keys
             return None
-        compares = tuple(
-            Compare(key, "revision", "==", record.mod_revision if record is not None else 0)
-            for key, record in self.read_keys.items()
-        )
+        compares = tuple(Compare(key, "revision", "==", revision) for key, revision in revisions.items())
         return Txn(compares, (*(Get(prefix, prefix=True) for prefix in self.read_prefixes), *ops), ())
-
-    def _changes_keys(self, ops: Sequence[TxnOp]) -> bool:
-        """Return whether the operations change more than lock markers, which only mirror the keys."""
-        return any(not op.key.startswith(names.LOCKS) for op in ops)
 
 
 def _error(text: str) -> OpError:

@@ -39,6 +39,7 @@ QUERIES: Final = consul_names.QUERIES
 QUERY_GUARD: Final = "consul/query-count"  # a single key, rewritten with every prepared query to detect conflicts
 
 _ESCAPE_SEQUENCE: Final = re.compile(r"%(25|2F|00|2E)")
+_DOT_SEGMENT: Final = re.compile(r"\.(?<![^/]\.)(?=\.?(?:/|\Z))")  # the first dot of a segment "." or ".."
 
 
 label: Final = consul_names.label
@@ -55,8 +56,8 @@ def qualified_id(node: str, id: str, attempt: int = 0) -> str:
     return (_recent_qualified_id if is_short else consul_names.qualified_id)(node, id, attempt)
 
 
-# One write needs its ID many times.
-_recent_qualified_id: Final = functools.lru_cache(maxsize=16)(consul_names.qualified_id)
+# One write needs its ID many times, and again after its commit. Many others may be planned in between.
+_recent_qualified_id: Final = functools.lru_cache(maxsize=256)(consul_names.qualified_id)
 
 
 def service_id_key(node: str, id: str) -> str:
@@ -99,7 +100,7 @@ def parts(key: str, prefix: str) -> list[str]:
 
 def kv_key(name: str) -> str:
     """Return the stored key for a Consul key. Only text that the store does not allow is escaped."""
-    return key(KV, *name.split("/"))
+    return KV + _DOT_SEGMENT.sub("%2E", name.replace("%", "%25").replace("\0", "%00"))
 
 
 def kv_name(key: str) -> str:

@@ -227,7 +227,7 @@ class World:
 
     async def write_for_client(self, command: Any) -> Any:
         """Write a client's command. Deleting a locked key frees it without a delay."""
-        deleted = {op.key for op in command.then if isinstance(op, Delete)}
+        deleted = {op.key for op in getattr(command, "then", ()) if isinstance(op, Delete)}
         return await self.write(command, deleted)
 
     async def write(self, command: Any, deleted: Set[str] = frozenset()) -> Any:

@@ -34,6 +34,11 @@ def test_kv_key_round_trips_and_is_valid(text: str) -> None:
         assert not validation.key(key)
 
 
+@given(st.text("./%\0\na", max_size=8))
+def test_kv_key_escapes_each_segment(text: str) -> None:
+    assert names.kv_key(text) == names.KV + "/".join(map(names.escape, text.split("/")))
+
+
 @given(texts, texts)
 def test_kv_key_preserves_prefixes(folder: str, rest: str) -> None:
     assert names.kv_key(folder + "/" + rest).startswith(names.kv_key(folder + "/"))
