@@ -22,6 +22,7 @@ from discovery.api.consul.backend.catalog_cache import CatalogCache, cache_key
 from discovery.api.consul.backend.mirror_index import MirrorIndex
 from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.records import (
+    NodeRecord,
     ServiceRecord,
     decode,
     instance_of,
@@ -261,10 +262,8 @@ class CatalogIndex:
             case names.SERVICES, [label, id]:
                 instances.add((label, id))
                 self._mark_lists(revision, ALL_SERVICES)
-                if (record := service_at(label, id, store.key(key))) is not None:
-                    self._cache.drop_mirrors(label, record.node, record.id)
             case names.CHECKS, ["", node, _]:
-                self._node_changed(node, _stored_node(store, node), revision)
+                self._node_changed(node, node_named(node, _stored_node(store, node)), revision)
                 self._mark_lists(revision, ALL_CHECKS)
             case names.CHECKS, [label, id, _]:
                 instances.add((label, id))
@@ -283,8 +282,10 @@ class CatalogIndex:
         self._mark_service(label, revision)
         stored = store.key(names.key(names.SERVICES, label, id))
         record = None if stored is None else decode(stored.value, ServiceRecord)
-        if record is not None:
+        if stored is not None and record is not None:
             self._mark_node(record.node, revision)
+            if stored.mod_revision >= revision:
+                self._cache.drop_mirrors(label, record.node, record.id)
         if stored is None or record is None or not _is_new(store, stored, label, id, revision):
             self._mark_lists(revision, ALL_CHECKS)
 
@@ -295,29 +296,25 @@ class CatalogIndex:
                 self._mark_node(name, revision)
 
     def _node_record_changed(self, name: str, change: Change, revision: int) -> None:
-        stored = change.record if isinstance(change.record, KeyRecord) else None
-        self._node_changed(name, stored, revision)
+        node = node_named(name, change.record if isinstance(change.record, KeyRecord) else None)
+        self._node_changed(name, node, revision)
         self._records_due[name] = revision
         self._mark_lists(revision, ALL_NODES)
-        node = node_named(name, stored)
         is_empty = node is not None and node.external and node.create == revision  # a new node has nothing to list
         if not is_empty or name in self._mirrors[names.NAMESPACE].names():
             self._mark_lists(revision, ALL_SERVICES, ALL_CHECKS)
 
-    def _node_changed(self, name: str, stored: KeyRecord | None, revision: int) -> None:
+    def _node_changed(self, name: str, node: NodeRecord | None, revision: int) -> None:
         self._mark_node(name, revision)
         self._nodes_due[name] = revision
-        node = node_named(name, stored)
         if name != names.CLUSTER_NODE and (node is None or not (node.external or node.role == "edge")):
             self._mark_service(consul_names.SERVER_SERVICE, revision)  # it may be a member, or have been one
 
     def _mark_services_on(self, store: Store, node: str, revision: int) -> None:
-        marked: set[str] = set()
         for label, id in itertools.chain(_instances_on(store, node), self._unindexed.get(node, ())):
             self._cache.drop_instance(label, id)
-            if revision and label not in marked and _is_on(store, label, id, node):
-                marked.add(label)
-                self._mark_service(label, max(revision, self._services.index(label)))
+            if revision and revision > self._services.index(label) and _is_on(store, label, id, node):
+                self._mark_service(label, revision)
         for label, id in self._mirrors[names.NAMESPACE].instances(node) if node in self._records_due else ():
             self._cache.drop_instance(label, id)
             self._mark_service(label, max(self._records_due[node], self._services.index(label)))

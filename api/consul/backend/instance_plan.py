@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -22,9 +22,22 @@ from discovery.api.consul.protocol.records import (
 )
 from discovery.command import Register, SetStatus
 from discovery.core import consul_names, feature_levels, health, placement
-from discovery.model import Instance
+from discovery.model import Instance, InstanceRecord
 
 NODE_SERVICES_PER_PLAN: Final = 256  # planning does not pause; removing this many takes about 0.1 s
+
+
+class _Service(NamedTuple):
+    """A service with its stored instance. ``is_braked``: the eviction brake keeps it although its agent has failed."""
+
+    record: ServiceRecord
+    location: tuple[str, str]
+    stored: InstanceRecord | None
+    is_braked: bool
+
+    def ends_brake(self, node_checks: Sequence[CheckRecord]) -> bool:
+        """Return whether it is braked but no longer depends on a failed agent. The timeout must then not fail it."""
+        return self.is_braked and not (self.record.local and has_failed(node_checks))
 
 
 class InstancePlan:
@@ -56,35 +69,30 @@ class InstancePlan:
 
     def finish(self) -> None:
         """Plan the status and weight of the affected instances. Those of a node are added while the plan has space."""
-        for label, instance in sorted(self.affected):
+        affected = sorted(self.affected)
+        for label, instance in affected:
             if label:
                 self._reconcile(label, instance)
-        for label, node in sorted(self.affected):
+        for label, node in affected:
             if not label and node != names.CLUSTER_NODE:
                 self._reconcile_node(node)
 
     def state(self, record: ServiceRecord) -> health.State:
         """Return the state that the plan gives to the instance of a service."""
-        return self._state(record, self._node_checks(record.node))
+        return self._state(self._read(record), self._node_checks(record.node))
 
-    def _state(self, record: ServiceRecord, node_checks: Sequence[CheckRecord]) -> health.State:
+    def _read(self, record: ServiceRecord) -> _Service:
         location = (record.label, instance_of(record))
         stored = self._plan.instance(*location)
+        is_local = stored is not None and stored.spec.local
+        is_braked = is_local and self._plan.key(consul_names.brake_key(*location)) is not None
+        return _Service(record, location, stored, is_braked)
+
+    def _state(self, service: _Service, node_checks: Sequence[CheckRecord]) -> health.State:
+        record, location, stored, is_braked = service
         draining = self.drains.get(location, stored is not None and stored.spec.status == "draining")
-        of_node = applicable(node_checks, record, braked=self._is_braked(record))
+        of_node = applicable(node_checks, record, braked=is_braked)
         return state_of([*map(self._view.current, self._view.checks_of(*location)), *of_node], draining=draining)
-
-    def _is_braked(self, record: ServiceRecord) -> bool:
-        """Return whether the eviction brake keeps an instance whose agent has failed."""
-        location = (record.label, instance_of(record))
-        stored = self._plan.instance(*location)
-        if stored is None or not stored.spec.local:
-            return False
-        return self._plan.key(consul_names.brake_key(*location)) is not None
-
-    def _ends_brake(self, record: ServiceRecord, node_checks: Sequence[CheckRecord]) -> bool:
-        """Return whether a braked instance no longer depends on a failed agent. The timeout must then not fail it."""
-        return not (record.local and has_failed(node_checks)) and self._is_braked(record)
 
     def _reconcile_node(self, node: str) -> None:
         node_checks, stored = self._node_checks(node), self._view.node(node)
@@ -93,8 +101,9 @@ class InstancePlan:
         for record in self._view.services_of(node, self.resume_after.get(node, "")):
             if not self.has_capacity() and not self._plan.empty:
                 return
-            if scratch._instance_change(record, node_checks, stored) or scratch._ends_brake(record, node_checks):
-                self._reconcile(record.label, instance_of(record))
+            service = scratch._read(record)
+            if scratch._instance_change(service, node_checks, stored) or service.ends_brake(node_checks):
+                self._reconcile(*service.location)
                 self.resume_after[node] = names.service_id_key(node, record.id)
 
     def _reconcile(self, label: str, instance: str) -> None:
@@ -102,10 +111,11 @@ class InstancePlan:
         if record is None:
             return
         node = None if record.node == names.CLUSTER_NODE else self._view.node(record.node)
-        node_checks = self._node_checks(record.node)
-        if self._ends_brake(record, node_checks):
+        service, node_checks = self._read(record), self._node_checks(record.node)
+        if service.ends_brake(node_checks):
             self._plan.delete(consul_names.brake_key(label, instance))
-        if change := self._instance_change(record, node_checks, node):
+            service = service._replace(is_braked=False)
+        if change := self._instance_change(service, node_checks, node):
             self._plan.change(change)
 
     def _node_checks(self, node: str) -> list[CheckRecord]:
@@ -113,15 +123,14 @@ class InstancePlan:
         return [] if node == names.CLUSTER_NODE else list(map(self._view.current, self._view.checks_of("", node)))
 
     def _instance_change(
-        self, record: ServiceRecord, node_checks: Sequence[CheckRecord], node: NodeRecord | None
+        self, service: _Service, node_checks: Sequence[CheckRecord], node: NodeRecord | None
     ) -> Register | SetStatus | None:
         """Return the command that makes an instance match its registration and checks."""
-        location = (record.label, instance_of(record))
-        stored = self._plan.instance(*location)
+        record, location, stored, _ = service
         spec = self.specs.get(location, stored.spec if stored else None)
         if spec is None:
             return None
-        status, warning = self._state(record, node_checks)
+        status, warning = self._state(service, node_checks)
         spec = replace(spec, status=status, weight=record.warning if warning else record.passing)
         if spec.inherits_address:
             spec = replace(spec, addresses=catalog_instance.inherited_addresses(record, node) or spec.addresses)
