@@ -145,8 +145,7 @@ async def _register_instances(host: Host, handler: Handler, call: Call) -> web.S
     started_s, revision = host.clock(), call.store.revision
     response = await handler(call)
     if response.status < 300 and _is_local(call):
-        for item in registrations.BODY.read(call.body)["instances"]:
-            location = (codec.ascii_lower(item["namespace"]), codec.ascii_lower(item["service"]), item["id"])
+        for location in registrations.locations(call.body):
             if (record := call.store.instance(*location)) is not None and record.mod_revision > revision:
                 host.registered(Name.of_instance(*location), request_token(call), started_s)
         await host.save_registrations()

@@ -12,6 +12,7 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
+import msgspec
 from aiohttp import hdrs, web
 
 from discovery import limits
@@ -22,6 +23,7 @@ from discovery.api.schema import codec, requests
 from discovery.api.schema.responses import RegistrationResult, Registrations
 from discovery.api.schema.types import ANYTHING, LEASE_ID, TEXT, Body, Field, Kind, integer_range, list_of
 from discovery.command import Idempotency, Txn, Written
+from discovery.core import inputs
 from discovery.core.acl import AccessTarget
 from discovery.errors import Forbidden, OutcomeUnknown, Overloaded, RegistryError, ServerError, TooLarge, Unauthorized
 
@@ -46,6 +48,26 @@ _Item = dict[str, Any]
 _Outcome = Written | RegistryError
 # Not msgspec, which would turn an overflowing number such as 1e999 into null.
 _to_json: Final = json.JSONEncoder(ensure_ascii=False, check_circular=False, separators=(",", ":")).encode
+
+
+class _Names(msgspec.Struct, gc=False):
+    namespace: str
+    service: str
+    id: str
+
+
+class _Named(msgspec.Struct):
+    instances: list[_Names] | _Names
+
+
+_decode_names: Final = msgspec.json.Decoder(_Named).decode
+
+
+def locations(body: bytes) -> list[tuple[str, str, str]]:
+    """Return the namespace, service and ID of each item of a request that was accepted."""
+    named = _decode_names(inputs.without_bom(body)).instances
+    items = named if isinstance(named, list) else [named]
+    return [(codec.ascii_lower(item.namespace), codec.ascii_lower(item.service), item.id) for item in items]
 
 
 async def register(call: Call) -> web.StreamResponse:
@@ -128,10 +150,10 @@ class _Writer:
     async def _write(self, position: int, item: _Item) -> Written:
         call, namespace, service = self._call, item["namespace"], item["service"]
         call.require("register", AccessTarget(namespace, service))
-        body = _to_json(item["body"]).encode()
-        if len(body) > limits.HTTP_BODY_BYTES_MAX:
-            raise TooLarge(f"the body of an item must be at most {limits.HTTP_BODY_BYTES_MAX} bytes")
-        registration = requests.registration(namespace, service, item["id"], body, lambda: call.caller, True)
+        body, size_max = item["body"], limits.HTTP_BODY_BYTES_MAX
+        if len(call.body) > size_max and len(_to_json(body).encode()) > size_max:
+            raise TooLarge(f"the body of an item must be at most {size_max} bytes")
+        registration = requests.decoded_registration(namespace, service, item["id"], body, lambda: call.caller, True)
         if registration.join:
             await self._require_lease(registration.join)
         command = await instances.register_command(call, registration, item.get("lease", 0), item.get("if_revision"))
