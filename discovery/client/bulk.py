@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, Final
 
 from discovery import limits
@@ -46,13 +47,18 @@ class Item:
         namespace, service, id = self.key
         return {"namespace": namespace, "service": service, "id": id, **self.query, "body": self.body}
 
+    @cached_property
+    def text(self) -> str:
+        """The result of :meth:`to_json`, encoded."""
+        return json.dumps(self.to_json())
+
 
 def batches(items: Iterable[Item]) -> Iterator[list[Item]]:
     """Split distinct items into the contents of requests, in order. Send a batch of one as a single request."""
     batch: list[Item] = []
     size = commas = 0
     for item in items:
-        text = json.dumps(item.to_json())
+        text = item.text
         size, commas = size + len(text), commas + text.count(",")
         if batch and (len(batch) == ITEMS_MAX or size > _BYTES_MAX or commas > _COMMAS_MAX):
             yield batch
@@ -74,33 +80,43 @@ def is_refusal(status: int) -> bool:
 
 def results(document: Any, count: int) -> list[tuple[int, Any]]:
     """Return the status and the JSON body of each item. Raises KeyError or TypeError for a malformed response."""
-    if len(document["results"]) != count:
-        raise TypeError(f"expected {count} results, got {len(document['results'])}")
+    _require_count(document["results"], count)
     return [(item["status"], item["instance" if item["status"] < 300 else "problem"]) for item in document["results"]]
 
 
+def _split(body: bytes) -> list[tuple[int, bytes]]:
+    document = json.loads(body)
+    return [(status, json.dumps(part).encode()) for status, part in results(document, len(document["results"]))]
+
+
 def register(
-    items: Iterable[Item], send: Callable[[str, str, bytes], Operation[Response]]
+    items: Iterable[Item],
+    send: Callable[[str, str, bytes], Operation[Response]],
+    split: Callable[[bytes], list[tuple[int, bytes]]] = _split,
 ) -> Operation[list[Response]]:
     """Return the response of each item. Raises UnexpectedResponse, and the errors of ``send``.
 
     Args:
         send: takes a method, a target and a body. It must return the responses for which :func:`is_refusal` holds.
+        split: returns the status and the body of each result in a response. The default needs no other library.
     """
     responses: list[Response] = []
     for batch in batches(items):
-        response = (yield from send("POST", PATH, json.dumps(request_body(batch)).encode())) if batch[1:] else None
+        body = f'{{"instances": [{", ".join(item.text for item in batch)}]}}'
+        response = (yield from send("POST", PATH, body.encode())) if batch[1:] else None
         if response is None or is_refusal(response.status):
             for item in batch:
                 responses.append((yield from send("PUT", item.target, json.dumps(item.body).encode())))
         elif response.ok:
-            responses += _split(response, len(batch))
+            with errors.parsing(response):
+                parts = split(response.body)
+                _require_count(parts, len(batch))
+            responses += [Response(status, response.headers, part, response.server) for status, part in parts]
         else:
             responses += [response] * len(batch)
     return responses
 
 
-def _split(response: Response, count: int) -> list[Response]:
-    with errors.parsing(response):
-        parts = results(response.json(), count)
-    return [Response(status, response.headers, json.dumps(body).encode(), response.server) for status, body in parts]
+def _require_count(parts: Sequence[object], count: int) -> None:
+    if len(parts) != count:
+        raise TypeError(f"expected {count} results, got {len(parts)}")

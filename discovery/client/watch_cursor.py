@@ -15,12 +15,19 @@ GroupHandler = Callable[[Group], object]
 class WatchCursor:
     """A parser that delivers each complete *group*, which is all changes of one revision, and tracks where to resume.
 
+    Args:
+        decode: decodes a line of JSON, or raises ValueError.
+
     Attributes:
         since: the revision of the last complete group.
     """
 
-    def __init__(self, query: Mapping[str, object], since: int | None, on_group: GroupHandler) -> None:
+    def __init__(
+        self, query: Mapping[str, object], since: int | None, on_group: GroupHandler,
+        decode: Callable[[bytes], Any] = json.loads,
+    ) -> None:  # fmt: skip
         self.since = since
+        self._decode = decode
         self._query = dict(query)
         self._on_group = on_group
         self._history: str | None = None
@@ -40,7 +47,7 @@ class WatchCursor:
         """Process a line and return whether the stream continues."""
         if not line.endswith(b"\n"):
             return False
-        message = json.loads(line)
+        message = self._decode(line)
         if message["kind"] == "end":
             return False
         self._group.append((line, message))

@@ -14,7 +14,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -56,12 +56,17 @@ class FirstSync(NamedTuple):
 
 
 class Sites:
-    """A source with ``count`` instances, an empty mirror, and the link between them."""
+    """A source with ``count`` instances, an empty mirror, and the link between them.
 
-    def __init__(self, stack: ExitStack, folder: Path, count: int) -> None:
-        self.count = count
-        self.source, self.mirror = (stack.enter_context(closing(site_node(folder, site))) for site in ("east", "west"))
-        populate(self.source.data, count)
+    Args:
+        prefix: prepended to each command line, to run an earlier release.
+    """
+
+    def __init__(self, stack: ExitStack, folder: Path, count: int, prefix: Sequence[str] = ()) -> None:
+        self.count, self._prefix = count, prefix
+        nodes = (site_node(folder, site, prefix=prefix) for site in ("east", "west"))
+        self.source, self.mirror = (stack.enter_context(closing(node)) for node in nodes)
+        populate(self.source.data, count, prefix=prefix)
         for node in (self.source.start(), self.mirror.start()):
             node.wait_ready(WAIT_S)
         self._link = stack.enter_context(closing(Link(self.source.http_port)))
@@ -95,7 +100,8 @@ class Sites:
         """Start the sync, and measure from its first request until the mirror has all instances."""
         instances, catalog_bytes = quota(self.mirror, "instances"), quota(self.mirror, "catalog_bytes")
         options = ("--source", self._link.url, "--server", self.mirror.url)
-        self._sync = self._stack.enter_context(running_sync(self._folder / "sync.log", *options)).pid
+        sync = running_sync(self._folder / "sync.log", *options, prefix=self._prefix)
+        self._sync = self._stack.enter_context(sync).pid
         eventually(lambda: any(b"/watch" in request for request in self._link.requests), WAIT_S, "a watch")
         before = self._counters()
         elapsed_s = self.used(lambda: self._wait_for_instances(instances + self.count))[1]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import itertools
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,6 +21,7 @@ from discovery.sync.engine.adapter import Malformed, Record, Sink
 from discovery.sync.engine.model import Coverage, DesiredState, Key, Owner, SourceHealth, SourceUnavailable
 from discovery.sync.engine.reconciler import Reconciler
 from discovery.sync.engine.records import AdapterSource
+from discovery.sync.engine.registry import Registry
 from discovery.sync.engine.settings import Settings
 from discovery.sync.engine.source import ReplicaContext, Source
 from discovery.sync.engine.work_queue import WorkQueue
@@ -29,6 +31,7 @@ from harness.cluster.nodes import Node
 from harness.waiting import eventually
 
 WAIT_S = 60.0
+numbers = itertools.count()
 BLUE = Owner("blue", "owner")
 POD = {"addresses": ["10.1.0.1"], "ports": [], "status": "ready", "meta": {"owner": "blue"}, "hostname": None}
 SERVICES = {
@@ -93,16 +96,35 @@ def wait_for_addresses(node: Node, *addresses: str) -> None:
     eventually(lambda: resolve() == list(addresses), WAIT_S, f"the addresses {addresses}")
 
 
+def url_of(server: str, node: Node, folder: Path, stack: contextlib.ExitStack) -> str:
+    if server == "node":
+        return node.url
+    (folder / "token").write_text(node.create_token(f"edge-{next(numbers)}", "read", "register:system/agents"))
+    return stack.enter_context(running_edge(folder, [node.url], options=["--token-file", str(folder / "token")])).url
+
+
+@pytest.mark.parametrize("server", ["node", "edge"])
+def test_narrow_token_reads_only_the_keys_that_have_changed(node: Node, tmp_path: Path, server: str) -> None:
+    owner = Owner(server, kind="etcd")
+    secret = node.create_token(f"keys-{server}", f"register:key:{owner.prefix}*")
+    kept, changed, deleted = (owner.takeover_key(("default", "web"), id) for id in "abc")
+    with contextlib.ExitStack() as stack:
+        registry = Registry(stack.enter_context(Client([url_of(server, node, tmp_path, stack)], secret)), owner)
+        first = [registry.request("PUT", f"kv/{key}", b"1") for key in (kept, changed, deleted)][-1]
+        history, since = first.headers["x-registry-history"], first.json()["revision"]
+        revision = [registry.request("PUT", f"kv/{changed}", value) for value in (b"2", b"3")][-1].json()["revision"]
+        registry.request("DELETE", f"kv/{deleted}")
+        changes = registry.key_changes(owner.prefix, history, since)
+        assert {key: item and item["revision"] for key, item in changes.items()} == {changed: revision, deleted: None}
+        assert registry.key_changes(owner.prefix, "0" * 16, since) is None
+        registry.request("DELETE", f"kv/{owner.prefix}?prefix=true")
+
+
 @pytest.mark.parametrize("server", ["node", "edge"])
 def test_narrow_token_syncs_and_repairs_and_everything_expires(node: Node, tmp_path: Path, server: str) -> None:
     secret = node.create_token(f"sync-{server}", "operate:shop", "register:key:sync/kubernetes/blue/*")
     with contextlib.ExitStack() as stack:
-        url = node.url
-        if server == "edge":
-            (tmp_path / "token").write_text(node.create_token("edge", "read", "register:system/agents"))
-            options = ["--token-file", str(tmp_path / "token")]
-            url = stack.enter_context(running_edge(tmp_path, [node.url], options=options)).url
-        reconciler = stack.enter_context(running_sync(url, secret))
+        reconciler = stack.enter_context(running_sync(url_of(server, node, tmp_path, stack), secret))
         wait_for_addresses(node, "10.1.0.1", "10.96.0.1")
         path = "namespaces/shop/services/web/instances/blue:web-0"
         assert node.request("DELETE", path, headers=node.operator).status == 204

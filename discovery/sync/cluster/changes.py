@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Generic, Protocol, TypeVar
 
+import msgspec
+
 from discovery.client.watch_cursor import Group, WatchCursor
 
 T = TypeVar("T")
@@ -46,7 +48,7 @@ class Changes(Generic[T]):
 
     def restart(self) -> None:
         """Forget the position, so that the next stream starts with the complete state."""
-        self.cursor = WatchCursor({"namespace": self._namespace}, None, self._on_group)
+        self.cursor = WatchCursor({"namespace": self._namespace}, None, self._on_group, msgspec.json.decode)
         self.synced = False
         self._loaded = False
         self._due = False

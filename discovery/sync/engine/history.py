@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import logging
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
@@ -15,7 +16,6 @@ from urllib.parse import quote
 
 import msgspec
 
-from discovery.core import sync_keys
 from discovery.sync.engine import takeover
 from discovery.sync.engine.model import Key
 from discovery.sync.engine.registry import PermanentError, TemporaryError
@@ -35,7 +35,8 @@ class TakeoverHistories:
     def __init__(self, context: ReplicaContext) -> None:
         self.is_needed: Final = context.registry.owner.kind in UNCHECKED_KINDS
         self._context = context
-        self._stored: dict[tuple[Key, str], tuple[int, bytes]] = {}  # as in the observer
+        self._stored = context.observer.takeovers  # own writes go there too, so that they are not loaded again
+        self._path = context.registry.owner.takeover_key
         self._services: dict[Key, dict[str, takeover.History]] = {}
         self._unsaved: dict[tuple[Key, str], None] = {}
         self._witnessed: set[tuple[Key, str]] = set()  # this process has seen the successor healthy
@@ -65,13 +66,12 @@ class TakeoverHistories:
 
     def load(self) -> list[tuple[Key, str]]:
         """Adopt what other processes have written since the last call, and return the affected records."""
-        before, now = self._stored, self._context.observer.takeovers
-        changed = [] if before is now else [name for name in {*before, *now} if before.get(name) != now.get(name)]
-        self._stored = now
+        observer = self._context.observer
+        changed, observer.changed_takeovers = sorted(observer.changed_takeovers), set()
         for name in changed:
             history = None
             with contextlib.suppress(KeyError, ValueError, RecursionError):  # deleted, or not written by a sync
-                history = _decode(now[name][1])
+                history = _decode(self._stored[name][1])
             self._unsaved.pop(name, None)
             self._set(*name, history)
         return changed
@@ -100,7 +100,7 @@ class TakeoverHistories:
     def save(self) -> None:
         """Write the next changes. After an error they stay in effect, and the next call tries again."""
         try:
-            for key, id in list(self._unsaved)[:SAVED_MAX]:
+            for key, id in list(itertools.islice(self._unsaved, SAVED_MAX)):
                 self._context.keep_alive()
                 self._write(key, id)
                 self._is_refused = False
@@ -135,6 +135,3 @@ class TakeoverHistories:
         self._witnessed.discard((key, id))
         if not service:
             del self._services[key]
-
-    def _path(self, key: Key, id: str) -> str:
-        return f"{self._context.registry.owner.prefix}{sync_keys.TAKEOVER}/{key[0]}/{key[1]}/{id}"

@@ -192,6 +192,10 @@ class Owner(msgspec.Struct, frozen=True):
         """The site whose mirror namespaces the owner writes, or an empty string if it writes local namespaces."""
         return self.name if self.kind == sync_keys.CLUSTER else ""
 
+    def takeover_key(self, key: Key, id: str) -> str:
+        """Return the key that holds the history of a record."""
+        return f"{self.prefix}{sync_keys.TAKEOVER}/{key[0]}/{key[1]}/{id}"
+
     def may_write(self, namespace: str) -> bool:
         """Return whether the owner can have instances in a namespace, with any options."""
         return sites.split(namespace)[1] == self.site

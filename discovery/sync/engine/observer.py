@@ -1,6 +1,7 @@
 """Follow what other processes write to the registry: replicas, other owners, the leader and operators.
 
 It polls the sync keys and the instance events. Unlike a watch, both work with a token that covers only some namespaces.
+A sync can have a key for each service or instance. If there are many, a poll reads only those that have changed.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import math
+from collections.abc import Iterable
 from typing import Any, Final
 
 import msgspec
@@ -16,6 +18,8 @@ from discovery.client.protocol import Response
 from discovery.core import sync_keys
 from discovery.sync.engine.model import Coverage, InstanceEvent, Key, SourceIdentity
 from discovery.sync.engine.registry import Registry, decode_events
+
+LISTED_MAX: Final = 50  # listing more keys costs more than a watch, which needs a new connection
 
 
 class Changes(msgspec.Struct):
@@ -47,6 +51,7 @@ class Observer:
         stale: the value of the stale key, if it exists.
         source, source_revision: the stored identity of the source, and the revision of its key or 0.
         takeovers: the revision and the value of each takeover key, by service and instance ID.
+        changed_takeovers: those that other processes have written. The reader clears them.
     """
 
     def __init__(self, registry: Registry) -> None:
@@ -59,6 +64,8 @@ class Observer:
         self.source: SourceIdentity | None = None
         self.source_revision = 0
         self.takeovers: dict[tuple[Key, str], tuple[int, bytes]] = {}
+        self.changed_takeovers: set[tuple[Key, str]] = set()
+        self._state_keys: dict[str, Any] = {}  # the few that are neither claims nor takeovers
         self._registry = registry
         self._owner = registry.owner
         own = self._owner.prefix
@@ -71,6 +78,7 @@ class Observer:
         self._scope = 0
         self._history = ""
         self._position: tuple[object, ...] = ()
+        self._keys_revision = 0  # the copy has all changes up to it
         self._events_revision: int | None = None
         self._changes = Changes()
 
@@ -96,9 +104,10 @@ class Observer:
         if history != self._history:
             self._events_revision = None
         if force or (history, position) != (self._history, self._position):
-            self._read_keys()
+            self._read_keys(can_resume=(history, position[:1]) == (self._history, self._position[:1]))
             self._history, self._position = history, position
-        return int(responses[0].json()["revision"])
+        self._keys_revision = int(responses[0].json()["revision"])
+        return self._keys_revision
 
     def refresh_replicas(self) -> None:
         """Read only the owner's replica keys again."""
@@ -127,33 +136,53 @@ class Observer:
         """Return the services whose settings the owner has claimed."""
         return [key for key, claims in self.claimants.items() if self._owner.name in claims]
 
-    def _read_keys(self) -> None:
-        items = self._list(*self._scopes[self._scope])
-        leases: dict[int, str] = {}
-        claimants: dict[Key, dict[str, int]] = {}
-        self.connected, self.partial, self.stale = set(), {}, None
-        self.source, self.source_revision, self.takeovers = None, 0, {}
-        for item in items:
-            owner, kind, name = sync_keys.split(item["key"])
-            if service := sync_keys.claimed_service(item["key"]):
-                claimants.setdefault(service, {})[owner] = item["revision"]
-            elif (owner, kind) == (self._owner.name, sync_keys.LEASE) and item["lease"]:
+    def _read_keys(self, *, can_resume: bool) -> None:
+        prefixes, changes = self._scopes[self._scope], None
+        count = len(self._state_keys) + len(self.claimants) + len(self.takeovers)
+        if can_resume and count > LISTED_MAX and len(prefixes) == 1:
+            changes = self._registry.key_changes(prefixes[0], self._history, self._keys_revision)
+        if changes is None:
+            changes = dict.fromkeys(self._known_keys()) | {item["key"]: item for item in self._list(*prefixes)}
+        for key, item in changes.items():
+            self._store(key, item)
+        self._set_state()
+
+    def _known_keys(self) -> list[str]:
+        claims = (sync_keys.claim_key(owner, *key) for key, owners in self.claimants.items() for owner in owners)
+        return [*self._state_keys, *claims, *(self._owner.takeover_key(*name) for name in self.takeovers)]
+
+    def _store(self, key: str, item: Any) -> None:
+        """Record a key from a list, or its deletion if ``item`` is ``None``."""
+        owner, kind, name = sync_keys.split(key)
+        if service := sync_keys.claimed_service(key):
+            claims = self.claimants.setdefault(service, {})
+            if _assign(claims, owner, item and item["revision"]):
+                self._changes.claims.add(service)
+            if not claims:
+                del self.claimants[service]
+        elif (owner, kind) == (self._owner.name, sync_keys.TAKEOVER) and name.count("/") == 2:
+            namespace, service_name, id = name.split("/")
+            record = (namespace, service_name), id
+            if _assign(self.takeovers, record, item and (item["revision"], base64.b64decode(item["value_base64"]))):
+                self.changed_takeovers.add(record)
+        elif owner == self._owner.name:
+            _assign(self._state_keys, key, item)
+
+    def _set_state(self) -> None:
+        self.leases, self.connected, self.partial, self.stale = {}, set(), {}, None
+        self.source, self.source_revision = None, 0
+        for key, item in self._state_keys.items():
+            _, kind, name = sync_keys.split(key)
+            if kind == sync_keys.LEASE and item["lease"]:
                 with contextlib.suppress(ValueError):  # not written by a sync
-                    leases[int(name)] = item["lease"]
-            elif (owner, kind) == (self._owner.name, sync_keys.CONNECTED) and item["lease"]:
+                    self.leases[int(name)] = item["lease"]
+            elif kind == sync_keys.CONNECTED and item["lease"]:
                 self._add_follower(item["lease"], base64.b64decode(item["value_base64"]))
-            elif (owner, kind) == (self._owner.name, sync_keys.TAKEOVER) and name.count("/") == 2:
-                namespace, service_name, id = name.split("/")
-                self.takeovers[(namespace, service_name), id] = item["revision"], base64.b64decode(item["value_base64"])
-            elif item["key"] == sync_keys.stale_key(self._owner.sync):
+            elif key == sync_keys.stale_key(self._owner.sync):
                 self.stale = sync_keys.decode_stale(base64.b64decode(item["value_base64"])) or _UNDATED
-            elif item["key"] == f"{self._owner.prefix}{sync_keys.SOURCE}":
+            elif key == f"{self._owner.prefix}{sync_keys.SOURCE}":
                 self._set_source(base64.b64decode(item["value_base64"]), item["revision"])
-        for key in claimants.keys() | self.claimants.keys():
-            if self.claimants.get(key) != claimants.get(key):
-                self._changes.claims.add(key)
-        self.leases, self.claimants = leases, claimants
-        self._set_replicas(items)
+        self._set_replicas(self._state_keys.values())
 
     def _set_source(self, value: bytes, revision: int) -> None:
         self.source_revision = revision
@@ -167,7 +196,7 @@ class Observer:
         with contextlib.suppress(ValueError, msgspec.DecodeError):  # not written by a sync
             self.partial[lease] = msgspec.json.decode(parts, type=frozenset[str])
 
-    def _set_replicas(self, items: list[Any]) -> None:
+    def _set_replicas(self, items: Iterable[Any]) -> None:
         replicas: dict[str, Coverage] = {}
         for item in items:
             owner, kind, name = sync_keys.split(item["key"])
@@ -185,3 +214,11 @@ class Observer:
         self._events_revision = int(response.headers["x-registry-revision"])
         events = decode_events(response.body).events
         self._changes.events = list({(event.key, event.id): event for event in events}.values())
+
+
+def _assign(mapping: dict[Any, Any], key: object, value: object) -> bool:
+    """Store a value, or remove the key if it is ``None``. Return whether that is a change."""
+    previous = mapping.pop(key, None)
+    if value is not None:
+        mapping[key] = value
+    return value != previous

@@ -22,7 +22,6 @@ from typing import Final
 
 from discovery.client import bulk
 from discovery.client.protocol import HEARTBEATS_PER_TTL, retry_delay_s
-from discovery.client.runner import Sender
 from discovery.sync.engine.leases import Leases
 from discovery.sync.engine.model import (
     ActualState,
@@ -36,7 +35,14 @@ from discovery.sync.engine.model import (
 )
 from discovery.sync.engine.observer import Changes, Observer
 from discovery.sync.engine.plan import DeleteInstance, Plan, PutInstance, additions, collisions, plan
-from discovery.sync.engine.registry import ConcurrentWrite, PermanentError, Registry, RequestPool, TemporaryError
+from discovery.sync.engine.registry import (
+    ConcurrentWrite,
+    PermanentError,
+    Registry,
+    RequestPool,
+    Sender,
+    TemporaryError,
+)
 from discovery.sync.engine.settings import Settings
 from discovery.sync.engine.source import ReplicaContext, Source
 from discovery.sync.engine.source_claim import SourceClaim

@@ -66,7 +66,7 @@ def normalize(record: Record, owner: Owner, previous: Packed | None = None) -> P
         text = msgspec.json.encode({"host": "", **record.body, "mirror": mirror})
         if previous and (previous.digest, previous.key, previous.id) == (hash(text), record.key, record.id):
             return previous
-        spec = requests.registration(*record.key, record.id, text, _no_caller).instance
+        spec = requests.decoded_registration(*record.key, record.id, unpack(text), _no_caller).instance
         view = views.instance(InstanceRecord(spec, 0, 0, 0, 0), None, None, "")
         body = pack(mirrored_body(msgspec.json.decode(msgspec.json.encode(view))))
     except RegistryError as error:

@@ -5,11 +5,12 @@ Writes are conditional on the revisions that were read, so a process that was pa
 
 from __future__ import annotations
 
+import http.client
 import json
 import queue
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Final
+from typing import Any, Final, Protocol
 from urllib.parse import quote, urlencode
 
 import msgspec
@@ -17,9 +18,9 @@ import msgspec
 from discovery import errors, limits
 from discovery.client import bulk
 from discovery.client.errors import UnexpectedResponse
-from discovery.client.http import Client
-from discovery.client.protocol import API, Operation, Request, Response, Unreachable
-from discovery.client.runner import Sender, drive
+from discovery.client.http import BodyReader, Client
+from discovery.client.protocol import API, LINE_BYTES_MAX, Operation, Request, Response, Unreachable
+from discovery.client.runner import drive
 from discovery.core import feature_levels, sync_keys
 from discovery.core.sync_keys import Settings
 from discovery.sync.engine.model import (
@@ -48,6 +49,16 @@ _DEFAULTS: Final[Body] = {
     "split": {},
     "failover": [],
 }
+
+
+class Sender(Protocol):
+    """The part of :class:`discovery.client.http.Client` that a sync uses."""
+
+    def send(
+        self, method: str, path: str, body: bytes | None = None, headers: Mapping[str, str] | None = None, *,
+        timeout_s: float | None = None, read_body: BodyReader = ...,
+    ) -> Response:  # fmt: skip
+        """Send a request to the first server that can serve it. Raises Unreachable."""
 
 
 class TemporaryError(Exception):
@@ -99,6 +110,24 @@ class _Events(msgspec.Struct):
     events: list[InstanceEvent]
 
 
+class _Result(msgspec.Struct, gc=False):
+    status: int
+    instance: msgspec.Raw = msgspec.Raw()
+    problem: msgspec.Raw = msgspec.Raw()
+
+
+class _Results(msgspec.Struct):
+    """The response of ``POST /api/v1/registrations``."""
+
+    results: list[_Result]
+
+
+class _Written(msgspec.Struct, gc=False):
+    revision: int
+
+
+_decode_results: Final = msgspec.json.Decoder(_Results).decode
+_decode_written: Final = msgspec.json.Decoder(_Written).decode
 decode_events: Final = msgspec.json.Decoder(_Events).decode
 _Outcome = Response | TemporaryError
 
@@ -195,6 +224,20 @@ class Registry:
 
     # Reads
 
+    def key_changes(self, prefix: str, history: str, since: int) -> dict[str, Any] | None:
+        """Return each key of a prefix that has changed after ``since``, as in a list, or ``None`` if it was deleted.
+
+        The read is linearizable. The result is ``None`` if the server cannot tell, as after a compaction.
+        """
+        query = urlencode({"key_prefix": prefix, "since": since, "history": history, "consistency": "strong"})
+        response = _send(
+            self._client, "GET", f"{API}watch?{query}", None, headers={"Connection": "close"}, read_body=_read_replay
+        )
+        if not (response.ok and response.body):
+            return None
+        lines = (line for line in map(msgspec.json.decode, response.body.splitlines()) if "key" in line)
+        return {line["key"]: line if line["kind"] == "put" else None for line in lines}
+
     def refresh_level(self) -> bool:
         """Read the cluster's feature level, which is 0 if the token may not. Return whether it has changed."""
         response = self.request("GET", "cluster", allow=(403,))
@@ -285,7 +328,7 @@ class Registry:
             return self._send(step.method, step.path, step.body)
 
         try:
-            responses = drive(bulk.register(items, send), perform)
+            responses = drive(bulk.register(items, send, _split), perform)
         except UnexpectedResponse as error:
             raise TemporaryError(str(error)) from error
         return [_put_result(put, response) for put, response in zip(puts, responses, strict=True)]
@@ -326,11 +369,22 @@ class Registry:
             self.set_claim(key, settings, 0)  # another replica withdrew the claim while this one was paused
 
 
-def _send(client: Sender, method: str, target: str, body: bytes | None) -> Response:
+def _send(client: Sender, method: str, target: str, body: bytes | None, **options: Any) -> Response:
     try:
-        return client.send(method, target, body, timeout_s=REQUEST_S_MAX)
+        return client.send(method, target, body, timeout_s=REQUEST_S_MAX, **options)
     except Unreachable as error:
         raise TemporaryError(" ".join(str(error).split())) from error
+
+
+def _read_replay(stream: http.client.HTTPResponse) -> bytes:
+    """Return the lines of a watch until it has caught up, or nothing if it ends before."""
+    lines = []
+    with stream:
+        while (line := stream.readline(LINE_BYTES_MAX)).endswith(b"\n"):
+            lines.append(line)
+            if msgspec.json.decode(line)["kind"] == "synced":
+                return b"".join(lines)
+    return b""
 
 
 def _is_temporary(response: Response) -> bool:
@@ -356,9 +410,13 @@ def _item(put: InstancePut) -> bulk.Item:
     return bulk.Item((*put.key, put.id), body, None if put.moves else put.lease, put.revision)
 
 
+def _split(body: bytes) -> list[tuple[int, bytes]]:
+    return [(result.status, bytes(result.instance or result.problem)) for result in _decode_results(body).results]
+
+
 def _put_result(put: InstancePut, response: Response) -> WriteResult:
     if response.ok:
-        return int(response.json()["revision"])
+        return _decode_written(response.body).revision
     if response.status == 404:
         return LeaseExpired(f"lease {put.lease} has expired")
     return _error("PUT", _instance_path(put.key, put.id), response)

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import closing
+from dataclasses import replace
 from typing import Any, Final
 from urllib.parse import unquote
 
@@ -32,6 +35,8 @@ _INSTANCE_WRITE: Final = re.compile(r"POST registrations|(PUT|DELETE) namespaces
 class _Pipe(asyncio.Transport):
     """A connection to the HTTP server that exists only in memory."""
 
+    version = "1.1"
+
     def __init__(self, server: asyncio.Protocol) -> None:
         super().__init__({"peername": ("127.0.0.1", 40_000), "sockname": ("127.0.0.1", 8500)})
         self._server = server
@@ -40,7 +45,7 @@ class _Pipe(asyncio.Transport):
 
     def send(self, method: str, target: str, body: bytes) -> asyncio.Future[Response]:
         self._response: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
-        head = f"{method} {target} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: {len(body)}\r\n\r\n"
+        head = f"{method} {target} HTTP/{self.version}\r\nHost: 127.0.0.1\r\nContent-Length: {len(body)}\r\n\r\n"
         self._server.data_received(head.encode() + body)
         return self._response
 
@@ -49,15 +54,27 @@ class _Pipe(asyncio.Transport):
         head, _, body = self._received.partition(b"\r\n\r\n")
         status_line, *lines = head.decode().split("\r\n")
         headers = {name.lower(): value for name, _, value in (line.partition(": ") for line in lines)}
-        if len(body) >= int(headers.get("content-length", 0)):
+        if self.is_complete(headers, body):
             self._received = b""
             self._response.set_result(Response(int(status_line.split()[1]), headers, body, ""))
+
+    def is_complete(self, headers: Mapping[str, str], body: bytes) -> bool:
+        return len(body) >= int(headers.get("content-length", 0))
 
     def is_closing(self) -> bool:
         return False
 
     def close(self) -> None:
         asyncio.get_running_loop().call_soon(self._server.connection_lost, None)
+
+
+class _WatchPipe(_Pipe):
+    """A connection whose response ends once its watch has caught up. HTTP/1.0 keeps the body free of chunks."""
+
+    version = "1.0"
+
+    def is_complete(self, headers: Mapping[str, str], body: bytes) -> bool:
+        return super().is_complete(headers, body) if "content-length" in headers else b'"synced"' in body
 
 
 class TimedRegistry(MemoryRegistry):
@@ -92,17 +109,26 @@ class TimedRegistry(MemoryRegistry):
         """Stop the server and the event loop."""
         self._server.pre_shutdown()
         self.loop.run_until_complete(self._server.shutdown(1))
+        for task in asyncio.all_tasks(self.loop):  # a strong watch starts one
+            task.cancel()
+        self.loop.run_until_complete(asyncio.sleep(0))
         self.loop.close()
 
-    def send(self, method: str, path: str, body: bytes | None) -> Response:
-        """Serve one request, unless ``failures`` has a status for it."""
+    def send(
+        self, method: str, path: str, body: bytes | None, read_body: Callable[[Any], bytes] | None = None
+    ) -> Response:
+        """Serve one request, unless ``failures`` has a status for it. A watch needs ``read_body``."""
         self.expire()
         request = f"{method} {unquote(path.removeprefix(API).partition('?')[0])}?"
         if (status := self._failure(request)) != 200:
             return Response(status, {}, b'{"detail": "refused"}', "")
         if _INSTANCE_WRITE.match(request):
             self.now += self.write_s
-        response = self._read(path) if method == "GET" else self._serve(method, path, body or b"")
+        if read_body is not None:
+            response = self.loop.run_until_complete(self._watch(path))
+            response = replace(response, body=read_body(io.BytesIO(response.body))) if response.ok else response
+        else:
+            response = self._read(path) if method == "GET" else self._serve(method, path, body or b"")
         self.after_request(request)
         return response
 
@@ -119,6 +145,10 @@ class TimedRegistry(MemoryRegistry):
 
     async def _exchange(self, method: str, target: str, body: bytes) -> Response:
         return await self._pipe.send(method, target, body)
+
+    async def _watch(self, target: str) -> Response:
+        with closing(_WatchPipe(self._server())) as pipe:
+            return await pipe.send("GET", target, b"")
 
     def _failure(self, request: str) -> int:
         return next((status for prefix, status in self.failures.items() if request.startswith(prefix)), 200)

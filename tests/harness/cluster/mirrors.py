@@ -16,9 +16,9 @@ from harness.waiting import eventually
 WAIT_S = 90.0
 
 
-def site_node(folder: Path, site: str, *options: str) -> Node:
+def site_node(folder: Path, site: str, *options: str, prefix: Sequence[str] = ()) -> Node:
     """Return an unstarted node that is a site on its own."""
-    return Node(site, folder, options=("--datacenter", site, *options))
+    return Node(site, folder, options=("--datacenter", site, *options), prefix=prefix)
 
 
 @contextmanager

@@ -18,7 +18,7 @@ from discovery import command, limits, model
 from discovery.client.protocol import Response
 from discovery.core import sync_keys
 from discovery.core.health import COMMAND_FAILED
-from discovery.sync.engine import backlog, leases, tasks
+from discovery.sync.engine import backlog, leases, observer, tasks
 from discovery.sync.engine.adapter import Malformed, Record, Sink
 from discovery.sync.engine.model import Coverage, Key, Owner, SourceIdentity, SourceUnavailable
 from discovery.sync.engine.reconciler import Reconciler
@@ -52,7 +52,7 @@ class Replica:
     Attributes:
         down: the scopes that it cannot reach.
         lagging: its watches deliver nothing.
-        sent: its requests to the registry.
+        sent, received: its requests to the registry, and the bytes of their responses.
     """
 
     def __init__(self, world: World, owner: Owner) -> None:
@@ -60,6 +60,7 @@ class Replica:
         self.lagging = self.paused = False
         self.identified_as: SourceIdentity | None = None
         self.sent: list[str] = []
+        self.received = 0
         self.before_request: Callable[[str], object] = lambda request: None
         self._world = world
         queue, settings, clock = WorkQueue(), Settings(TTL_S, KEEP_STALE_S), lambda: world.registry.now
@@ -81,10 +82,12 @@ class Replica:
             raise SourceUnavailable("refused")
         return [entry for entry in self._world.entries.values() if isinstance(entry, Record) and entry.key == key]
 
-    def send(self, method: str, path: str, body: Any = None, headers: Any = None, *, timeout_s: Any = None) -> Response:
+    def send(self, method: str, path: str, body: Any = None, headers: Any = None, **options: Any) -> Response:
         self.before_request(f"{method} {path}")
         self.sent.append(f"{method} {path.removeprefix('/api/v1/')}")
-        return self._world.registry.send(method, path, body)
+        response = self._world.registry.send(method, path, body, options.get("read_body"))
+        self.received += len(response.body)
+        return response
 
     def receive(self) -> None:
         for scope in self.source.scopes:
@@ -163,6 +166,7 @@ def world(monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
     monkeypatch.setattr(backlog, "SELECTED_MAX", 3)
     monkeypatch.setattr(backlog, "SCANNED_MAX", 5)
     monkeypatch.setattr(leases, "FILL_MAX", 4)
+    monkeypatch.setattr(observer, "LISTED_MAX", 4)
     with contextlib.closing(TimedRegistry()) as registry:
         yield World(registry)
 
@@ -464,6 +468,38 @@ def test_instance_that_was_restored_with_the_id_of_its_successor_survives_a_rest
     world.registry.failures[f"PUT kv/{OWNER.prefix}takeover/"] = 503
     act(world, "deregister, stop start", "a")
     assert world.mirrored() == {"a": 1}
+
+
+def test_takeover_costs_the_same_with_any_number_of_takeover_keys(world: World) -> None:
+    def take_over(numbers: range) -> tuple[int, int]:
+        """Return the requests of both replicas, and the bytes that they receive."""
+        for replica in world.replicas:
+            replica.sent, replica.received = [], 0
+        for number in numbers:
+            world.register(f"own{number}", number, service="db" if len(numbers) > 1 else "web")
+        world.run(4)
+        return sum(len(replica.sent) for replica in world.replicas), sum(replica.received for replica in world.replicas)
+
+    world.put(record("a", 201), record("b", 202), *(record(f"i{n}", n, "db") for n in range(1, 101)))
+    act(world, "start start")
+    take_over(range(1, 11))
+    few = take_over(range(201, 202))
+    take_over(range(11, 101))
+    many = take_over(range(202, 203))
+    assert len(list(world.registry.store.keys(f"{OWNER.prefix}takeover/"))) == 102
+    assert many == pytest.approx(few, rel=0.2)
+
+
+@pytest.mark.parametrize("status", [200, 410, 503])
+def test_deleted_takeover_key_is_noticed_with_or_without_a_watch(world: World, status: int) -> None:
+    world.registry.failures["GET watch"] = status
+    world.put(record("a"))
+    act(world, "start start, ready, expire")
+    assert world.mirrored() == {}
+    assert any(request.startswith("GET watch") for request in world.replicas[0].sent)
+    world.registry.apply(command.Delete(*takeover_keys(world)))
+    world.run(2)
+    assert (world.mirrored(), takeover_keys(world)) == ({"a": 1}, [])
 
 
 def test_first_registration_that_never_passes_changes_nothing(world: World) -> None:

@@ -64,7 +64,7 @@ def test_invalid_json_is_left_to_the_strict_parser(body: bytes) -> None:
 
 
 COPY = {
-    "addresses": ["10.0.0.7"], "status": "ready", "host": "", "mirror": {"sync": "consul/a"}, "lease": "00000000000000a1",
+    "addresses": ["10.0.0.7"], "status": "ready", "host": "", "mirror": {"sync": "consul/a"}, "lease": "a1",
     "ports": [{"name": "http", "port": 80, "protocol": "udp"}, {"name": None, "port": 81}], "hostname": "web-0",
     "weight": 2, "priority": 3, "dns_ttl": 4, "tags": ["", "v1"], "meta": {"b": "1", "a": "2"}, "warning": True,
     "locality": "eu/a",
@@ -79,7 +79,7 @@ MIRROR = {
     "name": "S",
 }
 VALUES = [
-    None, True, 0, -1, 80, 80.0, 70_000, 10**30, "", "0", "a1", "Web", "web.", "EU/a", "10s", "READY", "draining", "TCP",
+    None, True, 0, -1, 80, 80.0, 70_000, 10**30, "", "0", "a1", "Web", "web.", "EU/a", "10s", "READY", "TCP",
     "FD00::1", "fd00::1", "db.example", "0.0.0.0", "Consul/A", "x" * 5000, [], ["a"] * 5000, {}, {"": "a"}, {"a": None},
 ]  # fmt: skip
 

@@ -19,6 +19,7 @@ import pytest
 from discovery import command, model
 from discovery.client.protocol import Response
 from discovery.node.sync_reaper import SyncReaper
+from discovery.sync.engine import observer
 from discovery.sync.engine.model import CLUSTER_META_KEY, DesiredState, Key, Owner, SourceUnavailable
 from discovery.sync.engine.reconciler import Reconciler
 from discovery.sync.engine.registry import PermanentError, TemporaryError
@@ -108,9 +109,9 @@ class Replica:
         settings, clock = Settings(ttl_s, keep_stale_s), lambda: registry.now
         self.reconciler = Reconciler(self, self.source, queue, owner, settings, clock=clock, wall_clock=clock)
 
-    def send(self, method: str, path: str, body: Any = None, headers: Any = None, *, timeout_s: Any = None) -> Response:
+    def send(self, method: str, path: str, body: Any = None, headers: Any = None, **options: Any) -> Response:
         self.before_request(f"{method} {path}")
-        return self._registry.send(method, path, body)
+        return self._registry.send(method, path, body, options.get("read_body"))
 
     def statuses(self) -> list[ReflectorStatus]:
         if self.is_cut_off:
@@ -219,7 +220,8 @@ class World:
 
 
 @pytest.fixture
-def world() -> Iterator[World]:
+def world(monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
+    monkeypatch.setattr(observer, "LISTED_MAX", 4)
     with contextlib.closing(TimedRegistry()) as registry:
         yield World(registry)
 
