@@ -46,6 +46,7 @@ from discovery.dns.transport.udp import Server, UdpSocket
 from discovery.dns.zone import static_file
 from discovery.dns.zone.catalog import Origin, Zone
 from discovery.dns.zone.settings import FORWARD_CLIENTS, Settings
+from discovery.errors import ConfigError
 from discovery.feed import frames
 from discovery.system import liveness, process, shared_range
 from discovery.system import log as logs
@@ -78,7 +79,7 @@ class Worker:
         self._liveness = liveness.LivenessSlot(options.pulse)
         settings = msgspec.json.decode(options.settings, type=Settings)
         logs.setup(settings.log_format, settings.log_level, process=f"dns-{options.index}")
-        self.responder = make_responder(settings, discovery.__version__, Cookies(_cookie_secret(settings.cookie_fd)))
+        self.responder = make_responder(settings, discovery.__version__, _cookies(settings.cookie_fd))
         self._limiter = RateLimiter(settings.rate_limit, settings.rate_slip, settings.rate_exempt, time.monotonic)
         origin = Origin(options.zone.lower(), settings, static=static_file.read(settings))
         zone = JournaledZone if settings.tsig_keys else Zone
@@ -278,6 +279,15 @@ class Worker:
             *encrypted,
             *(frames.Sample(name, (), value) for name, value in unlabeled.items()),
         )
+
+
+def _cookies(secret_fd: int | None) -> Cookies | None:
+    """Return the issuer of cookies, or ``None`` if its library is missing. Cookies are optional (RFC 7873)."""
+    try:
+        return Cookies(_cookie_secret(secret_fd))
+    except ConfigError as error:
+        log.error("DNS cookies are disabled", extra={"error": error.detail})
+        return None
 
 
 def _cookie_secret(fd: int | None) -> bytes:

@@ -98,10 +98,11 @@ def serve(config: Config, sources: Sources | None = None) -> int:
 def _run_preflight(config: Config) -> int:
     """Return the exit code of the preflight check.
 
-    It fails if the new node process would refuse to start, which would also stop DNS.
+    It fails if the new node process would refuse to start, which would also stop DNS, or if a package is missing.
     """
     try:
         check_upgrade_exposure(upgrade.inherited_addresses(), config)
+        importlib.import_module("discovery.dns.protocol.cookies").load_siphash()
         if config.xds.listen or upgrade.inherited_addresses().get("xds"):
             upgrade.check_xds_packages()
         if not config.edge.follow:

@@ -3,17 +3,18 @@
 A valid cookie proves that the client's source address is not spoofed. The server cookie holds a version, a timestamp,
 and a hash of both together with the client cookie and the client's address. The server needs no state per client. The
 hash key is derived from a shared secret and the day of the timestamp, so it rotates daily on all workers and nodes
-without coordination. Recent cookies are cached only because the hash is slow in Python.
+without coordination. Recent cookies are cached only because a lookup is cheaper than the hash.
 """
 
 from __future__ import annotations
 
 import hashlib
+import importlib
 import struct
-from typing import Final
+from typing import Any, Final
 
 from discovery import limits
-from discovery.dns.protocol.siphash import KEY_BYTES, siphash24
+from discovery.errors import ConfigError
 
 CLIENT_BYTES: Final = 8
 FULL_BYTES: Final = 24  # client cookie and server cookie
@@ -24,6 +25,19 @@ RENEW_AFTER_S: Final = 1800
 KEY_LIFETIME_S: Final = 86_400
 _HEAD: Final = struct.Struct("!B3xI")  # version, reserved, timestamp
 _VERSION: Final = 1
+_KEY_BYTES: Final = 16
+
+
+def load_siphash() -> Any:
+    """Return the class that computes SipHash-2-4 (RFC 9018 section 4.4). Raise ``ConfigError`` if it is missing.
+
+    It is not imported with this module, because an upgrade in place may install this package without its new
+    dependencies. A worker that restarts then must still serve.
+    """
+    try:
+        return importlib.import_module("siphash24").siphash24
+    except ImportError as error:
+        raise ConfigError(f"cannot compute DNS cookies ({error}); install the package siphash24") from error
 
 
 class Cookies:
@@ -31,9 +45,13 @@ class Cookies:
 
     Args:
         secret: arbitrary bytes, from which the keys are derived.
+
+    Raises:
+        ConfigError: see :func:`load_siphash`.
     """
 
     def __init__(self, secret: bytes) -> None:
+        self._siphash = load_siphash()
         self._secret = secret[: hashlib.blake2b.MAX_KEY_SIZE]
         self._keys: dict[int, bytes] = {}
         # By received cookie and client address: the cookie for the response, and the Unix time in it.
@@ -69,14 +87,16 @@ class Cookies:
         return issued[0]
 
     def _keep_or_renew(self, cookie: bytes, client: bytes, now_s: int) -> tuple[bytes, int]:
-        age_s = _age(int.from_bytes(cookie[12:16], "big"), now_s)
-        if age_s <= RENEW_AFTER_S and self.is_valid(cookie, client, now_s):
-            return cookie, now_s - age_s
+        if len(cookie) == FULL_BYTES:
+            age_s = _age(int.from_bytes(cookie[12:16], "big"), now_s)
+            if age_s <= RENEW_AFTER_S and self.is_valid(cookie, client, now_s):
+                return cookie, now_s - age_s
         return self._make(cookie[:CLIENT_BYTES], client, now_s & 0xFFFFFFFF), now_s
 
     def _make(self, client_cookie: bytes, client: bytes, time_s: int) -> bytes:
         prefix = client_cookie + _HEAD.pack(_VERSION, time_s)
-        return prefix + siphash24(self._key(time_s // KEY_LIFETIME_S), prefix + client)
+        digest: bytes = self._siphash(prefix + client, key=self._key(time_s // KEY_LIFETIME_S)).digest()
+        return prefix + digest
 
     def _key(self, day: int) -> bytes:
         key = self._keys.get(day)
@@ -84,7 +104,7 @@ class Cookies:
             if len(self._keys) > 2:
                 self._keys.clear()
             derived = hashlib.blake2b(
-                day.to_bytes(4, "big"), key=self._secret, digest_size=KEY_BYTES, person=b"dns-cookie"
+                day.to_bytes(4, "big"), key=self._secret, digest_size=_KEY_BYTES, person=b"dns-cookie"
             )
             key = self._keys[day] = derived.digest()
         return key

@@ -10,11 +10,13 @@ from pathlib import Path
 from click.testing import Result
 
 from harness.cluster.cli import run_cli
+from harness.cluster.dns_query import query_dns
 from harness.cluster.nodes import HOST, Node, free_port, querying, running_node
 from harness.cluster.processes import alive
 from harness.waiting import eventually
 
 DONE = "upgrade complete"
+MISSING = "raise ModuleNotFoundError(f'No module named {__name__!r}')"
 
 
 def upgrade(node: Node) -> None:
@@ -53,6 +55,19 @@ def test_upgrades_replace_every_process_without_losing_a_query(tmp_path: Path) -
         assert "no node is running on the data directory" in upgrade_command(node, code=1).stderr
 
 
+def test_worker_that_restarts_without_siphash24_serves_without_cookies(tmp_path: Path) -> None:
+    """The supervisor starts the installed version's worker, even if that version failed its preflight check."""
+    (broken := tmp_path / "broken").mkdir()
+    with running_node(tmp_path, prefix=("env", f"PYTHONPATH={broken}")) as node:
+        assert node.register("web", "a", address="10.1.2.3", ttl=None).status == 201
+        (broken / "siphash24.py").write_text(MISSING)
+        for worker in node.worker_processes():
+            os.kill(worker, signal.SIGKILL)
+        eventually(lambda: "DNS cookies are disabled" in node.log(), what="the new worker's error")
+        address, name = (HOST, node.dns_port), "web.default.svc.cluster.local"
+        assert eventually(lambda: query_dns(address, name, timeout_s=1).addresses) == ["10.1.2.3"]
+
+
 def test_broken_versions_change_nothing_and_children_die_with_the_upgraded_supervisor(tmp_path: Path) -> None:
     (broken := tmp_path / "broken").mkdir()
     prefix = ("env", f"PYTHONPATH={broken}")
@@ -61,6 +76,7 @@ def test_broken_versions_change_nothing_and_children_die_with_the_upgraded_super
         for module, text, message in (
             ("uvloop.py", "raise ImportError('this version is broken')", "this version is broken"),
             ("google.py", "", "install the package protobuf"),  # hides the package
+            ("siphash24.py", MISSING, "install the package siphash24"),
         ):
             (broken / module).write_text(text)
             failed = upgrade_command(node, code=1).stderr

@@ -1,6 +1,8 @@
-"""DNS cookies: SipHash, the RFC 9018 format, validation and expiry."""
+"""DNS cookies: the RFC 9018 format, validation and expiry."""
 
 from __future__ import annotations
+
+import ipaddress
 
 import pytest
 from hypothesis import given
@@ -8,27 +10,39 @@ from hypothesis import strategies as st
 
 from discovery import limits
 from discovery.dns.protocol.cookies import AGE_S_MAX, AHEAD_S_MAX, FULL_BYTES, KEY_LIFETIME_S, RENEW_AFTER_S, Cookies
-from discovery.dns.protocol.siphash import siphash24
 
 CLIENT_COOKIE = bytes.fromhex("2464c4abcf10c957")
 CLIENT = bytes((198, 51, 100, 100))
 NOW = 1_559_731_985
+RFC_KEY = "e5e973e5a6b2a43f48e7dc849e37bfcf"
 
 
-def test_siphash_test_vectors() -> None:
-    """Appendix A of the paper, and the first of the reference implementation's vectors."""
-    key = bytes(range(16))
-    assert siphash24(key, bytes(range(15))) == 0xA129CA6149BE45E5.to_bytes(8, "little")
-    assert siphash24(key, b"").hex() == "310e0edd47db6f72"
-    assert siphash24(key, b"\0").hex() == "fd67dc93c539f874"
-    assert siphash24(key, bytes(range(8))).hex() == "62 24 93 9a 79 f5 f5 93".replace(" ", "")
-
-
-def test_cookie_matches_rfc_9018_example(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Appendix A.1: the same secret, address and time make the same bytes."""
+@pytest.mark.parametrize(
+    ("key", "client", "now", "received", "expected"),
+    [
+        (RFC_KEY, "198.51.100.100", NOW, "2464c4abcf10c957", "010000005cf79f111f8130c3eee29480"),
+        (
+            RFC_KEY, "198.51.100.100", 1_559_734_385, "2464c4abcf10c957010000005cf79f111f8130c3eee29480",
+            "010000005cf7a871d4a564a1442aca77",
+        ),
+        (
+            RFC_KEY, "203.0.113.203", 1_559_734_700, "fc93fc62807ddb8601abcdef5cf78f71a314227b6679ebf5",
+            "010000005cf7a9acf73a7810aca2381e",
+        ),
+        (
+            "445536bcd2513298075a5d379663c962", "2001:db8:220:1:59de:d0f4:8769:82b8", 1_559_741_961,
+            "22681ab97d52c298010000005cf7c57926556bd0934c72f8", "010000005cf7c609a6bb79d16625507a",
+        ),
+    ],
+)  # fmt: skip
+def test_cookie_matches_rfc_9018_example(
+    monkeypatch: pytest.MonkeyPatch, key: str, client: str, now: int, received: str, expected: str
+) -> None:
+    """Appendix A.1 to A.4: the same secret, address and time make the same bytes."""
     cookies = Cookies(b"any")
-    monkeypatch.setattr(cookies, "_key", lambda day: bytes.fromhex("e5e973e5a6b2a43f48e7dc849e37bfcf"))
-    assert cookies.issue(CLIENT_COOKIE, CLIENT, NOW).hex() == "2464c4abcf10c957010000005cf79f111f8130c3eee29480"
+    monkeypatch.setattr(cookies, "_key", lambda day: bytes.fromhex(key))
+    cookie = cookies.issue(bytes.fromhex(received), ipaddress.ip_address(client).packed, now)
+    assert cookie.hex() == received[:16] + expected
 
 
 secrets = st.binary(min_size=1, max_size=80)
