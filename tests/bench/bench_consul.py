@@ -53,7 +53,7 @@ CHANGES_PER_S = 10
 WAKES, UNRELATED_WRITES = 20, 20
 SETTLE_S = 0.02  # time for a blocking query to start waiting
 
-RATES = "Maximum throughput at the leader"
+RATES = "Maximum throughput, at the leader unless stated"
 OTHER = "Latency and memory"
 LARGE = f"CPU time of one change and the next health list, in a service of {MANY:,} instances"
 
@@ -87,9 +87,10 @@ class Bench:
         make_requests: Callable[[Members], Sequence[Request]],
         goal: float | None = None,
         once: bool = False,
+        port: Callable[[Members], int] = lambda cluster: cluster.leader(),
     ) -> None:
         name = f"{title}, {clients} client{'s' * (clients > 1)}"
-        ours, theirs = results = measure_throughput(self.all, make_requests, clients, once=once)
+        ours, theirs = results = measure_throughput(self.all, make_requests, clients, once=once, port=port)
         for cluster, result in zip(self.all, results, strict=True):
             self.report.row(RATES, name, cluster.name, *result.cells())
         self._publish(name, ours.relative_to(theirs)[0], goal)
@@ -106,9 +107,12 @@ class Bench:
         self._publish(name, Range.of([theirs / ours]), None)
 
     def health(self) -> None:
-        """List healthy instances: of unchanged services, and of one service that keeps changing."""
+        """List healthy instances: of unchanged services, also at a follower, and of one service that keeps changing."""
         lists = [health_list("known", number) for number in range(0, KNOWN, PER_SERVICE)]
         self._throughput("health list", 64, lambda _: lists, 2.0)
+        stale = [request._replace(path=f"{request.path}&stale") for request in lists]
+        for title, requests in (("health list at a follower", lists), ("stale health list at a follower", stale)):
+            self._throughput(title, 64, lambda _, same=requests: same, 1.0, port=lambda each: followers(each)[0])
         with ExitStack() as stack:
             for cluster in self.all:
                 fill(cluster, catalog_registration, "changing", PER_SERVICE)

@@ -16,7 +16,7 @@ ROUNDS: Final = 5
 
 
 class Target(Protocol):
-    """A cluster that receives load at its leader."""
+    """A cluster that receives load, by default at its leader."""
 
     def leader(self) -> int:
         """Return the HTTP port of the current leader."""
@@ -54,6 +54,7 @@ def measure_throughput(
     *,
     once: bool = False,
     each: Callable[[_Cluster], float] = lambda _: 1,
+    port: Callable[[_Cluster], int] = lambda cluster: cluster.leader(),
 ) -> list[Throughput]:
     """Load the clusters in turn, one second at a time, and return their results. A warm-up round is discarded.
 
@@ -62,13 +63,14 @@ def measure_throughput(
         clients: the number of connections, or a function that returns it.
         once: no request may be sent twice.
         each: returns the number of requests per counted operation.
+        port: returns the member that receives the load.
     """
     results = [Throughput() for _ in clusters]
     for turn in range(ROUNDS + 1):
         for cluster, result in zip(clusters, results, strict=True):
-            requests, leader, pids = make_requests(cluster), cluster.leader(), cluster.pids()
+            requests, member, pids = make_requests(cluster), port(cluster), cluster.pids()
             before = on_cpu_s(pids)
-            load = run_wrk(leader, requests, clients(cluster) if callable(clients) else clients, once=once)
+            load = run_wrk(member, requests, clients(cluster) if callable(clients) else clients, once=once)
             used_s, count = on_cpu_s(pids) - before, load.requests / each(cluster)
             if turn:
                 result.cpu_us.append(1e6 * used_s / count)
