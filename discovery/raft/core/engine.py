@@ -784,9 +784,12 @@ class Engine:
     def _snapshot_saved(self, index: int) -> None:
         self._disk_space.save.reset()
         if index > self._snapshot_index:
+            core = self._core
+            core.wal.compact(index)
+            # For a follower that lacks entries from before the previous snapshot, the new snapshot is less to send.
+            core.wal.deleteEntriesTo(max(0, self._snapshot_index - core.first_index))
+            core.configurations.compact(index)
             self._snapshot_index = index
-            self._core.wal.compact(index)
-            self._core.configurations.compact(index)
 
     def _install(self, job: InstallSnapshot, members: Configuration | None, state: Any) -> None:
         """Install a snapshot that is newer than the applied state (hazard 18).

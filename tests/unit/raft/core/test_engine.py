@@ -441,6 +441,36 @@ def test_read_index_reply_to_a_previous_process_is_ignored():
     assert net["b"].results["new"] == net["a"].status.commit
 
 
+def write_until_snapshots(net: FakeNetwork, count: int) -> list[int]:
+    """Write until the leader has taken ``count`` more snapshots, and return their indices."""
+    indices = [net["a"].status.snapshot_index]
+    while len(indices) <= count:
+        net.propose("a", bytes(100) + net["a"].status.commit.to_bytes(4))
+        net.settle()
+        if net["a"].status.snapshot_index != indices[-1]:
+            indices.append(net["a"].status.snapshot_index)
+    return indices[1:]
+
+
+def test_log_in_memory_starts_at_the_previous_snapshot():
+    net = led_by_a(settings=msgspec.structs.replace(SMALL, snapshot_bytes=2_000))
+    *_, previous, _latest = write_until_snapshots(net, 4)
+    assert net["a"].log[0][0] == previous
+    assert all(node.log[0][0] > 1 for node in net.nodes.values())
+
+
+@pytest.mark.parametrize(("missed", "replays"), [(1, True), (2, False)])
+def test_follower_needs_a_snapshot_only_after_missing_two(missed, replays):
+    net = led_by_a(settings=msgspec.structs.replace(SMALL, snapshot_bytes=2_000))
+    write_until_snapshots(net, 2)
+    net.isolate("b")
+    write_until_snapshots(net, missed)
+    net.join("b")
+    net.run(0.5)
+    assert net["b"].machine.applied == net["a"].machine.applied
+    assert (net["b"].machine.metas == net["a"].machine.metas) == replays
+
+
 def test_snapshot_interval_grows_with_the_snapshot_size():
     """A snapshot is due once the log has grown by the size of the last one, so cost is proportional to writes."""
     net = FakeNetwork(1, settings=msgspec.structs.replace(SMALL, snapshot_bytes=2_000), retained_bytes=1_000)
