@@ -87,6 +87,7 @@ CONSUL_RECORDS_MAX: Final = 1_000_000  # keys under consul/, except consul/kv/
 CONSUL_RECORDS_BYTES_MAX: Final = 256 * 1024 * 1024
 CONSUL_RESERVE_PERCENT: Final = 25  # extra Consul records and leases for health changes and lock delays
 SHARED_VALUES_MAX: Final = 16_384  # interned lists of ports, tags or metadata, in each of two generations
+SHARED_VALUES_MIN: Final = 1_024  # from this size on, a generation has at most one value per instance
 SHARED_ADDRESSES_MAX: Final = 4_096  # interned address lists, in each of two generations
 SHARED_VALUE_CHARS_MAX: Final = 2_048  # larger values are not interned
 

@@ -24,15 +24,23 @@ class InternPool(Generic[T]):
     """A pool of validated values. It keeps two generations, so that unused values are eventually dropped.
 
     Args:
+        instances: returns the number of instances. They bound a generation, whose other values would be unused.
         validate: returns a value's errors. Values already in the pool are not validated again.
-        generation_size: number of values per generation.
+        generation_size: the maximum number of values per generation.
         chars_max: values with a longer ``repr`` are not pooled, because they would use much memory after their
             instances are gone. 0 disables this check.
     """
 
-    __slots__ = ("_chars_max", "_generation_size", "_old", "_validate", "_young")
+    __slots__ = ("_chars_max", "_generation_size", "_instances", "_old", "_validate", "_young")
 
-    def __init__(self, validate: Callable[[T], list[FieldError]], generation_size: int, chars_max: int = 0) -> None:
+    def __init__(
+        self,
+        instances: Callable[[], int],
+        validate: Callable[[T], list[FieldError]],
+        generation_size: int,
+        chars_max: int = 0,
+    ) -> None:
+        self._instances = instances
         self._validate = validate
         self._generation_size = generation_size
         self._chars_max = chars_max
@@ -57,7 +65,8 @@ class InternPool(Generic[T]):
                 return value
         if self._chars_max and len(repr(value)) > self._chars_max:
             return value
-        if len(self._young) >= self._generation_size:
+        size = len(self._young)
+        if size >= self._generation_size or (size >= limits.SHARED_VALUES_MIN and size > self._instances()):
             self._old, self._young = self._young, {}
         self._young[pooled] = pooled
         return pooled
@@ -77,47 +86,52 @@ def _with_shared_parts(origin: Mirror, share: Callable[[Any], Any]) -> Mirror:
 
 
 class Interner:
-    """The pools for all instance fields and lease TTLs."""
+    """The pools for all instance fields and lease TTLs. ``instances`` returns the number of instances."""
 
     __slots__ = (
         "addresses", "agents", "checks", "hosts", "legacy_checks", "legacy_ports", "localities", "meta",
         "mirror_parts", "mirrors", "networks", "nodes", "ports", "stored_tags", "tags", "ttls",
     )  # fmt: skip
 
-    def __init__(self) -> None:
-        self.addresses: InternPool[tuple[str, ...]] = InternPool(validation.addresses, limits.SHARED_ADDRESSES_MAX)
-        self.hosts: InternPool[tuple[str, ...]] = InternPool(validation.hosts, limits.SHARED_ADDRESSES_MAX)
-        self.nodes: InternPool[str] = InternPool(validation.node, limits.SHARED_ADDRESSES_MAX)
-        self.agents: InternPool[str] = InternPool(validation.host, limits.SHARED_ADDRESSES_MAX)
-        self.localities: InternPool[str] = InternPool(validation.locality, limits.SHARED_VALUES_MAX)
-        self.ports: InternPool[tuple[Port, ...]] = InternPool(validation.ports, limits.SHARED_VALUES_MAX)
-        self.tags: InternPool[tuple[str, ...]] = InternPool(validation.tags, limits.SHARED_VALUES_MAX)
+    def __init__(self, instances: Callable[[], int]) -> None:
+        self.addresses: InternPool[tuple[str, ...]] = InternPool(
+            instances, validation.addresses, limits.SHARED_ADDRESSES_MAX
+        )
+        self.hosts: InternPool[tuple[str, ...]] = InternPool(instances, validation.hosts, limits.SHARED_ADDRESSES_MAX)
+        self.nodes: InternPool[str] = InternPool(instances, validation.node, limits.SHARED_ADDRESSES_MAX)
+        self.agents: InternPool[str] = InternPool(instances, validation.host, limits.SHARED_ADDRESSES_MAX)
+        self.localities: InternPool[str] = InternPool(instances, validation.locality, limits.SHARED_VALUES_MAX)
+        self.ports: InternPool[tuple[Port, ...]] = InternPool(instances, validation.ports, limits.SHARED_VALUES_MAX)
+        self.tags: InternPool[tuple[str, ...]] = InternPool(instances, validation.tags, limits.SHARED_VALUES_MAX)
         self.stored_tags: InternPool[tuple[str, ...]] = InternPool(
-            validation.stored_tags, limits.SHARED_VALUES_MAX, limits.SHARED_VALUE_CHARS_MAX
+            instances, validation.stored_tags, limits.SHARED_VALUES_MAX, limits.SHARED_VALUE_CHARS_MAX
         )
         self.meta: InternPool[tuple[tuple[str, str], ...]] = InternPool(
-            validation.meta, limits.SHARED_VALUES_MAX, limits.SHARED_VALUE_CHARS_MAX
+            instances, validation.meta, limits.SHARED_VALUES_MAX, limits.SHARED_VALUE_CHARS_MAX
         )
-        self.networks: InternPool[tuple[str | None, ...]] = InternPool(validation.networks, limits.SHARED_VALUES_MAX)
+        self.networks: InternPool[tuple[str | None, ...]] = InternPool(
+            instances, validation.networks, limits.SHARED_VALUES_MAX
+        )
         self.checks: InternPool[Checks] = InternPool(
-            validation.checks, limits.SHARED_VALUES_MAX, limits.SHARED_VALUE_CHARS_MAX
+            instances, validation.checks, limits.SHARED_VALUES_MAX, limits.SHARED_VALUE_CHARS_MAX
         )
         self.mirrors: InternPool[Mirror] = InternPool(
-            validation.mirror, limits.SHARED_VALUES_MAX, limits.SHARED_VALUE_CHARS_MAX
+            instances, validation.mirror, limits.SHARED_VALUES_MAX, limits.SHARED_VALUE_CHARS_MAX
         )
         self.mirror_parts: InternPool[Any] = InternPool(  # they are validated as part of an origin
-            lambda part: [], limits.SHARED_VALUES_MAX, limits.SHARED_VALUE_CHARS_MAX
+            instances, lambda part: [], limits.SHARED_VALUES_MAX, limits.SHARED_VALUE_CHARS_MAX
         )
         # A pooled value is not validated again, so the rules below feature level 9 need pools of their own.
         self.legacy_ports: InternPool[tuple[Port, ...]] = InternPool(
-            partial(validation.ports, level=feature_levels.AGENTS), limits.SHARED_VALUES_MAX
+            instances, partial(validation.ports, level=feature_levels.AGENTS), limits.SHARED_VALUES_MAX
         )
         self.legacy_checks: InternPool[Checks] = InternPool(
+            instances,
             partial(validation.checks, level=feature_levels.AGENTS),
             limits.SHARED_VALUES_MAX,
             limits.SHARED_VALUE_CHARS_MAX,
         )
-        self.ttls: InternPool[int] = InternPool(validation.ttl, limits.SHARED_ADDRESSES_MAX)
+        self.ttls: InternPool[int] = InternPool(instances, validation.ttl, limits.SHARED_ADDRESSES_MAX)
 
     def instance(
         self, spec: Instance, namespace: str, service: str, errors: list[FieldError], level: int = feature_levels.LEVEL

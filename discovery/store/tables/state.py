@@ -92,7 +92,7 @@ class Tables:
         self.serial = 0
         self.base = 0
         self.time_ms = 0
-        self.catalog = Catalog()
+        self.catalog = catalog = Catalog()
         self.keys = Keyspace()
         self.leases = Leases()
         self.brakes = Brakes()
@@ -103,7 +103,7 @@ class Tables:
         self.audit = AuditTrail()
         self.ledger = Ledger()
         self.idempotency = IdempotencyTable(self.ledger)
-        self.interner = Interner()
+        self.interner = Interner(lambda: catalog.instances)  # without a cycle, so that replaced tables are freed
         self.staged: StagedRestore | None = None
         self.tokens: dict[str, Token] = {}
 

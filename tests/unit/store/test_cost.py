@@ -11,7 +11,8 @@ import tracemalloc
 
 import pytest
 
-from discovery.command import Evict, Get, Grant, Meta, Put, Revoke, Txn, encode
+from discovery import limits
+from discovery.command import Deregister, Evict, Get, Grant, Meta, Put, Revoke, Txn, encode
 from discovery.model import Instance, Port
 from discovery.store import Store
 from discovery.store.tables.interning import Interner
@@ -126,9 +127,28 @@ def test_lease_with_many_keys_is_not_quadratic(log):
     assert log.store.keys("") == []
 
 
+def test_interner_forgets_the_values_of_removed_instances(log, monkeypatch):
+    monkeypatch.setattr(limits, "SHARED_VALUES_MIN", 10)
+    for number in range(100):
+        log(log.registration("a", meta=(("build", str(number)),)))
+        log(Deregister("default", "web", "a", 0))
+    pool = log.store._tables.interner.meta
+    assert len(pool._young) + len(pool._old) <= 20
+
+
+def test_interner_shares_as_many_values_as_there_are_instances(log, monkeypatch):
+    monkeypatch.setattr(limits, "SHARED_VALUES_MIN", 10)
+    for id in "ab":
+        for number in range(100):
+            log(log.registration(id, service=f"s{number}", meta=(("build", str(number)),)))
+    for number in range(100):
+        first, second = (log.store.instance("default", f"s{number}", id).spec for id in "ab")
+        assert first.meta is second.meta
+
+
 def test_large_metadata_is_not_retained_by_interner():
     """Old metadata must not accumulate in the interner, however often a client changes it."""
-    shared = Interner()
+    shared = Interner(lambda: 0)
     tracemalloc.start()
     try:
         for number in range(300):
