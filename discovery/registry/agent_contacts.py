@@ -68,6 +68,7 @@ class AgentContacts:
     Args:
         beat: renews leases, as :meth:`discovery.lease.heartbeats.HeartbeatService.beat`.
         revision: returns this node's revision.
+        exists: returns whether an agent is registered, alive or failed.
         clock: returns monotonic seconds.
     """
 
@@ -77,22 +78,28 @@ class AgentContacts:
         tasks: BackgroundTasks,
         beat: Callable[[Sequence[Beat]], Awaitable[list[int]]],
         revision: Callable[[], int],
+        exists: Callable[[str], bool],
         clock: Callable[[], float],
     ) -> None:
         self._raft = raft
         self._tasks = tasks
         self._beat = beat
         self._revision = revision
+        self._exists = exists
         self._clock = clock
         self._reports: dict[str, tuple[int, float]] = {}  # edge -> revisions behind and time, oldest first
+        self._prune_above = 0
         self._waiting: list[tuple[int, asyncio.Future[bool]]] = []  # bounded by the number of HTTP connections
         self._next_batch_at = float("-inf")
         raft.on_request(KIND, lambda peer, payload: msgspec.msgpack.encode(self._view()))
 
     def report(self, name: str, revision: int) -> None:
-        """Record the revision that an edge has reached."""
+        """Record the revision that an edge has reached. Drop the removed edges whenever the table has doubled."""
         self._reports.pop(name, None)
         self._reports[name] = (max(0, self._revision() - revision), self._clock())
+        if len(self._reports) > self._prune_above:
+            self._reports = {edge: report for edge, report in self._reports.items() if self._exists(edge)}
+            self._prune_above = 2 * len(self._reports)
         if len(self._reports) > limits.AGENTS_MAX:
             del self._reports[next(iter(self._reports))]
 

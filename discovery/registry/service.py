@@ -32,6 +32,7 @@ from discovery.command import (
     format_level,
 )
 from discovery.core import feature_levels
+from discovery.core.consul_names import NODES
 from discovery.core.failure_text import to_exception
 from discovery.errors import InvalidInput, NotApplied, NotFound, RegistryError, TooLarge
 from discovery.feed.frames import Sample
@@ -129,7 +130,14 @@ class Registry:
             raft, self.lead, lambda: self.store, self.evictions, self.checkpoints, self._remaining
         )
         self._carryover = Carryover(raft, self.lead, self._tasks, lambda: self.store, self.evictions)
-        self.agents = AgentContacts(raft, self._tasks, self._heartbeats.beat, lambda: self.store.revision, self._clock)
+        self.agents = AgentContacts(
+            raft,
+            self._tasks,
+            self._heartbeats.beat,
+            lambda: self.store.revision,
+            lambda name: self.store.key(NODES + name) is not None,
+            self._clock,
+        )
         self._freshness = Freshness(raft.status, self._clock)
         self._disk_health = DiskHealth(raft, self._clock)
         raft.on_request(_VISIBLE, self._handle_visible)

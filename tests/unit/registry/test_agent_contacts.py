@@ -22,10 +22,14 @@ class Node:
     def __init__(self) -> None:
         self.batches: list[list[int]] = []
         self.now = 0.0
+        self.removed: set[str] = set()
         status = SimpleNamespace(node="n1", members=[])
         raft = SimpleNamespace(on_request=lambda kind, handler: None, status=lambda: status)
         tasks = BackgroundTasks(log_task_failure)
-        self.contacts = AgentContacts(cast(Any, raft), tasks, self._beat, lambda: 10, lambda: self.now)
+        self.contacts = AgentContacts(cast(Any, raft), tasks, self._beat, lambda: 10, self._exists, lambda: self.now)
+
+    def _exists(self, name: str) -> bool:
+        return name not in self.removed
 
     async def _beat(self, items: Sequence[Beat]) -> list[int]:
         self.batches.append([item[3] for item in items])
@@ -48,6 +52,17 @@ async def test_oldest_report_is_dropped_at_the_limit(monkeypatch: pytest.MonkeyP
         node.contacts.report(name, revision)
         node.now += 1
     assert await node.contacts.lags() == {"a": Lag(3, 2000, ("n1",)), "c": Lag(0, 1000, ("n1",)), "n1": Lag(0, 0)}
+
+
+async def test_reports_of_removed_edges_are_dropped() -> None:
+    node = Node()
+    node.contacts.report("silent", 1)
+    for number in range(1_000):
+        node.contacts.report(f"e{number}", 1)
+        node.removed.add(f"e{number}")
+    lags = await node.contacts.lags()
+    assert "silent" in lags
+    assert len(lags) < 10
 
 
 def test_most_recent_report_of_an_edge_counts() -> None:
