@@ -29,6 +29,7 @@ install = PYTHONSAFEPATH= $(if $(HAVE_UV),uv pip install --python $(1)/bin/pytho
 SEEDS ?= 1..200
 PARTS ?= $(LONG_PARTS)
 BENCHMARKS ?= consul http xds slow_disk dns scale agents sync
+SOAK_MINUTES ?= 120
 PROCFILE ?= Procfile
 # pytest-xdist workers. Tests that start processes mostly wait, so they get more workers than there are cores.
 CORES := $(shell nproc)
@@ -42,7 +43,7 @@ export PYTHONSAFEPATH := 1
 # The tests start hundreds of processes. Without cached bytecode, each would take twice as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-setup test-system test-long check lint types coverage simulate bench fmt man protos pictures packages clients programs slow-programs wheels lock clean
+.PHONY: help run test test-setup test-system test-long check lint types coverage simulate bench soak fmt man protos pictures packages clients programs slow-programs wheels lock clean
 
 help:
 	@echo 'make run          Run three nodes and a sample service. Ctrl-C stops them. Data is in .run/.'
@@ -55,6 +56,7 @@ help:
 	@echo 'make coverage     Measure the branch coverage of test and test-system, including daemon processes.'
 	@echo 'make simulate     Run the simulator. SEEDS=1..1000 sets a range, SEEDS=17 replays one seed.'
 	@echo 'make bench        Run the benchmarks. BENCHMARKS=dns selects some, PAGE=docs/performance.md publishes them.'
+	@echo 'make soak         Check that memory, descriptors and disk use level off under churn. SOAK_MINUTES is $(SOAK_MINUTES).'
 	@echo 'make fmt          Format the code and sort imports.'
 	@echo 'make man          Regenerate the man page and the configuration reference.'
 	@echo 'make protos       Extract the descriptors of the xDS messages from the package xds-protos.'
@@ -121,6 +123,9 @@ simulate: $(STAMP)
 bench: $(STAMP) $(CLIENTS)/bin/consul
 	@tests/install-packages bench
 	for name in $(BENCHMARKS); do $(BIN)/python tests/bench/bench_$$name.py $(if $(PAGE),--page $(PAGE)) || exit; done
+
+soak: $(STAMP)
+	$(BIN)/python -m harness.soak.runner --minutes $(SOAK_MINUTES) $(if $(SOAK_RATE),--rate $(SOAK_RATE))
 
 # Generated files
 
