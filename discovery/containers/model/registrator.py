@@ -36,6 +36,7 @@ _IMAGE_ID: Final = re.compile(r"(sha256:)?[0-9a-f]{12,64}|")
 _CHECK_DEFAULT_MS: Final = 10_000  # Registrator's interval, and Consul's timeout
 _META_PAIRS_MAX: Final = limits.META_PAIRS_MAX - 4  # the agent adds four keys
 _UNSUPPORTED_CHECKS: Final = ("check_cmd", "check_script", "check_ttl")  # Registrator prefers them to TCP and gRPC
+_CHECK_KEYS: Final = (*_UNSUPPORTED_CHECKS, *(CHECK_PREFIX + kind for kind in CHECK_TYPES))
 _SUPPORTED: Final = "only HTTP, HTTPS, TCP and gRPC checks are supported"
 
 
@@ -79,8 +80,9 @@ def declared_services(
         try:
             spec = _spec(container, port, own, common, namespace, several=len(ports) > 1)
             spec, check_notes = _with_check(container, spec, port, own, strict=strict)
+            warnings.update(_host_port_warnings(container, spec, port, settings, strict=strict))
             specs.append(spec)
-            warnings.update((notes | check_notes).values())
+            warnings.update((notes | check_notes).values(), [] if own_ports else [_port_warning(container, spec, port)])
         except InvalidLabels as invalid:
             errors += [error for error in invalid.errors if error not in errors]
     return Declared(tuple(specs), tuple(errors), tuple(sorted(warnings - {""})))
@@ -184,6 +186,38 @@ def _unsupported_check(settings: Mapping[str, _Setting], kind: CheckType | None)
     if kind is None:  # any other unusable setting is probably a misspelled check
         keys += [key for key, setting in settings.items() if key.startswith(CHECK_PREFIX) and _warning(setting)]
     return settings[keys[0]].variable if keys else ""
+
+
+def _host_port_warnings(
+    container: Container, spec: ServiceSpec, port: Port, settings: list[_Setting], *, strict: bool
+) -> list[str]:
+    """Return a warning for each setting that names the published port instead of the container's.
+
+    Raises :class:`InvalidLabels` if ``strict`` is set and the service would lose its only check that way.
+    """
+    mistaken = {binding.host_port for binding in container.bindings(port)} - {other.port for other in container.exposed}
+    is_checked = spec.checks or (container.has_health_check and spec.require_healthy)
+    warnings = []
+    for setting in settings:
+        if setting.port in mistaken and setting.value != "":
+            name = f"SERVICE_{port.port}_{setting.key.upper()}"
+            rule = f"names a port of the host instead of the container's: rename it to {name}"
+            if strict and not is_checked and setting.key in _CHECK_KEYS:
+                raise InvalidLabels((FieldError(setting.variable, rule),))
+            warnings.append(f"ignoring {setting.variable}: it {rule}")
+    return warnings
+
+
+def _port_warning(container: Container, spec: ServiceSpec, port: Port) -> str:
+    """Return a message if an address label makes the service use a port that does not lead to the container."""
+    published = [binding.host_port for binding in container.bindings(port)]
+    own = {validation.canonical_address(ip) for network in container.networks for ip in (network.ipv4, network.ipv6)}
+    if not spec.overrides_address or port.port in published or own.intersection(spec.addresses):
+        return ""
+    return (
+        f"{PREFIX}address makes {spec.service} use the container's port {port.port} instead of the published port "
+        f"{published[0]}; unless a proxy listens there, remove the label or publish the port as {port.port}"
+    )
 
 
 def _check(kind: CheckType, values: Mapping[str, str], settings: Mapping[str, _Setting]) -> Check:

@@ -388,11 +388,56 @@ def test_remedies_for_a_check_that_cannot_be_run(
     ],
 )
 def test_service_that_0_7_0_served_unchecked_stays_until_the_operator_opts_in(labels: dict[str, str], env: str) -> None:
-    desired = state(REGISTRATOR, labels, "8000:80/tcp", env)
+    desired = state(REGISTRATOR, labels, "80:80/tcp", env)
     assert [(claim.status, claim.checks) for claim in desired.claims] == [("ready", ())]
     [warning] = desired.warnings
     assert env.partition("=")[0] in warning
     assert "--registrator-strict" in warning
+
+
+def test_check_for_the_host_port_is_not_silently_dropped() -> None:
+    env = "SERVICE_8000_CHECK_HTTP=/health SERVICE_8000_CHECK_INTERVAL=1s"
+    strict = state(STRICT, {}, "8000:80/tcp", env)
+    assert (strict.claims, [error.field for error in strict.errors]) == ((), ["SERVICE_8000_CHECK_HTTP"])
+    assert "SERVICE_80_CHECK_HTTP" in strict.errors[0].rule
+    lenient = state(REGISTRATOR, {}, "8000:80/tcp", env)
+    assert services(lenient) == [f"redis.default {HOST} 8000/tcp"]
+    assert "SERVICE_80_CHECK_HTTP" in " ".join(lenient.warnings)
+
+
+@pytest.mark.parametrize(
+    ("ports", "env", "warned"),
+    [
+        ("8000:80/tcp", "SERVICE_8000_NAME=web", True),
+        ("8000:80/tcp", "SERVICE_8000_IGNORE=1", True),
+        ("8000:80/tcp", "SERVICE_8000_CHECK_HTTP=/ SERVICE_CHECK_TCP=1", True),
+        ("8000:80/tcp", "SERVICE_8000_CHECK_HTTP=", False),
+        ("8000:80/tcp", "SERVICE_443_CHECK_TCP=1", False),  # an image may describe ports that are not in use
+        ("8000:80/tcp 8000/tcp", "SERVICE_8000_CHECK_TCP=1", False),
+    ],
+)
+def test_setting_for_the_host_port_gets_a_warning(ports: str, env: str, warned: bool) -> None:
+    desired = state(STRICT, {}, ports, env)
+    assert services(desired) == [f"redis.default {HOST} 8000/tcp"]
+    assert ["SERVICE_80_" in warning for warning in desired.warnings] == [True] * warned
+
+
+@pytest.mark.parametrize(
+    ("sources", "label", "ports", "warned"),
+    [
+        (STRICT, "host", "8000:80/tcp", True),
+        (REGISTRATOR, "10.0.0.7", "8000:80/tcp", True),
+        (STRICT, "host", "80:80/tcp", False),
+        (STRICT, OWN, "8000:80/tcp", False),
+        (STRICT_INTERNAL, "host", "8000:80/tcp", False),
+    ],
+)
+def test_address_label_that_hides_the_published_port_gets_a_warning(
+    sources: Sources, label: str, ports: str, warned: bool
+) -> None:
+    desired = state(sources, {"discovery.address": label}, ports)
+    assert services(desired) == [f"redis.default {label.replace('host', HOST)} 80/tcp"]
+    assert ["published port 8000" in warning for warning in desired.warnings] == [True] * warned
 
 
 def test_ports_that_share_an_instance_keep_all_their_checks() -> None:
