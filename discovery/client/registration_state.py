@@ -30,6 +30,7 @@ from discovery.client.protocol import (
     with_query,
 )
 from discovery.client.renewal import ChosenAddresses, Renewal
+from discovery.core.health import WAS_FAILING
 
 Phase: TypeAlias = Literal["registering", "registered", "retrying", "superseded", "closed"]
 
@@ -104,9 +105,9 @@ class RegistrationState(Renewal):
 
         Args:
             skip_drain: removes the delay between the two.
-            detail: as in :meth:`remove`. Only that of the first call counts.
+            detail: as in :meth:`remove`. It counts until the request is sent.
         """
-        self._leave_detail = self._leave_detail if self._leaving else detail
+        self._leave_detail = detail or self._leave_detail
         self._skip_drain |= skip_drain
         self._leaving = True
 
@@ -133,10 +134,12 @@ class RegistrationState(Renewal):
         """
         try:
             yield from self._advance_until(lambda: self._leaving, clock, math.inf)
+            # No event shows a failure that was not reported, as during an operator's drain.
+            is_failure_hidden = self._status == "not_ready" and self._reported_status != "not_ready"
             if drain_s is not None:
                 yield from self.start_drain()
                 yield from self._advance_until(lambda: self._skip_drain, clock, clock() + drain_s)
-            yield from self.remove(detail=self._leave_detail)
+            yield from self.remove(detail=self._leave_detail or (WAS_FAILING if is_failure_hidden else ""))
         finally:
             self.phase = "closed"
 

@@ -15,6 +15,8 @@ Hold = Literal["draining", "maintenance"]
 """A status that keeps an instance out of service until whoever set it ends it."""
 COMMAND_FAILED: Final = "the command failed"
 """The start of the ``detail`` with which ``discovery run`` deregisters an application that has crashed."""
+WAS_FAILING: Final = "its check was failing"
+"""The ``detail`` of a deregistration if no earlier event shows that failure, because a drain has hidden it."""
 
 
 class State(NamedTuple):

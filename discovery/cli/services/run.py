@@ -193,6 +193,7 @@ class Shutdown:
         self._grace_s = grace_s
         self._deferred_signal: int | None = None
         self._requested = False
+        self._is_signaled = False  # CMD has received a termination signal
         self._forward_at = NEVER
         self.kill_at = NEVER
 
@@ -205,7 +206,7 @@ class Shutdown:
         if first and not delivered:
             self._deferred_signal, self._forward_at = number, now + self._deregister_timeout_s
             return False, False
-        self.kill_at = min(self.kill_at, now + self._grace_s)
+        self._start_grace(now)
         return not delivered, True
 
     def release(self, deregistered: bool, now: float) -> int | None:
@@ -213,8 +214,19 @@ class Shutdown:
         if self._deferred_signal is None or not (deregistered or now >= self._forward_at):
             return None
         number, self._deferred_signal = self._deferred_signal, None
-        self.kill_at = min(self.kill_at, now + self._grace_s)
+        self._start_grace(now)
         return number
+
+    def _start_grace(self, now: float) -> None:
+        self._is_signaled, self.kill_at = True, min(self.kill_at, now + self._grace_s)
+
+    def is_crash(self, exit_code: int) -> bool:
+        """Return whether CMD failed before it was told to stop.
+
+        systemd sends its signal to all processes of a unit, so CMD may also die of the one that is being deferred.
+        """
+        stopped = 128 + self._deferred_signal if self._deferred_signal else 0
+        return not self._is_signaled and exit_code not in (0, stopped)
 
     def timeout_s(self, now: float) -> float:
         """Return the seconds until the next deadline."""
@@ -235,7 +247,7 @@ def _supervise(child: Child, keep_alive: KeepAlive, shutdown: Shutdown) -> int:
         if now >= shutdown.kill_at and child.exit_code is None:
             _log("the command did not exit within --grace and was killed")
             child.kill_all()
-    failure = f"{COMMAND_FAILED}: exit status {child.exit_code}" if child.exit_code else ""
+    failure = f"{COMMAND_FAILED}: exit status {child.exit_code}" if shutdown.is_crash(child.exit_code) else ""
     keep_alive.leave(skip_drain=True, detail=failure)
     keep_alive.finished.wait(DEREGISTER_TIMEOUT_S)
     return child.exit_code

@@ -18,7 +18,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from discovery.core import consul_names
-from discovery.core.health import COMMAND_FAILED
+from discovery.core.health import COMMAND_FAILED, WAS_FAILING
 from discovery.sync.engine.model import CLUSTER_META_KEY, Body, InstanceEvent
 
 Mark = tuple[bytes, int | str]
@@ -166,7 +166,7 @@ def _left_healthy(history: History, events: Iterable[InstanceEvent]) -> bool:
         if event.id == history.successor and event.revision > history.revision:
             has_left |= event.kind in ("deregistered", "drained", "revoked")
             change = event.detail.partition(":")[0]
-            if event.kind in _FAILURES or change.endswith(("-> not_ready", COMMAND_FAILED)):
+            if event.kind in _FAILURES or change.endswith(("-> not_ready", COMMAND_FAILED, WAS_FAILING)):
                 is_healthy = False
             elif change.endswith("-> ready"):
                 is_healthy = True

@@ -156,6 +156,37 @@ def test_signal_is_deferred_during_the_drain(run, server) -> None:
     assert requests(server)[-1] == "DELETE ?lease=00aa"
 
 
+@pytest.mark.parametrize(
+    ("number", "detail"),
+    [
+        (signal.SIGKILL, "detail=the+command+failed%3A+exit+status+137&"),
+        (signal.SIGTERM, ""),  # systemd signals all processes of a unit
+    ],
+)
+def test_crash_during_the_drain_is_reported(run, server, number: signal.Signals, detail: str) -> None:
+    wrapped = run("sleep", "600", options=("--drain", "600"))
+    wrapped.wait_for("registered as web-0")
+    wrapped.process.send_signal(signal.SIGTERM)
+    eventually(lambda: "PUT /status?lease=00aa" in requests(server), 60)
+    [command] = children(wrapped.process.pid)
+    os.kill(command, number)
+    assert wrapped.exit_code() == 128 + number
+    assert requests(server)[-1] == f"DELETE ?{detail}lease=00aa"
+
+
+def test_check_that_fails_during_maintenance_is_reported_at_the_end(run, server, second_server) -> None:
+    server.respond_with((200, LEASE | {"status": "ready"}))
+    second_server.respond_with((200, {}))
+    wrapped = run("sleep", "600", options=("--check-http", f"{second_server.url}/", "--check-interval", "0.05"))
+    eventually(lambda: "PUT /heartbeat?lease=00aa" in requests(server), 60)
+    server.respond_with((200, LEASE | {"status": "maintenance"}))
+    second_server.respond_with((503, {}))
+    eventually(lambda: "keep_drain" in "".join(requests(server)) and statuses(server)[-1] == "not_ready", 60)
+    wrapped.process.send_signal(signal.SIGTERM)
+    wrapped.exit_code()
+    assert requests(server)[-1] == "DELETE ?detail=its+check+was+failing&lease=00aa"
+
+
 # Shutdown
 
 
