@@ -46,7 +46,7 @@ from discovery.api.consul.protocol.request import reject
 from discovery.api.request import check_targets
 from discovery.api.request.context import new_lease_id, permission_error
 from discovery.command import Deregister, DeregisterReason, Register
-from discovery.core import acl, agents, consul_names, feature_levels
+from discovery.core import acl, agents, consul_names, feature_levels, health
 from discovery.core.acl import Access, AccessTarget
 from discovery.core.default_port import from_consul, pin_first
 from discovery.core.health import Hold
@@ -517,6 +517,7 @@ class CatalogPlan:
         if stored is None or stored.node != record.node:
             return True
         if not self._is_orphan(record.label, instance):
+            detail = detail or self._hidden_failure(record.label, instance)
             self.plan.change(Deregister(names.NAMESPACE, record.label, instance, reason=reason, detail=detail))
         if not self._delete_checks(record.label, instance):
             return False
@@ -526,6 +527,15 @@ class CatalogPlan:
             self.plan.delete(brake)
         self._release("service", stored)
         return True
+
+    def _hidden_failure(self, label: str, instance: str) -> str:
+        """Return an event detail if a check of the instance is critical, but a hold keeps that from its status."""
+        stored = self.plan.instance(label, instance)
+        if stored is None or not health.hold_of(stored.spec.status):
+            return ""
+        checks = (self._view.current(check) for check in self._view.checks_of(label, instance))
+        is_failing = any(check.status == "critical" and check.kind != MAINTENANCE for check in checks)
+        return health.WAS_FAILING if is_failing else ""
 
     # Owners
 

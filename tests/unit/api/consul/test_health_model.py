@@ -11,6 +11,7 @@ from discovery.api.consul.backend.check_reaper import CheckReaper
 from discovery.api.consul.protocol import parsing
 from discovery.command import Evict
 from discovery.core import feature_levels
+from discovery.core.health import WAS_FAILING
 
 INSTANCE = "/api/v1/namespaces/default/services/m/instances/m"
 SERVICE = {"Name": "m", "Address": "10.0.0.7", "Check": {"TTL": "10m", "Status": "passing"}}
@@ -116,6 +117,21 @@ async def test_end_of_a_hold_never_publishes_a_failing_service(host, hold):
     await host.set_status(hold)
     await host.agent("check/fail/service:m")
     assert await host.set_status("ready") == "not_ready"
+
+
+@pytest.mark.parametrize(
+    "hold", ["draining", "maintenance", "service/maintenance/m?enable=true", "maintenance?enable=true"]
+)
+@pytest.mark.parametrize(("result", "detail"), [("warn", ""), ("fail", WAS_FAILING)])
+async def test_deregistration_reports_a_failure_that_a_hold_has_hidden(host, hold, result, detail):
+    if hold in ("draining", "maintenance"):
+        await host.set_status(hold)
+    else:
+        await host.agent(hold)
+    await host.agent(f"check/{result}/service:m")
+    await host.agent("service/deregister/m")
+    event = (await host.client.request("GET", "/api/v1/events?service=m")).json["events"][-1]
+    assert (event["kind"], event["detail"] or "") == ("deregistered", detail)
 
 
 @pytest.mark.parametrize("api", ["consul", "native"])
