@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property
 from typing import Any, Final
 
 from discovery import limits
@@ -47,25 +46,30 @@ class Item:
         namespace, service, id = self.key
         return {"namespace": namespace, "service": service, "id": id, **self.query, "body": self.body}
 
-    @cached_property
-    def text(self) -> str:
-        """The result of :meth:`to_json`, encoded."""
-        return json.dumps(self.to_json())
+    def encode(self) -> bytes:
+        """Return the result of :meth:`to_json` as JSON."""
+        return json.dumps(self.to_json()).encode()
 
 
 def batches(items: Iterable[Item]) -> Iterator[list[Item]]:
     """Split distinct items into the contents of requests, in order. Send a batch of one as a single request."""
+    return (batch for batch, _ in _encoded_batches(items))
+
+
+def _encoded_batches(items: Iterable[Item]) -> Iterator[tuple[list[Item], list[bytes]]]:
     batch: list[Item] = []
+    texts: list[bytes] = []
     size = commas = 0
     for item in items:
-        text = item.text
-        size, commas = size + len(text), commas + text.count(",")
+        text = item.encode()
+        size, commas = size + len(text), commas + text.count(b",")
         if batch and (len(batch) == ITEMS_MAX or size > _BYTES_MAX or commas > _COMMAS_MAX):
-            yield batch
-            batch, size, commas = [], len(text), text.count(",")
+            yield batch, texts
+            batch, texts, size, commas = [], [], len(text), text.count(b",")
         batch.append(item)
+        texts.append(text)
     if batch:
-        yield batch
+        yield batch, texts
 
 
 def request_body(batch: Sequence[Item]) -> dict[str, object]:
@@ -101,9 +105,8 @@ def register(
         split: returns the status and the body of each result in a response. The default needs no other library.
     """
     responses: list[Response] = []
-    for batch in batches(items):
-        body = f'{{"instances": [{", ".join(item.text for item in batch)}]}}'
-        response = (yield from send("POST", PATH, body.encode())) if batch[1:] else None
+    for batch, texts in _encoded_batches(items):
+        response = (yield from send("POST", PATH, b'{"instances":[%b]}' % b",".join(texts))) if batch[1:] else None
         if response is None or is_refusal(response.status):
             for item in batch:
                 responses.append((yield from send("PUT", item.target, json.dumps(item.body).encode())))

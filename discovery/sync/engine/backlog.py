@@ -43,6 +43,7 @@ class _Pending(msgspec.Struct):
         attempted: selected before, and not yet found to be equal.
         untracked: changed since the history of their takeover was last advanced.
         everything: any ID may differ.
+        has_backlog: the last selection was full, and left IDs for the next.
     """
 
     new: dict[str, None] = {}
@@ -50,6 +51,10 @@ class _Pending(msgspec.Struct):
     attempted: dict[str, None] = {}
     untracked: set[str] = set()
     everything: bool = False
+    has_backlog: bool = False
+
+
+_NOTHING: Final = _Pending()
 
 
 class Backlog(Comparison):
@@ -122,8 +127,9 @@ class Backlog(Comparison):
     def _select(self, key: Key, everything: bool) -> States:
         service = self._copy.refresh(key)
         pending = self._collect(key, service)
-        self._histories.update(key, (self._server(key, service, id) for id in pending.untracked))
-        pending.untracked = set()
+        if pending.untracked:
+            self._histories.update(key, (self._server(key, service, id) for id in pending.untracked))
+            pending.untracked = set()
         selected: dict[str, bytes | None] = {}
         withdrawn: set[str] = set()
         scanned_max, selected_max = (sys.maxsize, sys.maxsize) if everything else (SCANNED_MAX, SELECTED_MAX)
@@ -144,6 +150,7 @@ class Backlog(Comparison):
                 break
         if pending.new or (pending.attempted and len(selected) < selected_max):
             self._queue.add([key], background=True)
+        pending.has_backlog = bool(pending.attempted)
         pending.attempted.update(dict.fromkeys(selected))
         if not (pending.new or pending.postponed or pending.attempted):
             del self._pending[key]
@@ -174,11 +181,18 @@ class Backlog(Comparison):
             if not isinstance(result, PermanentError):
                 service.outdated.add(write.id)
             return
+        key, id, pending = write.key, write.id, self._pending.get(write.key)
         if isinstance(write, InstancePut):
-            service.own[write.id] = Own(result, write.lease, pack(write.body))
+            service.own[id] = Own(result, write.lease, pack(write.body))
+            if pending and (body := self._source.body(key, id)) and self._settle(key, service, id, body):
+                pending.attempted.pop(id, None)
+                if pending == _NOTHING:
+                    del self._pending[key]
+                if not pending.has_backlog:
+                    return
         else:
-            service.own.pop(write.id, None)
-        self._queue.add([write.key], background=True)  # to settle it, and to continue with the next instances
+            service.own.pop(id, None)
+        self._queue.add([key], background=True)  # to compare it again, and to continue with the next instances
 
     def _collect(self, key: Key, service: ServiceCopy) -> _Pending:
         """Add the IDs that have changed on either side to a service's backlog."""

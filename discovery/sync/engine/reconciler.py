@@ -305,14 +305,16 @@ class Reconciler:
         """Reconcile a service and, while the batch has writes and room, the services queued behind it."""
         deadline = self._clock() + BATCH_S_MAX
         key: Key | None = first
+        count = 0  # the writes that were added; some may have been sent or replaced since
         while key is not None:
             self._retry_at.pop(key, None)
             self._backoff.discard(key)
             self._batch.pop(key, None)  # it has changed again
             with self._handling_errors(key):
                 self._reconcile(key)
-            count = sum(len(service.puts) + len(service.deletes) for service in self._batch.values())
-            key = self._queue.pop(0.0) if 0 < count < bulk.ITEMS_MAX and self._clock() < deadline else None
+            if service := self._batch.get(key):
+                count += len(service.puts) + len(service.deletes)
+            key = self._queue.pop(0.0) if self._batch and count < bulk.ITEMS_MAX and self._clock() < deadline else None
             if key is not None and key in self._batch and self._batch[key].actual.ids is not None:
                 self._queue.add([key])  # its next instances must not overtake those in the batch
                 break

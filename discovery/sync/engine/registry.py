@@ -405,9 +405,16 @@ def _operator_settings(view: Body) -> Body:
     return {name: view[name] for name in _OPERATOR_SETTINGS if view.get(name) not in (None, _DEFAULTS.get(name))}
 
 
+class _Item(bulk.Item):
+    """An item with a faster encoder than the client library may import."""
+
+    def encode(self) -> bytes:
+        return msgspec.json.encode(self.to_json())
+
+
 def _item(put: InstancePut) -> bulk.Item:
     body = {name: value for name, value in put.body.items() if value is not None} | {"lease": put.lease}
-    return bulk.Item((*put.key, put.id), body, None if put.moves else put.lease, put.revision)
+    return _Item((*put.key, put.id), body, None if put.moves else put.lease, put.revision)
 
 
 def _split(body: bytes) -> list[tuple[int, bytes]]:

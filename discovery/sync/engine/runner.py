@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import signal
 import sys
 import threading
@@ -31,6 +32,7 @@ from discovery.system.listener import listen_in_thread
 TASK_STOP_S: Final = 5.0  # how long tasks may take to clean up after a signal
 PATIENCE_S: Final = 5.0  # how long --once waits for a failure to end
 PROBLEMS_SHOWN_MAX: Final = 20
+_GC_THRESHOLD: Final = 50_000  # a listing allocates several containers per record, and none is in a cycle
 _TICK_S: Final = 0.05
 _INTERRUPTED: Final = "interrupted by a signal"
 
@@ -50,6 +52,8 @@ def run(
     """
     stopped = threading.Event()
     with contextlib.ExitStack() as stack:
+        stack.callback(gc.set_threshold, *gc.get_threshold())
+        gc.set_threshold(_GC_THRESHOLD)
         replica = None if source is None else _Replica(owner, source, queue, settings, connect, stack, stopped)
         telemetry = Telemetry(time.monotonic) if replica is None else replica.reconciler.telemetry
         contexts = [TaskContext(task, owner.sync, settings, connect(), telemetry) for task in tasks]

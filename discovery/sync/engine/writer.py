@@ -96,8 +96,7 @@ class Writer:
 
     def _put(self, puts: Sequence[InstancePut]) -> list[WriteResult]:
         results = self._registry.put_instances(puts, self._context.keep_alive)
-        for put, result in zip(puts, results, strict=True):
-            self._on_result(put, result)
+        self._record(PutInstance, puts, results)
         for lease in {put.lease for put, result in zip(puts, results, strict=True) if isinstance(result, LeaseExpired)}:
             self._context.leases.lost(lease)
         return results
@@ -107,15 +106,19 @@ class Writer:
         for delete, result in zip(
             deletes, self._registry.delete_instances(deletes, self._context.keep_alive), strict=True
         ):
-            self._on_result(delete, result)
+            self._record(DeleteInstance, [delete], [result])
             results.append(result)
         return results
 
-    def _on_result(self, write: InstancePut | InstanceDelete, result: WriteResult) -> None:
-        if isinstance(result, int):
-            self._context.telemetry.writes.labels(WRITE_LABELS[PutInstance if result else DeleteInstance]).inc()
-        if self._context.covers(write.key[0]):
-            self._comparison.wrote(write, result)
+    def _record(
+        self, kind: type[Write], writes: Sequence[InstancePut | InstanceDelete], results: Sequence[WriteResult]
+    ) -> None:
+        if count := sum(isinstance(result, int) for result in results):
+            self._context.telemetry.writes.labels(WRITE_LABELS[kind]).inc(count)
+        covered = set(filter(self._context.covers, {write.key[0] for write in writes}))
+        for write, result in zip(writes, results, strict=True):
+            if write.key[0] in covered:
+                self._comparison.wrote(write, result)
 
 
 def _group(writes: Sequence[Write]) -> Iterator[list[PutInstance | DeleteInstance] | SetClaim | SetSettings]:
