@@ -10,9 +10,11 @@ An item of ``None`` in a list marks a skipped entry. It lets a long scan pause, 
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 from aiohttp import web
@@ -36,7 +38,6 @@ from discovery.api.consul.backend.catalog_reader import (
     service_topics,
     stored_label,
 )
-from discovery.api.consul.backend.write_locks import WriteLocks
 from discovery.api.consul.protocol import known_fields, names, parsing
 from discovery.api.consul.protocol.filter import Fields, parse
 from discovery.api.consul.protocol.filter_fields import CATALOG, NODE, SERVICE
@@ -47,6 +48,8 @@ from discovery.api.request.pagination import SCAN_STEP, in_slices
 from discovery.core.consul_names import labels
 from discovery.model import Instance, InstanceRecord, Port
 from discovery.registry.topics import Topic
+
+_NEW_NODES: Final[dict[tuple[object, str], asyncio.Event]] = {}  # by registry and name, while a request creates them
 
 
 def server_entries(reader: CatalogReader) -> list[ServiceEntry]:
@@ -274,14 +277,18 @@ async def register(request: ConsulRequest) -> web.StreamResponse:
 
 
 async def _register_on_node(request: ConsulRequest, node: str, operation: Callable[[CatalogPlan], None]) -> None:
-    """Run a registration. Of several that would create the same node, one goes first, because the others would fail."""
-    call, key = request.call, names.key(names.NODES, node)
-    if call.store.key(key) is None:
-        async with WriteLocks(call.registry, "node", [(node,)]):
-            if call.store.key(key) is None:
-                await catalog_writer(request).register(operation)
-                return
-    await catalog_writer(request).register(operation)
+    """Run a registration. Of several that would create the same node, one goes first, because the others would fail.
+
+    The others then start at once, so that they share a log entry.
+    """
+    name = (request.call.registry, node)
+    with contextlib.ExitStack() as on_exit:
+        if name in _NEW_NODES:
+            await _NEW_NODES[name].wait()
+        elif request.call.store.key(names.key(names.NODES, node)) is None:
+            _NEW_NODES[name] = asyncio.Event()
+            on_exit.callback(lambda: _NEW_NODES.pop(name).set())
+        await catalog_writer(request).register(operation)
 
 
 def _require_object(value: object, name: str) -> Mapping[str, Any]:

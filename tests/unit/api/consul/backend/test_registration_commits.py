@@ -7,16 +7,19 @@ import copy
 import itertools
 import random
 import re
+from unittest import mock
 
 import msgspec
 import pytest
 
 from discovery import errors
+from discovery.api.consul.protocol import parsing
 from discovery.core.agents import NEW_CLUSTER, ClusterSettings
 from discovery.store import Store
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
 from harness.scale import scaled
+from harness.waiting import until
 
 pytestmark = pytest.mark.usefixtures("agent_scope")
 
@@ -61,6 +64,28 @@ async def test_concurrent_registrations_take_one_command_each_and_no_barrier(cli
     await put_all(client, path, bodies)
     assert (len(commands), registry.barriers) == (5, barriers)
     assert registry.store.counts("default", "web") == (5, 5)
+
+
+@pytest.mark.parametrize("first_fails", [False, True])
+async def test_registrations_that_waited_for_their_node_are_proposed_together(client, registry, first_fails):
+    events, write = [], registry.write
+
+    async def recorded(command, **options):
+        events.append("write")
+        asyncio.get_running_loop().call_soon(events.append, "next iteration")
+        if len(events) == 1:
+            await until(lambda: parsed.call_count == 4)
+            if first_fails:
+                raise errors.NotApplied("no leader")
+        await asyncio.sleep(0)
+        return await write(command, **options)
+
+    registry.write = recorded
+    with mock.patch.object(parsing, "node", wraps=parsing.node) as parsed:
+        responses = await asyncio.gather(*(client.request("PUT", CATALOG, external(id)) for id in "abcd"))
+    assert events[:5] == ["write", "next iteration", "write", "write", "write"]
+    registered = registry.store.counts("default", "web")[0]
+    assert [response.status for response in responses].count(200) == registered == 4 - first_fails
 
 
 def on_host(port=80, **check):
