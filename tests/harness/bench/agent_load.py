@@ -1,10 +1,11 @@
 """Run many edges in one process: ``python -m harness.bench.agent_load COUNT URL...``.
 
 Each edge runs the product's registration loop on connections of its own, and has a feed connection to the same node.
-It discards the feed, which costs the node the same. All edges share one replica, from which they build their requests.
+It checks that the feed has every revision, but does not apply it. All edges share one replica, from which they build
+their requests.
 
-The process prints a line once all edges are connected. It then prints one after each of three steps, which a line on
-stdin starts: all edges fall silent, all return at once, and the number of registrations lost since then is counted.
+Each line on stdin is a JSON array with the name of a method of :class:`Steps` and its arguments. The process prints the
+result as a line of JSON. :mod:`harness.bench.agent_fleet` is the other end.
 """
 
 from __future__ import annotations
@@ -12,8 +13,10 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import json
 import random
 import sys
+import time
 import uuid
 from collections.abc import Mapping
 from typing import Final
@@ -26,7 +29,7 @@ from msgspec.structs import replace
 
 from discovery.api.agents import entries
 from discovery.api.agents.entries import Correction, Entry, Name
-from discovery.api.caller import AGENT
+from discovery.api.caller import AGENT, AGENT_TOKEN
 from discovery.api.consul.backend import agent_membership
 from discovery.api.consul.protocol import records
 from discovery.api.edge.upstream import ATTEMPT_TIMEOUT_S
@@ -41,6 +44,9 @@ from discovery.errors import NotApplied, NotFound, RegistryError
 from discovery.feed.edge_frames import LEVEL_HEADER
 from discovery.feed.server import FeedHub
 from discovery.node.agent_loop import AgentLoop
+from discovery.security import client_tls
+from discovery.system import user_files
+from harness.bench.arrivals import Arrivals, delays_ms, percentile
 
 STARTS_PER_S: Final = 100
 STARTING_MAX: Final = 16
@@ -50,22 +56,25 @@ POLL_S: Final = 0.25
 _LEVEL: Final[dict[str, str]] = {LEVEL_HEADER: str(feature_levels.LEVEL)}
 
 
-class IdleEdge:
+class SimulatedEdge:
     """One edge, which is also the transport of its loop.
 
     Attributes:
         losses: how often a heartbeat has found its registration lost.
+        arrivals: what the current feed connection has delivered.
     """
 
-    def __init__(self, number: int, url: str, replica: Replica) -> None:
+    def __init__(self, number: int, url: str, replica: Replica, token: str) -> None:
         address = f"10.8.{number // 250}.{number % 250 + 1}"
         id = str(uuid.UUID(int=number + 1))
-        agent = AgentInfo(f"e{number}", address, "edge", id, record=f"{number:016x}", boot=f"{number + 1:016x}")
+        agent = AgentInfo(f"sim{number}", address, "edge", id, record=f"{number:016x}", boot=f"{number + 1:016x}")
         self._source = (f"127.1.{number // 250}.{number % 250 + 1}", 0)  # a node limits the connections per client
         self._name, self._url, self._replica = agent.name, url, replica
         self._services = [f"app{(number + n) % SERVICE_NAMES}" for n in range(SERVICES_PER_EDGE)]
         self._tasks: list[asyncio.Task[None]] = []
-        self._revision = self.losses = 0
+        self._token = token
+        self.losses = 0
+        self.arrivals = Arrivals(0)
         self._registered, self._following = asyncio.Event(), asyncio.Event()
         self.loop = AgentLoop(lambda: agent, self)
 
@@ -82,7 +91,7 @@ class IdleEdge:
 
     async def follow(self, tasks: asyncio.TaskGroup) -> None:
         """Open the feed at the current revision."""
-        self._revision = self._replica.store.revision
+        self.arrivals = Arrivals(self._replica.store.revision)
         self._tasks.append(tasks.create_task(self._read_feed()))
         await self._following.wait()
 
@@ -103,12 +112,24 @@ class IdleEdge:
         await self._following.wait()
         await self._restore_checks()
 
+    async def write(self, port: int) -> int:
+        """Forward a client's registration of an instance with a new port, and return its revision."""
+        path = f"/api/v1/namespaces/default/services/changing-{self._services[0]}/instances/{self._name}"
+        body = {"address": "10.9.0.1", "port": port}
+        async with self._http.put(path, json=body, headers=self._on_behalf_of("127.0.0.1")) as response:
+            text = await response.text()
+        assert response.ok, text
+        return int(json.loads(text)["revision"])
+
     def _connect(self) -> None:
-        connector = aiohttp.TCPConnector(local_addr=self._source)
-        self._http = aiohttp.ClientSession(self._url, connector=connector, timeout=aiohttp.ClientTimeout())
+        tls = client_tls.context().current() if self._url.startswith("https:") else True
+        connector = aiohttp.TCPConnector(local_addr=self._source, ssl=tls)
+        headers = {"Authorization": f"Bearer {self._token}"} if self._token else {}
+        timeout = aiohttp.ClientTimeout()
+        self._http = aiohttp.ClientSession(self._url, connector=connector, headers=headers, timeout=timeout)
 
     def _on_behalf_of(self, client: str) -> dict[str, str]:
-        return {CLIENT: f"{client} host", AGENT: self._name}
+        return {CLIENT: f"{client} host", AGENT: self._name} | ({AGENT_TOKEN: self._token} if self._token else {})
 
     async def _send(self, method: str, path: str, body: object, forwarded: Mapping[str, str] | None = None) -> bytes:
         try:
@@ -131,7 +152,7 @@ class IdleEdge:
 
     async def renew(self, name: str, registration: str) -> None:
         """Send a heartbeat."""
-        body = {"registration": registration, "revision": self._revision}
+        body = {"registration": registration, "revision": self.arrivals.revision}
         try:
             await self._send("PUT", f"/api/v1/agents/{name}/heartbeat", body)
         except NotFound:
@@ -141,15 +162,18 @@ class IdleEdge:
     async def _read_feed(self) -> None:
         """Read the feed, after the whole state if its changes are compacted. Raises ConnectionError at its end."""
         while True:
-            async with self._http.get(feed_client.PATH, params={"since": self._revision}, headers=_LEVEL) as feed:
+            since = self.arrivals.revision
+            async with self._http.get(feed_client.PATH, params={"since": since}, headers=_LEVEL) as feed:
                 if feed.ok:
-                    async for _ in feed.content.iter_any():
+                    self.arrivals = Arrivals(since)
+                    async for data in feed.content.iter_any():
+                        self.arrivals.receive(data, time.monotonic())
                         self._following.set()
                     raise ConnectionError("a node ended the feed")
             if feed.status == 410:
                 async with self._http.get(feed_client.PATH, headers=_LEVEL) as state:
                     await state.read()
-                    self._revision = int(state.headers["X-Registry-Revision"]) if state.ok else self._revision
+                    self.arrivals = Arrivals(int(state.headers["X-Registry-Revision"]) if state.ok else since)
             await asyncio.sleep(POLL_S)
 
     async def _catch_up(self) -> None:
@@ -188,46 +212,84 @@ class IdleEdge:
         return False
 
 
-async def _start_all(edges: list[IdleEdge], tasks: asyncio.TaskGroup) -> None:
-    slots, phases = asyncio.Semaphore(STARTING_MAX), random.Random(0)  # noqa: S311
+class Steps:
+    """What the edges can do together."""
 
-    async def start(position: int, edge: IdleEdge) -> None:
-        await asyncio.sleep(position / STARTS_PER_S)
-        async with slots:
-            await edge.start(tasks)
+    def __init__(self, edges: list[SimulatedEdge], tasks: asyncio.TaskGroup) -> None:
+        self._edges, self._tasks = edges, tasks
+        self._due: dict[int, float] = {}  # when each write was due, by its revision
+        self._port = 0
 
-    await asyncio.gather(*(start(position, edge) for position, edge in enumerate(edges)))
-    for edge in edges:
-        await edge.follow(tasks)
-        # real hosts start at unrelated times
-        asyncio.get_running_loop().call_later(phases.uniform(0, HEARTBEAT_S), edge.loop.wake)
+    async def connect(self) -> None:
+        """Register all edges with their services, and open their feeds."""
+        slots, phases = asyncio.Semaphore(STARTING_MAX), random.Random(0)  # noqa: S311
 
+        async def start(position: int, edge: SimulatedEdge) -> None:
+            await asyncio.sleep(position / STARTS_PER_S)
+            async with slots:
+                await edge.start(self._tasks)
 
-async def _report_and_wait(text: object) -> None:
-    print(text, flush=True)
-    if not await asyncio.to_thread(sys.stdin.readline):
-        sys.exit(0)
+        await asyncio.gather(*(start(position, edge) for position, edge in enumerate(self._edges)))
+        for edge in self._edges:
+            await edge.follow(self._tasks)
+            # real hosts start at unrelated times
+            asyncio.get_running_loop().call_later(phases.uniform(0, HEARTBEAT_S), edge.loop.wake)
+
+    async def write(self, per_s: int, seconds: int) -> None:
+        """Let the edges take turns to write, without waiting for earlier writes. Return once every edge has all."""
+
+        async def write(edge: SimulatedEdge, port: int, due: float) -> None:
+            self._due[await edge.write(port)] = due
+
+        self._due.clear()
+        started = time.monotonic()
+        async with asyncio.TaskGroup() as writes:
+            for number in range(per_s * seconds):
+                due, self._port = started + number / per_s, self._port % 65_535 + 1
+                if due > time.monotonic():
+                    await asyncio.sleep(due - time.monotonic())
+                writes.create_task(write(self._edges[number % len(self._edges)], self._port, due))
+        last = max(self._due)
+        while any(edge.arrivals.revision < last for edge in self._edges):  # noqa: ASYNC110
+            await asyncio.sleep(POLL_S)
+
+    async def delays(self) -> list[int]:
+        """Return the number of deliveries of the last writes, and the median, p99 and maximum of their delays in ms."""
+        delays = await asyncio.to_thread(delays_ms, self._due, [edge.arrivals for edge in self._edges])
+        return [delays.total(), *(percentile(delays, percent) for percent in (50, 99, 100))]
+
+    async def fall_silent(self) -> None:
+        """Cut off all edges."""
+        await asyncio.gather(*(edge.fall_silent() for edge in self._edges))
+
+    async def come_back(self) -> None:
+        """Let all edges return at once, and wait until their services are ready."""
+        await asyncio.gather(*(edge.come_back(self._tasks) for edge in self._edges))
+
+    async def losses(self) -> int:
+        """Return the number of registrations that were lost since the edges connected or returned."""
+        return sum(edge.losses for edge in self._edges)
 
 
 async def main() -> None:
-    """Start the edges, spread over the nodes, and take them through the steps."""
+    """Spread the edges over the nodes, and take them through the steps."""
     parser = argparse.ArgumentParser()
+    parser.add_argument("--token-file", default="")
     parser.add_argument("count", type=int)
     parser.add_argument("urls", nargs="+")
     options = parser.parse_args()
+    urls, token = options.urls, user_files.read_token(options.token_file) if options.token_file else ""
     replica = Replica("load", FeedHub())
-    feed = feed_client.FeedClient(replica, options.urls)
-    edges = [IdleEdge(number, options.urls[number % len(options.urls)], replica) for number in range(options.count)]
+    feed = feed_client.FeedClient(replica, urls, options.token_file)
+    edges = [SimulatedEdge(number, urls[number % len(urls)], replica, token) for number in range(options.count)]
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(feed.run())
         await feed.synced.wait()
-        await _start_all(edges, tasks)
-        await _report_and_wait("connected")
-        await asyncio.gather(*(edge.fall_silent() for edge in edges))
-        await _report_and_wait("silent")
-        await asyncio.gather(*(edge.come_back(tasks) for edge in edges))
-        await _report_and_wait("back")
-        await _report_and_wait(sum(edge.losses for edge in edges))
+        steps = Steps(edges, tasks)
+        while line := await asyncio.to_thread(sys.stdin.readline):
+            name, *arguments = json.loads(line)
+            print(json.dumps(await getattr(steps, name)(*arguments)), flush=True)
+        sys.exit(0)
 
 
 if __name__ == "__main__":
