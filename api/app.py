@@ -206,6 +206,7 @@ class App:
                 assert isinstance(connection, Connection)
                 with forwarded.serving(forwarded.ForwardedRequest(started, connection.is_abandoned)):
                     response = await self._dispatch(request, match[0], match[1], query)
+                self.watches.hurry(request.remote)  # the edge responds once its copy shows the result
             else:
                 route = match[0].name
                 response = await self._dispatch(request, match[0], match[1], query)

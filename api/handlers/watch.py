@@ -51,9 +51,10 @@ async def stream_changes(
         await blocking.wait_for_revision(call, since, limits.AHEAD_S_MAX)
     blocking.check_open(call, connection)
     _check_resumable(call, since)
+    history = call.store.history
     with (
         call.app.long_polls.track(connection.peer),
-        call.app.watches.watcher(topic, format, connection, since, call.store.history) as watcher,
+        call.app.watches.watcher(topic, format, connection, since, history, request.remote or "") as watcher,
         call.app.on_token_invalid(call, lambda: watcher.terminate("token", "the token has expired or was revoked")),
         call.app.quorum.on_loss(lambda: watcher.terminate("quorum", quorum.LOST)) if call.strong else nullcontext(),
         call.app.member_news.on_change(call, lambda: watcher.terminate("members", member_news.CHANGED)) as news,

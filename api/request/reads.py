@@ -65,6 +65,7 @@ class ReadPipeline:
             waited = blocks and await _wait(call, endpoint, None)
             await call.registry.barrier()
         call.strong = True
+        call.app.watches.hurry(call.request.remote)  # an edge asks for the latest revision, and then waits for it
         return waited
 
     async def _read_within_budget(self, call: Call, endpoint: Endpoint, woken: bool) -> web.StreamResponse:

@@ -4,17 +4,22 @@
 with a full send buffer is skipped and catches up from the group's backlog later. The backlog is bounded. A watcher that
 falls behind it resumes from the change log, or is terminated.
 
+A *round* writes the new chunks to every watcher. The rounds of edges (read-only replicas) are paced (:mod:`.pacing`).
+Changes then wait unencoded, so that they share a frame.
+
 A watch group is not a :class:`discovery.model.Group`, which holds the changes of one revision.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
 from discovery import limits
+from discovery.api.watch import encoding
 from discovery.api.watch.encoding import Chunk, Format
+from discovery.api.watch.pacing import Pacer
 from discovery.model import Group
 from discovery.registry.topics import Topic
 
@@ -52,11 +57,13 @@ class WatchGroup:
         self._now: Final = now
         self._encode: Final = encode
         self._groups: list[Group] = []
-        self._batches: deque[list[Group]] = deque()
-        self._encoding: Iterator[Chunk | None] | None = None
+        self._batches: list[list[Group]] = []
         self._chunks: deque[Chunk] = deque()
-        self._round: deque[Watcher] = deque()
-        self._needs_round = False
+        self._delivery: Iterator[bool] | None = None
+        self._unsent_bytes = 0  # added since the last round started
+        self._pacer: Final = Pacer()
+        self._is_due = False  # the next round ignores the pacer
+        self._hurried: Final[dict[Watcher, None]] = {}
 
     # Input
 
@@ -65,8 +72,13 @@ class WatchGroup:
         self._groups.append(group)
 
     def broadcast(self, chunk: Chunk) -> None:
-        """Send a chunk to all watchers."""
+        """Send a chunk to all watchers at once, and with it all waiting changes."""
         self._append(chunk)
+        self._is_due = True
+
+    def hurry(self, watcher: Watcher) -> None:
+        """Send the waiting changes to one watcher ahead of the next round."""
+        self._hurried[watcher] = None
 
     def join(self, watcher: Watcher) -> None:
         """Add a watcher that has caught up.
@@ -83,58 +95,75 @@ class WatchGroup:
         """Remove a watcher."""
         self.watchers.pop(watcher, None)
         self.behind.pop(watcher, None)
+        self._hurried.pop(watcher, None)
 
     @property
     def idle(self) -> bool:
         """Whether every applied change has been written to all watchers that can take it."""
-        return not (self._groups or self._batches or self._encoding or self._round or self._needs_round)
+        return not (self._groups or self._batches or self._delivery or self._unsent_bytes)
+
+    def wait_s(self) -> float:
+        """Return how long the next round must wait, or 0."""
+        return 0.0 if self._is_due else self._pacer.wait_s(self._now())
 
     # Work
 
     def step(self) -> bool:
-        """Do at most a millisecond of work and return whether more is left. Writing comes before encoding."""
-        if self._round:
-            watcher = self._round.popleft()
-            if watcher in self.watchers:
-                watcher.push()
-        elif self._needs_round:
-            self._needs_round = False
-            self._round.extend(self.watchers)
-        elif self._encoding is not None:
-            self._encode_next()
-        elif self._batches or self._groups:
-            self._start_batch()
-        if not self._round and not self._needs_round:
-            self._trim()
+        """Do at most a millisecond of work and return whether more can be done now. Otherwise see :meth:`wait_s`."""
+        if self._delivery is None:
+            is_round = not self.wait_s()
+            if not (is_round or self._hurried):
+                return False
+            self._delivery = self._deliver(is_round)
+        if not next(self._delivery, False):
+            self._delivery = None
         return not self.idle
 
-    def _start_batch(self) -> None:
-        if not self._batches:
-            self._batches.append(self._groups)
-            self._groups = []
-        self._encoding = self._encode(self.topic, self._batches.popleft(), self.format)
+    def _deliver(self, is_round: bool) -> Iterator[bool]:
+        """Encode the waiting changes, and write them to all watchers or to the hurried ones. Yield after each step."""
+        batches, hurried = filter(None, [*self._batches, self._groups]), list(self._hurried)
+        self._batches, self._groups, self._is_due = [], [], False
+        self._hurried.clear()
+        for batch in batches:
+            for chunk in self._encode(self.topic, batch, self.format):
+                if chunk is not None:
+                    self._append(chunk)
+                yield True
+                if self._unsent_bytes >= encoding.CHUNK_BYTES:  # waiting for more would save little
+                    yield from self._round()
+        yield from self._round() if is_round else self._push(hurried)
 
-    def _encode_next(self) -> None:
-        assert self._encoding is not None
-        try:
-            chunk = next(self._encoding)
-        except StopIteration:
-            self._encoding = None
+    def _round(self) -> Iterator[bool]:
+        if not self._unsent_bytes:
             return
-        if chunk is not None:
-            self._append(chunk)
+        self._unsent_bytes = 0
+        if self.format.feed:
+            self._pacer.count_round(len(self.watchers), self._now())
+        yield from self._push(list(self.watchers))
+        if not self._unsent_bytes:
+            self._trim()
+
+    def _push(self, watchers: Iterable[Watcher]) -> Iterator[bool]:
+        for watcher in watchers:
+            if watcher in self.watchers:
+                watcher.push()
+                yield True
 
     def _append(self, chunk: Chunk) -> None:
         self._chunks.append(chunk)
         self.next_position += 1
         self.bytes += len(chunk.data)
-        self._needs_round = True
+        self._unsent_bytes += len(chunk.data)
         self.quiet_since = self._now()
 
-    def chunk_at(self, position: int) -> Chunk | None:
-        """Return the chunk at ``position``, or ``None`` if it is no longer in the backlog."""
-        offset = position - (self.next_position - len(self._chunks))
-        return self._chunks[offset] if offset >= 0 else None
+    def chunks_from(self, position: int) -> list[Chunk]:
+        """Return the chunks for one write, or none if the one at ``position`` is no longer in the backlog."""
+        chunks: list[Chunk] = []
+        offset, size = position - (self.next_position - len(self._chunks)), 0
+        while 0 <= offset < len(self._chunks) and size < encoding.CHUNK_BYTES:
+            chunks.append(self._chunks[offset])
+            offset, size = offset + 1, size + len(chunks[-1].data)
+        return chunks
 
     def _trim(self) -> None:
         """Keep only the chunks that blocked watchers still need, up to the limit."""
@@ -156,6 +185,6 @@ class WatchGroup:
         self.drop_backlog()
         self._groups.clear()
         self._batches.clear()
-        self._encoding = None
+        self._delivery, self._unsent_bytes = None, 0
         for watcher in list(self.watchers):
             watcher.fall_behind()

@@ -34,6 +34,8 @@ log: Final = logging.getLogger(__name__)
 SLICE_S: Final = 0.003
 STEPS_PER_SLICE: Final = 200  # writes reach the kernel after the slice, at about 0.01 ms each
 TICK_S: Final = 1.0
+TIMER_S_MIN: Final = 0.001  # uvloop runs a shorter timer at once
+HURRIED_MAX: Final = 4  # more feeds from one address belong to a proxy, and most of them wait for nothing
 
 
 class Node(edge_feed.ClusterView, Protocol):
@@ -73,6 +75,8 @@ class WatchManager:
         self._topics: TopicIndex[WatchGroup] = TopicIndex()
         self._groups: Final[dict[tuple[Topic, Format], WatchGroup]] = {}
         self._busy: Final[dict[WatchGroup, None]] = {}
+        self._paused: Final[dict[WatchGroup, asyncio.TimerHandle]] = {}
+        self._feeds: Final[dict[str, dict[Watcher, None]]] = {}  # by the IP address of the edge
         self._large_states = 0
         self._large_readers: Final[dict[Watcher, None]] = {}
         self._state_queue: Final[dict[Watcher, None]] = {}
@@ -93,14 +97,16 @@ class WatchManager:
 
     @contextlib.contextmanager
     def watcher(
-        self, topic: Topic, format: Format, connection: Connection, since: int | None, history: str
+        self, topic: Topic, format: Format, connection: Connection, since: int | None, history: str, address: str = ""
     ) -> Iterator[Watcher]:
-        """Register a watcher for the duration of the block."""
+        """Register a watcher for the duration of the block. ``address`` is the client's, for :meth:`hurry`."""
         group = self._group_for(topic, format)
         watcher = Watcher(self, group, connection, since, history)
         group.users[watcher] = None
         connection.long_poll = connection.stream = watcher
         self.count += 1
+        if format.feed:
+            self._feeds.setdefault(address, {})[watcher] = None
         self._schedule_tick()
         try:
             yield watcher
@@ -111,6 +117,19 @@ class WatchManager:
             del group.users[watcher]
             if not group.users:
                 self._remove_group(group)
+            if format.feed:
+                del self._feeds[address][watcher]
+                if not self._feeds[address]:
+                    del self._feeds[address]
+
+    def hurry(self, address: str | None) -> None:
+        """Send the changes so far to the edge at an IP address at once, because one of its clients waits for them."""
+        feeds = self._feeds.get(address or "", ())
+        if len(feeds) <= HURRIED_MAX:
+            for watcher in feeds:
+                if not watcher.group.idle:
+                    watcher.group.hurry(watcher)
+                    self._schedule_work(watcher.group)
 
     def _group_for(self, topic: Topic, format: Format) -> WatchGroup:
         group = self._groups.get((topic, format))
@@ -123,6 +142,7 @@ class WatchManager:
         del self._groups[group.topic, group.format]
         self._topics.discard(group.topic, group)
         self._busy.pop(group, None)
+        self._cancel_pause(group)
         self._backlog_bytes -= group.bytes
 
     async def acquire_state(self, watcher: Watcher) -> InitialState | None:
@@ -251,12 +271,24 @@ class WatchManager:
             self._backlog_bytes -= group.bytes
             if self._step(group):
                 self._busy[group] = None
+            elif not group.idle:
+                self._pause(group)
             self._backlog_bytes += group.bytes
             if self._backlog_bytes > limits.WATCH_BACKLOGS_BYTES_MAX:
                 self._drop_largest_backlog()
         if self._busy:
             self._work_scheduled = True
             asyncio.get_running_loop().call_soon(self._work_slice)
+
+    def _pause(self, group: WatchGroup) -> None:
+        """Continue with a group when its next round may start."""
+        self._cancel_pause(group)
+        delay_s = max(group.wait_s(), TIMER_S_MIN)
+        self._paused[group] = asyncio.get_running_loop().call_later(delay_s, self._schedule_work, group)
+
+    def _cancel_pause(self, group: WatchGroup) -> None:
+        if (timer := self._paused.pop(group, None)) is not None:
+            timer.cancel()
 
     def _step(self, group: WatchGroup) -> bool:
         try:

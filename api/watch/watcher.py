@@ -156,15 +156,15 @@ class Watcher:
 
     # Writing
 
-    def _write(self, chunk: Chunk) -> None:
+    def _write(self, *chunks: Chunk) -> None:
         transport = self._connection.transport
         if transport is None or transport.is_closing():
             self.close()
             return
-        transport.write(chunk.data)
-        if chunk.complete_revision:
-            self.revision = chunk.complete_revision
-        self._mid_revision = chunk.complete_revision != chunk.last_revision
+        transport.write(b"".join([chunk.data for chunk in chunks]))  # with TLS, each write is a record
+        for chunk in chunks:
+            self.revision = chunk.complete_revision or self.revision
+            self._mid_revision = chunk.complete_revision != chunk.last_revision
 
     async def _send_state(self) -> None:
         """Send the initial state in revision order."""
@@ -234,14 +234,14 @@ class Watcher:
             if self.blocked:
                 group.behind[self] = None
                 return
-            chunk = group.chunk_at(self.position)
-            if chunk is None:
+            chunks = group.chunks_from(self.position)
+            if not chunks:
                 self._slow = True
                 self.fall_behind()
                 return
-            self.position += 1
-            if chunk.always or chunk.last_revision > self._joined_at:
-                self._write(chunk)
+            self.position += len(chunks)
+            if new := [chunk for chunk in chunks if chunk.always or chunk.last_revision > self._joined_at]:
+                self._write(*new)
         group.behind.pop(self, None)
 
     def fall_behind(self) -> None:

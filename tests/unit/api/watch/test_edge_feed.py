@@ -12,8 +12,10 @@ from typing import Any
 import pytest
 
 from discovery import limits
-from discovery.api.watch import edge_feed
+from discovery.api.watch import edge_feed, manager
+from discovery.api.watch.pacing import Pacer
 from discovery.command import Meta, Put, PutToken, StartHistory, encode
+from discovery.edge import feed_client
 from discovery.edge.feed_client import FeedClient
 from discovery.edge.main import StateFile
 from discovery.edge.replica import Replica
@@ -308,6 +310,21 @@ async def test_last_frame_has_the_reason(registry, client) -> None:
     assert isinstance(frames[0], edge_frames.State)
     assert frames[0].leader == "n1"
     assert frames[-1] == edge_frames.End("shutdown", "this node is shutting down; resume on another node")
+
+
+@pytest.mark.parametrize("is_write", [True, False])
+async def test_client_of_an_edge_does_not_wait_for_the_next_round(registry, client, monkeypatch, is_write) -> None:
+    monkeypatch.setattr(Pacer, "wait_s", lambda *_: 3_600)
+    monkeypatch.setattr(manager, "TICK_S", 3_600)
+    monkeypatch.setattr(feed_client, "READ_TIMEOUT_S", 3_600)  # or the edge would reconnect and catch up
+    async with following(client) as edge:
+        await until(lambda: edge.follower.following)
+        if is_write:
+            assert (await client.remote("10.0.0.9").request("PUT", "/api/v1/kv/a", b"1")).status == 200
+        else:
+            await registry.write(Put("a", b"1"))
+            await edge.follower.latest_revision()
+        await until(lambda: edge.knows("a"), 20)
 
 
 # Redirects

@@ -1,0 +1,33 @@
+"""A small version of the benchmark with 1,000 edges under changes. It checks what arrives, and not how quickly."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from discovery.api.watch.pacing import WRITES_PER_S
+from harness.bench.agent_fleet import measure_changes, running_fleet
+from harness.cluster.edges import running_edge
+from harness.cluster.nodes import Cluster
+from harness.cluster.releases import RELEASES, running_from, source_of
+from harness.waiting import eventually
+
+EDGES, CHANGES_PER_S, SECONDS, TTL_S = 150, 150, 4, 10
+
+
+@pytest.mark.long
+def test_every_edge_gets_every_revision_while_the_feeds_are_paced(cluster: Cluster, tmp_path: Path) -> None:
+    assert EDGES / len(cluster.nodes) * CHANGES_PER_S > WRITES_PER_S
+    with ExitStack() as stack:
+        edges = [stack.enter_context(running_edge(tmp_path, cluster.urls))]
+        for number, release in enumerate(RELEASES):
+            prefix = running_from(source_of(release))
+            edges.append(stack.enter_context(running_edge(tmp_path, cluster.urls, f"old{number}", prefix=prefix)))
+        fleet = stack.enter_context(running_fleet(cluster, EDGES))
+        result = measure_changes(cluster, fleet, edges[0], CHANGES_PER_S, SECONDS, TTL_S)
+        assert (result.deliveries, result.elections, result.evictions) == (EDGES * CHANGES_PER_S * SECONDS, 0, 0)
+        assert cluster.leader().request("PUT", "kv/last", b"").status == 200
+        eventually(lambda: all(edge.request("GET", "kv/last").status == 200 for edge in edges), what="the last write")
+        assert [edge.full_syncs() for edge in edges] == [1] * len(edges)
