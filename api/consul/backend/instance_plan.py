@@ -79,9 +79,9 @@ class InstancePlan:
 
     def state(self, record: ServiceRecord) -> health.State:
         """Return the state that the plan gives to the instance of a service."""
-        return self._state(self._read(record), self._node_checks(record.node))
+        return self._state(self._service(record), self._node_checks(record.node))
 
-    def _read(self, record: ServiceRecord) -> _Service:
+    def _service(self, record: ServiceRecord) -> _Service:
         location = (record.label, instance_of(record))
         stored = self._plan.instance(*location)
         is_local = stored is not None and stored.spec.local
@@ -101,7 +101,7 @@ class InstancePlan:
         for record in self._view.services_of(node, self.resume_after.get(node, "")):
             if not self.has_capacity() and not self._plan.empty:
                 return
-            service = scratch._read(record)
+            service = scratch._service(record)
             if scratch._instance_change(service, node_checks, stored) or service.ends_brake(node_checks):
                 self._reconcile(*service.location)
                 self.resume_after[node] = names.service_id_key(node, record.id)
@@ -111,7 +111,7 @@ class InstancePlan:
         if record is None:
             return
         node = None if record.node == names.CLUSTER_NODE else self._view.node(record.node)
-        service, node_checks = self._read(record), self._node_checks(record.node)
+        service, node_checks = self._service(record), self._node_checks(record.node)
         if service.ends_brake(node_checks):
             self._plan.delete(consul_names.brake_key(label, instance))
             service = service._replace(is_braked=False)
