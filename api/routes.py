@@ -182,7 +182,7 @@ _API_ROUTES: Final = (
                 permission="register",
             ),
             "DELETE": Endpoint(
-                instances.delete, "write", instances.DELETE_QUERY, responses={204: None}, permission="register"
+                instance_status.delete, "write", instances.DELETE_QUERY, responses={204: None}, permission="register"
             ),
         },
     ),

@@ -1,4 +1,4 @@
-"""Set the status of an instance, whichever API registered it.
+"""Set the status of an instance or remove it, whichever API registered it.
 
 The status of a Consul service follows from its checks. An operator can only put a hold on it, or take the hold off.
 The checks of a native instance decide too: an operator cannot make it ready while they fail.
@@ -19,7 +19,7 @@ from discovery.api.consul.backend.catalog_reader import CatalogReader
 from discovery.api.consul.backend.catalog_writer import CatalogWriter
 from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.records import ServiceRecord
-from discovery.api.handlers.instances import status_response
+from discovery.api.handlers import instances
 from discovery.api.request.context import Call
 from discovery.api.schema import codec, requests
 from discovery.command import Batch, Guards, SetStatus, Written
@@ -44,6 +44,15 @@ async def put(call: Call) -> web.StreamResponse:
     return await _response(call, command, await write(command))
 
 
+async def delete(call: Call) -> web.StreamResponse:
+    """Deregister an instance. Also succeeds if it does not exist."""
+    namespace, service, id = requests.names(*(call.parameters[name] for name in ("namespace", "service", "id")))
+    record, detail = call.store.instance(namespace, service, id), ""
+    if namespace == names.NAMESPACE and record and not record.lease and health.hold_of(record.spec.status):
+        detail = CatalogPlan(call.store, level=call.registry.level).hidden_failure(service, id)
+    return await instances.delete(call, detail)
+
+
 async def _require_drain_to_last(call: Call, command: SetStatus) -> None:
     """Refuse a report that would end a drain. The store has no record of those that were set at feature level 6."""
     if not command.holder:
@@ -59,9 +68,9 @@ async def _response(call: Call, command: SetStatus, result: Written) -> web.Stre
     assert result.instance is not None
     status = result.instance.spec.status
     if command.holder or command.status != "ready" or status == "ready":
-        return await status_response(call, result)
+        return await instances.status_response(call, result)
     note = f"the status is {status}, because of its checks or its own client; see `discovery explain`"
-    return await status_response(call, result, (note,))
+    return await instances.status_response(call, result, (note,))
 
 
 async def _is_resumed(call: Call, command: SetStatus) -> bool:

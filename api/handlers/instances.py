@@ -169,12 +169,12 @@ async def status_response(call: Call, result: Written, notes: tuple[str, ...] = 
     return await call.write_response(result, 200, view)
 
 
-async def delete(call: Call) -> web.StreamResponse:
+async def delete(call: Call, default_detail: str = "") -> web.StreamResponse:
     """Deregister an instance. Also succeeds if it does not exist."""
     names = _names(call)
     reason, detail = _cause(call)
     condition = call.number("if_revision")
-    result = await call.write(Deregister(*names, call.lease_option(), condition, reason, detail))
+    result = await call.write(Deregister(*names, call.lease_option(), condition, reason, detail or default_detail))
     return await call.write_response(result, 204)
 
 

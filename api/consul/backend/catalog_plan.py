@@ -517,7 +517,7 @@ class CatalogPlan:
         if stored is None or stored.node != record.node:
             return True
         if not self._is_orphan(record.label, instance):
-            detail = detail or self._hidden_failure(record.label, instance)
+            detail = detail or self.hidden_failure(record.label, instance)
             self.plan.change(Deregister(names.NAMESPACE, record.label, instance, reason=reason, detail=detail))
         if not self._delete_checks(record.label, instance):
             return False
@@ -528,7 +528,7 @@ class CatalogPlan:
         self._release("service", stored)
         return True
 
-    def _hidden_failure(self, label: str, instance: str) -> str:
+    def hidden_failure(self, label: str, instance: str) -> str:
         """Return an event detail if a check of the instance is critical, but a hold keeps that from its status."""
         stored = self.plan.instance(label, instance)
         if stored is None or not health.hold_of(stored.spec.status):

@@ -119,17 +119,21 @@ async def test_end_of_a_hold_never_publishes_a_failing_service(host, hold):
     assert await host.set_status("ready") == "not_ready"
 
 
+@pytest.mark.parametrize("api", ["consul", "native"])
 @pytest.mark.parametrize(
     "hold", ["draining", "maintenance", "service/maintenance/m?enable=true", "maintenance?enable=true"]
 )
 @pytest.mark.parametrize(("result", "detail"), [("warn", ""), ("fail", WAS_FAILING)])
-async def test_deregistration_reports_a_failure_that_a_hold_has_hidden(host, hold, result, detail):
+async def test_deregistration_reports_a_failure_that_a_hold_has_hidden(host, api, hold, result, detail):
     if hold in ("draining", "maintenance"):
         await host.set_status(hold)
     else:
         await host.agent(hold)
     await host.agent(f"check/{result}/service:m")
-    await host.agent("service/deregister/m")
+    if api == "consul":
+        await host.agent("service/deregister/m")
+    else:
+        assert (await host.client.request("DELETE", INSTANCE)).status == 204
     event = (await host.client.request("GET", "/api/v1/events?service=m")).json["events"][-1]
     assert (event["kind"], event["detail"] or "") == ("deregistered", detail)
 
