@@ -134,8 +134,13 @@ async def native_service(client: Round) -> None:
 
 
 def _instance(number: int, lease: str) -> dict[str, object]:
-    fields = {"address": _address(10, number), "ports": {"http": 1024 + number % 60_000}, "lease": lease}
-    return fields | {"tags": [f"t{number}"], "meta": {"build": str(number)}}
+    return {
+        "address": _address(10, number),
+        "ports": {"http": 1024 + number % 60_000},
+        "lease": lease,
+        "tags": [f"t{number}"],
+        "meta": {"build": str(number)},
+    }
 
 
 async def checked_service(client: Round) -> None:
