@@ -168,7 +168,7 @@ class Authorizer:
         self._index.note_use(token, now_ms)
         access = self._access_by_name.get(name)
         if access is None or access.token is not token:
-            if len(self._access_by_name) > limits.TOKENS_MAX:
+            if len(self._access_by_name) > 2 * len(self._registry.store.token_table):  # most were revoked
                 self._access_by_name.clear()
             access = self._access_by_name[name] = access_of(token, self._anonymous, self._hides_keys)
         return access

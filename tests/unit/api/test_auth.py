@@ -9,11 +9,12 @@ from typing import Any, Final
 
 import pytest
 
+from discovery.api.auth import Authorizer
 from discovery.api.consul.routes import ROUTES as CONSUL
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.routes import ROUTES
-from discovery.command import PutToken
-from discovery.core.acl import LEVEL
+from discovery.command import DropToken, PutToken
+from discovery.core.acl import LEVEL, global_access
 from discovery.security import tokens
 from harness.api.server import serving
 
@@ -93,6 +94,16 @@ async def test_routes_enforce_the_documented_permissions(caller: str, registry: 
             if denied == expected:
                 wrong.append((method, path, response.status, response.body))
     assert wrong == []
+
+
+async def test_permissions_of_revoked_tokens_do_not_accumulate(registry: Any) -> None:
+    authorizer = Authorizer(registry, global_access("none"), None)
+    for number in range(50):
+        text, token = tokens.generate(f"t{number}", ("read",))
+        await registry.write(PutToken(token))
+        assert await authorizer.authenticate(text) is await authorizer.authenticate(text)
+        await registry.write(DropToken(token.name))
+    assert len(authorizer._access_by_name) <= 3
 
 
 async def test_anonymous_requests_get_the_configured_permission(registry: Any) -> None:
