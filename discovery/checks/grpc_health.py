@@ -1,7 +1,7 @@
 """A minimal client for ``grpc.health.v1`` over HTTP/2 (github.com/grpc/grpc, doc/health-checking.md).
 
 The h2 library implements HTTP/2. This module adds the gRPC framing and the two small messages; grpcio would add 10 MB
-and its own threads.
+and its own threads. h2 takes over 1 MB, so it is loaded for the first gRPC check.
 
 Upgrade constraint: a running node of release 0.1.0 imports this module on its first gRPC check, which can be
 after the new files are installed. Its other ``discovery`` modules are then still the old ones. Keep the path of this
@@ -11,24 +11,17 @@ module and the signature of :func:`ask`, and use only ``discovery`` names that r
 from __future__ import annotations
 
 import asyncio
+import importlib
 import struct
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
-from h2.config import H2Configuration
-from h2.connection import H2Connection
-from h2.events import (
-    ConnectionTerminated,
-    DataReceived,
-    Event,
-    ResponseReceived,
-    StreamEnded,
-    StreamReset,
-    TrailersReceived,
-)
-from h2.exceptions import ProtocolError
 
 from discovery import limits
+
+if TYPE_CHECKING:
+    from h2.connection import H2Connection
+    from h2.events import Event
 
 _CHUNK_BYTES: Final = 256  # fed to h2 at once, so that a flood of small frames (0.05 ms each) is noticed early
 _PREFIX: Final = struct.Struct("!BI")  # compressed flag and length, which precede each gRPC message
@@ -60,6 +53,11 @@ async def ask(address: str, port: int, service: str) -> str:
         writer.close()
 
 
+def load_library() -> None:
+    """Import h2 ahead of :func:`check`, so that the import does not count toward the timeout of a check."""
+    importlib.import_module("h2.connection")
+
+
 async def check(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, authority: str, service: str) -> str:
     """Check the health of a service on a new connection, or of the server if ``service`` is empty.
 
@@ -70,6 +68,10 @@ async def check(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, auth
         OSError: if the connection fails.
         ValueError: if the response is not valid HTTP/2 or gRPC.
     """
+    from h2.config import H2Configuration
+    from h2.connection import H2Connection
+    from h2.exceptions import ProtocolError
+
     connection = H2Connection(H2Configuration(client_side=True, header_encoding=None))
     try:
         return _evaluate(await _exchange(connection, reader, writer, authority, service))
@@ -111,16 +113,18 @@ async def _exchange(
 
 
 def _on_event(response: _Response, event: Event) -> None:
+    from h2 import events
+
     response.events += 1
     if response.events > limits.CHECK_FRAMES_MAX:
         raise ValueError("too many frames")
-    if isinstance(event, ResponseReceived | TrailersReceived):
+    if isinstance(event, events.ResponseReceived | events.TrailersReceived):
         response.headers.update(dict(event.headers or ()))
-    elif isinstance(event, DataReceived):
+    elif isinstance(event, events.DataReceived):
         response.data += event.data or b""
-    elif isinstance(event, StreamEnded):
+    elif isinstance(event, events.StreamEnded):
         response.ended = True
-    elif isinstance(event, StreamReset | ConnectionTerminated):
+    elif isinstance(event, events.StreamReset | events.ConnectionTerminated):
         raise ValueError("the server reset the stream or the connection")
 
 

@@ -63,6 +63,8 @@ class Prober:
         With ``redirects``, it follows HTTP redirects, and with ``same_host`` it fails at one to another host.
         """
         try:
+            if check.type == "grpc":
+                grpc_health.load_library()
             async with asyncio.timeout(check.timeout_ms / 1000):
                 if check.type in ("http", "https"):
                     return await self._http(check, host, privileges, redirects, same_host)
@@ -79,6 +81,8 @@ class Prober:
             error = os.strerror(problem.errno).lower() if problem.errno else "connection failed"
         except ValueError:
             error = INVALID_RESPONSE
+        except ImportError as problem:
+            error = f"cannot load the package h2 ({problem}); install it"
         return ProbeResult("critical" if error else "passing", error)
 
     async def _stream(self, check: Check, host: str, privileges: Privileges) -> str:

@@ -1,36 +1,13 @@
 """The Python client library (docs/guides/python.md). The command line and the agents use its modules too.
 
-Only the names exported here are public. The asyncio classes are loaded on first use, because they import aiohttp.
+Only the names exported here are public. Each is loaded on first use: the asyncio classes import aiohttp, and an edge
+needs only a few modules of this package.
 """
 
 from __future__ import annotations
 
 import importlib
 from typing import TYPE_CHECKING
-
-from discovery.client.base import InstanceSpec, RegisterOptions
-from discovery.client.errors import (
-    ClientClosed,
-    Conflict,
-    DiscoveryError,
-    Forbidden,
-    InvalidArgument,
-    InvalidRequest,
-    LockLost,
-    LockTimeout,
-    NoInstances,
-    NotFound,
-    OutcomeUnknown,
-    RequestRejected,
-    RevisionMismatch,
-    Unauthorized,
-    Unavailable,
-    UnexpectedResponse,
-)
-from discovery.client.instance import Instance, Mirror, Status
-from discovery.client.operations import KeyValue
-from discovery.client.service_state import Selection, SelectionGroup
-from discovery.client.sync_client import KV, Client, InstanceCache, Lock, RegistrationGroup, ServiceRegistration
 
 if TYPE_CHECKING:
     from discovery.client.async_client import (
@@ -41,12 +18,43 @@ if TYPE_CHECKING:
         AsyncRegistrationGroup,
         AsyncServiceRegistration,
     )
+    from discovery.client.base import InstanceSpec, RegisterOptions
+    from discovery.client.errors import (
+        ClientClosed,
+        Conflict,
+        DiscoveryError,
+        Forbidden,
+        InvalidArgument,
+        InvalidRequest,
+        LockLost,
+        LockTimeout,
+        NoInstances,
+        NotFound,
+        OutcomeUnknown,
+        RequestRejected,
+        RevisionMismatch,
+        Unauthorized,
+        Unavailable,
+        UnexpectedResponse,
+    )
+    from discovery.client.instance import Instance, Mirror, Status
+    from discovery.client.operations import KeyValue
+    from discovery.client.service_state import Selection, SelectionGroup
+    from discovery.client.sync_client import KV, Client, InstanceCache, Lock, RegistrationGroup, ServiceRegistration
 else:
+    # Each module is searched before those that import it.
+    _MODULES = ("errors", "instance", "operations", "service_state", "base", "sync_client")
 
     def __getattr__(name: str) -> object:
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(importlib.import_module("discovery.client.async_client"), name)
+        homes = ("async_client",) if name.startswith("Async") else _MODULES
+        modules = (vars(importlib.import_module(f"{__name__}.{home}")) for home in homes)
+        globals()[name] = next(names[name] for names in modules if name in names)
+        return globals()[name]
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *__all__})
 
 
 __all__ = [

@@ -13,7 +13,8 @@ from typing import Any, Final, Literal, NoReturn
 import msgspec
 
 from discovery import limits
-from discovery.core import consul_names, inputs
+from discovery.core import inputs
+from discovery.core.zones import CONSUL_ZONE
 from discovery.errors import ConfigError, FieldError
 
 Kind = Literal["text", "integer", "boolean", "list", "table", "lists"]
@@ -152,7 +153,7 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("dns.advertise", "text", DNS, "IP", "Address published for this name server in the zone",
            default_note="the listen addresses"),
     Option("dns.workers", "integer", DNS, "N", "Number of DNS worker processes",
-           default_note="2, or 1 if fewer than 2 CPUs are available"),
+           default_note="2, or 1 at an edge or with fewer than 2 CPUs"),
     Option("dns.ttl", "integer", DNS, "TIME", "Default and maximum TTL of records, such as 5 (seconds) or 1m"),
     Option("dns.udp_max", "integer", DNS, "BYTES", "Maximum size of a UDP response"),
     Option("dns.max_answers", "integer", DNS, "N",
@@ -302,7 +303,7 @@ class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def consul_zones(self) -> tuple[str, ...]:
         """The names under which the Consul zone may be served."""
         names = tuple(dict.fromkeys(map(inputs.name, inputs.comma_list(self.consul_zone))))
-        return (consul_names.ZONE,) if names == (AUTO,) else () if names == ("off",) else names
+        return (CONSUL_ZONE,) if names == (AUTO,) else () if names == ("off",) else names
 
 
 class Containers(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

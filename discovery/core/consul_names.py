@@ -14,8 +14,6 @@ from discovery.core.acl import EVERYTHING, AccessTarget, Permission
 
 DATACENTER: Final = "dc1"
 """The default name of the datacenter."""
-ZONE: Final = "consul"
-"""The name of the Consul zone where none is configured."""
 NAMESPACE: Final = "default"
 """The namespace of all services registered through the Consul API."""
 CLUSTER_NODE: Final = "discovery"

@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
+CONSUL_ZONE: Final = "consul"
+"""The name of the Consul zone where none is configured."""
 RESERVED_LABELS: Final = ("svc", "dns", "dns-version")
 """The labels directly below the apex of the main zone whose names the server generates."""
 REVERSE_ROOTS: Final = ("in-addr.arpa", "ip6.arpa")

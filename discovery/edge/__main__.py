@@ -2,7 +2,11 @@
 
 import sys
 
-from discovery.edge.main import main
+from discovery.system import aiohttp_import
 
 if __name__ == "__main__":
+    aiohttp_import.without_default_cas()
+
+    from discovery.edge.main import main
+
     sys.exit(main())

@@ -52,12 +52,12 @@ from discovery.node.agent_loop import AgentLoop
 from discovery.node.client_files import ClientFiles, find_ca_file
 from discovery.node.control import Control
 from discovery.node.frontend import Frontend, report_liveness
-from discovery.raft.driver import abort_process
 from discovery.raft.storage.data_dir import DataDirectory, DirectoryInUse
 from discovery.security import client_tls
 from discovery.store import Store
 from discovery.supervisor.launch import NodeSettings
 from discovery.system import liveness, log, syscalls
+from discovery.system.abort import abort_process
 
 if TYPE_CHECKING:
     from discovery.api.xds.server import Server as XdsServer

@@ -13,8 +13,9 @@ import msgspec
 from discovery import model
 from discovery.core import consul_names, sync_keys, validation
 from discovery.core.agents import read_settings
-from discovery.core.consul_names import NODES, QUERIES, SETTINGS, ZONE
+from discovery.core.consul_names import NODES, QUERIES, SETTINGS
 from discovery.core.sync_keys import SITE_ROOT
+from discovery.core.zones import CONSUL_ZONE
 
 DNS_LOCATIONS: Final = {
     NODES: ("", "node"),
@@ -96,7 +97,7 @@ def dns_instance(key: str, value: bytes) -> model.Instance | None:
 def _zone_switch(key: str, value: bytes) -> model.Instance | None:
     """Convert the cluster settings to an instance that exists while they enable the Consul zone."""
     is_enabled = key == SETTINGS and read_settings(value).consul_zone
-    return model.Instance(*DNS_LOCATIONS[SETTINGS], key, (), hostname=ZONE) if is_enabled else None
+    return model.Instance(*DNS_LOCATIONS[SETTINGS], key, (), hostname=CONSUL_ZONE) if is_enabled else None
 
 
 def _node(key: str, value: bytes) -> model.Instance | None:

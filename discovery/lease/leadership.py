@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from discovery.command import Command, level_of
 from discovery.core import feature_levels
 from discovery.errors import Conflict
 from discovery.lease.lessor import LeaseClock, Lessor
-from discovery.raft.admin import Admin
 from discovery.raft.protocol.types import RaftStatus
+
+if TYPE_CHECKING:  # an edge uses this module too, and has no Raft
+    from discovery.raft.admin import Admin
 
 logger: Final = logging.getLogger(__name__)
 

@@ -35,7 +35,7 @@ from discovery.dns.zone import static_file
 from discovery.dns.zone.settings import Settings as DnsSettings
 from discovery.model import Token
 from discovery.node.self_registration import own_names
-from discovery.raft.status_report import certificate_status
+from discovery.raft.protocol.status import CertificateStatus
 from discovery.registry.metrics import XdsStats
 from discovery.security import tokens
 from discovery.security.cert_reloader import CertReloader
@@ -110,7 +110,8 @@ class Frontend:
             dns_addresses=_dns_addresses(self._settings),
         )
         self._server = app.make_app(self._registry, resolver=self._resolver, settings=api_settings, streams=streams)
-        self._server.certificate = lambda: certificate_status(self.cert_reloader)
+        if (reloader := self.cert_reloader) is not None:
+            self._server.certificate = lambda: CertificateStatus(reloader.expires, reloader.load_error)
         listeners = [socket.socket(fileno=fd) for fd in self._settings.http_fds]
         self._runner = await app.serve(
             self._server, listeners, ssl_context=self.tls_context(), shutdown_timeout_s=SHUTDOWN_TIMEOUT_S

@@ -54,13 +54,13 @@ from discovery.node.relocation import Relocator
 from discovery.node.rotation import Rotator
 from discovery.node.sync_reaper import SyncReaper
 from discovery.raft.core.syncobj_patch import verify_source
-from discovery.raft.driver import abort_process
 from discovery.raft.node import Raft, RaftConfig
 from discovery.raft.storage import data_dir
 from discovery.registry.service import Registry
 from discovery.security.cert_reloader import CertReloader
 from discovery.supervisor.launch import NodeSettings
 from discovery.system import liveness, log, syscalls
+from discovery.system.abort import abort_process
 
 if TYPE_CHECKING:
     from discovery.api.xds.server import Server as XdsServer

@@ -13,7 +13,7 @@ import ipaddress
 import logging
 import secrets
 from collections.abc import Iterable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
 from discovery.command import Deregister, Register, Written
@@ -22,7 +22,9 @@ from discovery.core import feature_levels, placement
 from discovery.errors import RegistryError
 from discovery.model import OWN_SERVICE, Instance, Port
 from discovery.registry.agent_directory import AgentDirectory
-from discovery.registry.service import Registry
+
+if TYPE_CHECKING:  # an edge uses this module too, and has no registry
+    from discovery.registry.service import Registry
 
 logger: Final = logging.getLogger(__name__)
 

@@ -18,21 +18,20 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import logging
-import os
 import queue
 import sys
 import threading
 import time
 from collections.abc import Callable, Hashable, Iterable
-from typing import Final, NoReturn, Protocol
+from typing import Final, Protocol
 
 from discovery.errors import CorruptData, DiskFull, InvalidInput
 from discovery.raft.protocol import messages
 from discovery.raft.protocol.types import EngineAPI, Job, Machine, Output, SnapshotStore, run_job
+from discovery.system.abort import abort_process
 
 _log: Final = logging.getLogger(__name__)
 _CLOSE_TIMEOUT_S: Final = 5.0
-_FATAL_LOG_TIMEOUT_S: Final = 1.0
 _SWITCH_INTERVAL_S: Final = 0.001
 _TIMER_RESOLUTION_S: Final = 0.001
 """uvloop rounds delays to whole milliseconds, so a shorter timer would fire at once."""
@@ -53,18 +52,6 @@ class PeerTransport(Protocol):
 
     def mark_processed(self) -> None:
         """Report that all received messages are processed, so that paused connections resume reading."""
-
-
-def abort_process(operation: str, error: BaseException) -> NoReturn:
-    """Log the failure and exit with code 1 immediately, without exit handlers that could write inconsistent state."""
-    # Blocked logging (a full pipe, or a lock held by another thread) must not keep the process alive.
-    exit_timer = threading.Timer(_FATAL_LOG_TIMEOUT_S, os._exit, (1,))
-    exit_timer.daemon = True
-    exit_timer.start()
-    _log.critical("fatal error, stopping the node: %s", operation, exc_info=error)
-    for handler in (*logging.getLogger().handlers, *logging.getLogger("discovery").handlers):
-        handler.flush()
-    os._exit(1)
 
 
 class LogWriter:

@@ -28,7 +28,7 @@ from discovery.errors import REPLACE_MEMBER, ConfigError, CorruptData, NotApplie
 from discovery.raft import status_report
 from discovery.raft.admin import Admin
 from discovery.raft.core.engine import Engine
-from discovery.raft.driver import Driver, abort_process
+from discovery.raft.driver import Driver
 from discovery.raft.membership import Membership, format_ids
 from discovery.raft.peers import PeerManager
 from discovery.raft.pending_calls import PendingCalls
@@ -42,6 +42,7 @@ from discovery.raft.transport.handshake import SECRET_BYTES_MIN
 from discovery.raft.transport.pool import Transport
 from discovery.raft.transport.rpc import Handler
 from discovery.security.cert_reloader import CertReloader
+from discovery.system.abort import abort_process
 
 _log: Final = logging.getLogger(__name__)
 

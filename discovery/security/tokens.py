@@ -19,8 +19,9 @@ from typing import Final
 
 from discovery import limits
 from discovery.model import Token
+from discovery.security import LOCAL_TOKEN_FILE
 
-FILE: Final = "operator-token"
+FILE: Final = LOCAL_TOKEN_FILE
 _SECRET_BYTES: Final = 32
 IMPORTED_SECRET: Final = re.compile(
     rf"[A-Za-z0-9_~+/=-]{{{limits.TOKEN_SECRET_CHARS_MIN},{limits.TOKEN_SECRET_CHARS_MAX}}}"

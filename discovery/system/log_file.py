@@ -10,7 +10,6 @@ from __future__ import annotations
 import fcntl
 import logging
 import os
-import shutil
 from pathlib import Path
 from typing import Final
 
@@ -21,6 +20,7 @@ logger: Final = logging.getLogger("discovery.supervisor")
 NAME: Final = "discovery.log"
 PREVIOUS_NAME: Final = f"{NAME}.1"
 _STDERR: Final = 2
+_BLOCK_BYTES: Final = 2**16
 
 
 def rotate_if_full(data_dir: Path, descriptor: int = _STDERR) -> None:
@@ -48,7 +48,7 @@ def _move_contents(path: Path, descriptor: int, start: int) -> None:
         source.seek(start)
         if start:
             source.readline()  # the rest of a line
-        shutil.copyfileobj(source, target)
+        target.writelines(iter(lambda: source.read(_BLOCK_BYTES), b""))
         target.flush()
         rest = source.read()  # what arrived meanwhile; no other I/O may come between this and the truncation
         os.ftruncate(descriptor, 0)

@@ -13,13 +13,13 @@ import struct
 from collections.abc import Callable
 from typing import Any, Final
 
-import dnslib
-
 from discovery.dns.protocol import codes, name
 
 
-def _parse(record_class: Any, data: bytes) -> Any:
-    return record_class.parse(dnslib.DNSBuffer(data), len(data))
+def _parse(record_class: str, data: bytes) -> Any:
+    import dnslib  # on first use, because most edges and DNS workers never need it
+
+    return getattr(dnslib, record_class).parse(dnslib.DNSBuffer(data), len(data))
 
 
 def _names(data: bytes) -> str:
@@ -45,12 +45,12 @@ def _address(data: bytes) -> str:
 
 
 def _character_strings(data: bytes) -> list[str]:
-    return [item.decode("utf-8", "surrogateescape") for item in _parse(dnslib.TXT, data).data]
+    return [item.decode("utf-8", "surrogateescape") for item in _parse("TXT", data).data]
 
 
 def _quoted_strings(data: bytes) -> str:
     """Format TXT or HINFO so that a zone file parser reads the same bytes. dnslib lacks HINFO and escapes in octal."""
-    return " ".join(map(_quoted, _parse(dnslib.TXT, data).data))
+    return " ".join(map(_quoted, _parse("TXT", data).data))
 
 
 def _quoted(data: bytes) -> str:
@@ -72,7 +72,7 @@ def _escape(char: str) -> str:
 
 def _service_binding(data: bytes) -> str:
     """Format SVCB or HTTPS (RFC 9460 sections 2.1 and 7). dnslib's text differs in ``ipv6hint`` and ``alpn``."""
-    record = _parse(dnslib.HTTPS, data)
+    record = _parse("HTTPS", data)
     target = name.to_text(tuple(map(bytes, record.target)))
     return " ".join([str(record.priority), target, *(_param(key, bytes(value)) for key, value in record.params)])
 
@@ -119,7 +119,7 @@ def rdata(rtype: int, data: bytes) -> str:
     """Format RDATA, given without its length prefix. Unknown types use the generic form of RFC 3597 section 5."""
     if rtype in _FORMATTERS:
         return _FORMATTERS[rtype](data)
-    return str(dnslib.RD(data)).lower()
+    return str(_parse("RD", data)).lower()
 
 
 def rtype(number: int) -> str:

@@ -12,7 +12,7 @@ because all networks share 65,536 counters.
 from __future__ import annotations
 
 import ipaddress
-import secrets
+import os
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum
@@ -69,7 +69,7 @@ class RateLimiter:
         self._slip = slip
         self.set_exempt(exempt)
         # a random hash key, so that a client cannot choose which network shares its counter
-        self._key = secrets.randbits(64) | 1
+        self._key = int.from_bytes(os.urandom(8)) | 1
         self._clock = clock
         self._window_end = 0.0
         self._total = 0

@@ -23,7 +23,7 @@ from discovery import limits
 from discovery.core import consul_names, name_text, sites, static_records, sync_keys
 from discovery.core.selection import Position
 from discovery.core.static_records import StaticRecords
-from discovery.core.zones import Zones, ancestors, forward_zones, is_reverse, is_within
+from discovery.core.zones import CONSUL_ZONE, Zones, ancestors, forward_zones, is_reverse, is_within
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Labels
 from discovery.dns.zone import reverse
@@ -128,7 +128,7 @@ class Origin:
             self.consul = tuple(Origin(apex, bare, name.CONSUL_NS_LABELS) for apex in settings.consul_zone.split(","))
         elif settings.consul_auto and (forwarded := self._other_datacenters(settings.forward)) is not None:
             self.forwarded_datacenters = forwarded
-            self.consul = (Origin(consul_names.ZONE, bare, name.CONSUL_NS_LABELS),)
+            self.consul = (Origin(CONSUL_ZONE, bare, name.CONSUL_NS_LABELS),)
             self._without_consul = Origin(zone, plain, static=static)
         self._add_extra_zones()
         apexes = (self.labels, *self.reverse_zones, *self._extra, *(consul.labels for consul in self.consul))
@@ -166,7 +166,7 @@ class Origin:
 
         Return ``None`` if the main zone lies in ``consul``, or if a forward zone has names that the Consul zone serves.
         """
-        apex = consul_names.ZONE.encode()
+        apex = CONSUL_ZONE.encode()
         names = [f".{zone}".encode().split(b".") for zone in forward_zones(forward)]
         labels = frozenset(parts[-2] for parts in names if parts[-1] == apex)
         is_ours = any(label in (b"", self.datacenter, *CONSUL_LABELS) or label.startswith(b"_") for label in labels)

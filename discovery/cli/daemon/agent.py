@@ -15,7 +15,8 @@ from discovery.cli.common.command import CONNECTION_SECTION, Command
 from discovery.client.http import DEFAULT_SERVER
 from discovery.config.schema import BY_KEY
 from discovery.config.spelling import engine_url
-from discovery.containers.model.settings import Settings, validate_settings
+from discovery.containers.model.settings import Settings
+from discovery.containers.model.settings_rules import validate_settings
 from discovery.core import inputs
 from discovery.system import log, own_address, sd_notify
 

@@ -16,6 +16,7 @@ from discovery.cli.explain.target import Target
 from discovery.client import http
 from discovery.core import consul_names, inputs, sites
 from discovery.core.selection import Position
+from discovery.core.zones import CONSUL_ZONE
 from discovery.model import OWN_SERVICE, STATUSES, is_instance_id, is_name
 
 INSTANCES_MAX: Final = 1_000
@@ -108,9 +109,9 @@ class Collector:
     def _consul_zone(self, text: str) -> str:
         """Return the zone of a Consul name: the ancestor for which the server has an SOA record."""
         if inputs.name(text).endswith(f".{self._facts.zone}"):
-            return consul_names.ZONE
+            return CONSUL_ZONE
         zones = (zone for zone in target.consul_zone_candidates(text) if self._is_zone(zone))
-        return next((zone for zone in zones if not self._is_extra_zone(zone)), consul_names.ZONE)
+        return next((zone for zone in zones if not self._is_extra_zone(zone)), CONSUL_ZONE)
 
     def _is_extra_zone(self, zone: str) -> bool:
         """Return whether a zone lacks the Consul servers' name. Release 0.1.0 reports no ``zone``."""

@@ -2,13 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import msgspec
-
-from discovery import limits
-from discovery.config.engines import is_engine_url
-from discovery.core import inputs, validation
 
 
 class Settings(msgspec.Struct, frozen=True):
@@ -49,32 +43,3 @@ class Settings(msgspec.Struct, frozen=True):
     registrator_internal: bool = False
     learns: bool = False
     registrator_strict: bool = False
-
-
-def validate_settings(settings: Settings) -> Sequence[str]:
-    """Return an error message for each invalid setting."""
-    messages = [
-        f"invalid engine URL {url!r}: use unix:///path/to/socket or tcp://HOST:PORT"
-        for url in settings.engines
-        if not is_engine_url(url)
-    ]
-    if not settings.engines:
-        messages.append("no engine configured: pass --engine unix:///var/run/docker.sock")
-    if settings.host_address and (rule := validation.address_rule(validation.canonical_address(settings.host_address))):
-        messages.append(f"the host address {rule} (got {settings.host_address!r})")
-    if settings.listen and not _is_listen_address(settings.listen):
-        messages.append(f"the listen address must be an IP address and a port (got {settings.listen!r})")
-    if settings.ttl_s is not None and (errors := validation.ttl(round(settings.ttl_s * 1000))):
-        messages.append(validation.summary(errors))
-    if errors := validation.name(settings.namespace, "namespace"):
-        messages.append(validation.summary(errors))
-    if not settings.host or len(settings.host) > limits.META_VALUE_CHARS_MAX:
-        messages.append(f"the host name must have 1..{limits.META_VALUE_CHARS_MAX} characters")
-    return messages
-
-
-def _is_listen_address(text: str) -> bool:
-    try:
-        return inputs.listen_address(text) == text
-    except inputs.InvalidValue:
-        return False

@@ -164,11 +164,9 @@ class Node:
         assert self.process is None, "the node is already running"
         self.starts += 1
         self.folder.mkdir(parents=True, exist_ok=True)
-        # aiohttp parses the system's CA bundle on import, which is 6% of a start. OpenSSL still has the CA directory.
-        env = {**os.environ, "SSL_CERT_FILE": os.devnull}
         with self._file("out").open("wb") as out, self._file("err").open("wb") as err:
             self.process = subprocess.Popen(  # noqa: S603
-                self.command(), stdin=subprocess.DEVNULL, stdout=out, stderr=err, env=env, start_new_session=True
+                self.command(), stdin=subprocess.DEVNULL, stdout=out, stderr=err, start_new_session=True
             )
         return self
 

@@ -16,7 +16,8 @@ from click.testing import CliRunner
 from discovery.cli.daemon.agent import default_host
 from discovery.cli.root import group
 from discovery.containers.agent.main import Agent
-from discovery.containers.model.settings import Settings, validate_settings
+from discovery.containers.model.settings import Settings
+from discovery.containers.model.settings_rules import validate_settings
 from harness.containers.samples import ID, inspection
 from harness.fakes.container_engine import FakeEngine
 
