@@ -8,6 +8,8 @@ them anyway and responds with SERVFAIL. With ``--join synced`` (all other worker
 when it is as current as the workers that already serve.
 
 A worker exits with its parent. On SIGTERM it first responds to the queries that it has already received.
+
+The modules of optional features are imported at start-up, and only if the settings enable them.
 """
 
 from __future__ import annotations
@@ -17,22 +19,21 @@ import gc
 import ipaddress
 import logging
 import os
-import secrets
 import signal
 import time
 from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from discovery.system import libraries
+
+if __name__ == "__main__":
+    libraries.import_msgspec()
+
 import msgspec
 
 import discovery
 from discovery.core.private_names import SHARED_RANGE
-from discovery.dns.forward.handler import ForwardHandler
-from discovery.dns.primary.handler import TsigHandler
-from discovery.dns.primary.journal import JournaledZone
-from discovery.dns.primary.keyring import KeyFiles
-from discovery.dns.primary.notify import Notifier
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.server.deferred import DeferredHandler, DeferringServer, IndexWaiter, handle_stream_message
@@ -48,10 +49,15 @@ from discovery.dns.zone.catalog import Origin, Zone
 from discovery.dns.zone.settings import FORWARD_CLIENTS, Settings
 from discovery.errors import ConfigError
 from discovery.feed import frames
-from discovery.system import liveness, process, shared_range
+from discovery.system import liveness, process, shared_range, syscalls
 from discovery.system import log as logs
+from discovery.system.socket_keeper import Depositor
 
 if TYPE_CHECKING:
+    from discovery.dns.forward.handler import ForwardHandler
+    from discovery.dns.primary.handler import TsigHandler
+    from discovery.dns.primary.keyring import KeyFiles
+    from discovery.dns.primary.notify import Notifier
     from discovery.dns.transport.encrypted import EncryptedListeners
 
 log: Final = logging.getLogger("discovery.dns.worker")  # not __main__
@@ -82,11 +88,13 @@ class Worker:
         self.responder = make_responder(settings, discovery.__version__, _cookies(settings.cookie_fd))
         self._limiter = RateLimiter(settings.rate_limit, settings.rate_slip, settings.rate_exempt, time.monotonic)
         origin = Origin(options.zone.lower(), settings, static=static_file.read(settings))
-        zone = JournaledZone if settings.tsig_keys else Zone
+        zone = _zone_class(settings)
         self.feed = FeedClient(self.loop, options.feed, options.index, origin, self.responder, time.monotonic, zone)
         self.tcp = TcpServer(self.loop, self.responder.handle_message, time.monotonic)
         self.forwarding: ForwardHandler | None = None
         if settings.forward:
+            from discovery.dns.forward.handler import ForwardHandler
+
             self.forwarding = ForwardHandler(self.loop, self.responder, origin, options.listen, time.monotonic)
         self._is_in_shared_range = False
         self._follow_shared_range()
@@ -98,18 +106,10 @@ class Worker:
             self.tcp.handler = self._query_log.around_stream(self.tcp.handler)
         self.tcp.defer = partial(handle_stream_message, self._deferred)
         self.tsig_handler: TsigHandler | None = None
-        self.keys = KeyFiles(settings.tsig_keys)
-        clocks = (time.monotonic, time.time)
-        if settings.tsig_keys:
-            self.tsig_handler = TsigHandler(
-                self.responder, self.keys.keys, options.zone.lower(), lambda: self.feed.zone, *clocks, self._deferred,
-                self.feed.update, settings.update_keys,
-            )  # fmt: skip
-            self.tcp.defer = self.tsig_handler.handle_stream
+        self.keys: KeyFiles | None = None
         self.notifier: Notifier | None = None
-        if settings.notify and options.index == 0:  # only one worker per node sends NOTIFY
-            random = secrets.SystemRandom().getrandbits
-            self.notifier = Notifier(self.loop, origin, settings.notify, self.keys.keys, *clocks, random)
+        if settings.tsig_keys or settings.notify:
+            self._start_primary(settings, origin)
         self.encrypted: EncryptedListeners | None = None
         if options.tls_fd or options.https_fd:
             # Imported late, so that only workers with a TLS or HTTPS listener load OpenSSL.
@@ -117,6 +117,7 @@ class Worker:
 
             self.encrypted = EncryptedListeners(self.loop, time.monotonic, settings, options.tls_fd, options.https_fd)
         self.udp: list[UdpSocket] = []
+        self._depositor = None if settings.keeper_fd is None else Depositor(settings.keeper_fd)
         self._stopping = False
         self._report_at = time.monotonic() + REPORT_INTERVAL_S
         self._reported_stale = False
@@ -127,6 +128,26 @@ class Worker:
             # worker, and never reports a write as visible in DNS while the ports are closed.
             self.feed.bound, self.feed.on_full_sync = True, self._start_listening
         self._wakeup_read, self._wakeup_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+
+    def _start_primary(self, settings: Settings, origin: Origin) -> None:
+        """Set up zone transfers, dynamic updates and NOTIFY."""
+        from random import SystemRandom
+
+        from discovery.dns.primary.handler import TsigHandler
+        from discovery.dns.primary.keyring import KeyFiles
+        from discovery.dns.primary.notify import Notifier
+
+        self.keys = KeyFiles(settings.tsig_keys)
+        clocks = (time.monotonic, time.time)
+        if settings.tsig_keys:
+            self.tsig_handler = TsigHandler(
+                self.responder, self.keys.keys, self.options.zone.lower(), lambda: self.feed.zone, *clocks,
+                self._deferred, self.feed.update, settings.update_keys,
+            )  # fmt: skip
+            self.tcp.defer = self.tsig_handler.handle_stream
+        if settings.notify and self.options.index == 0:  # only one worker per node sends NOTIFY
+            random = SystemRandom().getrandbits
+            self.notifier = Notifier(self.loop, origin, settings.notify, self.keys.keys, *clocks, random)
 
     def run(self) -> None:
         """Serve until SIGTERM or until the parent process exits."""
@@ -183,7 +204,7 @@ class Worker:
             self._follow_shared_range()
             if self._query_log is not None:
                 self._query_log.admit(0)  # reports what was skipped before a pause
-            if self.tsig_handler is not None and self.keys.reload():
+            if self.tsig_handler is not None and self.keys is not None and self.keys.reload():
                 self.tsig_handler.set_keys(self.keys.keys)
             if self.forwarding is not None:
                 self.forwarding.reload()
@@ -207,12 +228,17 @@ class Worker:
         """Bind the UDP ports and accept on the inherited listeners. Do nothing if already listening."""
         if self.udp:
             return
+        syscalls.release_free_memory()  # of the imports and the first sync, while no query can be delayed
         batched = self.responder.settings.udp_batches
         only_postponed = self.tsig_handler is None and self.forwarding is None
+        offered = iter(self._depositor.accept_offer() if self._depositor else ())
         for host, port in self.options.listen:
             deferring = DeferringServer(self.tsig_handler or self._deferred, only_postponed=only_postponed)
-            self.udp.append(UdpSocket(self.loop, host, port, self._udp_server(host, deferring), batched=batched))
+            server = self._udp_server(host, deferring)
+            self.udp.append(UdpSocket(self.loop, host, port, server, batched=batched, bound=next(offered, None)))
             deferring.sock = self.udp[-1].sock
+        if self._depositor is not None:
+            self._depositor.deposit([udp.sock for udp in self.udp])
         for fd in self.options.tcp_fd:
             self.tcp.listen(fd)
         if self.encrypted is not None:
@@ -241,8 +267,9 @@ class Worker:
             self.forwarding.close()
         if self.notifier is not None:
             self.notifier.close()
-        for sock in self.udp:
-            sock.close()
+        if self._depositor is None or not self._depositor.is_kept():  # otherwise the successor serves their queues
+            for sock in self.udp:
+                sock.close()
         self.tcp.close()
 
     def _has_deferred(self) -> bool:
@@ -281,6 +308,15 @@ class Worker:
         )
 
 
+def _zone_class(settings: Settings) -> type[Zone]:
+    """Return the class of the zone. Only zone transfers need a journal."""
+    if not settings.tsig_keys:
+        return Zone
+    from discovery.dns.primary.journal import JournaledZone
+
+    return JournaledZone
+
+
 def _cookies(secret_fd: int | None) -> Cookies | None:
     """Return the issuer of cookies, or ``None`` if its library is missing. Cookies are optional (RFC 7873)."""
     try:
@@ -305,7 +341,8 @@ def _parse_address(text: str) -> tuple[str, int]:
 
 def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     """Parse the command line. Exit with code 2 if it is invalid."""
-    parser = argparse.ArgumentParser(prog="discovery.dns.worker", description="A DNS worker of a discovery node.")
+    formatter = partial(argparse.HelpFormatter, width=120)  # measuring the terminal would import shutil, bz2 and lzma
+    parser = argparse.ArgumentParser("discovery.dns.worker", description="A DNS worker.", formatter_class=formatter)
     parser.add_argument("--index", type=int, required=True, help="index of this worker, starting at 0")
     parser.add_argument("--feed", required=True, help="Unix socket of the node's feed")
     parser.add_argument(

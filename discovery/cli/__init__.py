@@ -7,6 +7,8 @@ import io
 import os
 import sys
 
+from discovery.supervisor import STARTUP_VARIABLE
+
 PYTHON_MIN = (3, 11)
 _DISK_FULL_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
@@ -20,6 +22,13 @@ def main() -> None:
     if os.name != "posix":  # the commands import modules that only Unix has
         sys.stderr.write("error: the discovery command does not run on Windows; use WSL 2 or a Linux container\n")
         sys.exit(2)
+    if fd := os.environ.pop(STARTUP_VARIABLE, ""):  # the supervisor keeps whatever is imported before this point
+        from discovery.system import libraries
+
+        libraries.import_msgspec()
+        from discovery.supervisor import main as supervisor
+
+        sys.exit(supervisor.run(supervisor.read_startup(int(fd))))
     if sys.argv[1:2] == ["oci-hook"]:  # fast path: the container's start is blocked until the hook returns
         from discovery.cli import oci_hook
 

@@ -88,6 +88,7 @@ def load_with_errors(file: Path | None, env: Mapping[str, str], flags: Mapping[s
     spelling.normalize(raw)
     _resolve_own_addresses(raw)
     raw.warnings += _misspelled_variables(env)
+    raw.values.setdefault("dns.workers", _default_workers(raw))
     validation.put_edge_defaults(raw, env)
     return validation.validate(_convert(raw), raw), raw
 
@@ -96,7 +97,11 @@ def _put_defaults(raw: RawConfig, env: Mapping[str, str]) -> None:
     """Set the defaults that depend on the host."""
     state = env.get("STATE_DIRECTORY", "").split(":")[0]  # systemd lists several with colons
     raw.values["data_dir"] = state or "discovery-data"
-    raw.values["dns.workers"] = min(cpus.available(), _DNS_WORKERS)
+
+
+def _default_workers(raw: RawConfig) -> int:
+    """Return the number of DNS workers. An edge serves one host, and runs on all of them."""
+    return 1 if raw.values.get("edge.follow") else min(cpus.available(), _DNS_WORKERS)
 
 
 def _put_file(raw: RawConfig, file: Path) -> None:

@@ -118,7 +118,7 @@ OPTIONS: Final[tuple[Option, ...]] = (
            short="locality"),
     Option("agent.meta", "table", NODE, "KEY=VALUE", "Metadata of this host, shown as Consul node metadata"),
     Option("services_dir", "text", NODE, "DIR",
-           "Directory of Consul service and check definitions (*.json, *.hcl) to register. Reread on change"),
+           "Directory of service and check definitions (*.toml, *.json, *.hcl) to register. Reread on change"),
     Option("peers", "table", CLUSTER, "ID=HOST:PORT", "Id and Raft address of a member of the initial cluster",
            short="peer"),
     Option("restore", "text", BACKUPS, "FILE",

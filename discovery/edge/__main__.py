@@ -2,10 +2,10 @@
 
 import sys
 
-from discovery.system import aiohttp_import
+from discovery.system import libraries
 
 if __name__ == "__main__":
-    aiohttp_import.without_default_cas()
+    libraries.import_aiohttp()
 
     from discovery.edge.main import main
 

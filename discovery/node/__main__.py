@@ -3,12 +3,12 @@
 import gc
 import sys
 
-from discovery.system import aiohttp_import
+from discovery.system import libraries
 
 if __name__ == "__main__":
     # Collect rarely, from the first import on. The collector does not track the store's records, so it finds little.
     gc.set_threshold(50_000, 50, 100)
-    aiohttp_import.without_default_cas()
+    libraries.import_aiohttp()
 
     from discovery.node.main import main
 

@@ -13,12 +13,12 @@ import os
 import signal
 import socket
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
 from discovery.errors import ConfigError, OutcomeUnknown
-from discovery.supervisor import launch
 from discovery.system import file_changes
 from discovery.system.file_changes import ChangeDetector
 
@@ -112,7 +112,7 @@ class Control:
 
         def poll() -> bool:
             nonlocal saved, changes
-            if (latest := launch.read_versions(versions_file)) not in (None, saved):
+            if (latest := _read_versions(versions_file)) not in (None, saved):
                 saved = latest or {}
                 changes = ChangeDetector(saved, may_be_partial=True)
             return changes.poll(file_changes.versions(saved))
@@ -167,3 +167,11 @@ class Control:
                 self._may_have_files.set()
             if message.records is not None:
                 self._on_records(message.records)
+
+
+def _read_versions(path: str) -> file_changes.Versions | None:
+    """Return the versions that the supervisor has saved, or ``None`` if that cannot be read."""
+    try:
+        return msgspec.msgpack.decode(Path(path).read_bytes(), type=dict[bytes, file_changes.Version | None])
+    except (OSError, msgspec.DecodeError):
+        return None

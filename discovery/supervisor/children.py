@@ -19,6 +19,7 @@ from discovery import limits
 from discovery.supervisor import launch, upgrade
 from discovery.supervisor.child import Child
 from discovery.supervisor.control import Channel
+from discovery.system.socket_keeper import Keeper
 
 MessageHandler = Callable[[dict[str, Any]], None]
 
@@ -33,6 +34,7 @@ class Children:
         node_ready: whether the current node process is serving.
         serving: the pids of the workers that are serving on the DNS port.
         control: the channel to the node process, if it is open.
+        udp_keeper: keeps the UDP port open if the only worker dies. With more workers, the others take its queries.
 
     Args:
         launcher: builds the command lines.
@@ -53,6 +55,7 @@ class Children:
         self.ready = self.node_ready = False
         self.serving: list[int] = []
         self.control: Channel | None = None
+        self.udp_keeper: Final = Keeper()
 
     def all(self) -> Sequence[Child]:
         """Return all children in start order.
@@ -131,6 +134,7 @@ class Children:
         """Restart the helpers if their settings may be new, and return the rollout that replaces the workers."""
         for helper in self.helpers if helpers else ():
             helper.signal(upgrade.STOP_SIGNAL)
+        self.udp_keeper.release()
         old_workers = []
         for index, worker in enumerate(self.workers):
             if worker.popen is not None:
@@ -165,7 +169,8 @@ class Children:
         # others wait for the state. ``serving`` may list a worker that has just died, so compare it with current pids.
         on_port = any(worker.pid in self.serving for worker in self.workers)
         first = index == 0 and not self.ready and not on_port
-        return launch.spawn(*self._launch.worker(index, join="first" if first else "synced"))
+        keeper_fd = self.udp_keeper.open_channel() if len(self.workers) == 1 else None
+        return launch.spawn(*self._launch.worker(index, "first" if first else "synced", keeper_fd))
 
     def _start_helper(self, child: Child) -> subprocess.Popen[bytes]:
         return launch.spawn(*self._launch.helpers()[child.name])

@@ -1,6 +1,6 @@
 """Read the configuration for a reload in a child process, because parsing static DNS records can take seconds.
 
-The child is ``python -m discovery.supervisor.config_reader FD``. It replaces the request in that file with its result.
+The child is ``python -m discovery.supervisor.read_config FD``. It replaces the request in that file with its result.
 It may be of a newer version than the supervisor, so both formats must stay compatible.
 """
 
@@ -8,17 +8,14 @@ from __future__ import annotations
 
 import os
 import signal
-import sys
-from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from discovery.config import loader, reload, static_names
+from discovery.config import reload
 from discovery.config.schema import Config
-from discovery.errors import ConfigError
 from discovery.supervisor import launch
-from discovery.system import file_changes, syscalls, user_files
+from discovery.system import syscalls
 
 TIMEOUT_S: Final = 120
 
@@ -28,10 +25,6 @@ class Sources(msgspec.Struct, frozen=True):
 
     file: bytes | None
     flags: dict[str, str | bool | tuple[str, ...] | None]
-
-    def load(self) -> Config:
-        """Load the configuration again. Raises ConfigError."""
-        return loader.load(None if self.file is None else Path(os.fsdecode(self.file)), os.environ, self.flags)
 
 
 class Reread(msgspec.Struct, frozen=True):
@@ -46,7 +39,9 @@ class Reread(msgspec.Struct, frozen=True):
     contents: bytes = b""
 
 
-class _Request(msgspec.Struct, frozen=True):
+class Request(msgspec.Struct, frozen=True):
+    """What the child is to read."""
+
     current: Config
     sources: Sources | None
     timeout_s: int
@@ -67,7 +62,7 @@ class Reading(msgspec.Struct, frozen=True):
     static_records: bytes = b""
     error: str = ""
     warnings: tuple[str, ...] = ()
-    versions: dict[bytes, file_changes.Version | None] = {}
+    versions: launch.Versions = {}
     is_outdated: bool = False
     contents: bytes = b""
     kept: tuple[tuple[str, str], ...] = ()
@@ -86,8 +81,8 @@ class ConfigReader:
         self.reread = reread
         self._fd = syscalls.memfd_create("configuration")
         try:
-            os.pwrite(self._fd, msgspec.msgpack.encode(_Request(current, sources, TIMEOUT_S, reread)), 0)
-            self._popen = launch.spawn((__name__, str(self._fd)), (self._fd,))
+            os.pwrite(self._fd, msgspec.msgpack.encode(Request(current, sources, TIMEOUT_S, reread)), 0)
+            self._popen = launch.spawn(("discovery.supervisor.read_config", str(self._fd)), (self._fd,))
         except OSError:
             os.close(self._fd)
             raise
@@ -111,49 +106,3 @@ class ConfigReader:
         """Kill the reader, which must not have been reaped. The supervisor reaps it like an orphan."""
         os.kill(self.pid, signal.SIGKILL)
         self.finish(-signal.SIGKILL)
-
-
-def _read(request: _Request) -> Reading:
-    if request.reread is not None:
-        return _reread(request.current, request.reread)
-    try:
-        config = request.current if request.sources is None else request.sources.load()
-        change = reload.compare(request.current, config)
-        return _reading(change, launch.load_static_records(change.config))
-    except ConfigError as error:
-        return Reading(error=_encodable(error.detail))
-
-
-def _reread(config: Config, reread: Reread) -> Reading:
-    loaded = static_names.reread(config, reread.contents)
-    if file_changes.digest(file_changes.versions(reread.paths)) != reread.digest:
-        return Reading(is_outdated=True)
-    return _reading(reload.compare(config, config), loaded)
-
-
-def _reading(change: reload.Change, loaded: static_names.Loaded) -> Reading:
-    warnings = tuple(map(_encodable, loaded.warnings))
-    kept = tuple((_encodable(error.path), _encodable(str(user_files.InvalidFile(*error)))) for error in loaded.errors)
-    return Reading(
-        change, loaded.snapshot, warnings=warnings, versions=dict(loaded.versions), contents=loaded.contents, kept=kept
-    )
-
-
-def _encodable(text: str) -> str:
-    """Escape the bytes of a file that are not UTF-8."""
-    return text.encode(errors="backslashreplace").decode()
-
-
-def main(fd: int) -> None:
-    """Replace the request in the file ``fd`` with the result."""
-    with open(fd, "r+b") as file:
-        request = msgspec.msgpack.decode(file.read(), type=_Request)
-        signal.alarm(request.timeout_s)
-        result = msgspec.msgpack.encode(_read(request))
-        file.seek(0)
-        file.write(result)
-        file.truncate()
-
-
-if __name__ == "__main__":
-    main(int(sys.argv[1]))

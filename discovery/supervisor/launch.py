@@ -7,11 +7,8 @@ arguments and field names must stay compatible.
 
 from __future__ import annotations
 
-import contextlib
-import hashlib
 import json
 import os
-import secrets
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
@@ -21,26 +18,24 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from discovery.config import static_names
 from discovery.config.addresses import is_loopback, is_wildcard, listen_address
 from discovery.config.schema import AUTO, Config, value_of
-from discovery.config.validation import read_secret
 from discovery.containers.model.settings import Settings as AgentSettings
 from discovery.errors import ConfigError
 from discovery.model import is_host_name
-from discovery.security import tokens
+from discovery.security import LOCAL_TOKEN_FILE
 from discovery.supervisor.sockets import Sockets, bound_address, preferred_address
-from discovery.system import host, liveness, process, syscalls, user_files
-from discovery.system.file_changes import Version, Versions
+from discovery.system import host, liveness, process, syscalls
 
 CommandLine = tuple[Sequence[str], Sequence[int]]
 """The module and arguments of a process, and the file descriptors that it inherits."""
+Versions = dict[bytes, tuple[int, ...] | None]
+"""The :class:`~discovery.system.file_changes.Version` of each file. The supervisor only passes them on."""
 
 FEED_SOCKET: Final = "feed"
 STATIC_FILE: Final = "static-records"
 VERSIONS_FILE: Final = "static-versions"
 NODE_SLOT: Final = 0  # in the liveness table; the workers use the following slots
-_COOKIE_SECRET_BYTES: Final = 32
 _OPTIONAL_KEYS: Final = (
     "datacenter", "agent", "http.hosts", "dns.consul_zone", "services_dir", "checks.scripts", "dns.extra_zones",
     "dns.hosts_files", "dns.zone_files", "dns.only_passing", "dns.filter_aaaa", "dns.query_log",
@@ -63,7 +58,7 @@ class NodeSettings(msgspec.Struct, frozen=True):
         liveness_slot: ``FD:SLOT``; see :mod:`discovery.system.liveness`.
         xds_fds: the listening sockets for xDS; empty if it is disabled.
         config_file: the path of the configuration file, if there is one.
-        versions_file: says which hosts and zone files to watch; see :func:`read_versions`.
+        versions_file: says which hosts and zone files to watch; see :meth:`Launcher.save_versions`.
     """
 
     config: Config
@@ -130,20 +125,6 @@ def dns_settings(config: Config, addresses: Sequence[str]) -> dict[str, Any]:
     }
 
 
-def cookie_secret(config: Config) -> bytes:
-    """Return the secret for DNS cookies.
-
-    It is derived from the cluster secret, so that all nodes accept the same cookies. Without a cluster secret it is
-    random, and valid only for this node's workers until the next restart.
-    """
-    secret = None
-    with contextlib.suppress(OSError, ValueError):  # the node process reports an unreadable secret
-        secret = read_secret(config)
-    if secret is None:
-        return secrets.token_bytes(_COOKIE_SECRET_BYTES)
-    return hashlib.blake2b(secret, digest_size=_COOKIE_SECRET_BYTES, person=b"dns cookies").digest()
-
-
 def _memfd(data: bytes) -> int:
     """Return a descriptor from which children can read ``data``.
 
@@ -171,24 +152,6 @@ def spawn(arguments: Sequence[str], fds: Sequence[int]) -> subprocess.Popen[byte
     )
 
 
-def load_static_records(config: Config) -> static_names.Loaded:
-    """Read the hosts files and zone files. Raises ConfigError if one has become invalid."""
-    if not config.dns.hosts_files and not config.dns.zone_files:
-        return static_names.Loaded(b"", (), ())
-    try:
-        return static_names.load(config)
-    except (OSError, user_files.InvalidFile) as error:
-        raise ConfigError(f"cannot load the static DNS records: {error}") from error
-
-
-def read_versions(path: str) -> Versions | None:
-    """Return what :meth:`Launcher.save_versions` has saved, or ``None`` if that cannot be read."""
-    try:
-        return msgspec.msgpack.decode(Path(path).read_bytes(), type=dict[bytes, Version | None])
-    except (OSError, msgspec.DecodeError):
-        return None
-
-
 def _save(path: Path, content: bytes) -> None:
     """Replace a file that need not survive a reboot. Raises ConfigError."""
     try:
@@ -202,7 +165,9 @@ def _save(path: Path, content: bytes) -> None:
 class Launcher:
     """Builds the command lines of one supervisor's children."""
 
-    def __init__(self, config: Config, sockets: Sockets, directory: Path, config_file: bytes | None = None) -> None:
+    def __init__(
+        self, config: Config, sockets: Sockets, directory: Path, cookie_secret: bytes, config_file: bytes | None = None
+    ) -> None:
         self.config = config
         self._config_file = config_file
         self.sockets = sockets
@@ -213,7 +178,7 @@ class Launcher:
         self.http_url = config.http.advertise or f"{self._scheme}://{preferred_address(sockets.http)}"
         self.raft_address = config.raft.advertise or (preferred_address(sockets.raft) if sockets.raft else "")
         self.dns_address = preferred_address(sockets.dns)
-        self._cookie_fd = _memfd(cookie_secret(config))
+        self._cookie_fd = _memfd(cookie_secret)
         self._liveness = liveness.LivenessTable()
         self._static_file = directory / STATIC_FILE
         self._snapshot = b""
@@ -230,7 +195,7 @@ class Launcher:
     def save_versions(self, versions: Versions) -> None:
         """Save the versions of the hosts and zone files that were last read, valid or not. Raises ConfigError."""
         if versions or self.versions:
-            _save(self.directory / VERSIONS_FILE, msgspec.msgpack.encode(dict(versions)))
+            _save(self.directory / VERSIONS_FILE, msgspec.msgpack.encode(versions))
         self.versions = versions
 
     def settings(self) -> dict[str, Any]:
@@ -259,16 +224,19 @@ class Launcher:
         arguments = (module, "--settings", _encode(settings))
         return arguments, (*settings.http_fds, *settings.xds_fds, *raft, control_fd, self._liveness.fd)
 
-    def worker(self, index: int, join: str) -> CommandLine:
+    def worker(self, index: int, join: str, keeper_fd: int | None = None) -> CommandLine:
         """Return the command line of a DNS worker.
 
         Args:
             index: the worker's number, starting at 0.
             join: when to bind the port. ``synced`` waits until the worker has received the state. ``first`` is for the
                 first worker at start-up, which binds early and answers SERVFAIL if the state is slow to arrive.
+            keeper_fd: the channel that keeps the UDP sockets of a lone worker open.
         """
         fds = tuple(sock.fileno() for sock in self.sockets.dns)
         settings = self.settings() | {"cookie_fd": self._cookie_fd}
+        if keeper_fd is not None:
+            settings["keeper_fd"] = keeper_fd
         arguments = ["discovery.dns.worker", "--index", str(index), "--feed", self._feed, "--zone", self.config.zone]
         for address, fd in zip(self._dns, fds, strict=True):
             arguments += ["--listen", address, "--tcp-fd", str(fd)]
@@ -279,6 +247,7 @@ class Launcher:
                 fds += (listener.fileno(),)
         arguments += ["--settings", json.dumps(settings), "--join", join]
         arguments += ["--pulse", self._liveness_argument(NODE_SLOT + 1 + index)]  # the liveness slot, FD:SLOT
+        fds += () if keeper_fd is None else (keeper_fd,)
         return arguments, (*fds, self._cookie_fd, self._liveness.fd)
 
     def _liveness_argument(self, slot: int) -> str:
@@ -300,10 +269,11 @@ class Launcher:
     def agent(self) -> AgentSettings:
         """Return the container agent's settings. It uses only the local node or edge, which runs whenever it does."""
         containers = self.config.containers
+        token_file = str(Path(self.config.data_dir) / LOCAL_TOKEN_FILE)
         return AgentSettings(
             engines=containers.engines,
             servers=(f"{self._scheme}://{preferred_address(self.sockets.http)}",),
-            token_file=str(Path(self.config.data_dir) / tokens.FILE) if self.config.http.anonymous != "operate" else "",
+            token_file=token_file if self.config.http.anonymous != "operate" else "",
             host=containers.host or self.config.id,
             host_address=containers.host_address or self._external_address(),
             network=containers.network,

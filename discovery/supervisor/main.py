@@ -15,7 +15,6 @@ reload of the hosts and zone files when they change. It watches them so that a h
 from __future__ import annotations
 
 import contextlib
-import importlib
 import logging
 import os
 import selectors
@@ -26,17 +25,18 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
 from msgspec.structs import replace
 
 from discovery import __version__
 from discovery.config.schema import Config
-from discovery.errors import ConfigError, CorruptData
+from discovery.errors import ConfigError
 from discovery.supervisor import launch, upgrade, upgrade_status, watchdog
 from discovery.supervisor.child import Child
 from discovery.supervisor.children import Children
 from discovery.supervisor.config_reader import ConfigReader, Reading, Reread, Sources
-from discovery.supervisor.sockets import adopt, check_upgrade_exposure, effective_config, open_sockets
-from discovery.system import log, log_file, process, sd_notify
+from discovery.supervisor.sockets import Sockets, adopt, effective_config, open_sockets
+from discovery.system import log, log_file, process, sd_notify, syscalls
 
 logger: Final = logging.getLogger(__name__)
 
@@ -47,71 +47,72 @@ STOP_TIMEOUT_S: Final = 3.0  # for workers, and after a second signal
 FORCE_STOP_AFTER_S: Final = 0.3  # a terminal and a process manager may both forward the same Ctrl-C
 
 
-def serve(config: Config, sources: Sources | None = None) -> int:
-    """Run a node or an edge until it is stopped.
+class Startup(msgspec.Struct, frozen=True):
+    """What :mod:`discovery.supervisor.start` has prepared for the supervisor.
 
     Args:
         config: the initial configuration.
         sources: where a reload reads it again.
+        handover: the state from before an upgrade, or ``None`` at the first start.
+        directory: holds the feed socket and the static records.
+        cookie_secret: for the DNS workers.
+        records: the static DNS records, or why they could not be read.
+        name: the name of the process.
+    """
+
+    config: Config
+    sources: Sources | None
+    handover: upgrade.Handover | None
+    directory: process.PrivateDirectory
+    cookie_secret: bytes
+    records: Reading
+    name: bytes
+
+
+def read_startup(fd: int) -> Startup:
+    """Read and close the file that :mod:`discovery.supervisor.start` has left open."""
+    with open(fd, "rb") as file:
+        return msgspec.msgpack.decode(file.read(), type=Startup)
+
+
+def run(startup: Startup) -> int:
+    """Run a node or an edge until it is stopped.
 
     Returns:
         The exit code: 0 after SIGTERM or SIGINT, 1 after a fatal error, 2 for a configuration error.
     """
-    process.open_standard_files()
+    config, handover, directory = startup.config, startup.handover, startup.directory
+    process.set_name(startup.name)
     log.setup(config.log.format, config.log.level, process="supervisor")
-    if upgrade.is_preflight():
-        return _run_preflight(config)
-    handover = upgrade.take_handover()
-    try:
-        process.check_kernel()
-        sockets = open_sockets(config) if handover is None else adopt(handover.listeners(), config)
-    except ConfigError as error:
-        logger.error("cannot start the daemon: %s", error.detail)
-        return 2
     process.raise_file_limit()
-    with process.signal_pipe(SIGNALS) as signals:
-        directory = (
-            process.PrivateDirectory() if handover is None else process.PrivateDirectory.adopt(*handover.directory)
-        )
+    os.set_inheritable(directory.fd, False)
+    with process.signal_pipe(SIGNALS) as signals, contextlib.ExitStack() as undo:
+        undo.callback(directory.remove)
         try:
-            effective = effective_config(sockets.addresses(), config)
-            launcher = launch.Launcher(effective, sockets, directory.path, sources.file if sources else None)
-            contents = b""
-            try:
-                loaded = launch.load_static_records(config)
-                launcher.save_static_records(loaded.snapshot)
-                launcher.save_versions(loaded.versions)
-                contents = loaded.contents
-            except ConfigError as error:
-                if handover is None:
-                    logger.error("cannot start the daemon: %s", error.detail)
-                    return 2
-                logger.error(
-                    "cannot load the static DNS records; reload the configuration", extra={"error": error.detail}
-                )
-            return Supervisor(launcher, signals, directory.fd, handover, sources, contents).run()
-        finally:
-            directory.remove()
-            sockets.close()
+            sockets = open_sockets(config) if handover is None else adopt(handover.listeners(), config)
+            undo.callback(sockets.close)
+            launcher = _create_launcher(startup, sockets)
+        except ConfigError as error:
+            logger.error("cannot start the daemon: %s", error.detail)
+            return 2
+        return Supervisor(launcher, signals, directory.fd, handover, startup.sources, startup.records.contents).run()
 
 
-def _run_preflight(config: Config) -> int:
-    """Return the exit code of the preflight check.
-
-    It fails if the new node process would refuse to start, which would also stop DNS, or if a package is missing.
-    """
+def _create_launcher(startup: Startup, sockets: Sockets) -> launch.Launcher:
+    """Return a launcher that has the static records. Raises ConfigError, but not after an upgrade."""
+    config = effective_config(sockets.addresses(), startup.config)
+    file = startup.sources.file if startup.sources else None
+    launcher = launch.Launcher(config, sockets, Path(startup.directory.path), startup.cookie_secret, file)
     try:
-        check_upgrade_exposure(upgrade.inherited_addresses(), config)
-        importlib.import_module("discovery.dns.protocol.cookies").load_siphash()
-        if config.xds.listen or upgrade.inherited_addresses().get("xds"):
-            upgrade.check_xds_packages()
-        if not config.edge.follow:
-            # Imported here, because only the preflight process may import Raft.
-            importlib.import_module("discovery.node.main").check_compatibility(config)
-    except (ConfigError, CorruptData) as error:
-        logger.error("upgrade preflight check failed: %s", error.detail)
-        return 2
-    return 0
+        if startup.records.error:
+            raise ConfigError(startup.records.error)
+        launcher.save_static_records(startup.records.static_records)
+        launcher.save_versions(startup.records.versions)
+    except ConfigError as error:
+        if startup.handover is None:
+            raise
+        logger.error("cannot load the static DNS records; reload the configuration", extra={"error": error.detail})
+    return launcher
 
 
 class Supervisor:
@@ -122,7 +123,7 @@ class Supervisor:
         signals: delivers signal numbers.
         directory_fd: holds the lock on the private directory.
         handover: the state from before a re-execution, or ``None`` at the first start.
-        sources: see :func:`serve`.
+        sources: where a reload reads the configuration again.
         contents: the last valid content of the hosts and zone files (:attr:`Reading.contents`).
     """
 
@@ -177,11 +178,13 @@ class Supervisor:
                     key.data()
                 self._reap()
                 self._enforce_deadline()
+                self._children.udp_keeper.expire(time.monotonic())
                 self._watchdog.poll(time.monotonic())
                 self._report_waiting()
                 log_file.rotate_if_full(Path(self._launcher.config.data_dir))
         finally:
             self._kill_all()
+            self._children.udp_keeper.release()
             self._selector.close()
         return self._exit_code
 
@@ -193,7 +196,7 @@ class Supervisor:
     def _timeout_s(self) -> float:
         deadlines = [self._watchdog.due]
         deadlines += [child.due for child in self._children.all() if child.due is not None]
-        deadlines += [] if self._deadline is None else [self._deadline]
+        deadlines += [at for at in (self._deadline, self._children.udp_keeper.deadline) if at is not None]
         deadlines += [
             at for step in (self._preflight, self._rollout) if step is not None and (at := step.deadline()) is not None
         ]
@@ -267,6 +270,7 @@ class Supervisor:
     def _stop_workers(self) -> None:
         self._phase, self._deadline = "stopping", time.monotonic() + STOP_TIMEOUT_S
         self._cancel_reading()
+        self._children.udp_keeper.release()
         for child in self._children.all():
             child.due = None
             if child is not self._children.node:
@@ -453,6 +457,8 @@ class Supervisor:
             child.on_exit(status, now, restart=False)
             children.notify_node()
             return
+        if child in children.workers:
+            children.udp_keeper.on_exit(now)
         if child is children.node:
             children.on_node_exit()
             if self._phase == "running" and status == 2:
@@ -487,5 +493,6 @@ class Supervisor:
         line = self._launcher.ready_line()
         logger.info("%s", line)
         self._notifier.ready(line)
+        syscalls.release_free_memory()
         with contextlib.suppress(OSError):
             print(line, flush=True)

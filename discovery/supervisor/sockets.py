@@ -14,13 +14,13 @@ import logging
 import socket
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, TypeVar
 
+import msgspec
+
 from discovery.config.addresses import WILDCARDS, join_address, listen_address
-from discovery.config.schema import BY_KEY, Config, RawConfig, value_of, with_value
-from discovery.config.validation import check_exposure
+from discovery.config.schema import BY_KEY, Config, value_of, with_value
 from discovery.errors import ConfigError
 
 log: Final = logging.getLogger(__name__)
@@ -36,28 +36,27 @@ _KEYS: Final = {  # the configuration key of each group of sockets
 }  # fmt: skip
 
 
-@dataclass
-class Sockets:
+class Sockets(msgspec.Struct):
     """The listening sockets of a node, grouped by protocol."""
 
-    http: list[socket.socket] = field(default_factory=list)
-    dns: list[socket.socket] = field(default_factory=list)
-    raft: list[socket.socket] = field(default_factory=list)
-    xds: list[socket.socket] = field(default_factory=list)
-    dns_tls: list[socket.socket] = field(default_factory=list)
-    dns_https: list[socket.socket] = field(default_factory=list)
+    http: list[socket.socket] = []
+    dns: list[socket.socket] = []
+    raft: list[socket.socket] = []
+    xds: list[socket.socket] = []
+    dns_tls: list[socket.socket] = []
+    dns_https: list[socket.socket] = []
 
     def all(self) -> Iterator[socket.socket]:
-        for group in vars(self).values():
+        for group in msgspec.structs.asdict(self).values():
             yield from group
 
     def descriptors(self) -> dict[str, tuple[int, ...]]:
         """Return the file descriptors of each group, as :func:`adopt` expects them."""
-        return {name: tuple(sock.fileno() for sock in group) for name, group in vars(self).items()}
+        return {name: tuple(sock.fileno() for sock in group) for name, group in msgspec.structs.asdict(self).items()}
 
     def addresses(self) -> dict[str, tuple[str, ...]]:
         """Return the addresses of each group, as ``HOST:PORT``."""
-        return {name: tuple(map(bound_address, group)) for name, group in vars(self).items()}
+        return {name: tuple(map(bound_address, group)) for name, group in msgspec.structs.asdict(self).items()}
 
     def close(self) -> None:
         for sock in self.all():
@@ -106,21 +105,6 @@ def effective_config(bound: Mapping[str, Sequence[str]], config: Config) -> Conf
             log.info("restart required for %s; keeping the current address", _KEYS[name])
             config = with_value(config, _KEYS[name], addresses[0] if is_single else tuple(addresses))
     return config
-
-
-def check_upgrade_exposure(bound: Mapping[str, Sequence[str]], config: Config) -> None:
-    """Check that ``config`` also protects the ``bound`` addresses, which an upgrade keeps.
-
-    Raises:
-        ConfigError: a non-loopback address would stay open without its authentication.
-    """
-    retained = {name: addresses for name, addresses in bound.items() if addresses}  # empty groups may still be opened
-    try:
-        check_exposure(effective_config(retained, config), RawConfig())
-    except ConfigError as error:
-        raise ConfigError(
-            f"{error.detail}; an upgrade keeps listening on this address: restart the daemon instead"
-        ) from error
 
 
 def _addresses_match(configured: Sequence[str], bound: Sequence[str]) -> bool:

@@ -37,7 +37,10 @@ PREFLIGHT_TIMEOUT_S: Final = 30.0
 NODE_STOP_TIMEOUT_S: Final = 25.0  # for the node process to transfer leadership and exit
 WORKER_STOP_TIMEOUT_S: Final = 5.0
 STOP_SIGNAL: Final = signal.SIGTERM
-MODULES: Final = ("discovery.node.main", "discovery.edge.main", "discovery.dns.worker")
+MODULES: Final = (  # the children, and what they import only if they need it
+    "discovery.node.main", "discovery.edge.main", "discovery.dns.worker", "discovery.dns.forward.handler",
+    "discovery.dns.primary.handler", "discovery.dns.primary.keyring", "discovery.dns.primary.notify", "h2.connection",
+)  # fmt: skip
 
 
 class Handover(msgspec.Struct, frozen=True):

@@ -4,27 +4,22 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import fcntl
 import os
-import platform
 import re
 import resource
-import shutil
 import signal
 import socket
-import tempfile
-import time
 from collections.abc import Collection, Iterator
-from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from discovery.errors import ConfigError
 
 KERNEL_MIN: Final = (5, 4)
 OPEN_FILES_WANTED: Final = 65_536
-DIRECTORY_PREFIX: Final = "discovery-feed-"
-BASE_BYTES_MAX: Final = 107 - len("/discovery-feed-xxxxxxxx/feed")  # longest parent path; see PrivateDirectory
 _PR_SET_PDEATHSIG: Final = 1  # linux/prctl.h
+_PR_SET_NAME: Final = 15
+_PR_GET_NAME: Final = 16
+_NAME_BYTES: Final = 16
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
@@ -37,7 +32,7 @@ def check_kernel(release: str = "") -> None:
     Raises:
         ConfigError: the kernel is too old.
     """
-    release = release or platform.release()
+    release = release or os.uname().release
     numbers = re.match(r"(\d+)\.(\d+)", release)
     if numbers and (int(numbers[1]), int(numbers[2])) < KERNEL_MIN:
         raise ConfigError(f"discovery serve needs Linux {_dotted(KERNEL_MIN)} or newer; this kernel is {release}")
@@ -70,6 +65,7 @@ def open_standard_files() -> None:
             if fd != number:
                 os.dup2(fd, number)
                 os.close(fd)
+            os.set_inheritable(number, True)
 
 
 @contextlib.contextmanager
@@ -94,6 +90,18 @@ def signal_pipe(numbers: Collection[signal.Signals]) -> Iterator[socket.socket]:
         writer.close()
 
 
+def name() -> bytes:
+    """Return the name that ``ps`` and ``pgrep`` show for this process. It changes with each ``execve``."""
+    buffer = ctypes.create_string_buffer(_NAME_BYTES)
+    _libc.prctl(_PR_GET_NAME, buffer, 0, 0, 0)
+    return buffer.value
+
+
+def set_name(new: bytes) -> None:
+    """Set the name that :func:`name` returns."""
+    _libc.prctl(_PR_SET_NAME, new, 0, 0, 0)
+
+
 def raise_file_limit() -> int:
     """Raise the soft limit on open files for 8,192 HTTP connections, as far as the hard limit allows.
 
@@ -108,54 +116,16 @@ def raise_file_limit() -> int:
     return soft
 
 
-class PrivateDirectory:
-    """A directory of mode 0700 for a Unix socket. It is removed on exit, or by the next start after a SIGKILL.
+class PrivateDirectory(NamedTuple):
+    """A directory from :func:`discovery.system.private_directory.create`, and the descriptor that holds its lock."""
 
-    The owner holds a lock on it, so an unlocked directory of the same user is a leftover. A socket's path is limited to
-    107 bytes (unix(7)), which a path in the data directory or in ``$TMPDIR`` could exceed.
-    """
-
-    def __init__(self, base: str | None = None) -> None:
-        base = base or os.environ.get("RUNTIME_DIRECTORY", "").split(":")[0] or tempfile.gettempdir()
-        base = base if len(os.fsencode(base)) <= BASE_BYTES_MAX else "/tmp"  # noqa: S108 -- mkdtemp in it is safe
-        _remove_leftovers(Path(base))
-        self.path = Path(tempfile.mkdtemp(prefix=DIRECTORY_PREFIX, dir=base))
-        self._fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-
-    @classmethod
-    def adopt(cls, fd: int, path: str) -> PrivateDirectory:
-        """Take over the directory and its lock after a re-execution."""
-        directory = cls.__new__(cls)
-        directory.path, directory._fd = Path(path), fd
-        os.set_inheritable(fd, False)
-        return directory
-
-    @property
-    def fd(self) -> int:
-        """The descriptor that holds the lock."""
-        return self._fd
+    fd: int
+    path: str
 
     def remove(self) -> None:
-        """Delete the directory and its contents."""
-        shutil.rmtree(self.path, ignore_errors=True)
-        os.close(self._fd)
-
-
-def _remove_leftovers(base: Path) -> None:
-    for path in base.glob(f"{DIRECTORY_PREFIX}*"):
+        """Delete the directory and its files. The next start deletes whatever remains."""
         with contextlib.suppress(OSError):
-            _remove_if_unlocked(path)
-
-
-def _remove_if_unlocked(path: Path) -> None:
-    """Remove a leftover directory. Skip those younger than a minute, which another process may be about to lock."""
-    stat = path.lstat()
-    if stat.st_uid != os.getuid() or time.time() - stat.st_mtime < 60:
-        return
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        shutil.rmtree(path, ignore_errors=True)
-    finally:
-        os.close(fd)
+            for entry in os.listdir(self.fd):
+                os.unlink(entry, dir_fd=self.fd)
+            os.rmdir(self.path)
+        os.close(self.fd)

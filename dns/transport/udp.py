@@ -139,19 +139,30 @@ class UdpSocket:
         host, port: the IP address and port to bind.
         server: handles the batches.
         batched: whether to use ``recvmmsg`` and ``sendmmsg`` where they work.
+        bound: a predecessor's socket for this address, to use instead of a new one.
 
     Attributes:
         errors: batches that were lost, at least in part, because of an internal error.
     """
 
-    def __init__(self, loop: Loop, host: str, port: int, server: Server, *, batched: bool = True) -> None:
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    def __init__(
+        self,
+        loop: Loop,
+        host: str,
+        port: int,
+        server: Server,
+        *,
+        batched: bool = True,
+        bound: socket.socket | None = None,
+    ) -> None:
         wildcard = host in _WILDCARDS
         self._loop = loop
-        self.sock = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        self.sock = bound or socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
         try:
-            self._configure(family, wildcard)
-            self.sock.bind((host, port))
+            if bound is None:
+                self._configure(family, wildcard)
+                self.sock.bind((host, port))
         except OSError:
             self.sock.close()
             raise

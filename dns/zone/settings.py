@@ -46,6 +46,7 @@ class Settings(msgspec.Struct, frozen=True):
         node: the node ID, reported for NSID and ``id.server CH TXT``.
         locality: the agent's locality. With ``node``, it is the position of the clients.
         cookie_fd: an inherited descriptor that holds the cookie secret. If ``None``, the worker generates one.
+        keeper_fd: an inherited channel of :mod:`discovery.system.socket_keeper`, if this is the only worker.
         udp_batches: whether to use ``recvmmsg`` and ``sendmmsg`` where they work.
         query_log: the maximum number of queries to log per second.
         log_format, log_level: see :func:`discovery.system.log.setup`.
@@ -77,6 +78,7 @@ class Settings(msgspec.Struct, frozen=True):
     node: str = ""
     locality: str = ""
     cookie_fd: int | None = None
+    keeper_fd: int | None = None
     udp_batches: bool = True
     query_log: int = 0
     log_format: str = "text"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -20,7 +19,8 @@ def read(settings: Settings) -> StaticRecords:
     if not settings.static_file:
         return static_records.NONE
     try:
-        return static_records.decode(Path(settings.static_file).read_bytes())
+        with open(settings.static_file, "rb") as file:
+            return static_records.decode(file.read())
     except (OSError, msgspec.DecodeError) as error:
         log.error("cannot load the static DNS records; reload the configuration", extra={"error": str(error)})
         return static_records.NONE

@@ -42,8 +42,10 @@ from harness.bench.http_clusters import PER_SERVICE, Members, Request, running_d
 from harness.bench.report import Range, Report
 from harness.bench.runner import parse_options, program_version, progress, publishing
 from harness.bench.throughput import ROUNDS, measure_throughput
-from harness.cluster.nodes import Node
+from harness.cluster.edges import running_edge
+from harness.cluster.nodes import Node, running_node
 from harness.cluster.releases import previous_release
+from harness.consul import server as consul_server
 from harness.waiting import eventually
 
 KNOWN = 200  # instances used for health lists and TTL updates
@@ -52,7 +54,9 @@ RATE_MAX = 30_000  # requests prepared for one round of writes
 CHANGES_PER_S = 10
 WAKES, UNRELATED_WRITES = 20, 20
 SETTLE_S = 0.02  # time for a blocking query to start waiting
+IDLE_S = 10
 
+AGENTS = "Memory of a host's agent (PSS of all its processes)"
 RATES = "Maximum throughput, at the leader unless stated"
 OTHER = "Latency and memory"
 LARGE = f"CPU time of one change and the next health list, in a service of {MANY:,} instances"
@@ -289,6 +293,26 @@ def large_service(report: Report) -> None:
     report.check_goal("change in a large service, CPU relative to 0.1.0", ratio, 0.1)
 
 
+def idle_agents(report: Report) -> None:
+    """Compare the memory of an idle edge with default options with that of a Consul client agent."""
+    with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
+        folder = Path(name)
+        node = stack.enter_context(running_node(folder))
+        edge = stack.enter_context(running_edge(folder, [node.url], workers=0))
+        server = stack.enter_context(consul_server.running_consul(folder))
+        client = stack.enter_context(consul_server.running_consul(folder, "client", servers=0, join=[server]))
+        time.sleep(IDLE_S)
+        beside = pss_mib(edge.supervisor), pss_mib(client.supervisor)
+        node.kill()
+        server.kill()
+        alone = pss_mib(edge.supervisor), pss_mib(client.supervisor)
+    report.table(AGENTS, "measurement", "edge", "Consul client agent")
+    for title, (ours, theirs) in (("idle agent beside a server", beside), ("idle agent alone on its host", alone)):
+        report.row(AGENTS, title, f"{ours:.0f} MiB", f"{theirs:.0f} MiB")
+        report.compare(f"memory, {title}", "Consul", Range.of([theirs / ours]))
+        report.check_goal(f"memory of an {title}, relative to Consul", Range.of([ours / theirs]), 2.0)
+
+
 ROWS: dict[str, Callable[[Bench], None]] = {
     "health": Bench.health,
     "passes": Bench.passes,
@@ -300,7 +324,7 @@ ROWS: dict[str, Callable[[Bench], None]] = {
 
 
 def main() -> None:
-    options, report = parse_options("The Consul API benchmark.", [*ROWS, "large"]), Report()
+    options, report = parse_options("The Consul API benchmark.", [*ROWS, "large", "edge"]), Report()
     with publishing("consul", report, options.page, program_version(CONSUL, "version"), program_version("wrk", "-v")):
         if rows := [row for title, row in ROWS.items() if options.selects(title)]:
             with ExitStack() as stack:
@@ -309,6 +333,8 @@ def main() -> None:
                     row(bench)
         if options.selects("large"):
             large_service(report)
+        if options.selects("edge"):
+            idle_agents(report)
 
 
 if __name__ == "__main__":

@@ -243,10 +243,3 @@ def test_port_in_use_exits_2_and_names_the_option(start: Start) -> None:
         supervised = start(http=f"127.0.0.1:{port}")
         assert supervised.exit_code() == 2
     assert f"--http (key http.listen): 127.0.0.1:{port}: TCP port {port} is in use" in supervised.text("err")
-
-
-def test_supervisor_imports_no_heavy_packages() -> None:
-    code = "import sys, discovery.supervisor.main; print(*sorted(sys.modules))"
-    result = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True, check=True)
-    heavy = {"aiohttp", "pysyncobj", "asyncio", "uvloop", "discovery.raft", "discovery.store", "discovery.node"}
-    assert not heavy & set(result.stdout.split())

@@ -6,7 +6,6 @@ The ``consul`` CLI verifies the container, and treats the state as opaque. Here 
 from __future__ import annotations
 
 import hashlib
-import tarfile
 import zlib
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
@@ -18,6 +17,7 @@ from discovery.errors import CorruptData
 STATE: Final = "state.bin"
 _META: Final = "meta.json"
 _GZIP: Final = 16 + zlib.MAX_WBITS
+_BLOCK_BYTES: Final = 512  # of the tar format
 _CHUNK_BYTES: Final = 256 * 1024
 _OTHER_BYTES_MAX: Final = 1024 * 1024  # everything in an archive except the state
 
@@ -34,6 +34,8 @@ def pack(state: Callable[[], Iterable[bytes]], index: int, term: int, time_ms: i
 
 
 def _tar(state: Callable[[], Iterable[bytes]], index: int, term: int, time_ms: int) -> Iterator[bytes]:
+    import tarfile  # on first use, because few processes ever need it
+
     size, digest = 0, hashlib.sha256()
     for chunk in state():
         size += len(chunk)
@@ -46,8 +48,8 @@ def _tar(state: Callable[[], Iterable[bytes]], index: int, term: int, time_ms: i
         header.size, header.mode, header.mtime = length, 0o600, time_ms // 1000
         yield header.tobuf(tarfile.GNU_FORMAT)
         yield from chunks
-        yield bytes(-length % tarfile.BLOCKSIZE)
-    yield bytes(2 * tarfile.BLOCKSIZE)
+        yield bytes(-length % _BLOCK_BYTES)
+    yield bytes(2 * _BLOCK_BYTES)
 
 
 class Unpacker:
@@ -90,7 +92,7 @@ class Unpacker:
                 self._state_left -= len(part)
                 yield part
                 continue
-            size = min(len(data), self._skip or tarfile.BLOCKSIZE - len(self._header))
+            size = min(len(data), self._skip or _BLOCK_BYTES - len(self._header))
             self._other_bytes += size
             if self._other_bytes > _OTHER_BYTES_MAX:
                 raise CorruptData(f"the snapshot has more than {_OTHER_BYTES_MAX} bytes besides {STATE}")
@@ -101,8 +103,10 @@ class Unpacker:
             data = data[size:]
 
     def _add_to_header(self, data: bytes) -> None:
+        import tarfile
+
         self._header += data
-        if len(self._header) < tarfile.BLOCKSIZE:
+        if len(self._header) < _BLOCK_BYTES:
             return
         block, self._header = self._header, b""
         if not any(block):  # the end of the archive
@@ -113,7 +117,7 @@ class Unpacker:
             raise CorruptData(f"the snapshot is not a tar file: {error}") from error
         if header.size < 0:
             raise CorruptData("the snapshot is not a tar file: a size is negative")
-        self._skip = -header.size % tarfile.BLOCKSIZE
+        self._skip = -header.size % _BLOCK_BYTES
         if header.name == STATE and not self._found:
             self._state_left, self._found = header.size, True
         else:

@@ -33,7 +33,7 @@ NODE_ONLY_KEYS: Final = (
 
 def _edge(config: Path | None, **flags: Any) -> None:
     """Run a host agent that does not join Raft."""
-    from discovery.supervisor import main  # imported late to keep --help and completion quick
+    from discovery.supervisor import start  # imported late to keep --help and completion quick
     from discovery.supervisor.config_reader import Sources
 
     try:
@@ -45,7 +45,7 @@ def _edge(config: Path | None, **flags: Any) -> None:
     except ConfigError as error:
         click.echo(f"discovery edge: {error.detail}", err=True)
         sys.exit(2)
-    sys.exit(main.serve(edge_config, Sources(None if config is None else bytes(config), flags)))
+    sys.exit(start.serve(edge_config, Sources(None if config is None else bytes(config), flags)))
 
 
 edge = options.ca_file(

@@ -74,7 +74,7 @@ def load_at_start(file: Path | None, flags: dict[str, Any]) -> Config:
 
 def _serve(config: Path | None, **flags: Any) -> None:
     """Run a cluster node with its HTTP API and DNS server."""
-    from discovery.supervisor import main  # imported late to keep --help and completion quick
+    from discovery.supervisor import start  # imported late to keep --help and completion quick
     from discovery.supervisor.config_reader import Sources
 
     try:
@@ -84,7 +84,7 @@ def _serve(config: Path | None, **flags: Any) -> None:
     except ConfigError as error:
         click.echo(f"discovery serve: {error.detail}", err=True)
         sys.exit(2)
-    sys.exit(main.serve(node_config, Sources(None if config is None else bytes(config), flags)))
+    sys.exit(start.serve(node_config, Sources(None if config is None else bytes(config), flags)))
 
 
 serve = Command(

@@ -15,14 +15,17 @@ from harness.waiting import eventually
 
 @dataclass
 class Edge(Node):
-    """One edge: supervisor, edge process and DNS workers. ``follow`` lists the URLs of the nodes."""
+    """One edge: supervisor, edge process and DNS workers.
+
+    ``follow`` lists the URLs of the nodes. With ``workers=0``, it starts the default number.
+    """
 
     follow: Sequence[str] = ()
 
     def command(self) -> list[str]:
         """Return the ``discovery edge`` command line."""
         argv = [*self.prefix, str(self.program), "edge", "--id", self.id]
-        argv += ["--data-dir", str(self.data), "--dns-workers", str(self.workers)]
+        argv += ["--data-dir", str(self.data), *(["--dns-workers", str(self.workers)] if self.workers else [])]
         argv += ["--http", f"{self.host}:{self.http_port}", "--dns", f"{self.host}:{self.dns_port}"]
         for url in self.follow:
             argv += ["--follow", url]

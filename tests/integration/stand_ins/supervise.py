@@ -6,15 +6,16 @@ import ctypes
 import os
 import sys
 
+from discovery import cli
 from discovery.config import loader
-from discovery.supervisor import launch, main
+from discovery.supervisor import STARTUP_VARIABLE, launch, main, start
 
 
 class FakeLauncher(launch.Launcher):
     def node(self, control_fd: int) -> tuple[list[str], list[int]]:
         return ["stand_in_node", str(control_fd)], [control_fd]
 
-    def worker(self, index: int, join: str) -> tuple[list[str], list[int]]:
+    def worker(self, index: int, join: str, keeper_fd: int | None) -> tuple[list[str], list[int]]:
         return ["stand_in_worker", str(index), join], []
 
     def helpers(self) -> dict[str, tuple[list[str], list[int]]]:
@@ -26,4 +27,6 @@ main.REPORT_INTERVAL_S = 0.05  # type: ignore[misc]
 if os.environ["MODE"] == "orphans":
     ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)  # PR_SET_CHILD_SUBREAPER: adopt orphans, as PID 1 does
 flags = {"http": (sys.argv[1],), "dns": ("127.0.0.1:0",), "raft": "127.0.0.1:0", "dns_workers": 2}
-sys.exit(main.serve(loader.load(None, {}, flags)))
+if STARTUP_VARIABLE in os.environ:  # the supervisor has executed this script again
+    cli.main()
+sys.exit(start.serve(loader.load(None, {}, flags)))

@@ -65,14 +65,13 @@ def write_config(folder: Path, text: str) -> Path:
 
 
 @pytest.mark.parametrize(("available", "workers"), [(1, 1), (2, 2), (64, 2)])
-@pytest.mark.parametrize("flags", [{}, {"follow": ("http://127.0.0.1:1",)}], ids=["node", "edge"])
-def test_default_dns_workers_are_at_most_two_and_within_the_available_cpus(
-    monkeypatch: pytest.MonkeyPatch, flags: dict[str, Any], available: int, workers: int
+def test_default_dns_workers_are_at_most_two_at_a_node_and_one_at_an_edge(
+    monkeypatch: pytest.MonkeyPatch, available: int, workers: int
 ) -> None:
     monkeypatch.setattr(cpus, "available", lambda: available)
-    loaded = load(**flags)
-    assert (loaded.dns.workers, bool(loaded.edge.follow)) == (workers, bool(flags))
-    assert load(dns_workers=4, **flags).dns.workers == 4
+    follow = ("http://127.0.0.1:1",)
+    assert (load().dns.workers, load(follow=follow).dns.workers) == (workers, 1)
+    assert (load(dns_workers=4).dns.workers, load(dns_workers=4, follow=follow).dns.workers) == (4, 4)
 
 
 def test_defaults_are_a_single_node_on_loopback() -> None:

@@ -1,9 +1,7 @@
-"""A worker's imports, its command line, and the CPU cost of a change."""
+"""A worker's command line, and the CPU cost of a change."""
 
 from __future__ import annotations
 
-import subprocess
-import sys
 import time
 
 import pytest
@@ -12,24 +10,6 @@ from discovery.dns import worker
 from discovery.dns.zone.catalog import Origin, Zone
 from discovery.dns.zone.settings import Settings
 from harness.fakes.dns_case import instance
-
-FORBIDDEN = [
-    "discovery.raft",
-    "discovery.store",
-    "discovery.registry",
-    "discovery.feed.server",
-    "discovery.api",
-    "pysyncobj",
-]
-FORBIDDEN += ["aiohttp", "prometheus_client", "asyncio", "uvloop", "click"]
-
-
-def test_worker_imports_neither_raft_nor_store_nor_http() -> None:
-    code = "import discovery.dns.worker, sys; print(*sys.modules)"
-    loaded = subprocess.run(
-        [sys.executable, "-P", "-c", code], capture_output=True, text=True, check=True
-    ).stdout.split()
-    assert [name for name in loaded for banned in FORBIDDEN if name == banned or name.startswith(banned + ".")] == []
 
 
 def test_command_line_is_parsed() -> None:

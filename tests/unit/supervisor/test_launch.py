@@ -27,7 +27,7 @@ def make_launcher(tmp_path: Path) -> Iterator[Any]:
         free = {"http": ("127.0.0.1:0",), "dns": ("127.0.0.1:0",), "raft": "127.0.0.1:0", "dns_workers": 2}
         configured = loader.load(None, {}, free | flags)
         opened.append(listeners.open_sockets(configured))
-        return launch.Launcher(configured, opened[-1], tmp_path)
+        return launch.Launcher(configured, opened[-1], tmp_path, bytes(32))
 
     yield make
     for sockets in opened:

@@ -22,7 +22,8 @@ from discovery.raft.protocol.identity import Identity
 from discovery.raft.storage.data_dir import FORMAT, DataDirectory
 from discovery.supervisor import config_reader, launch, upgrade
 from discovery.supervisor.child import Child
-from discovery.supervisor.main import Supervisor, serve
+from discovery.supervisor.main import Supervisor
+from discovery.supervisor.start import serve
 from discovery.system import log
 
 
@@ -58,7 +59,7 @@ class Factory:
             config=SimpleNamespace(dns=SimpleNamespace(workers=2)),
             directory=self._path,
             node=lambda fd: ("node", 0, ""),
-            worker=lambda index, join: ("worker", index, join),
+            worker=lambda index, join, keeper_fd: ("worker", index, join),
             helpers=lambda: {name: ("helper", 0, name) for name in helpers or {}},
             ready_line=lambda: "ready",
         )
@@ -101,6 +102,7 @@ def factory(tmp_path: Path, recorder: Recorder) -> Iterator[Factory]:
 
 def close(supervisor: Supervisor) -> None:
     supervisor._children.close()
+    supervisor._children.udp_keeper.release()
     supervisor._selector.close()
 
 

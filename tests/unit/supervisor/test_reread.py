@@ -6,7 +6,7 @@ from discovery import limits
 from discovery.config import static_names
 from discovery.config.schema import Config, Dns
 from discovery.core import static_records
-from discovery.supervisor import config_reader
+from discovery.supervisor import config_reader, read_config
 from discovery.system import file_changes
 
 SOA = "$ORIGIN {}.\n@ SOA ns admin 1 2 3 4 5\n"
@@ -37,7 +37,7 @@ class Files:
         settled = file_changes.versions(self._last.versions)
         meanwhile()
         request = config_reader.Reread(tuple(settled), file_changes.digest(settled), self._last.contents)
-        self._last = config_reader._reread(self._config, request)
+        self._last = read_config._reread(self._config, request)
         return self._last
 
     def change(self, **texts):

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from discovery.errors import ConfigError
-from discovery.system import process, syscalls
+from discovery.system import private_directory, process, syscalls
 
 
 @pytest.mark.parametrize("release", ["5.3.18-generic", "4.19.0"])
@@ -29,7 +29,7 @@ def test_linux_5_4_or_newer_is_accepted(release: str) -> None:
 
 PARENT = """
 import os, subprocess, sys
-from discovery.system import process
+from discovery.system import private_directory, process
 parent = os.getpid()
 child = subprocess.Popen(["sleep", "600"], stdout=2, preexec_fn=lambda: process.die_with_parent(parent))
 print(child.pid, flush=True)
@@ -50,9 +50,9 @@ def test_child_dies_when_its_parent_is_killed() -> None:
 
 
 def test_private_directory_has_mode_0700_and_is_removed(tmp_path: Path) -> None:
-    directory = process.PrivateDirectory(str(tmp_path))
-    assert stat.S_IMODE(directory.path.stat().st_mode) == 0o700
-    (directory.path / "feed").touch()
+    directory = private_directory.create(str(tmp_path))
+    assert stat.S_IMODE(Path(directory.path).stat().st_mode) == 0o700
+    (Path(directory.path) / "feed").touch()
     directory.remove()
     assert list(tmp_path.iterdir()) == []
 
@@ -60,27 +60,27 @@ def test_private_directory_has_mode_0700_and_is_removed(tmp_path: Path) -> None:
 def test_private_directory_path_fits_a_unix_socket(tmp_path: Path) -> None:
     deep = tmp_path / ("d" * 100)
     deep.mkdir()
-    directory = process.PrivateDirectory(str(deep))
-    assert len(os.fsencode(directory.path / "feed")) <= 107
+    directory = private_directory.create(str(deep))
+    assert len(os.fsencode(Path(directory.path) / "feed")) <= 107
     directory.remove()
 
 
 def test_leftover_directory_is_removed_but_a_locked_one_is_not(tmp_path: Path) -> None:
-    leftover = tmp_path / f"{process.DIRECTORY_PREFIX}leftover"
+    leftover = tmp_path / f"{private_directory.DIRECTORY_PREFIX}leftover"
     leftover.mkdir()
-    locked = process.PrivateDirectory(str(tmp_path))
-    for old in (leftover, locked.path):
+    locked = private_directory.create(str(tmp_path))
+    for old in (leftover, Path(locked.path)):
         os.utime(old, (0, 0))
-    other = process.PrivateDirectory(str(tmp_path))
-    assert set(tmp_path.iterdir()) == {locked.path, other.path}
+    other = private_directory.create(str(tmp_path))
+    assert set(tmp_path.iterdir()) == {Path(locked.path), Path(other.path)}
     locked.remove()
     other.remove()
 
 
 def test_new_directory_is_not_treated_as_a_leftover(tmp_path: Path) -> None:
-    fresh = tmp_path / f"{process.DIRECTORY_PREFIX}fresh"
+    fresh = tmp_path / f"{private_directory.DIRECTORY_PREFIX}fresh"
     fresh.mkdir()
-    process.PrivateDirectory(str(tmp_path)).remove()
+    private_directory.create(str(tmp_path)).remove()
     assert fresh.exists()
 
 

@@ -11,7 +11,7 @@ from click.testing import CliRunner, Result
 from discovery.cli.root import group
 from discovery.config.loader import Config
 from discovery.config.schema import OPTIONS
-from discovery.supervisor import main
+from discovery.supervisor import read_config, start
 from discovery.supervisor.config_reader import Sources
 
 
@@ -21,11 +21,11 @@ def served(monkeypatch: pytest.MonkeyPatch) -> list[Config]:
     configs: list[Config] = []
 
     def serve(config: Config, sources: Sources) -> int:
-        assert msgspec.msgpack.decode(msgspec.msgpack.encode(sources), type=Sources).load() == config
+        assert read_config.load(msgspec.msgpack.decode(msgspec.msgpack.encode(sources), type=Sources)) == config
         configs.append(config)
         return 7
 
-    monkeypatch.setattr(main, "serve", serve)
+    monkeypatch.setattr(start, "serve", serve)
     return configs
 
 

@@ -1,0 +1,109 @@
+"""Keep the UDP sockets of a lone DNS worker open when it dies, so that queries wait for its successor.
+
+The supervisor and the worker share a Unix socket pair. The worker deposits its sockets there (SCM_RIGHTS, unix(7)),
+where the unread message keeps them open. When the worker exits, the supervisor takes them and offers them to the next
+one. A socket that nobody reads swallows queries, so the offer expires. It also does if the successor is of a release
+that ignores the channel.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+from collections.abc import Sequence
+from typing import Final
+
+OFFER_S: Final = 5.0  # the timeout of most resolvers; after it, a closed port sends clients to another server at once
+_SOCKETS_MAX: Final = 253  # SCM_MAX_FD
+
+
+class Keeper:
+    """The supervisor's side. Its descriptors close on ``execve``, so an upgrade starts with new sockets.
+
+    Attributes:
+        deadline: the monotonic time at which the offer expires, if there is one.
+    """
+
+    def __init__(self) -> None:
+        self.deadline: float | None = None
+        self._ends: tuple[socket.socket, ...] = ()  # ours and the worker's
+        self._offered: list[socket.socket] = []
+
+    def open_channel(self) -> int:
+        """Return the descriptor for a new worker, with any offer waiting in it. Raises OSError."""
+        self._close_channel()
+        self._ends = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+        _send(self._ends[0], self._offered)
+        return self._ends[1].fileno()
+
+    def on_exit(self, now: float) -> None:
+        """Take the sockets of the worker that has exited. If it never had any, the earlier offer stands."""
+        if self._ends and (deposited := _receive(self._ends[0])):
+            self._withdraw()
+            self._offered, self.deadline = deposited, now + OFFER_S
+
+    def expire(self, now: float) -> None:
+        """Withdraw the offer if its time is up. A worker that has accepted it keeps the sockets."""
+        if self.deadline is not None and now >= self.deadline:
+            self._withdraw()
+
+    def release(self) -> None:
+        """Let the sockets close with the current worker. Call it before stopping the worker on purpose."""
+        self._withdraw()
+        self._close_channel()
+
+    def _withdraw(self) -> None:
+        unclaimed = _receive(self._ends[1]) if self._ends else []
+        for sock in (*self._offered, *unclaimed):
+            sock.close()
+        self._offered, self.deadline = [], None
+
+    def _close_channel(self) -> None:
+        for end in self._ends:
+            end.close()
+        self._ends = ()
+
+
+class Depositor:
+    """The worker's side of the channel ``fd``."""
+
+    def __init__(self, fd: int) -> None:
+        self._channel = socket.socket(fileno=fd)
+        self._channel.setblocking(False)
+
+    def accept_offer(self) -> list[socket.socket]:
+        """Return the predecessor's sockets in the order of its deposit, or none."""
+        return _receive(self._channel)
+
+    def deposit(self, sockets: Sequence[socket.socket]) -> None:
+        """Have the sockets stay open after this process has exited."""
+        _send(self._channel, sockets)
+
+    def is_kept(self) -> bool:
+        """Return whether the supervisor still keeps the sockets for a successor."""
+        try:
+            return bool(self._channel.recv(1, socket.MSG_PEEK))
+        except OSError as error:
+            return isinstance(error, BlockingIOError)
+
+    def close(self) -> None:
+        """Close this end. The deposit stays."""
+        self._channel.close()
+
+
+def _send(channel: socket.socket, sockets: Sequence[socket.socket]) -> None:
+    """Send the sockets if possible. Without them, the next worker binds its own."""
+    if sockets:
+        with contextlib.suppress(OSError):
+            socket.send_fds(channel, [b"."], [sock.fileno() for sock in sockets])
+
+
+def _receive(channel: socket.socket) -> list[socket.socket]:
+    try:
+        sockets = [socket.socket(fileno=fd) for fd in socket.recv_fds(channel, 1, _SOCKETS_MAX)[1]]
+    except OSError:
+        return []
+    for sock in sockets:
+        sock.set_inheritable(False)
+        sock.setblocking(False)
+    return sockets
