@@ -51,7 +51,10 @@ def running_fleet(cluster: Cluster, count: int, *, token_file: Path | str = "", 
     """Run edges that are registered and follow the nodes for the duration of the block."""
     command = [sys.executable, "-m", "harness.bench.agent_load", f"--token-file={token_file}", str(count)]
     env, pipe = {**os.environ, CA_VARIABLE: str(ca)}, subprocess.PIPE
-    with subprocess.Popen([*command, *cluster.urls], stdin=pipe, stdout=pipe, bufsize=0, env=env) as process:  # noqa: S603
+    # Linux shares the cores among sessions (autogroup), and each node has its own.
+    with subprocess.Popen(  # noqa: S603
+        [*command, *cluster.urls], stdin=pipe, stdout=pipe, bufsize=0, env=env, start_new_session=True
+    ) as process:
         try:
             fleet = Fleet(process, count)
             fleet.perform("connect")

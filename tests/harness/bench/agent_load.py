@@ -22,7 +22,6 @@ from collections.abc import Mapping
 from typing import Final
 from urllib.parse import urlsplit
 
-import aiohttp
 import msgspec
 import uvloop
 from msgspec.structs import replace
@@ -44,12 +43,12 @@ from discovery.errors import NotApplied, NotFound, RegistryError
 from discovery.feed.edge_frames import LEVEL_HEADER
 from discovery.feed.server import FeedHub
 from discovery.node.agent_loop import AgentLoop
-from discovery.security import client_tls
 from discovery.system import user_files
 from harness.bench.arrivals import Arrivals, delays_ms, percentile
+from harness.bench.edge_connections import Connections
 
 STARTS_PER_S: Final = 100
-STARTING_MAX: Final = 16
+STARTING_MAX: Final = 64
 SERVICES_PER_EDGE: Final = 3  # the first has a TCP check, and the others have TTL checks
 SERVICE_NAMES: Final = 60
 POLL_S: Final = 0.25
@@ -68,7 +67,8 @@ class SimulatedEdge:
         address = f"10.8.{number // 250}.{number % 250 + 1}"
         id = str(uuid.UUID(int=number + 1))
         agent = AgentInfo(f"sim{number}", address, "edge", id, record=f"{number:016x}", boot=f"{number + 1:016x}")
-        self._source = (f"127.1.{number // 250}.{number % 250 + 1}", 0)  # a node limits the connections per client
+        source = f"127.1.{number // 250}.{number % 250 + 1}"  # a node limits the connections per client
+        self._http = Connections(url, source, {"Authorization": f"Bearer {token}"} if token else {})
         self._name, self._url, self._replica = agent.name, url, replica
         self._services = [f"app{(number + n) % SERVICE_NAMES}" for n in range(SERVICES_PER_EDGE)]
         self._tasks: list[asyncio.Task[None]] = []
@@ -80,7 +80,6 @@ class SimulatedEdge:
 
     async def start(self, tasks: asyncio.TaskGroup) -> None:
         """Register the edge and its services, and report their checks as passing."""
-        self._connect()
         self._tasks.append(tasks.create_task(self.loop.run()))
         await self._registered.wait()
         tcp = {"TCP": urlsplit(self._url).netloc, "Interval": "10s"}  # only this edge would probe it
@@ -101,11 +100,10 @@ class SimulatedEdge:
             self._tasks.pop().cancel()
         self._registered.clear()
         self._following.clear()
-        await self._http.close()
+        self._http.close()
 
     async def come_back(self, tasks: asyncio.TaskGroup) -> None:
         """Do what an edge does after a cut, until all its services are ready again."""
-        self._connect()
         self._tasks += [tasks.create_task(self.loop.run()), tasks.create_task(self._read_feed())]
         await self._registered.wait()
         self.losses = 0
@@ -115,34 +113,23 @@ class SimulatedEdge:
     async def write(self, port: int) -> int:
         """Forward a client's registration of an instance with a new port, and return its revision."""
         path = f"/api/v1/namespaces/default/services/changing-{self._services[0]}/instances/{self._name}"
-        body = {"address": "10.9.0.1", "port": port}
-        async with self._http.put(path, json=body, headers=self._on_behalf_of("127.0.0.1")) as response:
-            text = await response.text()
-        assert response.ok, text
-        return int(json.loads(text)["revision"])
-
-    def _connect(self) -> None:
-        tls = client_tls.context().current() if self._url.startswith("https:") else True
-        connector = aiohttp.TCPConnector(local_addr=self._source, ssl=tls)
-        headers = {"Authorization": f"Bearer {self._token}"} if self._token else {}
-        timeout = aiohttp.ClientTimeout()
-        self._http = aiohttp.ClientSession(self._url, connector=connector, headers=headers, timeout=timeout)
+        body = msgspec.json.encode({"address": "10.9.0.1", "port": port})
+        reply = await self._http.request("PUT", path, self._on_behalf_of("127.0.0.1"), body)
+        assert reply.status in (200, 201), reply.body
+        return int(msgspec.json.decode(reply.body)["revision"])
 
     def _on_behalf_of(self, client: str) -> dict[str, str]:
         return {CLIENT: f"{client} host", AGENT: self._name} | ({AGENT_TOKEN: self._token} if self._token else {})
 
     async def _send(self, method: str, path: str, body: object, forwarded: Mapping[str, str] | None = None) -> bytes:
         try:
-            async with (
-                asyncio.timeout(ATTEMPT_TIMEOUT_S if forwarded else ATTEMPT_S),
-                self._http.request(method, path, data=msgspec.json.encode(body), headers=forwarded) as response,
-            ):
-                data = await response.read()
-        except (TimeoutError, aiohttp.ClientError) as error:
+            async with asyncio.timeout(ATTEMPT_TIMEOUT_S if forwarded else ATTEMPT_S):
+                reply = await self._http.request(method, path, forwarded or {}, msgspec.json.encode(body))
+        except OSError as error:
             raise NotApplied(repr(error)) from None
-        if not response.ok:
-            raise (NotFound if response.status == 404 else NotApplied)(data.decode())
-        return data
+        if reply.status >= 400:
+            raise (NotFound if reply.status == 404 else NotApplied)(reply.body.decode())
+        return reply.body
 
     async def register(self, agent: AgentInfo) -> str:
         """Register the edge."""
@@ -163,27 +150,24 @@ class SimulatedEdge:
         """Read the feed, after the whole state if its changes are compacted. Raises ConnectionError at its end."""
         while True:
             since = self.arrivals.revision
-            async with self._http.get(feed_client.PATH, params={"since": since}, headers=_LEVEL) as feed:
-                if feed.ok:
-                    self.arrivals = Arrivals(since)
-                    async for data in feed.content.iter_any():
-                        self.arrivals.receive(data, time.monotonic())
-                        self._following.set()
-                    raise ConnectionError("a node ended the feed")
-            if feed.status == 410:
-                async with self._http.get(feed_client.PATH, headers=_LEVEL) as state:
-                    await state.read()
-                    self.arrivals = Arrivals(int(state.headers["X-Registry-Revision"]) if state.ok else since)
+            self.arrivals = Arrivals(since)
+            feed = await self._http.request("GET", f"{feed_client.PATH}?since={since}", _LEVEL, receiver=self._receive)
+            if (
+                feed.status == 410
+                and (state := await self._http.request("GET", feed_client.PATH, _LEVEL)).status == 200
+            ):
+                self.arrivals = Arrivals(state.revision)
             await asyncio.sleep(POLL_S)
 
+    def _receive(self, data: bytes) -> None:
+        self.arrivals.receive(data, time.monotonic())
+        self._following.set()
+
     async def _catch_up(self) -> None:
-        while True:
-            async with self._http.get(feed_client.CLUSTER_PATH, params={"consistency": "strong"}) as response:
-                await response.read()
-            if response.ok:
-                await self._replica.waiting.reached(int(response.headers["X-Registry-Revision"]))
-                return
+        path = f"{feed_client.CLUSTER_PATH}?consistency=strong"
+        while (reply := await self._http.request("GET", path, {})).status != 200:  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
+        await self._replica.waiting.reached(reply.revision)
 
     async def _restore_checks(self) -> None:
         """Catch up with a strong read, and report every check that is not passing."""

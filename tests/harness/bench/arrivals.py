@@ -11,16 +11,28 @@ from discovery.feed import edge_frames, frames
 
 
 @functools.lru_cache(4_096)
-def _revisions_in(body: bytes) -> tuple[int, int] | None:
-    """Return the first and the last revision of a frame. The edges of a node get the same frames, so one decodes."""
-    frame = edge_frames.decode(body)
+def _revisions_in(chunk: bytes) -> tuple[int, ...]:
+    """Return the revisions in an HTTP chunk. The edges of a node get the same chunks, so only one of them decodes."""
+    (frame,) = map(edge_frames.decode, frames.Splitter().push(chunk))
     if isinstance(frame, edge_frames.End):
         raise ConnectionError(f"a node ended the feed: {frame.detail}")
-    if isinstance(frame, edge_frames.State):
-        return None
-    revisions = list(dict.fromkeys(row[0] for row in frame.rows))
-    assert revisions == list(range(revisions[0], revisions[-1] + 1)), f"a frame has a gap: {revisions}"
-    return revisions[0], revisions[-1]
+    return tuple(dict.fromkeys(row[0] for row in frame.rows)) if isinstance(frame, edge_frames.Groups) else ()
+
+
+@functools.lru_cache(256)
+def _parse(data: bytes) -> tuple[range, bytes]:
+    """Return the revisions in the complete chunks of a chunked body, and the remaining bytes."""
+    revisions: list[int] = []
+    start = 0
+    while (line_end := data.find(b"\r\n", start)) >= 0:
+        end = line_end + 2 + int(data[start:line_end], 16)
+        if len(data) < end + 2:
+            break
+        revisions += _revisions_in(data[line_end + 2 : end])
+        start = end + 2
+    span = range(revisions[0], revisions[-1] + 1) if revisions else range(0)
+    assert revisions == list(span), f"revisions are missing or out of order: {revisions}"
+    return span, data[start:]
 
 
 class Arrivals:
@@ -33,15 +45,14 @@ class Arrivals:
     def __init__(self, revision: int) -> None:
         self.revision = revision
         self.log: list[tuple[int, float]] = []
-        self._splitter = frames.Splitter()
+        self._unparsed = b""
 
     def receive(self, data: bytes, now: float) -> None:
-        """Check and record the next bytes of the feed. Raises ConnectionError at its end."""
-        before = self.revision
-        for first, last in filter(None, map(_revisions_in, self._splitter.push(data))):
-            assert first == self.revision + 1, f"an edge got revision {first} after {self.revision}"
-            self.revision = last
-        if self.revision != before:
+        """Check and record the next bytes of the feed's chunked body. Raises ConnectionError at its end."""
+        revisions, self._unparsed = _parse(self._unparsed + data)
+        if revisions:
+            assert revisions[0] == self.revision + 1, f"an edge got revision {revisions[0]} after {self.revision}"
+            self.revision = revisions[-1]
             self.log.append((self.revision, now))
 
 

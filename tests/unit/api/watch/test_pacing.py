@@ -18,7 +18,7 @@ from discovery.registry import topics
 from harness.bench.arrivals import Arrivals
 from harness.waiting import until
 
-FEED = Format(sse=False, chunked=False, feed=True)
+FEED = Format(sse=False, chunked=True, feed=True)
 
 
 def rounds_in_10_s(edges: int) -> int:
