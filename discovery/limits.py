@@ -255,6 +255,7 @@ FEED_FRAME_BYTES_MAX: Final = 16 * 1024 * 1024
 FEED_BACKLOG_BYTES_MAX: Final = 64 * 1024 * 1024
 FEED_WORKER_FRAME_BYTES_MAX: Final = 1024 * 1024  # what a worker may send in one frame
 FEED_CONNECTIONS_MAX: Final = 128
+FEED_SHARED_BYTES_MAX: Final = 16 * 1024 * 1024  # encoded changes, kept briefly for edges that catch up together
 FEED_STATES_MAX: Final = 4  # full states being sent to edges at once; requests within 5 s share one
 EDGE_HISTORIES_MAX: Final = 64  # previous history IDs that an edge remembers and does not return to
 EDGE_NODES_MAX: Final = 32  # nodes that an edge may follow

@@ -8,7 +8,7 @@ reconnects resumes from the change log.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Mapping, Sequence
 from typing import Final, Protocol
 
 from discovery import limits
@@ -16,6 +16,7 @@ from discovery.api.watch import encoding
 from discovery.api.watch.encoding import Chunk, Format
 from discovery.checks.redaction import public_value
 from discovery.core import edge_keys
+from discovery.core.sized_cache import SizedCache
 from discovery.core.token_lifecycle import secrets_of
 from discovery.errors import Compacted, Overloaded
 from discovery.feed import edge_compat, edge_frames, frames
@@ -25,7 +26,8 @@ from discovery.store import Store
 from discovery.store.snapshot.writer import Converter
 
 STEP: Final = 100  # changes encoded before yielding to the event loop: about a millisecond
-REUSE_S: Final = 5.0  # how long a state file is reused for other edges
+BLOCK: Final = 32  # a frame ends at each multiple of this revision, so that edges that resume need the same frames
+REUSE_S: Final = 5.0  # how long a state file or a frame is reused for other edges
 _OVERSIZED: Final = "revision {} is too large to be sent as changes; read the state again"
 # An edge of release 0.1.0 runs no checks, and would show their secrets to its readers.
 _DOWNGRADE: Final = Converter(edge_compat.downgrade, public_value, tokens=secrets_of)
@@ -52,17 +54,30 @@ class GroupEncoder:
 
     def __init__(self) -> None:
         self._oversized = ("", 0)  # the history and the revision of the latest group that fit in no frame
+        self._shared: Final[SizedCache[Hashable, list[Chunk]]] = SizedCache(limits.FEED_SHARED_BYTES_MAX)
 
     def encode(self, store: Store, groups: Sequence[Group], format: Format) -> Iterator[Chunk]:
         """Yield the frames of the groups. A group that is too large ends the feed, see :meth:`check_resumable`."""
         part: list[Group] = []
         size = 0
+        encode_part = self._shared_part if len(groups) > BLOCK else self._encode_part
         for group in groups:
             part.append(group)
             size += len(group.changes)
-            if size >= STEP or group is groups[-1]:
-                yield from self._encode_part(store, part, format)
+            if size >= STEP or group.revision % BLOCK == 0 or group is groups[-1]:
+                yield from encode_part(store, part, format)
                 part, size = [], 0
+
+    def _shared_part(self, store: Store, part: list[Group], format: Format) -> list[Chunk]:
+        """Encode a part once for all edges that catch up at about the same time, as after an outage."""
+        shared = self._shared.of(store)
+        key = (store.history, part[0].revision, part[-1].revision, format, edge_keys.are_withheld(store.key))
+        if (chunks := shared.get(key)) is None:
+            if not shared.entries:
+                asyncio.get_running_loop().call_later(REUSE_S, shared.clear)
+            chunks = list(self._encode_part(store, part, format))
+            shared.put(key, chunks, sum(len(chunk.data) for chunk in chunks))
+        return chunks
 
     def _encode_part(self, store: Store, part: list[Group], format: Format) -> Iterator[Chunk]:
         revision = part[-1].revision

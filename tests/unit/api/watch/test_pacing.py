@@ -1,4 +1,4 @@
-"""The pace of writes to many edges, in virtual time and without sockets."""
+"""The cost of feeding many edges, in virtual time and without sockets."""
 
 from __future__ import annotations
 
@@ -6,14 +6,17 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest import mock
 
 import pytest
 
-from discovery.api.watch import manager, pacing
+from discovery.api.watch import edge_feed, manager, pacing
 from discovery.api.watch.encoding import CHUNK_BYTES, Format
 from discovery.api.watch.manager import WatchManager
 from discovery.api.watch.pacing import Pacer
-from discovery.command import Put
+from discovery.command import Put, Register
+from discovery.feed import edge_frames
+from discovery.model import Instance
 from discovery.registry import topics
 from harness.bench.arrivals import Arrivals
 from harness.waiting import until
@@ -176,3 +179,29 @@ async def test_hurried_changes_do_not_pile_up_in_the_backlog(site) -> None:
     await site.settle()
     assert site.current() == site.edges
     assert site.watches._backlog_bytes == 0
+
+
+async def test_edges_that_catch_up_together_share_the_frames(registry, monkeypatch) -> None:
+    monkeypatch.setattr(edge_feed, "REUSE_S", 0)
+    store, encoder, start = registry.store, edge_feed.GroupEncoder(), registry.store.revision
+    for number in range(600):
+        await registry.write(Put(f"key{number}", b""))
+    with mock.patch.object(edge_frames, "groups_frame", wraps=edge_frames.groups_frame) as encode:
+        for since in range(start, start + 10):
+            edge = Arrivals(since)
+            for chunk in encoder.encode(store, store.changes_since(since), FEED):
+                edge.receive(chunk.data, 0.0)
+            assert edge.revision == store.revision
+    assert sum(len(call.args[1]) for call in encode.call_args_list) < 2 * 600
+    await until(lambda: not encoder._shared.bytes)
+
+
+async def test_shared_frames_are_not_sent_to_an_edge_of_another_release(registry) -> None:
+    store, encoder, start = registry.store, edge_feed.GroupEncoder(), registry.store.revision
+    for number in range(100):
+        await registry.write(Register(Instance("n", "s", f"i{number}", ("db.example",)), True, None, True, 0, 0, 0))
+    groups, old = store.changes_since(start), Format(sse=False, chunked=True, feed=True, downgraded=True)
+    current = list(encoder.encode(store, groups, FEED))
+    assert (
+        current != list(encoder.encode(store, groups, old)) == list(edge_feed.GroupEncoder().encode(store, groups, old))
+    )
