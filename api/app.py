@@ -16,7 +16,7 @@ from ssl import SSLContext
 from typing import Final
 
 import msgspec
-from aiohttp import HttpVersion10, HttpVersion11, hdrs, web
+from aiohttp import EMPTY_PAYLOAD, HttpVersion10, HttpVersion11, hdrs, web
 from multidict import istr
 
 from discovery import limits
@@ -72,6 +72,7 @@ _NOSNIFF: Final = istr("X-Content-Type-Options")
 _CSP: Final = istr("Content-Security-Policy")
 _ABSOLUTE: Final = re.compile(r"https?://([^/?#]*)(.*)", re.IGNORECASE)
 _API_PREFIXES: Final = ("/api/v1/", consul.PREFIX)
+_VERSIONS: Final = (HttpVersion11, HttpVersion10)
 _ELECTION_MS: Final = 500
 _CONSISTENCY: Final = frozenset({"consistency"})
 _READ: Final = _CONSISTENCY | blocking.QUERY
@@ -150,7 +151,7 @@ class App:
         }
         self._raw: Final = RawEncoder(self._common_headers)
         self._head_key: object = None  # the inputs of the cached head prefix, see respond_json
-        self._head_prefix = ""
+        self._head_prefix = b""
         self.list_cache: Final = ListCache(limits.LISTS_BYTES_MAX)
         self.candidate_cache: Final = CandidateCache(limits.SELECTIONS_BYTES_MAX)
         CatalogIndex.attach(lambda: registry.store, registry.waiting)
@@ -191,17 +192,18 @@ class App:
         started = self._now()
         route = "unmatched"
         response: web.StreamResponse
+        is_forwarded = CLIENT in request.headers
         try:
             if request.protocol.writing_paused:
                 await _drain(request)
-            if self._rate_limiter is not None and CLIENT not in request.headers:
+            if self._rate_limiter is not None and not is_forwarded:
                 self._rate_limiter.check(_peer(request), started)
             path, query = self._target(request)
             self._guard.check(request.headers)
             match = self._router.match(path)
             if match is None:
                 response = self._no_route(request.method, path, query)
-            elif CLIENT in request.headers:
+            elif is_forwarded:
                 route, connection = match[0].name, request.protocol
                 assert isinstance(connection, Connection)
                 with forwarded.serving(forwarded.ForwardedRequest(started, connection.is_abandoned)):
@@ -224,7 +226,7 @@ class App:
     def _target(self, request: web.BaseRequest) -> tuple[str, str]:
         """Return the raw path and raw query of the request target (RFC 9112 section 3.2)."""
         raw = request.raw_path
-        if not HttpVersion10 <= request.version <= HttpVersion11:  # the parser accepts 0.9 and 2.0
+        if request.version not in _VERSIONS:  # the parser accepts 0.9 and 2.0
             raise BadRequest("only HTTP/1.0 and HTTP/1.1 are supported")
         if "#" in raw:
             raise BadRequest("the request target must not contain a fragment; encode # as %23")
@@ -273,7 +275,10 @@ class App:
                 response = await self._reads.respond(call, endpoint)
             else:
                 if endpoint.kind == "write":
-                    await self._prepare_write(call, endpoint)
+                    if query or call.has_idempotency_key:
+                        _check_write_options(call)
+                    if request.content is not EMPTY_PAYLOAD and not endpoint.streams_body:
+                        await self._read_body(call, endpoint)
                 elif route.name == "metrics":
                     await read_budget.wait_in_lane(route.name)
                 response = await endpoint.handler(call)
@@ -343,13 +348,7 @@ class App:
         response.headers[hdrs.ALLOW] = route.allow
         return response
 
-    async def _prepare_write(self, call: Call, endpoint: Endpoint) -> None:
-        visible = call.option("visible")
-        if visible is not None and visible != "cluster":
-            reject("visible", "must be cluster", visible)
-        call.idempotency_key()  # reject an invalid key even on endpoints that do not store it
-        if endpoint.streams_body:
-            return
+    async def _read_body(self, call: Call, endpoint: Endpoint) -> None:
         call.body = await read_body(self.bodies, call.request, endpoint.body_max or limits.HTTP_BODY_BYTES_MAX)
         if call.body and not endpoint.body_max and call.body.strip() not in (b"", b"{}", b"null"):
             reject("body", "must be empty for this endpoint")
@@ -464,6 +463,13 @@ class App:
     def watches_ended(self) -> Mapping[str, int]:
         """The number of ended watches, by reason."""
         return self.watches.ended
+
+
+def _check_write_options(call: Call) -> None:
+    visible = call.option("visible")
+    if visible is not None and visible != "cluster":
+        reject("visible", "must be cluster", visible)
+    call.idempotency_key()  # reject an invalid key even on endpoints that do not store it
 
 
 def _link(settings: Settings) -> Link | None:

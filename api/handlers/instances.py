@@ -79,7 +79,8 @@ async def put(call: Call) -> web.StreamResponse:
     registration = requests.registration(
         parameters["namespace"], parameters["service"], parameters["id"], call.body, lambda: call.caller, True
     )
-    await call.require_lease(registration.join)
+    if registration.join:
+        await call.require_lease(registration.join)
     command = await register_command(call, registration, call.lease_option(), call.number("if_revision"))
     result = await call.write(command)
     # With an idempotency key, the result may be that of an earlier request, so the lease may not have its full TTL.

@@ -47,7 +47,8 @@ def key_of(call: Call, prefix: bool) -> str:
 
 def validate_key(field: str, key: str, prefix: bool) -> str:
     """Return ``key`` if it is valid. Raises InvalidInput."""
-    codec.reject_all(codec.field_error(field, error.rule, error.value) for error in validation.key(key, prefix=prefix))
+    if errors := validation.key(key, prefix=prefix):
+        codec.reject_all(codec.field_error(field, error.rule, error.value) for error in errors)
     return key
 
 
@@ -74,8 +75,8 @@ async def put(call: Call) -> web.StreamResponse:
     """Set a key. The request body is the value."""
     key = key_of(call, prefix=False)
     _authorize_claim(call, key)
-    lease = call.lease_option()
-    await call.require_lease(lease)
+    if lease := call.lease_option():
+        await call.require_lease(lease)
     result = await call.write(Put(key, _check_size("the value", key, call.body), lease, call.number("if_revision")))
     return await call.write_response(result, 200, {"revision": result.revision})
 

@@ -25,7 +25,7 @@ CHUNK_BYTES: Final = 128 * 1024  # uvloop writes this much synchronously, so the
 
 def is_large(response: web.StreamResponse) -> bool:
     """Return whether ``response`` has a complete body that is too large for a single write."""
-    body = response.body if isinstance(response, web.Response) else None
+    body = response.body if type(response) is web.Response else None
     return isinstance(body, bytes) and len(body) > SINGLE_WRITE_BYTES
 
 

@@ -17,8 +17,10 @@ from bisect import insort
 from collections.abc import Callable
 from contextvars import ContextVar
 from operator import attrgetter
-from typing import Final, NamedTuple
+from typing import Final
 from weakref import WeakKeyDictionary
+
+import msgspec
 
 from discovery import limits
 
@@ -27,7 +29,7 @@ SKIPS_PER_ITERATION: Final = 64  # twice the reads that arrive in one iteration,
 REST_ITERATIONS: Final = 8  # loop iterations without reads after the budget was used up; short on an idle node
 
 
-class Ticket(NamedTuple):
+class Ticket(msgspec.Struct, frozen=True, gc=False):
     """The place of a read in the queue."""
 
     lane: str

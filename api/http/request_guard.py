@@ -117,19 +117,19 @@ class RequestGuard:
         host = headers.get(hdrs.HOST)
         if host is not None and host not in self._accepted_hosts:
             self._check_host(host)
+        if hdrs.ORIGIN in headers or SEC_FETCH_SITE in headers:
+            self._check_site(headers, host)
+        if hdrs.CONTENT_ENCODING in headers or hdrs.TRANSFER_ENCODING in headers:
+            _check_codings(headers)
+        kind = headers.get(hdrs.CONTENT_TYPE)
+        if kind is not None and kind[:10].lower() == "multipart/":
+            raise UnsupportedMedia("multipart bodies are not supported; send the value or JSON as the body")
+
+    def _check_site(self, headers: Headers, host: str | None) -> None:
         for origin in headers.getall(hdrs.ORIGIN, ()):
             self._check_origin(origin, host)
         if "cross-site" in headers.getall(SEC_FETCH_SITE, ()):
             raise Forbidden("cross-site requests (Sec-Fetch-Site: cross-site) are not allowed")
-        for coding in headers.getall(hdrs.CONTENT_ENCODING, ()):
-            if coding.lower() != "identity":
-                raise UnsupportedMedia("Content-Encoding is not supported; send the body uncompressed")
-        for coding in headers.getall(hdrs.TRANSFER_ENCODING, ()):
-            if coding.lower() != "chunked":
-                raise UnsupportedMedia("only Transfer-Encoding: chunked is supported; send the body uncompressed")
-        kind = headers.get(hdrs.CONTENT_TYPE)
-        if kind is not None and kind[:10].lower() == "multipart/":
-            raise UnsupportedMedia("multipart bodies are not supported; send the value or JSON as the body")
 
     def _check_host(self, authority: str) -> None:
         """Check ``Host`` and cache the result. The cache is bounded because a client can send any port."""
@@ -162,3 +162,12 @@ class RequestGuard:
         if is_http and (authority.lower() == (host or "").lower() or host_of(authority) in self._origins):
             return
         raise Forbidden("requests from a foreign Origin are not allowed")
+
+
+def _check_codings(headers: Headers) -> None:
+    for coding in headers.getall(hdrs.CONTENT_ENCODING, ()):
+        if coding.lower() != "identity":
+            raise UnsupportedMedia("Content-Encoding is not supported; send the body uncompressed")
+    for coding in headers.getall(hdrs.TRANSFER_ENCODING, ()):
+        if coding.lower() != "chunked":
+            raise UnsupportedMedia("only Transfer-Encoding: chunked is supported; send the body uncompressed")

@@ -47,6 +47,7 @@ Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
 _COMMON_METHODS: Final = (b"PUT /", b"GET /", b"POST /", b"DELETE /")
 _KEEP_ALIVE: Final = RawResponse()
+_feed_parser: Final = web.RequestHandler.data_received
 
 
 class ErrorRenderer(Protocol):
@@ -155,10 +156,13 @@ class Connection(web.RequestHandler):
 
     def data_received(self, data: bytes) -> None:
         """Parse ``data``, unless it belongs to a read that has to wait for a later loop iteration."""
+        arrivals = self.server.arrivals
         if not data:  # aiohttp resumes its paused parser
-            super().data_received(data)
-        elif self.is_held() or (data.startswith(READ_PREFIXES) and self.transport is not None and self.is_idle()):
-            self.server.arrivals.feed(self.parse, data)
+            _feed_parser(self, data)
+        elif (arrivals.held and self.parse in arrivals.held) or (
+            data.startswith(READ_PREFIXES) and self.transport is not None and self._awaits_request()
+        ):
+            arrivals.feed(self.parse, data)
         else:
             self.parse(data)
 
@@ -173,7 +177,7 @@ class Connection(web.RequestHandler):
             return  # lingering
         if self._open_body is not None and not self._check_chunks(data):
             return  # aiohttp would queue a parse error that it never handles, and that refers to this connection
-        super().data_received(data)
+        _feed_parser(self, data)
         if self._phase == "head" or self._phase == "parsed":
             self._head.append(data)
             self._head_bytes += len(data)
@@ -235,7 +239,10 @@ class Connection(web.RequestHandler):
 
     def is_idle(self) -> bool:
         """Return whether no handler is running or about to run."""
-        return self._phase != "handler" and not self.is_starting() and not self.is_held()
+        return self._awaits_request() and not self.is_held()
+
+    def _awaits_request(self) -> bool:
+        return self._phase in ("head", "response") and not self._pending_checks
 
     # Responses
 
@@ -243,9 +250,12 @@ class Connection(web.RequestHandler):
         self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
     ) -> tuple[web.StreamResponse, bool]:
         """Send the response. Return a response for aiohttp's keep-alive decision, and whether the client is gone."""
-        self._phase = "response"
         if not request.content.is_eof():
             resp.force_close()  # the rest of the body must not be taken for the next request
+        elif type(resp) is RawResponse and resp.keep_alive and hdrs.UPGRADE not in request.headers:
+            self._phase, self._open_body = "head", None  # after a declined upgrade, aiohttp has to restart its parser
+            return _KEEP_ALIVE, not resp.send(self.transport)
+        self._phase = "response"
         response, disconnected = await super().finish_response(request, resp, start_time)
         self._open_body = None
         if response.keep_alive:

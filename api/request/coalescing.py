@@ -204,7 +204,8 @@ class Coalescer:
         flight.joined = True
         flight.woken |= woken
         result = await asyncio.shield(flight.result)
-        await read_budget.pause()
+        if not self._budget.has_time():
+            await read_budget.pause()
         if flight.rejected:
             raise ReadRejected(_QUEUE_TIMEOUT)
         if result is not None:

@@ -264,6 +264,7 @@ class Call:
     """The context of one request: decoded path parameters, query and body, and methods that build its response."""
 
     __slots__ = (
+        "_direct_caller",
         "access",
         "allow_raw",
         "app",
@@ -294,6 +295,7 @@ class Call:
         self.allow_raw = False  # whether a small response may be serialized at once
         self.access: Access = acl.FULL
         self.forwarded: Caller | None = None  # set if an edge forwarded the request
+        self._direct_caller: Caller | None = None
         self.log_denial: Callable[[Call, RegistryError], None] | None = None  # for a denial that is not raised
 
     @property
@@ -307,7 +309,11 @@ class Call:
 
         Raises NotApplied if that edge is not registered.
         """
-        return self.app.caller(self)
+        if self.forwarded is not None:
+            return self.app.caller(self)
+        if self._direct_caller is None:
+            self._direct_caller = self.app.caller(self)
+        return self._direct_caller
 
     @property
     def agent_scoped(self) -> bool:
@@ -361,7 +367,7 @@ class Call:
 
     def number(self, name: str) -> int | None:
         """Return a decimal query parameter, or ``None``."""
-        value = self.option(name)
+        value = self.option(name) if self.query else None
         return None if value is None else codec.decimal(name, value)
 
     def flag(self, name: str) -> bool:
@@ -371,7 +377,7 @@ class Call:
 
     def lease_option(self) -> int:
         """Return ``?lease=`` as a number, or 0 if it is absent."""
-        value = self.option("lease")
+        value = self.option("lease") if self.query else None
         return 0 if value is None else codec.lease_id("lease", value)
 
     # Reads
@@ -443,16 +449,12 @@ class Call:
         names_edge = edge != address and self.registry.level >= feature_levels.AUDIT
         return actors.request_actor(address, self.access.name, edge if names_edge else "")
 
-    async def _write(self, command: Command) -> Written | TxnDone:
+    def _write(self, command: Command) -> Awaitable[Written | TxnDone]:
         headers = self.request.headers
         if hdrs.IF_MATCH in headers or hdrs.IF_NONE_MATCH in headers:
             command = _conditional(command, headers)
-        return await self.registry.write(
-            command,
-            idempotency=self.idempotency(),
-            actor=self.actor,
-            timeout_s=limits.WRITE_TIMEOUT_S,
-        )
+        idempotency = self.idempotency() if _KEY_HEADER in headers else None
+        return self.registry.write(command, idempotency=idempotency, actor=self.actor, timeout_s=limits.WRITE_TIMEOUT_S)
 
     @property
     def has_idempotency_key(self) -> bool:
@@ -481,7 +483,7 @@ class Call:
 
     async def write_response(self, result: Written | TxnDone, status: int, value: object = None) -> web.StreamResponse:
         """Return the response to a write once DNS serves it or the wait times out. Without ``value`` it has no body."""
-        cluster = self.option("visible") is not None
+        cluster = "visible" in self.query
         is_visible, missing = await self.registry.visible(result, cluster=cluster)
         headers: dict[str, str] = {VISIBLE: "true" if is_visible else "false"}
         if missing:

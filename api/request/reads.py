@@ -37,7 +37,7 @@ class ReadPipeline:
         key = _key(call, endpoint) if "index" in call.query and is_shareable(call.request) else None
         call.per_agent = endpoint.per_agent
         try:
-            waited = await self._wait_until_fresh(call, endpoint, key)
+            waited = bool(call.query) and await self._wait_until_fresh(call, endpoint, key)
             if endpoint.etag and (not_modified := self._not_modified(call, endpoint)) is not None:
                 return not_modified
             if endpoint.urgent and not waited:
@@ -53,8 +53,6 @@ class ReadPipeline:
 
     async def _wait_until_fresh(self, call: Call, endpoint: Endpoint, key: Key | None) -> bool:
         """Run the blocking wait and the read barrier, if requested. Return whether a change ended the wait."""
-        if not call.query:
-            return False
         consistency = call.option("consistency")
         if consistency not in (None, "stale", "strong"):
             reject("consistency", "must be stale or strong", consistency)
@@ -84,7 +82,7 @@ class ReadPipeline:
     async def _read(self, call: Call, endpoint: Endpoint) -> web.StreamResponse:
         call.with_etag = endpoint.etag
         response: web.StreamResponse = await endpoint.handler(call)
-        if isinstance(response, web.Response):
+        if type(response) is web.Response:
             await self._compressor.compress(call.request, response)
         return response
 

@@ -102,9 +102,10 @@ class _Rest(msgspec.Struct, frozen=True):
 class _Node:
     """One path segment in the route tree."""
 
-    __slots__ = ("children", "parameter", "parameter_child", "rests", "route")
+    __slots__ = ("children", "depth", "parameter", "parameter_child", "rests", "route")
 
-    def __init__(self) -> None:
+    def __init__(self, depth: int) -> None:
+        self.depth: Final = depth  # the number of segments up to here
         self.children: dict[str, _Node] = {}
         self.parameter_child: _Node | None = None
         self.parameter = ""
@@ -118,7 +119,7 @@ class Router:
     def __init__(self, routes: Iterable[Route]) -> None:
         self.routes: Final = tuple(routes)
         self._stems: Final = {route.pattern: _stems(route.pattern) for route in self.routes}
-        self._root = _Node()
+        self._root = _Node(0)
         for route in self.routes:
             self._add(route)
 
@@ -132,7 +133,7 @@ class Router:
             node = (
                 _parameter_child(node, segment[1:-1])
                 if segment.startswith("{")
-                else node.children.setdefault(segment, _Node())
+                else node.children.setdefault(segment, _Node(node.depth + 1))
             )
         node.route = route
 
@@ -146,11 +147,11 @@ class Router:
         parameters: dict[str, str] = {}
         is_plain = "%" not in path and path.isascii()
         segments = path.split("/")
-        fallback: tuple[_Node, int] | None = None  # the last rest parameter on the way, used if nothing else matches
-        for position in range(1, len(segments)):
-            segment = segments[position]
+        del segments[0]
+        fallback: _Node | None = None  # has the last rest parameter on the way, used if nothing else matches
+        for segment in segments:
             if node.rests:
-                fallback = node, position
+                fallback = node
             if segment in node.children:
                 node = node.children[segment]
             elif node.parameter_child is not None and segment:
@@ -161,7 +162,7 @@ class Router:
         else:
             if node.route is not None:
                 return node.route, parameters
-        return None if fallback is None else _match_rest(fallback[0], "/".join(segments[fallback[1] :]), parameters)
+        return None if fallback is None else _match_rest(fallback, "/".join(segments[fallback.depth :]), parameters)
 
     def nearest(self, path: str) -> str | None:
         """Return the pattern that is most similar to an unmatched path, or ``None`` if none is similar.
@@ -182,7 +183,8 @@ def _match_rest(node: _Node, text: str, parameters: dict[str, str]) -> tuple[Rou
     for rest in node.rests:
         if text.endswith(rest.suffix):
             raw = text.removesuffix(rest.suffix)
-            return rest.route, parameters | {rest.name: raw if rest.is_raw else percent_decode(rest.name, raw)}
+            parameters[rest.name] = raw if rest.is_raw else percent_decode(rest.name, raw)
+            return rest.route, parameters
     return None
 
 
@@ -193,7 +195,7 @@ def _stems(path: str) -> frozenset[str]:
 
 def _parameter_child(node: _Node, parameter: str) -> _Node:
     if node.parameter_child is None:
-        node.parameter_child = _Node()
+        node.parameter_child = _Node(node.depth + 1)
         node.parameter_child.parameter = parameter
     assert node.parameter_child.parameter == parameter, "one position, one parameter name"
     return node.parameter_child

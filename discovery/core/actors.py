@@ -33,6 +33,7 @@ class Origin(NamedTuple):
     edge: str
 
 
+@lru_cache(maxsize=1024)
 def request_actor(address: str, token: str, edge: str = "") -> str:
     """Return the actor of an HTTP request. A host name that could be taken for a node's ID gets a final dot."""
     actor = f"{address} {token}" if token else address + "." * is_label(address)

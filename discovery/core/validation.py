@@ -377,6 +377,8 @@ def tags(
     tags: tuple[str, ...], count_max: int = limits.TAGS_PER_INSTANCE_MAX, chars_max: int = limits.TAG_CHARS_MAX
 ) -> list[FieldError]:
     """Validate the number and length of an instance's tags. The default limits are those below feature level 8."""
+    if not tags:
+        return []
     errors = _check_count("tags", tags, count_max)
     rule = f"must be 1..{chars_max} characters"
     if not errors:
