@@ -139,7 +139,7 @@ class Runner:
         self._results = {(kind, result): 0 for kind in (*CHECK_TYPES, "script") for result in (PASSED, FAILED)}
         self._needs_reload = True
         self.on_result: Callable[[Key, Status], None] = lambda key, status: None
-        state.waiting.listeners.append(self)
+        state.waiting.catalog_listeners.append(self)
 
     async def start(self) -> None:
         """Start the background tasks."""

@@ -50,7 +50,7 @@ class NodeAgent:
         self._loop = AgentLoop(self._describe, self)
         registry.startup_problem = REGISTERING
         registry.consensus().on_request(_DATACENTER, lambda peer, payload: agent.datacenter.encode())
-        registry.waiting.listeners.append(self)
+        registry.waiting.catalog_listeners.append(self)
 
     def start(self, host: Host | None = None) -> None:
         """Register as soon as the feature level allows it, and keep renewing."""

@@ -43,7 +43,7 @@ class Relocator:
         self._scanned: tuple[int, int] | None = None  # the term and the directory's version at the last scan
         self._next_scan = 0.0
         self._due: set[tuple[str, str, str]] = set()
-        registry.waiting.listeners.append(self)
+        registry.waiting.catalog_listeners.append(self)
 
     def _is_active(self) -> bool:
         return self._registry.lead.ready and self._registry.level >= feature_levels.POLICIES

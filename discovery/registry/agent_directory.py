@@ -59,7 +59,7 @@ class AgentDirectory:
     @classmethod
     def of(cls, source: Source) -> AgentDirectory:
         """Return the directory of a registry, creating it on first use."""
-        listeners = source.waiting.listeners
+        listeners = source.waiting.catalog_listeners
         for listener in listeners:
             if type(listener) is cls:
                 return listener

@@ -6,8 +6,7 @@ A healthy node sends nothing. A report stays valid until the node clears it or s
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
@@ -63,17 +62,12 @@ class DiskHealth:
         members = [msgspec.structs.replace(member, problem=errors.get(member.id, "")) for member in status.members]
         return msgspec.structs.replace(status, members=tuple(members))
 
-    @contextmanager
-    def annotate_errors(self) -> Iterator[None]:
-        """Append the known disk errors to a quorum error raised in the block."""
-        try:
-            yield
-        except (NotApplied, OutcomeUnknown) as error:
-            errors = {} if isinstance(error, Overloaded) else self._errors_by_node(self._raft.status())
-            if others := [f"{node}: {text}" for node, text in sorted(errors.items()) if text not in error.detail]:
-                error.detail += " (nodes with disk errors: " + "; ".join(others) + ")"
-                error.args = (error.detail,)
-            raise
+    def annotate_error(self, error: NotApplied | OutcomeUnknown) -> None:
+        """Append the known disk errors to a quorum error."""
+        errors = {} if isinstance(error, Overloaded) else self._errors_by_node(self._raft.status())
+        if others := [f"{node}: {text}" for node, text in sorted(errors.items()) if text not in error.detail]:
+            error.detail += " (nodes with disk errors: " + "; ".join(others) + ")"
+            error.args = (error.detail,)
 
     def _errors_by_node(self, status: RaftStatus) -> dict[str, str]:
         now = self._clock()

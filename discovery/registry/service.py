@@ -34,7 +34,7 @@ from discovery.command import (
 from discovery.core import feature_levels
 from discovery.core.consul_names import NODES
 from discovery.core.failure_text import to_exception
-from discovery.errors import InvalidInput, NotApplied, NotFound, RegistryError, TooLarge
+from discovery.errors import InvalidInput, NotApplied, NotFound, OutcomeUnknown, RegistryError, TooLarge
 from discovery.feed.frames import Sample
 from discovery.feed.server import FeedHub
 from discovery.lease.carryover import Carryover
@@ -341,12 +341,15 @@ class Registry:
         data = encode(command, idempotency, actor)
         if len(data) > limits.COMMAND_BYTES_MAX:
             raise TooLarge(f"the command has {len(data)} bytes, at most {limits.COMMAND_BYTES_MAX} are allowed")
-        with self._disk_health.annotate_errors():
+        try:
             if (request := forwarded.current()) is None:
                 result = await raft.propose(data, timeout_s)
             else:
                 request.check(self._leader_since)
                 result = await raft.propose(data, timeout_s, send_s=forwarded.PATIENCE_S)
+        except (NotApplied, OutcomeUnknown) as error:
+            self._disk_health.annotate_error(error)
+            raise
         if isinstance(result, Failure):
             raise to_exception(result)
         assert isinstance(result, Written | TxnDone)
@@ -363,7 +366,7 @@ class Registry:
         """
         dns = result.dns if isinstance(result, Written) else 0
         if not cluster:
-            return await self._wait_for_workers(dns), []
+            return not dns or await self.hub.visible(dns), []
         others = [member.id for member in self.consensus().status().members if member.id != self.node_id]
         local, *remote = await asyncio.gather(
             self._wait_for_workers(dns), *(self._visible_at(node, result.revision, dns) for node in others)

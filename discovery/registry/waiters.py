@@ -16,9 +16,11 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol
 
 from discovery import limits
-from discovery.model import Group
+from discovery.model import Group, KeyRecord
 from discovery.registry.topics import Topic, TopicIndex, index_of
 from discovery.store import Store
+from discovery.store.tables.keyspace import key_scope
+from discovery.store.tables.ledger import KEYS
 
 
 class ChangeListener(Protocol):
@@ -74,6 +76,16 @@ class WaiterGroup:
             waiter.close()
 
 
+def affects_catalog(group: Group) -> bool:
+    """Return false if a revision only changes clients' keys that have no lease."""
+    for change in group.changes:
+        if change.resource != "key" or key_scope(change.name) is not KEYS:
+            return True
+        if isinstance(change.record, KeyRecord) and change.record.lease:  # it may share that with an instance
+            return True
+    return False
+
+
 class ChangeNotifier:
     """All waiters and change listeners on this node.
 
@@ -82,6 +94,7 @@ class ChangeNotifier:
 
     Attributes:
         listeners: notified synchronously of every revision.
+        catalog_listeners: the same, but only of revisions for which :func:`affects_catalog` is true.
         derived: the sources of further kinds of topic, by kind.
         closed: set at shutdown and after a removal. Nothing waits then.
     """
@@ -96,6 +109,7 @@ class ChangeNotifier:
         self._pauses = 0
         self._floor = 0
         self.listeners: list[ChangeListener] = []
+        self.catalog_listeners: list[ChangeListener] = []
         self.derived: dict[str, DerivedTopics] = {}
         self.closed = False
 
@@ -148,7 +162,7 @@ class ChangeNotifier:
         for topic in list(self._topics.members):
             self._due.extend(self._topics.pop(topic))
         self._wake_soon()
-        for listener in self.listeners:
+        for listener in (*self.catalog_listeners, *self.listeners):
             listener.closed()
 
     def reopen(self) -> None:
@@ -159,8 +173,9 @@ class ChangeNotifier:
 
     def applied(self, group: Group) -> None:
         """Wake the waiters that a newly applied revision affects, and notify the listeners."""
-        for topic in self._topics.touched(group.changes):
-            self._collect_due(topic, group.revision)
+        if self._topics.members:
+            for topic in self._topics.touched(group.changes):
+                self._collect_due(topic, group.revision)
         if self._floor != (floor := self._store().floor):
             self._floor = floor
             self.recheck()
@@ -168,6 +183,9 @@ class ChangeNotifier:
             self._wake_soon()
         if self._revision_waiters:
             self._wake_revision_waiters()
+        if affects_catalog(group):
+            for listener in self.catalog_listeners:
+                listener.applied(group)
         for listener in self.listeners:
             listener.applied(group)
 
@@ -175,7 +193,7 @@ class ChangeNotifier:
         """Recheck every waiter and notify the listeners after the state was replaced."""
         self.recheck()
         self._wake_revision_waiters()
-        for listener in self.listeners:
+        for listener in (*self.catalog_listeners, *self.listeners):
             listener.replaced()
 
     def recheck(self) -> None:

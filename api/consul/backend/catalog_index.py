@@ -35,7 +35,7 @@ from discovery.core import agents, consul_names, sites
 from discovery.model import Change, Group, InstanceRecord, KeyRecord
 from discovery.registry import topics
 from discovery.registry.topics import Topic, index_of
-from discovery.registry.waiters import ChangeNotifier
+from discovery.registry.waiters import ChangeNotifier, affects_catalog
 from discovery.store import Store
 from discovery.store.tables.catalog import mirrored_node
 
@@ -158,7 +158,10 @@ class CatalogIndex:
 
     def applied(self, group: Group) -> None:
         """Note what a revision affects, and wake the queries that wait for it."""
-        self._catch_up()
+        if group.revision == self._revision + 1 and not affects_catalog(group):
+            self._revision += 1
+        else:
+            self._catch_up()
 
     def replaced(self) -> None:
         """Rebuild the notes for a new state."""

@@ -65,7 +65,7 @@ class CheckReaper:
         self._agents = FailedAgents()
         self._agents.load(registry.store, clock())
         self._sessions = SessionReaper(lambda: registry.store, self._write, self._status)
-        registry.waiting.listeners.append(self)
+        registry.waiting.catalog_listeners.append(self)
 
     async def _write(self, command: Command) -> Written | TxnDone:
         return await self._registry.write(command, actor=ACTOR)
@@ -107,11 +107,12 @@ class CheckReaper:
     def _queue_instance(self, change: Change, revision: int) -> None:
         """Queue a Consul service whose instance was removed or became ready, perhaps through ``/api/v1``."""
         is_ready = isinstance(change.record, InstanceRecord) and change.record.spec.status == "ready"
+        key = names.key(names.SERVICES, change.service, change.name)
+        if self._registry.store.key(key) is None:
+            return
         if change.kind == "delete" or (is_ready and not self._is_registration(change.service, change.name, revision)):
-            key = names.key(names.SERVICES, change.service, change.name)
-            if self._registry.store.key(key) is not None:
-                self._due[key] = True
-                self._wake.set()
+            self._due[key] = True
+            self._wake.set()
 
     def _is_registration(self, label: str, instance_id: str, revision: int) -> bool:
         """Return whether one command wrote a service with its instance, whose status then matches the checks."""

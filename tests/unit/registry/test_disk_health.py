@@ -96,18 +96,15 @@ async def test_quorum_error_names_nodes_with_disk_errors(peers, error):
     peers.full |= {"n2": "disk 2 is full", "n3": "disk 3 is full"}
     for node in ("n2", "n3"):
         peers.nodes[node].broadcast()
-    with pytest.raises(error) as failure, peers.nodes["n1"].annotate_errors():
-        raise error("no leader in time")
+    peers.nodes["n1"].annotate_error(failure := error("no leader in time"))
     expected = "no leader in time (nodes with disk errors: n2: disk 2 is full; n3: disk 3 is full)"
-    assert failure.value.detail == str(failure.value) == expected
+    assert failure.detail == str(failure) == expected
 
 
 async def test_unrelated_and_own_errors_are_not_annotated(peers):
     peers.full["n2"] = "disk full"
     peers.nodes["n2"].broadcast()
-    with pytest.raises(Overloaded) as failure, peers.nodes["n1"].annotate_errors():
-        raise Overloaded("too many")
-    assert failure.value.detail == "too many"
-    with pytest.raises(NotApplied) as own, peers.nodes["n2"].annotate_errors():
-        raise NotApplied("disk full")
-    assert own.value.detail == "disk full", "the error must not be repeated"
+    peers.nodes["n1"].annotate_error(failure := Overloaded("too many"))
+    assert failure.detail == "too many"
+    peers.nodes["n2"].annotate_error(own := NotApplied("disk full"))
+    assert own.detail == "disk full", "the error must not be repeated"

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from discovery import limits
-from discovery.command import Delete, Put
+from discovery.command import Delete, Grant, Put
 from discovery.model import Group
 from discovery.registry import topics
 from discovery.registry.topics import Topic
@@ -163,3 +164,20 @@ async def test_listeners_get_revisions_in_order_and_replacements(registry: Memor
     revisions = [put(registry, "a"), put(registry, "b")]
     registry.waiting.replaced()
     assert listener.calls == [*revisions, "replaced"]
+
+
+async def test_catalog_listeners_miss_only_clients_keys_without_a_lease(registry: MemoryRegistry) -> None:
+    calls: list[Any] = []
+    listener: Any = SimpleNamespace(
+        applied=lambda group: calls.append(group.changes[0].name),
+        replaced=lambda: calls.append("replaced"),
+        closed=lambda: calls.append("closed"),
+    )
+    registry.waiting.catalog_listeners.append(listener)
+    registry.apply(Grant(7, 60_000))
+    for command in (Put("a", b""), Put("consul/kv/a", b""), Delete("a"), Put("leased", b"", 7), Put("consul/x", b"")):
+        assert registry.apply(command).changed
+    registry.register("web-0")
+    registry.waiting.replaced()
+    registry.waiting.close()
+    assert calls == ["leased", "consul/x", "web-0", "replaced", "closed"]
