@@ -6,8 +6,8 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections import Counter
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from functools import partial
 from typing import Final, Protocol
 
 from msgspec.structs import replace
@@ -56,8 +56,28 @@ class State(Protocol):
         """Renew a lease. Raises RegistryError."""
 
 
-def _uptime_s() -> float:
-    return time.clock_gettime(time.CLOCK_BOOTTIME)  # unlike the monotonic clock, it runs during a suspend
+_uptime_s: Final = partial(time.clock_gettime, time.CLOCK_BOOTTIME)  # unlike the monotonic clock, it runs in a suspend
+
+
+class _Request:
+    """A client's request for an entry, counted within the block. A generator would cost three times as much."""
+
+    __slots__ = ("_counts", "_name", "_wait")
+
+    def __init__(self, counts: dict[Name, int], name: Name, wait: Callable[[Name], Awaitable[None]]) -> None:
+        self._counts, self._name, self._wait = counts, name, wait
+
+    async def __aenter__(self) -> None:
+        self._counts[self._name] = self._counts.get(self._name, 0) + 1
+        try:
+            await self._wait(self._name)
+        except BaseException:
+            await self.__aexit__()
+            raise
+
+    async def __aexit__(self, *_: object) -> None:
+        if count := self._counts.pop(self._name) - 1:
+            self._counts[self._name] = count
 
 
 class Host:
@@ -90,7 +110,7 @@ class Host:
         self.prove: Callable[[Key], bool] = lambda key: False
         self.wake: Callable[[], None] = lambda: None
         self.tokens: Final = ClientTokens(file.vouchers, lambda: state.store, own_token or str)
-        self._requests: Final[Counter[Name]] = Counter()
+        self._requests: Final[dict[Name, int]] = {}
         self._corrections: Final[dict[Name, asyncio.Event]] = {}
         self._ticked_s = self._resumed_s = clock()
         self._has_overrides = True
@@ -100,7 +120,7 @@ class Host:
         self._saving: Final = asyncio.Lock()
         self._is_unsaved: Final = asyncio.Event()
         self._warned_full = False
-        state.waiting.listeners.append(self)
+        state.waiting.catalog_listeners.append(self)
         self._publish()
 
     def identify(self, agent: AgentInfo) -> AgentInfo:
@@ -293,7 +313,7 @@ class Host:
     async def correcting(self, correction: Correction) -> AsyncIterator[bool]:
         """Keep clients' requests for an entry waiting within the block. Yield false to skip the correction."""
         name = correction.name
-        if self._requests[name] or name in self._corrections or not self.record.still_wants(correction, self.clock()):
+        if name in self._requests or name in self._corrections or not self.record.still_wants(correction, self.clock()):
             yield False
             return
         done = self._corrections[name] = asyncio.Event()
@@ -314,7 +334,7 @@ class Host:
     def was_paused(self) -> bool:
         """Whether requests may have waited for this process, and outlived their clients."""
         self._notice_pause()
-        return self.clock() - self._resumed_s < PAUSE_S
+        return self._ticked_s - self._resumed_s < PAUSE_S
 
     @property
     def is_settled(self) -> bool:
@@ -346,20 +366,15 @@ class Host:
         """Return whether a report for an entry cannot go to the registry directly."""
         return self.is_cut_off or name in self._corrections or self.record.is_behind(name)
 
-    @contextlib.asynccontextmanager
-    async def requesting(self, name: Name) -> AsyncIterator[None]:
+    def requesting(self, name: Name) -> _Request:
         """Keep corrections of an entry out of the block, in which a client's request changes it."""
-        self._requests[name] += 1
-        try:
-            if self.may_regain_contact:  # the record must not miss the change
-                await self._wait_for_delivery(lambda: not self.may_regain_contact)
-            if (done := self._corrections.get(name)) is not None:
-                await done.wait()
-            yield
-        finally:
-            self._requests[name] -= 1
-            if not self._requests[name]:
-                del self._requests[name]
+        return _Request(self._requests, name, self._wait_for_corrections)
+
+    async def _wait_for_corrections(self, name: Name) -> None:
+        if self.may_regain_contact:  # the record must not miss the change
+            await self._wait_for_delivery(lambda: not self.may_regain_contact)
+        if (done := self._corrections.get(name)) is not None:
+            await done.wait()
 
     async def finish_removal(self, name: Name) -> None:
         """Wait until the registry has an accepted deregistration, ahead of a registration. Raises NotApplied."""
@@ -369,8 +384,10 @@ class Host:
             raise NotApplied(f"this agent has not delivered the earlier deregistration of {name} yet; retry")
 
     def _accept_token(self, name: Name, token: str) -> None:
+        if self._own_token is None:
+            return
         has_room = name in self.record.items or len(self.tokens) < 2 * limits.HOST_ENTRIES_MAX
-        if self._own_token is not None and has_room and self.tokens.accept(name, token):
+        if has_room and self.tokens.accept(name, token):
             self.record.version += 1
 
     def registered(self, name: Name, token: str, at_s: float) -> None:
@@ -392,9 +409,10 @@ class Host:
 
     async def save_registrations(self) -> None:
         """Save the record of an edge before it acknowledges a registration. A node finds one again in its log."""
-        await self._request_vouchers()
-        if self._own_token is not None and self.record.version != self._saved_version:
-            await self.save()
+        if self._own_token is not None:
+            await self._request_vouchers()
+            if self.record.version != self._saved_version:
+                await self.save()
 
     def reported(self, id: str, status: CheckStatus, output: str, token: str, at_s: float) -> None:
         """Note a report that the registry has acknowledged."""

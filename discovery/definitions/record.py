@@ -309,10 +309,10 @@ class HostRecord:
             self._doubt(name, now)
 
     def _put(self, name: Name, item: Item) -> None:
+        self.version += self.items.get(name) != item
         self._unindex(name)
         self.items[name] = item
         self._index.update(dict.fromkeys(_index_keys(item.entry), name))
-        self.version += 1
 
     def _unindex(self, name: Name) -> None:
         for key in _index_keys(self.items[name].entry) if name in self.items else ():
@@ -383,8 +383,9 @@ class HostRecord:
     def registered(self, store: Store, name: Name, at_s: float) -> None:
         """Note a registration that the registry has acknowledged. It replaces whatever the record has."""
         self._set_removal(name, None)
-        if (item := self.items.get(name)) is not None:
+        if (item := self.items.get(name)) is not None and item.is_inherited:
             item.is_inherited = False
+            self.version += 1
         if self._is_following and store.history == self._history and store.revision >= self._revision:
             self._compare(store, name, at_s)
         self.renewing(name, 0, at_s)

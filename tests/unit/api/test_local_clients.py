@@ -130,7 +130,7 @@ async def test_lease_returns_if_its_expiry_is_the_first_thing_that_a_paused_agen
 async def test_restore_during_a_pause_does_not_vouch_for_a_lease(agent: Agent) -> None:
     backup = (await agent.client.request("GET", "/api/v1/snapshot")).body
     await register_lease(agent)
-    agent.registry.waiting.listeners.remove(agent.host)
+    agent.registry.waiting.catalog_listeners.remove(agent.host)
     assert await agent.put("/api/v1/snapshot?force=true", backup) == 200
     agent.now += 5
     agent.host.replaced()
@@ -254,3 +254,12 @@ async def test_unreadable_record_removes_nothing(agent: Agent, tmp_path: Path, c
     await restarted.register()
     await restarted.run_for(2)
     assert (restarted.status("web"), [*restarted.host.record.items]) == ("ready", [("service", "web")])
+
+
+async def test_repeated_registration_leaves_nothing_to_save(agent: Agent) -> None:
+    lease = await register_lease(agent)
+    version = agent.host.record.version
+    assert await agent.put(f"{DB}?lease={lease:016x}", {"address": "10.0.0.1", "ttl": 10}) == 200
+    assert agent.host.record.version == version
+    assert await agent.put(f"{DB}?lease={lease:016x}", {"address": "10.0.0.1", "ttl": 20}) == 200
+    assert agent.host.record.version > version
