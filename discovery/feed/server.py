@@ -63,7 +63,8 @@ class FeedHub:
         self._connections: dict[WorkerConnection, None] = {}
         self._on_port: dict[int, float] = {}  # by PID: since when the node has been waiting for the worker to connect
         self._supervised: dict[int, int] | None = None  # worker index by PID, as listed by the supervisor
-        self._waiters: list[tuple[int, int, asyncio.Future[bool]]] = []
+        self._waiters: list[tuple[int, int, asyncio.Future[bool], float]] = []  # revision, order, result, deadline
+        self._waiter_timer: tuple[float, asyncio.TimerHandle] | None = None
         self._sequence = itertools.count()
         self._dns_revision = 0  # the last revision that affected DNS
         # By PID: the history ID and revision in the Hello of a worker that was already bound.
@@ -101,7 +102,10 @@ class FeedHub:
             self._timer.cancel()
         for connection in list(self._connections):
             connection.abort()
-        for _, _, waiter in self._waiters:
+        if self._waiter_timer is not None:
+            self._waiter_timer[1].cancel()
+            self._waiter_timer = None
+        for _, _, waiter, _ in self._waiters:
             waiter.cancel()
         self._waiters.clear()
         await asyncio.sleep(0)
@@ -212,12 +216,25 @@ class FeedHub:
             return True
         loop = asyncio.get_running_loop()
         waiter: asyncio.Future[bool] = loop.create_future()
-        heapq.heappush(self._waiters, (target, next(self._sequence), waiter))
-        timer = loop.call_later(timeout_s, resolve_waiter, waiter, False)
-        try:
-            return await waiter
-        finally:
-            timer.cancel()
+        deadline = loop.time() + timeout_s
+        heapq.heappush(self._waiters, (target, next(self._sequence), waiter, deadline))
+        if self._waiter_timer is None or deadline < self._waiter_timer[0]:
+            self._expire_waiters_at(deadline)
+        return await waiter
+
+    def _expire_waiters_at(self, when: float) -> None:
+        """Set the one timer of all waiters, which is much cheaper than a timer for each."""
+        if self._waiter_timer is not None:
+            self._waiter_timer[1].cancel()
+        self._waiter_timer = when, asyncio.get_running_loop().call_at(when, self._expire_waiters, when)
+
+    def _expire_waiters(self, due: float) -> None:
+        self._waiter_timer, now = None, max(due, asyncio.get_running_loop().time())
+        for _, _, waiter, deadline in self._waiters:
+            if deadline <= now:
+                resolve_waiter(waiter, False)
+        if later := [deadline for *_, deadline in self._waiters if deadline > now]:
+            self._expire_waiters_at(max(min(later), now + RECHECK_S))
 
     def lagging_workers(self) -> list[str]:
         """Return a message for each worker that is starting, disconnected or late in serving the current revision."""
@@ -369,8 +386,11 @@ class FeedHub:
         """Return the lowest revision acknowledged by a worker on the port, or ``sys.maxsize`` if there is none."""
         if not self._on_port:
             return sys.maxsize
-        connections = self._by_pid()
-        return min(connections[pid].acked if pid in connections else -1 for pid in self._on_port)
+        acked = dict.fromkeys(self._on_port, -1)
+        for connection in self._connections:
+            if connection.pid in acked and connection.phase != "new":
+                acked[connection.pid] = connection.acked
+        return min(acked.values())
 
     def _wake_waiters(self) -> None:
         reached = self._min_acked_revision()

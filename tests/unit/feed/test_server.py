@@ -385,6 +385,16 @@ async def test_full_view_has_no_deadline_while_worker_reads(feed, monkeypatch):
         assert connection.is_overdue(now + limits.FEED_SYNC_S_MAX)
 
 
+async def test_each_visibility_waiter_has_its_own_timeout(feed):
+    feed.hub.set_workers([(0, 4711)])
+    revision = feed.write(leased("a")).revision
+    long, medium, short = (asyncio.ensure_future(feed.hub.visible(revision, seconds)) for seconds in (600, 0.1, 0.01))
+    assert [await short, await medium] == [False, False]
+    assert not long.done()
+    feed.hub.set_workers([])
+    assert await long
+
+
 async def test_workers_listed_at_startup_count_before_connecting(feed, worker):
     feed.hub.set_workers([(0, 4711), (1, 4712)])
     revision = feed.write(leased("a")).revision
