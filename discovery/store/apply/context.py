@@ -390,7 +390,8 @@ class ApplyContext:
             return None
         tables = self.tables
         group = Group(self.revision, tables.serial + self._touches_dns, self.time_ms, tuple(self._changes))
-        tables.events.extend(self._events)
+        if self._events:
+            tables.events.extend(self._events)
         tables.commit(group)
         return group
 

@@ -36,8 +36,10 @@ def put(ctx: ApplyContext, command: Put) -> Result:
     if errors := _put_errors(command, ctx.level) + validation.revision(command.if_revision):
         return invalid(errors)
     old = ctx.tables.keys.records.get(command.key)
-    refusal = check_revision(command.if_revision, old.mod_revision if old else 0) or _check_capacity(ctx, [command])
-    if refusal is not None:
+    if refusal := check_revision(command.if_revision, old.mod_revision if old else 0):
+        return refusal
+    is_free = not command.lease and ctx.level >= feature_levels.QUOTAS and fits_any_keys(ctx.tables, 1)
+    if not is_free and (refusal := _check_capacity(ctx, [command])):
         return refusal
     ctx.put_key(command.key, command.value, command.lease)
     return ctx.written(created=old is None)

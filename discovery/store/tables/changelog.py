@@ -59,17 +59,18 @@ class ChangeLog:
     def restore(self, group: Group) -> None:
         """Add a group without compacting. Groups from a snapshot were within the limits when it was saved."""
         self.groups.append(group)
-        self.changes += len(group.changes)
-        self.bytes += sum(map(_estimated_size, group.changes))
+        for change in group.changes:
+            self.changes += 1
+            self.bytes += _estimated_size(change)
 
     def _compact(self) -> list[Group]:
         changes_max = limits.CHANGE_LOG_CHANGES_MAX * _RETAINED_FRACTION
         bytes_max = limits.CHANGE_LOG_BYTES_MAX * _RETAINED_FRACTION
         count = 0
         while count < len(self.groups) - 1 and (self.changes > changes_max or self.bytes > bytes_max):
-            group = self.groups[count]
-            self.changes -= len(group.changes)
-            self.bytes -= sum(map(_estimated_size, group.changes))
+            for change in self.groups[count].changes:
+                self.changes -= 1
+                self.bytes -= _estimated_size(change)
             count += 1
         compacted = self.groups[:count]
         del self.groups[:count]

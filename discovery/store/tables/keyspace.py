@@ -54,10 +54,14 @@ class Keyspace:
             self._sorted.add(key, revision)
 
     def _store(self, key: str, record: KeyRecord) -> None:
-        before = self.size(key)
-        self._count(key, int(before is None), len(key) + len(record.value) - (before or 0))
+        old = self.records.get(key)
+        if old is None:
+            self._count(key, 1, len(key) + len(record.value))
+        elif growth := len(record.value) - len(old.value):
+            self._count(key, 0, growth)
         self.records[key] = record
-        self._track_stale(key, record.mod_revision)
+        if key.startswith(sync_keys.SITE_ROOT):
+            self._track_stale(key, record.mod_revision)
 
     def _track_stale(self, key: str, revision: int) -> None:
         if site := sync_keys.stale_site(key):
