@@ -16,12 +16,14 @@ import itertools
 import math
 import signal
 import statistics
+import tempfile
 import time
 from array import array
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from functools import partial
 from operator import attrgetter
+from pathlib import Path
 from typing import NamedTuple
 
 import uvloop
@@ -43,7 +45,8 @@ from harness.bench.report import Range, Report
 from harness.bench.runner import parse_options, program_version, progress, publishing
 from harness.bench.throughput import Throughput, measure_throughput
 from harness.checkers.single_request import SingleRequestClient
-from harness.cluster.nodes import HOST
+from harness.cluster.nodes import HOST, Node
+from harness.cluster.releases import previous_release
 
 WRITES_MAX = {1: 5_000, 16: 15_000, 64: 25_000}  # requests prepared for one round, by the number of clients
 LEASES_AHEAD = 200  # a lease must exist before its key, although another connection grants it
@@ -64,6 +67,8 @@ SHARES = "CPU time of the leader relative to that of a follower that serves loca
 TIMES = "Latency"
 MEMORY = "Memory of the largest member (PSS of all its processes)"
 LIVE = f"{MANY:,} instances with a {LIVE_TTL_S} s TTL and one request per heartbeat"
+RELEASE = "CPU per request of a single node, 64 clients"
+RELEASE_CPU_MAX = 1.0
 REGISTER_MIN = {1: 1.0, 16: 1.5, 64: 2.0}
 BULK_CPU_MAX = 1.0
 HEARTBEAT_MIN, BATCHED_MIN_PER_S, LOCAL_MIN, STRONG_MIN = 1.5, 430_000, 1.5, 1.0
@@ -93,6 +98,18 @@ class Workload(NamedTuple):
 
     def pids(self) -> Sequence[int]:
         return self.cluster.pids()
+
+
+class SingleNode(NamedTuple):
+    """A cluster of one node."""
+
+    node: Node
+
+    def leader(self) -> int:
+        return self.node.http_port
+
+    def pids(self) -> Sequence[int]:
+        return [self.node.supervisor]
 
 
 def measure(workloads: Sequence[Workload], clients: int, *, once: bool = False) -> list[Throughput]:
@@ -261,6 +278,30 @@ class Bench:
         self.report.check_goal(
             f"{title}, leader frozen", Range.of([1000 * each for each in times]), FROZEN_MAX_MS, " ms"
         )
+
+    def release(self) -> None:
+        """Compare the CPU time per request of a single node with that of release 0.1.0."""
+        ours = self.ours
+        kinds: dict[str, tuple[Callable[[], Sequence[Request]], bool]] = {
+            "heartbeat": (lambda: [ours.heartbeat(number) for number in range(KNOWN)], False),
+            "list 5 instances": (partial(list_requests, ours, strong=False), False),
+            "key write": (partial(self._fresh, ours.key, 64), True),
+            "registration": (partial(self._fresh, ours.put, 64), True),
+        }
+        self.report.table(RELEASE, "operation", "this version", "0.1.0", "ratio (range)")
+        with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+            nodes = [SingleNode(Node("n1", Path(folder) / "new")), SingleNode(previous_release(Path(folder)))]
+            for single in nodes:
+                stack.enter_context(closing(single.node.start())).wait_ready()
+                with Connection(single.leader()) as client:
+                    for number in range(KNOWN):
+                        client.call(ours.put(number))
+            for name, (requests, once) in kinds.items():
+                new, old = measure_throughput(nodes, lambda _: requests(), 64, once=once)  # noqa: B023 -- called at once
+                ratio = new.relative_to(old)[1]
+                self.report.row(RELEASE, name, new.cells()[1], old.cells()[1], str(ratio))
+                self.report.check_goal(f"{name}: CPU relative to 0.1.0", ratio, RELEASE_CPU_MAX)
+                progress(name, f"CPU relative to 0.1.0: {ratio}")
 
     # Latency
 
@@ -533,6 +574,7 @@ ROWS: dict[str, Callable[[Bench], None]] = {
     "heartbeats": Bench.heartbeats,
     "lists": Bench.lists,
     "follower": Bench.follower_lists,
+    "release": Bench.release,
     "watch": Bench.watch,
     "expiry": Bench.expiry,
     "gap": Bench.gap,
