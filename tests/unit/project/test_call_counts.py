@@ -11,14 +11,14 @@ from harness.bench import call_counts
 
 # Calls of the product's functions per request.
 BUDGETS = {
-    "heartbeat": 187,
-    "list": 95,
-    "key write": 424,
-    "registration": 656,
-    "Consul health list": 85,
-    "Consul KV put": 488,
-    "Consul TTL update": 565,
-    "Consul catalog registration": 1020,
+    "heartbeat": 177,
+    "list": 86,
+    "key write": 359,
+    "registration": 621,
+    "Consul health list": 79,
+    "Consul KV put": 404,
+    "Consul TTL update": 547,
+    "Consul catalog registration": 967,
     "DNS cache hit": 4,
     "DNS cache miss": 38,
 }
