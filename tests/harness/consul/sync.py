@@ -8,7 +8,9 @@ import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
+
+from harness.consul.server import Consul
 
 PROGRAM: Final = Path(sys.executable).with_name("discovery")
 
@@ -39,3 +41,17 @@ def running_sync(log: Path, options: Sequence[str]) -> Iterator[subprocess.Popen
     finally:
         process.kill()
         process.wait()
+
+
+def fill_catalog(consul: Consul, instances: int, services: int) -> None:
+    """Register instances with a check each, 20 per node, in the services ``svc0``, ``svc1`` and so on."""
+    for start in range(0, instances, 20):
+        node = f"host{start // 20}"
+        operations: list[Any] = [{"Node": {"Verb": "set", "Node": {"Node": node, "Address": "10.1.0.1"}}}]
+        for number in range(start, min(instances, start + 20)):
+            id = f"svc{number % services}-{number}"
+            service = {"Service": f"svc{number % services}", "ID": id, "Port": 80}
+            check = {"Node": node, "CheckID": id, "Name": "http", "ServiceID": id, "Status": "passing"}
+            operations.append({"Service": {"Verb": "set", "Node": node, "Service": service}})
+            operations.append({"Check": {"Verb": "set", "Check": check}})
+        consul.call("PUT", "/v1/txn", operations)
