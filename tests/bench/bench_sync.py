@@ -1,8 +1,8 @@
-"""Measure ``discovery sync cluster`` between two sites. Run by ``make bench``.
+"""Measure ``discovery sync cluster`` between two sites, and one change in ``sync consul``. Run by ``make bench``.
 
 docs/internals/benchmarks.md describes the method.
 
-    bench_sync.py                              run everything (about five minutes) and print the tables
+    bench_sync.py                              run everything (about eight minutes) and print the tables
     bench_sync.py "10000 "                     run only the rows with these prefixes
     bench_sync.py --page docs/performance.md   also update the tables in that page
 """
@@ -10,6 +10,7 @@ docs/internals/benchmarks.md describes the method.
 from __future__ import annotations
 
 import random
+import statistics
 import sys
 import tempfile
 import threading
@@ -32,6 +33,9 @@ from harness.bench.site_estimate import Costs, Usage, add_estimate
 from harness.cluster.link import Link
 from harness.cluster.mirrors import running_sync, site_node
 from harness.cluster.nodes import Node
+from harness.cluster.releases import running_from, source_of
+from harness.consul import sync as consul_sync
+from harness.consul.server import Consul, running_consul
 from harness.waiting import eventually
 
 COUNTS = (10_000, 30_000, 100_000)
@@ -41,8 +45,13 @@ CHANGES, CHANGES_PER_S = 2_000, 50
 LARGE_CHANGES, LARGE_CHANGES_PER_S, LARGE_SHARE = 200, 10, 10
 WAIT_S = 600
 P99_MS_MAX, GROWTH_MAX = 1000, 1.5  # linear growth gives 1, quadratic growth 10
+RELEASE, RELEASE_ROUNDS, RELEASE_CPU_MAX = "0.7.0", 2, 0.5
+CONSUL_CATALOGS = ((2_500, 25, ()), (10_000, 25, ()), (10_000, 1_000, ("--service", "web")), (10_000, 1_000, ()))
+CONSUL_CHANGES, CONSUL_GROWTH_MAX = 7, 1.1
 MIB = 1024 * 1024
 FIRST, LATENCY, COSTS = "First sync", "From a write in the source to the mirror", "Measured costs"
+AGAINST_RELEASE, CONSUL = "CPU of a first sync, per instance", "One change in `sync consul`"
+RELEASE_ROW, CONSUL_ROW = f"release {RELEASE}", "consul"
 
 
 class FirstSync(NamedTuple):
@@ -245,25 +254,111 @@ def report_costs(report: Report, small: FirstSync, large: FirstSync, idle: Usage
     add_estimate(report, Costs(memory, sync_base, first, change, idle, large.instances, size, PER_SERVICE))
 
 
+def measure_sizes(report: Report, counts: Sequence[int]) -> None:
+    """Measure a first sync of each size, and the running sync of the last."""
+    runs = []
+    for count in counts:
+        with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+            sites = Sites(stack, Path(folder), count)
+            baseline = sites.idle(BASELINE_S if count == counts[-1] else 0.1)
+            runs.append(sites.first_sync())
+            progress(f"{count} instances", f"first sync in {runs[-1].elapsed_s:.1f} s")
+            if count == counts[-1]:
+                idle, change = measure_running(report, sites, baseline)
+    report_first_syncs(report, runs)
+    if len(runs) > 1:
+        report_costs(report, runs[0], runs[-1], idle, change)
+
+
+def compare_with_release(report: Report) -> None:
+    """Add the CPU time of the smallest first sync, in alternating rounds with :data:`RELEASE`."""
+    prefixes = {RELEASE_ROW: running_from(source_of(RELEASE)), "this version": ()}
+    rounds: dict[str, list[Sequence[float]]] = {name: [] for name in prefixes}
+    for _ in range(RELEASE_ROUNDS):
+        for name, prefix in prefixes.items():
+            with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+                cpu = divided(Sites(stack, Path(folder), COUNTS[0], prefix).first_sync().cpu, COUNTS[0])[:-1]
+            rounds[name].append((*cpu, sum(cpu)))
+            progress(name, f"{sum(cpu) * 1e6:,.0f} us per instance")
+    report.table(AGAINST_RELEASE, "", "source's node", "mirror's node", "mirror's DNS worker", "sync", "all")
+    for name, usages in rounds.items():
+        medians = map(statistics.median, zip(*usages, strict=True))
+        report.row(AGAINST_RELEASE, name, *(f"{value * 1e6:,.0f} us" for value in medians))
+    before, now = ([usage[-1] for usage in usages] for usages in rounds.values())
+    report.check_goal(f"CPU of a first sync, relative to {RELEASE}", Range.of_ratios(now, before), RELEASE_CPU_MAX)
+
+
+def consul_change(consul: Consul, node: Node, options: Sequence[str]) -> list[float]:
+    """Return the medians of a change's bytes on the link, Consul's and the sync's CPU seconds, and its delay."""
+
+    def change(port: int) -> None:
+        service = {"Service": "web", "Port": port}
+        consul.call("PUT", "/v1/catalog/register", {"Node": "web", "Address": "10.1.0.2", "Service": service})
+        deadline = time.monotonic() + WAIT_S
+        while b'"port":%d,' % port not in node.request("GET", "namespaces/default/services/web/instances").body:
+            assert time.monotonic() < deadline, "the change timed out"
+            time.sleep(0.01)
+
+    def counters() -> tuple[float, ...]:
+        assert consul.process is not None
+        return link.bytes, on_cpu_s([consul.process.pid]), cpu_s(sync.pid)
+
+    with closing(Link(consul.http_port)) as link:
+        options = ["--source", link.url, "--server", node.url, *options]
+        with consul_sync.running_sync(node.folder / "sync.log", options) as sync:
+            change(1)
+            eventually(lambda: _is_idle(sync.pid), WAIT_S, "the first sync")
+            samples = []
+            for port in range(2, 2 + CONSUL_CHANGES):
+                before, started = counters(), time.monotonic()
+                change(port)
+                delay_s = time.monotonic() - started
+                time.sleep(0.3)  # until the next blocking query has started
+                samples.append((*(new - old for new, old in zip(counters(), before, strict=True)), delay_s))
+    return [statistics.median(values) for values in zip(*samples, strict=True)]
+
+
+def _is_idle(pid: int) -> bool:
+    before = cpu_s(pid)
+    time.sleep(1.0)
+    return cpu_s(pid) - before < QUIET_CORES
+
+
+def measure_consul(report: Report) -> None:
+    """Add the cost of one change for each catalog, and check that more instances do not raise it."""
+    report.table(CONSUL, "other instances", "their services", "options", "link", "Consul's CPU", "sync's CPU", "delay")
+    sizes = []
+    for instances, services, options in CONSUL_CATALOGS:
+        with (
+            tempfile.TemporaryDirectory() as folder,
+            running_consul(Path(folder)) as consul,
+            closing(site_node(Path(folder), "west")) as node,
+        ):
+            node.start()
+            consul_sync.fill_catalog(consul, instances, services)
+            node.wait_ready(WAIT_S)
+            size, *times_s = consul_change(consul, node, options)
+        sizes.append(size)
+        cells = f"{size / 1024:,.0f} KiB", *(f"{value * 1000:,.0f} ms" for value in times_s)
+        report.row(CONSUL, f"{instances:,}", f"{services:,}", " ".join(options), *cells)
+        progress(f"consul, {instances} in {services}", ", ".join(cells))
+    report.check_goal("link use with 4 times the instances", Range.of([sizes[1] / sizes[0]]), CONSUL_GROWTH_MAX)
+
+
 def main() -> None:
     """Run the benchmark."""
-    options = parse_options(__doc__.splitlines()[0], (f"{count} instances" for count in COUNTS))
-    counts = [count for count in COUNTS if options.selects(f"{count} instances")]
-    if not counts:
+    rows = [*(f"{count} instances" for count in COUNTS), RELEASE_ROW, CONSUL_ROW]
+    options = parse_options(__doc__.splitlines()[0], rows)
+    if not any(map(options.selects, rows)):
         sys.exit("no row has that prefix; --help lists the rows")
-    report, runs = Report(), []
+    report = Report()
     with publishing("sync", report, options.page):
-        for count in counts:
-            with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-                sites = Sites(stack, Path(folder), count)
-                baseline = sites.idle(BASELINE_S if count == counts[-1] else 0.1)
-                runs.append(sites.first_sync())
-                progress(f"{count} instances", f"first sync in {runs[-1].elapsed_s:.1f} s")
-                if count == counts[-1]:
-                    idle, change = measure_running(report, sites, baseline)
-        report_first_syncs(report, runs)
-        if len(runs) > 1:
-            report_costs(report, runs[0], runs[-1], idle, change)
+        if counts := [count for count in COUNTS if options.selects(f"{count} instances")]:
+            measure_sizes(report, counts)
+        if options.selects(RELEASE_ROW):
+            compare_with_release(report)
+        if options.selects(CONSUL_ROW):
+            measure_consul(report)
 
 
 if __name__ == "__main__":
