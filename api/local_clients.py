@@ -146,7 +146,8 @@ async def _register_instances(host: Host, handler: Handler, call: Call) -> web.S
     response = await handler(call)
     if response.status < 300 and _is_local(call):
         for location in registrations.locations(call.body):
-            if (record := call.store.instance(*location)) is not None and record.mod_revision > revision:
+            record = call.store.instance(*location)
+            if record is not None and record.mod_revision > revision and not record.spec.is_mirrored:
                 host.registered(Name.of_instance(*location), request_token(call), started_s)
         await host.save_registrations()
     return response

@@ -9,6 +9,7 @@ import datetime
 import hashlib
 import ipaddress
 from collections.abc import Iterable, Mapping
+from functools import lru_cache
 from typing import Any, Final, NotRequired, TypedDict
 
 import msgspec
@@ -339,6 +340,7 @@ _TIMESTAMP_MS_MAX: Final = 253_402_300_799_999
 """The end of the year 9999, the latest time that RFC 3339 can represent."""
 
 
+@lru_cache(16)  # the events of one Raft entry have the same time
 def timestamp(milliseconds: int | None) -> str | None:
     """Format Unix milliseconds as RFC 3339 in UTC, clamped to the range from 1970 to 9999."""
     if milliseconds is None:

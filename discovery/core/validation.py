@@ -88,6 +88,8 @@ _IPV4 = re.compile(rf"{_OCTET}(?:\.{_OCTET}){{3}}")
 _IPV4_MULTICAST = re.compile(r"2(?:2[4-9]|3[0-9])\.")
 _HOST_LABEL = "[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?"  # container runtimes put underscores in host names
 _HOST_NAME = re.compile(rf"{_HOST_LABEL}(?:\.{_HOST_LABEL})*")
+_USUAL_MIRROR_NAMESPACE = re.compile(rf"[a-z0-9](?:[a-z0-9-]{{0,61}}[a-z0-9])?{sites.SEPARATOR}{sites.NAME.pattern}")
+_SYNC = re.compile(f"{sites.NAME.pattern}/{sites.NAME.pattern}")
 _MISTYPED_IPV4 = re.compile(r"(?:[0-9]+\.){3}[^.]*")
 _HTTP_TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,255}")  # RFC 9110 section 5.6.2
 _HEADER_VALUE = re.compile(r"[\t -~]*")
@@ -426,8 +428,9 @@ def meta(meta: tuple[tuple[str, str], ...]) -> list[FieldError]:
 
 def mirror(origin: Mirror) -> list[FieldError]:
     """Validate the origin of a mirrored instance. Apart from ``sync``, it holds any text that the source reported."""
-    kind, _, sync_name = origin.sync.partition("/")
-    is_named = sites.NAME.fullmatch(kind) and sites.NAME.fullmatch(sync_name)
+    is_named = _SYNC.fullmatch(origin.sync)
+    if is_named and origin == Mirror(origin.sync):
+        return []
     errors = [] if is_named else [_error("sync", SYNC_RULE, origin.sync)]
     errors += node(origin.node)
     errors += [_error(f"node_{error.field}", error.rule, error.value) for error in meta(origin.node_meta)]
@@ -444,7 +447,8 @@ def mirror(origin: Mirror) -> list[FieldError]:
 
 def names(namespace: str, service: str, instance_id: str | None = None, level: int = LEVEL) -> list[FieldError]:
     """Validate a namespace, a service name and optionally an instance ID."""
-    if is_label(namespace) and is_label(service) and (instance_id is None or is_instance_id(instance_id)):
+    is_usual = is_label(namespace) or (level >= SITES and _USUAL_MIRROR_NAMESPACE.fullmatch(namespace))
+    if is_usual and is_label(service) and (instance_id is None or is_instance_id(instance_id)):
         return []
     errors = namespace_name(namespace, level) + name(service, "service", level)
     if instance_id is not None and not is_instance_id(instance_id):
