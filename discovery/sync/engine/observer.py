@@ -218,7 +218,7 @@ class Observer:
 
 def _assign(mapping: dict[Any, Any], key: object, value: object) -> bool:
     """Store a value, or remove the key if it is ``None``. Return whether that is a change."""
-    previous = mapping.pop(key, None)
+    previous: object = mapping.pop(key, None)
     if value is not None:
         mapping[key] = value
     return value != previous
