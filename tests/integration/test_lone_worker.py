@@ -11,6 +11,7 @@ from pathlib import Path
 import dnslib
 import pytest
 
+from discovery.supervisor import STARTUP_VARIABLE
 from harness.cluster.edges import Edge, running_edge
 from harness.cluster.nodes import querying, running_node
 from harness.waiting import eventually
@@ -47,6 +48,14 @@ def socket_count(edge: Edge) -> int:
 
 def has_exited(pid: int) -> bool:
     return not Path(f"/proc/{pid}").exists()
+
+
+def test_supervisor_sheds_openssl_and_keeps_its_name_and_arguments(edge: Edge) -> None:
+    process = Path(f"/proc/{edge.supervisor}")
+    assert "ssl" not in (process / "maps").read_text()
+    assert (process / "comm").read_text() == "discovery\n"
+    assert (process / "cmdline").read_text().endswith("".join(f"{word}\0" for word in edge.command()))
+    assert STARTUP_VARIABLE.encode() not in Path(f"/proc/{edge.node_process()}/environ").read_bytes()
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM], ids=lambda number: number.name)
