@@ -188,7 +188,7 @@ class Raft:
         )
         now = time.monotonic()
         engine.propose(future, command, now + timeout_s, term, now + send_s)
-        driver.wake()
+        driver.proposed()
         return await self._calls.wait(future)
 
     async def confirm(self) -> int:

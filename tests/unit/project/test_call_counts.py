@@ -13,12 +13,12 @@ from harness.bench import call_counts
 BUDGETS = {
     "heartbeat": 177,
     "list": 86,
-    "key write": 359,
-    "registration": 621,
+    "key write": 360,
+    "registration": 622,
     "Consul health list": 79,
-    "Consul KV put": 404,
+    "Consul KV put": 405,
     "Consul TTL update": 547,
-    "Consul catalog registration": 967,
+    "Consul catalog registration": 968,
     "DNS cache hit": 4,
     "DNS cache miss": 38,
 }

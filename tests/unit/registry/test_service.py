@@ -271,3 +271,25 @@ async def test_nothing_is_visible_before_feed_starts(restarted, worker):
     await replay(registry, raft, 4, 5)
     assert await waiting
     assert "i5" in dns_worker.ids
+
+
+@pytest.mark.parametrize(("writers", "syncs"), [(1, 2), (3, 1)])
+async def test_only_concurrent_writers_wait_for_a_write_that_is_under_way(member, monkeypatch, writers, syncs):
+    monkeypatch.setattr("discovery.raft.driver._GATHER_S_MAX", 60.0, raising=False)
+    wal, batches = member.raft._wal, []
+    monkeypatch.setattr(wal, "write", lambda batch, write=wal.write: (batches.append(batch), write(batch)))
+
+    async def put(key: str, iterations: int) -> None:
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        await member.registry.write(Put(key, b"gathered"))
+
+    def is_written_in(count: int) -> bool:
+        return sum(b"gathered" in batch for batch in batches) == count
+
+    for _ in range(20):  # a timer may start a pass of its own
+        batches.clear()
+        await asyncio.gather(*(put(f"k{number}", 0) for number in range(writers)), put("late", 3))
+        if is_written_in(syncs):
+            break
+    assert is_written_in(syncs)
