@@ -313,15 +313,15 @@ def consul_change(consul: Consul, node: Node, options: Sequence[str]) -> list[fl
                 before, started = counters(), time.monotonic()
                 change(port)
                 delay_s = time.monotonic() - started
-                time.sleep(0.3)  # until the next blocking query has started
+                eventually(lambda: _is_idle(sync.pid), WAIT_S, "the next blocking query")
                 samples.append((*(new - old for new, old in zip(counters(), before, strict=True)), delay_s))
     return [statistics.median(values) for values in zip(*samples, strict=True)]
 
 
-def _is_idle(pid: int) -> bool:
+def _is_idle(pid: int, window_s: float = 0.5) -> bool:
     before = cpu_s(pid)
-    time.sleep(1.0)
-    return cpu_s(pid) - before < QUIET_CORES
+    time.sleep(window_s)
+    return cpu_s(pid) - before < QUIET_CORES * window_s
 
 
 def measure_consul(report: Report) -> None:
