@@ -12,13 +12,14 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from discovery.security.client_tls import CA_VARIABLE
 from harness.bench.cpu import CpuUsage, cpu_s
 from harness.bench.runner import progress
+from harness.cluster.installations import Host
 from harness.cluster.nodes import Cluster, Node
 
 BYSTANDERS: Final = 30
@@ -85,11 +86,13 @@ def bystanders(cluster: Cluster, ttl_s: int) -> Iterator[set[int]]:
         time.sleep(BYSTANDER_BEAT_S * number / BYSTANDERS)
         sent = time.monotonic()
         assert node.request("PUT", path, {"address": f"10.7.0.{number + 1}", "ttl": ttl_s}).status == 201
-        while not stop.wait(sent + BYSTANDER_BEAT_S - time.monotonic()):
-            sent = time.monotonic()
-            with suppress(OSError):
-                if node.request("PUT", f"{path}/heartbeat").status == 404:
-                    evicted.add(number)
+        with ExitStack() as stack:  # a TLS handshake for each heartbeat would cost more than the edges' heartbeats
+            reuse = {"connection": stack.enter_context(node.connect())} if isinstance(node, Host) else {}
+            while not stop.wait(sent + BYSTANDER_BEAT_S - time.monotonic()):
+                sent = time.monotonic()
+                with suppress(OSError):
+                    if node.request("PUT", f"{path}/heartbeat", **reuse).status == 404:
+                        evicted.add(number)
         if node.request("DELETE", path).status == 404:
             evicted.add(number)
 

@@ -119,7 +119,8 @@ class SimulatedEdge:
         return int(msgspec.json.decode(reply.body)["revision"])
 
     def _on_behalf_of(self, client: str) -> dict[str, str]:
-        return {CLIENT: f"{client} host", AGENT: self._name} | ({AGENT_TOKEN: self._token} if self._token else {})
+        headers: dict[str, str] = {CLIENT: f"{client} host", AGENT: self._name}
+        return headers | ({str(AGENT_TOKEN): self._token} if self._token else {})
 
     async def _send(self, method: str, path: str, body: object, forwarded: Mapping[str, str] | None = None) -> bytes:
         try:
