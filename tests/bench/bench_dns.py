@@ -1,10 +1,10 @@
-"""Compare one DNS worker with NSD, Knot, BIND, Unbound and dnsmasq on the same zone. Run by ``make bench``.
+"""Compare our DNS with NSD, Knot, BIND, Unbound, dnsmasq and CoreDNS on the same zone. Run by ``make bench``.
 
 The main figure is the server's CPU time per response, which unlike the rate hardly depends on the load generator.
-docs/internals/benchmarks.md describes the method. Needs the Debian packages nsd, knot, bind9, unbound and dnsmasq-base;
-a server that is not installed is skipped. Forwarded queries go to a loopback server in this process.
+docs/internals/benchmarks.md describes the method. ``make bench`` installs the other servers; one that is not installed
+is skipped. Forwarded queries go to a loopback server in this process.
 
-    bench_dns.py                              run everything (about six minutes) and print the tables
+    bench_dns.py                              run everything (about eight minutes) and print the tables
     bench_dns.py A changes                    run only the rows with these prefixes
     bench_dns.py --page docs/performance.md   also update the tables in that page
 """
@@ -28,9 +28,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from discovery import limits
+from discovery.dns.protocol import codes
 from discovery.dns.protocol.cookies import FULL_BYTES
 from discovery.feed import frames
-from harness.bench import dns_containers, dns_policies, http_load
+from harness.bench import dns_containers, dns_coredns, dns_policies, http_load
 from harness.bench.cpu import pss_mib
 from harness.bench.dns_containers import Exchange, check_responses, with_cookies
 from harness.bench.dns_discovery import MINIMAL, ChangeGenerator, all_features, check_zone, forwarding, running_workers
@@ -46,6 +47,7 @@ from harness.fakes.dns_worker import FeedNode
 
 MANY_SERVICES = 20_000  # 100,000 instances
 ROUND_S, ROUNDS, WARM_S = 0.4, 7, 1.0
+REGISTRY_ROUNDS = 3
 CLOSE_ROUNDS = 11  # for two configurations of our worker, where the differences are small
 CPUS = sorted(os.sched_getaffinity(0))
 SERVER_CPU, GENERATOR_CPU = CPUS[0], CPUS[-1]
@@ -61,6 +63,8 @@ LATENCY = "Latency"
 RESOLVING = "CPU time per response, as the resolver of containers"
 POLICIES = "CPU time per response under a selection policy"
 AFTER_CHANGE = ("a change and one query", "relative to a plain service (range)")
+REGISTRY_CPU = "CPU time per response of a whole registry with one member"
+REGISTRY_COSTS = "Memory of that registry, and the time from a change until DNS shows it"
 MEMORY = "Memory (PSS)"
 NONE = "\u2013"
 PARTS = "CPU time in the worker's own code, excluding the kernel"
@@ -70,8 +74,8 @@ GOALS = {  # row: (label, the highest acceptable ratio of CPU time to that of ea
         "mixed: 60 % A, 20 % AAAA (NODATA), 10 % SRV, 5 % instance names, 5 % NXDOMAIN",
         {"NSD": 1.5},
     ),
-    "random case": ("A, random letter case", {"NSD": 1.6}),
-    "NXDOMAIN flood": ("NXDOMAIN, random names", {"NSD": 1.6}),
+    "random case": ("A, random letter case", {"NSD": 1.0}),
+    "NXDOMAIN flood": ("NXDOMAIN, random names", {"NSD": 1.0}),
 }
 HEADLINES = {"A": "DNS: A, 5 records", "NXDOMAIN flood": "DNS: NXDOMAIN flood"}  # the rows of the plot
 WORKERS_MAX, CHANGES_MAX, HTTP_MAX, TCP_MAX = 1.1, 1.3, 2.0, 3.0
@@ -92,13 +96,14 @@ def do_nothing() -> None: ...
 class Contender(NamedTuple):
     """A server to measure, and a task that the generator calls repeatedly during the measurement.
 
-    ``packets``, if any, replace the queries of the comparison.
+    ``packets``, if any, replace the queries of the comparison. ``round_s`` is the length of its rounds.
     """
 
     name: str
     server: Server
     background: BackgroundTask = do_nothing
     packets: Sequence[bytes] = ()
+    round_s: float = ROUND_S
 
 
 class Flow(NamedTuple):
@@ -107,10 +112,12 @@ class Flow(NamedTuple):
     sockets: int = 8
     outstanding: int = 16
     source: str = ""
+    lost_after_s: float = 0.1
 
 
 DEFAULT_FLOW = Flow()
 ONE_CLIENT = Flow(source=dns_containers.CLIENT)
+PATIENT = Flow(lost_after_s=5.0)  # for servers that may need milliseconds per query
 MANY_OPEN = Flow(32, 16)  # enough sockets for the kernel to spread over two workers and fill their batches
 
 
@@ -166,8 +173,9 @@ def compare(
 ) -> dict[str, Result]:
     """Run the contenders in alternating rounds under one load, and return their results by name."""
     results = {contender.name: Result() for contender in contenders}
-    for seconds in (WARM_S, *[ROUND_S] * rounds):
+    for number in range(1 + rounds):
         for contender in contenders:
+            seconds = contender.round_s if number else WARM_S
             measure(contender, contender.packets or packets, results[contender.name], seconds, flow)
     progress(title, " | ".join(f"{name} {result}" for name, result in results.items()))
     return results
@@ -203,6 +211,8 @@ class Bench:
         report.table(QUERIES, "queries", "discovery", *columns)
         resolvers = [f"relative to {peer.name}" for peer in RESOLVERS]
         report.table(RESOLVING, "queries", "discovery", "relative to a plain hit", *resolvers)
+        report.table(REGISTRY_CPU, "queries", "registry", "CPU time", "rate", "relative to discovery (range)")
+        report.table(REGISTRY_COSTS, "registry", "PSS, 5,000 instances", "change, median", "change, maximum")
         report.table(POLICIES, "queries", "discovery", "relative to a plain answer (range)", *AFTER_CHANGE)
         report.table(EFFECTS, "comparison", "ratio (range)")
         report.table(LATENCY, "case", "p50", "p99", "p99.9", "lost")
@@ -285,7 +295,7 @@ class Bench:
             result = results[f"discovery: {label}"]
             others = {peer.name: results[f"{peer.name}: {label}"] for peer in peers if (peer, label) in cases}
             self._resolver_row(label, result, None if label == PLAIN else plain, others)
-            if label not in (PLAIN, NEW_COOKIE):
+            if label != PLAIN:
                 goal = f"CPU time relative to a plain cache hit: {label}"
                 self.report.check_goal(goal, result.relative_to(plain), PLAIN_HIT_MAX)
 
@@ -312,6 +322,56 @@ class Bench:
         if "Unbound" in results:
             self.report.check_goal(f"CPU time relative to Unbound: {label}", result.relative_to(results["Unbound"]), 1)
         self._memory_rows(title, "after the container mix", memory_mib, WARM_MEMORY_MAX_MIB)
+
+    def coredns(self, title: str) -> None:
+        """Compare a whole node with CoreDNS and etcd, with and without CoreDNS's cache."""
+        if not dns_coredns.is_installed():
+            progress(title, "CoreDNS or etcd is not installed, skipping them (make packages programs)")
+            return
+        for name in dns_coredns.REGISTRIES:  # one at a time, so that they share no pages
+            with self._registry(name) as registry:
+                delays_ms = [1000 * delay for delay in dns_coredns.change_delays_s(registry)]
+                measure(Contender(name, registry.server), self.loads["A"], Result(), 2 * WARM_S, PATIENT)
+                mib = sum(map(pss_mib, registry.server.pids))
+            cells = f"{mib:.0f} MiB", f"{statistics.median(delays_ms):,.1f} ms", f"{delays_ms[-1]:,.1f} ms"
+            self.report.row(REGISTRY_COSTS, name, *cells)
+            progress(title, f"{name}: {', '.join(cells)}")
+        with ExitStack() as stack:
+            servers = [stack.enter_context(self._registry(name)).server for name in dns_coredns.REGISTRIES]
+            for load in HEADLINES:
+                self._registry_rows(title, load, servers)
+
+    @contextmanager
+    def _registry(self, name: str) -> Iterator[dns_coredns.DnsRegistry]:
+        """Run a registry with all its processes on one core."""
+        with dns_coredns.REGISTRIES[name](Path(tempfile.mkdtemp(dir=self.folder))) as registry:
+            pin(registry.server.pids, SERVER_CPU)
+            yield registry
+
+    def _registry_rows(self, title: str, load: str, servers: Sequence[Server]) -> None:
+        """Compare the registries under one load, and check their responses before and afterwards.
+
+        With a cache, a round of existing names lasts one TTL. Each name then misses once, as under constant load.
+        """
+        contenders = [
+            Contender(s.name, s, round_s=dns_coredns.TTL_S if (s.name, load) == (dns_coredns.CACHED, "A") else 1.0)
+            for s in servers
+        ]
+        missing = [Exchange(packet, codes.NXDOMAIN) for packet in self.loads["NXDOMAIN flood"][:SERVICES]]
+        expected = dns_containers.service_queries() if load == "A" else missing
+        for server in servers:
+            check_responses(server, expected)
+        results = compare(title, self.loads[load], contenders, PATIENT, REGISTRY_ROUNDS)
+        for server in servers:
+            check_responses(server, expected)
+        for name, result in results.items():
+            ratio = result.relative_to(results[dns_coredns.OURS])
+            cells = f"{result.median_us:.1f} us", f"{statistics.median(result.rates[1:]):,.0f}/s"
+            self.report.row(
+                REGISTRY_CPU, GOALS[load][0], name, *cells, NONE if name == dns_coredns.OURS else str(ratio)
+            )
+            if name != dns_coredns.OURS:
+                self.report.compare(HEADLINES[load], name, ratio)
 
     def _memory_rows(self, title: str, state: str, memory_mib: dict[str, float], goal_mib: int) -> None:
         for name, mib in memory_mib.items():
@@ -503,6 +563,7 @@ ROWS: dict[str, Callable[[Bench, str], None]] = {
     "NXDOMAIN flood": Bench.queries,
     "forwarded and cookies": Bench.forwarded_and_cookies,
     "containers": Bench.containers,
+    "CoreDNS": Bench.coredns,
     "policies": Bench.policies,
     "changes": Bench.changes,
     "workers": Bench.two_workers,
@@ -517,7 +578,7 @@ ROWS: dict[str, Callable[[Bench, str], None]] = {
 def main() -> None:
     options, report = parse_options("The DNS benchmark.", ROWS), Report()
     os.sched_setaffinity(0, {GENERATOR_CPU})
-    programs = [peer.version() for peer in (*REFERENCE_SERVERS, *RESOLVERS)]
+    programs = [peer.version() for peer in (*REFERENCE_SERVERS, *RESOLVERS)] + dns_coredns.versions()
     with (
         publishing("dns", report, options.page, *programs),
         tempfile.TemporaryDirectory() as folder,

@@ -35,6 +35,8 @@ class Generator:
         networks: give each outstanding query its own /24 source network, to simulate that many clients. A query is then
             sent from the address that received the previous response. Otherwise each socket has one address.
         source: the address of all sockets, for queries that are valid from only one address. Excludes ``networks``.
+        lost_after_s: the silence after which queries count as lost. Replacing those that a slow server still works on
+            would overload it.
     """
 
     def __init__(
@@ -47,10 +49,12 @@ class Generator:
         outstanding: int = 16,
         networks: bool = False,
         source: str = "",
+        lost_after_s: float = 0.1,
     ) -> None:
         self._socks = [socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) for _ in range(sockets)]
         self._outstanding = outstanding
         self._networks = networks
+        self._lost_after_ms = 1000 * lost_after_s
         self._address = ("127.0.0.1", port)
         self._slots = []
         self._queries, self._position = queries, start
@@ -97,7 +101,7 @@ class Generator:
             background()
             received = sum(map(self._exchange, self._slots))
             responses += received
-            if not received and not self._poll.poll(100):
+            if not received and not self._poll.poll(self._lost_after_ms):
                 self._prime()
         return responses + self._drain()
 
@@ -118,7 +122,7 @@ class Generator:
     def _drain(self) -> int:
         """Read the responses still in flight, so that they do not count in the next round."""
         responses = 0
-        while self._poll.poll(20):
+        while responses < len(self._socks) * self._outstanding and self._poll.poll(self._lost_after_ms):
             responses += sum(slots.receive() for slots in self._slots)
         return responses
 

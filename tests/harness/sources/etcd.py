@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import shutil
 import subprocess
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -58,6 +58,10 @@ class Etcd:
     def start(self, *options: str) -> None:
         """Start a single member and wait until it is healthy."""
         self.launch(*options, "--heartbeat-interval=20", "--election-timeout=200")  # it elects itself sooner
+        self.wait_healthy()
+
+    def wait_healthy(self) -> None:
+        """Wait until the member reports that it is healthy."""
         eventually(lambda: request(self.url, "GET", "/health").status == 200, 60, "etcd")
 
     def stop(self) -> None:
@@ -105,12 +109,22 @@ class Etcd:
 @contextlib.contextmanager
 def running_coredns(etcd: Etcd, folder: Path, zone: str = "corp.test") -> Iterator[tuple[str, int]]:
     """Run a CoreDNS that serves a zone from etcd, and yield its address."""
+    with coredns_process(etcd, folder, zone) as (address, _):
+        yield address
+
+
+@contextlib.contextmanager
+def coredns_process(
+    etcd: Etcd, folder: Path, zone: str, plugins: Sequence[str] = ()
+) -> Iterator[tuple[tuple[str, int], int]]:
+    """Like :func:`running_coredns`, with more lines in the Corefile. Yield the address and the process ID."""
     address = HOST, free_port()
-    (folder / "Corefile").write_text(f"{zone}:{address[1]} {{\nbind {HOST}\netcd {{\nendpoint {etcd.url}\n}}\n}}\n")
+    lines = [f"{zone}:{address[1]} {{", f"bind {HOST}", *plugins, "etcd {", f"endpoint {etcd.url}", "}", "}\n"]
+    (folder / "Corefile").write_text("\n".join(lines))
     command = [require_client("coredns"), "-quiet", "-conf", str(folder / "Corefile")]
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, env={}) as process:  # noqa: S603
         try:
             eventually(lambda: query_dns(address, f"{zone}.", "SOA", timeout_s=1).answers, 60, "CoreDNS")
-            yield address
+            yield address, process.pid
         finally:
             process.kill()
