@@ -54,6 +54,7 @@ class Cookies:
         self._siphash = load_siphash()
         self._secret = secret[: hashlib.blake2b.MAX_KEY_SIZE]
         self._keys: dict[int, bytes] = {}
+        self._last = -1, b"", b""  # the last timestamp, with its encoded form and its key
         # By received cookie and client address: the cookie for the response, and the Unix time in it.
         self._issued: dict[tuple[bytes, bytes], tuple[bytes, int]] = {}
 
@@ -94,8 +95,11 @@ class Cookies:
         return self._make(cookie[:CLIENT_BYTES], client, now_s & 0xFFFFFFFF), now_s
 
     def _make(self, client_cookie: bytes, client: bytes, time_s: int) -> bytes:
-        prefix = client_cookie + _HEAD.pack(_VERSION, time_s)
-        digest: bytes = self._siphash(prefix + client, key=self._key(time_s // KEY_LIFETIME_S)).digest()
+        if time_s != self._last[0]:
+            self._last = time_s, _HEAD.pack(_VERSION, time_s), self._key(time_s // KEY_LIFETIME_S)
+        _, head, key = self._last
+        prefix = client_cookie + head
+        digest: bytes = self._siphash(prefix + client, key=key).digest()
         return prefix + digest
 
     def _key(self, day: int) -> bytes:

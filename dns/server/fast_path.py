@@ -294,7 +294,7 @@ class FastPath:
         if reply is not None:
             self._nxdomain_count += 1
             if len(labels) <= 3 or labels[-1] != b"svc" or catalog.find(labels[-2], labels[-3]) is None:
-                self.nxdomain_cache.put(labels, body, end + _TYPE_BYTES, reply, len(template.opt))
+                self.nxdomain_cache.put(labels, body, reply, len(template.opt))
         return reply
 
     def _consul_nxdomain(

@@ -71,11 +71,11 @@ class NetworkResponder(Responder):
         clients: Sequence[int | bytes] = slots.address_prefixes(count)  # complete addresses for IPv4, and much cheaper
         if slots.address_bytes != _V4_BYTES:
             clients = [slots.client(slot) for slot in range(count)]
-        memory, lengths = slots.memory, slots.lengths
+        datagrams, bodies, lengths = slots.datagrams, slots.bodies, slots.lengths
         get, tag_of, classify = self._cache.ready.get, self._tags.get, self._classify
         misses = dropped = 0
-        for slot, start, size, client in zip(range(count), slots.starts, slots.sizes, clients, strict=False):
-            body = memory[start : start + size - 2]
+        for slot, size, client in zip(range(count), slots.sizes, clients, strict=False):
+            body = datagrams[slot][2:size]
             tag = tag_of(client) or classify(slots.client(slot), client)
             try:
                 next_reply = get(tag + body)
@@ -91,9 +91,8 @@ class NetworkResponder(Responder):
                 self._select_network(tag)
                 reply = self._on_exhausted(body)
             if reply:
-                length = len(reply)
-                memory[start : start + length] = reply
-                lengths[slot] = length + 2
+                bodies[slot].raw = reply
+                lengths[slot] = len(reply) + 2
             else:
                 dropped += 1
                 lengths[slot] = 0

@@ -39,18 +39,16 @@ class _Pattern(msgspec.Struct, gc=False):
     Args:
         namespace: ``None`` if no service can create the name.
         service: ``None`` if it is the first label of the query.
-        question_end: the offset after the question, in both the query and the response.
-        soa: the SOA record up to its serial.
-        after: the rest of the response after the serial.
+        start, middle, end: the response before the text of the first label, up to the SOA's serial, and after that.
+        unsampled: the number of hits before the next one that is sampled. Many patterns have only one name.
     """
 
     namespace: bytes | None
     service: bytes | None
-    header: bytes
-    question_end: int
-    soa: bytes
-    after: bytes
-    hits: int = 0
+    start: bytes
+    middle: bytes
+    end: bytes
+    unsampled: int = 0
 
 
 class _Reply(msgspec.Struct):
@@ -119,7 +117,7 @@ class NxdomainCache:
         if isinstance(catalog, Zone):
             catalog.aliases.on_change = self.clear
 
-    def put(self, labels: Sequence[bytes], body: bytes, question_end: int, reply: bytes, opt_bytes: int) -> None:
+    def put(self, labels: Sequence[bytes], body: bytes, reply: bytes, opt_bytes: int) -> None:
         """Store an NXDOMAIN response, if it applies to other first labels. The name must not be below a service.
 
         Args:
@@ -133,9 +131,9 @@ class NxdomainCache:
         elif len(labels) == 1 or (len(labels) == 2 and labels[-1] in _PARENTS):
             return
         _make_room(self._patterns)
-        serial_at = len(reply) - opt_bytes - SERIAL_FROM_END
-        self._patterns[body[:_LABEL_AT] + body[_LABEL_AT + body[_SIZE_AT] :]] = _Pattern(
-            namespace, service, reply[:_SIZE_AT], question_end, reply[question_end:serial_at], reply[serial_at + 4 :]
+        label_end, serial_at = _LABEL_AT + body[_SIZE_AT], len(reply) - opt_bytes - SERIAL_FROM_END
+        self._patterns[body[:_LABEL_AT] + body[label_end:]] = _Pattern(
+            namespace, service, reply[:_LABEL_AT], reply[label_end:serial_at], reply[serial_at + 4 :]
         )
 
     def put_free_name(self, catalog: Catalog, key: bytes, reply: bytes, opt_bytes: int, has_zone_serial: bool) -> None:
@@ -164,17 +162,18 @@ class NxdomainCache:
         pattern = self._patterns.get(body[:_LABEL_AT] + body[label_end:])
         if pattern is None or catalog is None:
             return None
-        service = pattern.service or body[_LABEL_AT:label_end].lower()
+        label = body[_LABEL_AT:label_end]
+        service = pattern.service or label.lower()
         namespace = pattern.namespace
         if namespace is not None and (_UNDERSCORE in service or catalog.find(namespace, service) is not None):
             return None
-        reply = b"".join(
-            (pattern.header, body[_SIZE_AT : pattern.question_end], pattern.soa, self.serial, pattern.after)
-        )
+        reply = b"".join((pattern.start, label, pattern.middle, self.serial, pattern.end))
         self.hits += 1
-        pattern.hits += 1
-        if not (pattern.hits - 1) % _SAMPLE_ONE_IN:  # includes the first, because many patterns have only one name
-            serial_at = pattern.question_end + len(pattern.soa)
+        if pattern.unsampled:
+            pattern.unsampled -= 1
+        else:
+            pattern.unsampled = _SAMPLE_ONE_IN - 1
+            serial_at = label_end + len(pattern.middle)
             self._add_entry(tag + body, _Reply(self, catalog, namespace, service, reply, self.serial, serial_at))
         return reply
 

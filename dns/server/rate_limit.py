@@ -6,7 +6,8 @@ A client that sends a cookie gets BADCOOKIE and a server cookie instead of TC (R
 valid server cookie are not limited.
 
 Addresses are not inspected while the worker's total query rate is below the limit for one network. Memory is bounded,
-because all networks share 65,536 counters.
+because all networks share 65,536 counters. While no network is near the limit, IPv4 addresses are collected and counted
+later, once for all queries of a client.
 """
 
 from __future__ import annotations
@@ -14,8 +15,10 @@ from __future__ import annotations
 import ipaddress
 import os
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum
+from itertools import repeat
 from typing import Any, Final
 
 from discovery import limits
@@ -28,6 +31,7 @@ from discovery.dns.transport.mmsg import Slots
 from discovery.dns.transport.udp import Server
 
 _WINDOW_S: Final = 1.0
+DEFERRED_MAX: Final = 2048  # counting this many different addresses takes a millisecond
 _PREFIX_BYTES: Final = {4: 4, 16: 8}  # by address size: how many leading bytes are read to find the network
 _NETWORK_MASKS: Final = {
     4: int.from_bytes(b"\xff\xff\xff\0", sys.byteorder),
@@ -67,16 +71,19 @@ class RateLimiter:
         self.dropped = 0
         self._rate = rate
         self._slip = slip
-        self.set_exempt(exempt)
         # a random hash key, so that a client cannot choose which network shares its counter
         self._key = int.from_bytes(os.urandom(8)) | 1
         self._clock = clock
         self._window_end = 0.0
         self._total = 0
         self._counts: dict[int, int] = {}
+        self._highest = 0  # no counter is higher
+        self._deferred: list[int] = []  # the IPv4 addresses of allowed queries that are not in ``_counts`` yet
+        self.set_exempt(exempt)
 
     def set_exempt(self, exempt: Iterable[str]) -> None:
         """Replace the CIDR ranges that are not limited."""
+        self._count_deferred()
         self._exempt = _masks(exempt)
         self._by_octet = {size: _exemptions_by_octet(masks, 8 * size) for size, masks in self._exempt.items()}
 
@@ -85,8 +92,9 @@ class RateLimiter:
         now = self._clock()
         if now >= self._window_end:
             self._window_end = now + _WINDOW_S
-            self._total = 0
+            self._total = self._highest = 0
             self._counts.clear()
+            self._deferred.clear()
         self._total += count
         return self._total > self._rate
 
@@ -109,15 +117,38 @@ class RateLimiter:
             size: the address size, 4 or 16 bytes.
             client: returns the complete address for an index.
         """
+        if size != 4 or not self._may_defer(len(self._deferred) + len(prefixes)):
+            self._count_deferred()
+            if size != 4 or not self._may_defer(len(prefixes)):
+                return self._count(zip(prefixes, repeat(1)), size, client)
+        self._deferred += prefixes
+        return []
+
+    def _may_defer(self, count: int) -> bool:
+        """Return whether so many uncounted queries are within the limit even if all are from the busiest network."""
+        return self._highest + count <= self._rate and count <= DEFERRED_MAX
+
+    def _count_deferred(self) -> None:
+        if self._deferred:
+            queries = list(Counter(self._deferred).items())
+            self._deferred.clear()
+            self._count(queries, 4, lambda index: queries[index][0].to_bytes(4, sys.byteorder))
+
+    def _count(
+        self, queries: Iterable[tuple[int, int]], size: int, client: Callable[[int], bytes]
+    ) -> list[tuple[int, Action]]:
+        """Like :meth:`check_batch`, for pairs of a prefix and its number of queries."""
         by_octet, shift, network = self._by_octet[size], _FIRST_OCTET_SHIFT[size], _NETWORK_MASKS[size]
         counts, rate, key, bucket_mask = self._counts, self._rate, self._key, limits.DNS_RATE_COUNTS_MAX - 1
         limited = []
-        for index, prefix in enumerate(prefixes):
+        for index, (prefix, number) in enumerate(queries):
             exempt = by_octet[prefix >> shift & 255]
             if exempt and (exempt == _ALL_EXEMPT or self._is_exempt(client(index))):
                 continue
             bucket = (prefix & network) * key >> 48 & bucket_mask
-            count = counts[bucket] = counts.get(bucket, 0) + 1
+            count = counts[bucket] = counts.get(bucket, 0) + number
+            if count > self._highest:
+                self._highest = count
             if count > rate:
                 limited.append((index, self._action(count - rate)))
         return limited

@@ -49,15 +49,20 @@ _NAME_AT: Final = message.HEADER_BYTES - 2  # this and the next three offsets ar
 _RCODE_AT: Final = 1
 _NSCOUNT_AT: Final = 6
 _ARCOUNT_AT: Final = 9  # its low byte
-_UDP_SIZE: Final = slice(-8, -6)  # in a query that ends with an OPT record without options
+_QUESTION: Final = slice(_NAME_AT, None)  # of a query without records
+# In a query that ends with an OPT record without options:
+_QUESTION_BEFORE_OPT: Final = slice(_NAME_AT, -11)
+_UDP_SIZE: Final = slice(-8, -6)
+_UDP_SIZE_LOW: Final = -7
 SLOT_BYTES: Final = limits.DNS_UDP_BYTES_MAX
 
 
 class Slots(Protocol):
     """A batch of datagrams in one buffer, see :class:`discovery.dns.transport.mmsg.Slots`."""
 
-    memory: Any  # mmap.mmap, whose slices are bytes
-    starts: list[int]
+    datagrams: list[Any]  # ctypes arrays, whose slices are bytes
+    bodies: list[Any]
+    questions: list[Any]
     sizes: list[int]
     lengths: Any  # memoryview of unsigned integers
     address_bytes: int
@@ -216,30 +221,44 @@ class Responder:
         """
         self._start_batch()
         self._address_of = slots.client
-        memory, lengths = slots.memory, slots.lengths
-        get = self._cache.ready.get
-        misses = dropped = 0
-        for slot, start, size in zip(range(count), slots.starts, slots.sizes, strict=False):
-            body = memory[start : start + size - 2]
+        datagrams, bodies, questions, sizes = slots.datagrams, slots.bodies, slots.questions, slots.sizes
+        get, lengths = self._cache.ready.get, slots.lengths
+        forwarded, nxdomain, catalog = self._forwarded_queries, self._nxdomain_cache.get, self.catalog
+        misses = lowercase_hits = dropped = 0
+        for slot in range(count):
+            key = body = datagrams[slot][2 : sizes[slot]]
             try:
-                next_reply = get(body)
-                if next_reply is None:
+                if (next_reply := get(key)) is not None:
+                    reply = bodies[slot].raw = next_reply()
+                elif not body or body[-1] > codes.IN:  # it ends with neither the class IN nor an empty OPT record
+                    reply = None
+                # Outside its name, a key can have a lower-case letter only in its EDNS size. The rest matched exactly.
+                elif (
+                    not body.islower()
+                    and (next_reply := get(key := body.lower())) is not None
+                    and (not (has_opt := key[_ARCOUNT_AT]) or key[_UDP_SIZE_LOW] == body[_UDP_SIZE_LOW])
+                ):
+                    reply = bodies[slot].raw = next_reply()
+                    questions[slot].raw = body[_QUESTION_BEFORE_OPT if has_opt else _QUESTION]
+                    lowercase_hits += 1
+                elif reply := None if body in forwarded else nxdomain(catalog, body, b""):
                     misses += 1
-                    self._sender = slot
-                    reply = self._on_miss(body) if size < SLOT_BYTES or not slots.is_truncated(slot) else b""
-                else:
-                    reply = next_reply()
+                    bodies[slot].raw = reply
             except StopIteration:
+                self._cache.remove(key)
+                reply = None
+            if reply is None:
                 misses += 1
-                reply = self._on_exhausted(body)
-            if reply:
-                length = len(reply)
-                memory[start : start + length] = reply
-                lengths[slot] = length + 2
-            else:
-                dropped += 1
-                lengths[slot] = 0
-        self.cache_hits += count - misses
+                self._sender = slot
+                reply = self._on_miss(body) if sizes[slot] < SLOT_BYTES or not slots.is_truncated(slot) else b""
+                if not reply:
+                    dropped += 1
+                    lengths[slot] = 0
+                    continue
+                bodies[slot].raw = reply
+            lengths[slot] = len(reply) + 2
+        self.cache_hits += count - misses - lowercase_hits
+        self.lowercase_hits += lowercase_hits
         self.dropped += dropped
         return dropped
 
@@ -279,7 +298,9 @@ class Responder:
             elif len(body) > _ARCOUNT_AT and body[_ARCOUNT_AT] and (cookie := edns.trailing_cookie(body)):
                 reply = self._with_cookie(body, cookie)
             else:
-                reply = self._without_parsing(body, SLOT_BYTES)
+                reply = self._nxdomain_cache.get(self.catalog, body, self._key_prefix) or self._by_name(
+                    body, SLOT_BYTES
+                )
         except IndexIncomplete:
             reply = None
         except Exception:
@@ -302,7 +323,7 @@ class Responder:
         elif plain in self._forwarded_queries:
             reply = self._from_forwarder(plain, bytes_max)
         else:
-            reply = self._without_parsing(plain, bytes_max)
+            reply = self._nxdomain_cache.get(self.catalog, plain, self._key_prefix) or self._by_name(plain, bytes_max)
         if not reply:
             return None
         if len(reply) <= bytes_max:
@@ -311,7 +332,7 @@ class Responder:
         self.responses[reply[_RCODE_AT] & 0xF] -= 1
         return None
 
-    def _without_parsing(self, body: bytes, bytes_max: int) -> bytes | None:
+    def _by_name(self, body: bytes, bytes_max: int) -> bytes | None:
         """Respond to a query whose exact bytes are in no cache, or return ``None`` if it needs the general path.
 
         A name with capitals is looked up again in lower case. That is safe for length octets, which are never letters,
@@ -320,9 +341,6 @@ class Responder:
         Args:
             bytes_max: the size limit for a forwarded response.
         """
-        reply = self._nxdomain_cache.get(self.catalog, body, self._key_prefix)
-        if reply is not None:
-            return reply
         end = body.find(0, _NAME_AT) + 1
         name = body[_NAME_AT:end]
         lower = name.lower()

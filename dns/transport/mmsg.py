@@ -23,6 +23,7 @@ from discovery import limits
 
 SLOTS: Final = 64  # larger batches are no faster and would delay registry changes
 SLOT_BYTES: Final = limits.DNS_UDP_BYTES_MAX
+VIEW_OFFSETS: Final = (0, 2, 12)
 CONTROL_BYTES: Final = 64  # enough for one IP_PKTINFO (32) or IPV6_PKTINFO (40)
 _NAME_BYTES: Final = {socket.AF_INET: 16, socket.AF_INET6: 28}  # struct sockaddr_in, sockaddr_in6
 _NAME_STRIDE: Final = 32
@@ -97,6 +98,15 @@ def check_layout() -> None:
         raise Unsupported(f"unexpected struct layout: {', '.join(mismatches)}")
 
 
+def slot_views(memory: mmap.mmap, offset: int) -> list[ctypes.Array[ctypes.c_char]]:
+    """Return a view of each slot from ``offset`` on. Assigning bytes to its ``raw`` overwrites the start of a view.
+
+    That takes a third of the time of assigning to a slice of ``memory``.
+    """
+    array = ctypes.c_char * (SLOT_BYTES - offset)
+    return [array.from_buffer(memory, start) for start in range(offset, len(memory), SLOT_BYTES)]
+
+
 class Slots:
     """The buffers for one batch of datagrams on one socket, with methods to receive and send the batch.
 
@@ -106,6 +116,7 @@ class Slots:
 
     Attributes:
         memory: the datagrams. Slot ``n`` starts at ``starts[n] - 2``, so ``starts`` point just after the message ID.
+        datagrams, bodies, questions: :func:`slot_views` from the start, after the ID, and after the DNS header.
         sizes: the size of each datagram from the last :meth:`receive`.
         lengths: the bytes to send from each slot, or 0 for none. Set them before :meth:`send`.
         lost: responses that the kernel did not accept.
@@ -122,6 +133,7 @@ class Slots:
         self.sizes: list[int] = []
         self.memory = mmap.mmap(-1, SLOTS * SLOT_BYTES)
         self.starts = [slot * SLOT_BYTES + 2 for slot in range(SLOTS)]
+        self.datagrams, self.bodies, self.questions = (slot_views(self.memory, offset) for offset in VIEW_OFFSETS)
         self._fd = sock.fileno()
         self._recvmmsg, self._sendmmsg = libc.recvmmsg, libc.sendmmsg
         self._control = control

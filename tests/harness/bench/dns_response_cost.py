@@ -6,10 +6,11 @@ import random
 import socket
 import struct
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import islice, repeat
 from typing import Final
 
-from discovery.dns.server.rate_limit import RateLimitedServer, RateLimiter
+from discovery.dns.server.rate_limit import DEFERRED_MAX, RateLimitedServer, RateLimiter
 from discovery.dns.transport.mmsg import SLOTS, Slots
 from harness.bench.dns_sample import INSTANCES, SUFFIX, random_case, record
 from harness.fakes.dns_case import Registry, query_packet, responder
@@ -38,18 +39,18 @@ def response_costs() -> Iterator[tuple[str, float]]:
             for _ in range(16):  # cache every rotation
                 for packet in packets:
                     server.handle_datagram(packet)
-            yield kind, _cost_us(packets, slots, server.serve_slots)
+            yield kind, _cost_us(repeat(packets), slots, server.serve_slots)
+        flood = ([query_packet(f"x{rng.getrandbits(40):x}.{SUFFIX}") for _ in names] for _ in range(_BATCHES))
+        yield "NXDOMAIN, a new name each time", _cost_us(flood, slots, server.serve_slots)
         packets = kinds["cache hit"]
         limiter = RateLimiter(1, 0, ("10.0.0.0/8",), lambda: 0.0)
         limiter._rate = 10**9
         limiter.is_busy = lambda count: True  # type: ignore[method-assign]
-        yield (
-            "cache hit with rate limiting",
-            _cost_us(packets, slots, RateLimitedServer(server, server, limiter).serve_slots),
-        )
+        limited = RateLimitedServer(server, server, limiter).serve_slots
+        yield "cache hit with rate limiting", _cost_us(repeat(packets), slots, limited, DEFERRED_MAX // SLOTS)
         server._cache.put_all = lambda *rest: None  # type: ignore[method-assign]
         server._cache.clear()
-        yield "cache miss, 5 A records in all 5 rotations", _cost_us(packets, slots, server.serve_slots)
+        yield "cache miss, 5 A records in all 5 rotations", _cost_us(repeat(packets), slots, server.serve_slots)
 
 
 def _set_source_addresses(slots: Slots) -> None:
@@ -60,14 +61,17 @@ def _set_source_addresses(slots: Slots) -> None:
         slots._names[slot * stride : slot * stride + len(address)] = address  # type: ignore[call-overload]
 
 
-def _cost_us(packets: Sequence[bytes], slots: Slots, serve: Serve) -> float:
-    """Return microseconds per response in the fastest batch, excluding the time to fill the slots."""
-    slots.sizes = [len(packet) for packet in packets]
+def _cost_us(batches: Iterable[Sequence[bytes]], slots: Slots, serve: Serve, period: int = 1) -> float:
+    """Return microseconds per response in the fastest batch, excluding the time to fill the slots.
+
+    If some work is done only once in ``period`` batches, return the cost in the fastest run of that many.
+    """
     times = []
-    for _ in range(_BATCHES):
+    for packets in islice(batches, _BATCHES):
+        slots.sizes = [len(packet) for packet in packets]
         for start, packet in zip(slots.starts, packets, strict=True):
             slots.memory[start - 2 : start - 2 + len(packet)] = packet
         started = time.perf_counter()
         serve(slots, SLOTS)
         times.append(time.perf_counter() - started)
-    return 1e6 * min(times) / SLOTS
+    return 1e6 * min(sum(times[at : at + period]) for at in range(len(times) - period + 1)) / period / SLOTS

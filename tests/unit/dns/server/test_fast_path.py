@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import mmap
 import random
 import struct
 from collections.abc import Sequence
@@ -17,6 +16,7 @@ from hypothesis import strategies as st
 
 from discovery import limits
 from discovery.dns.protocol import codes
+from discovery.dns.protocol import edns as edns_module
 from discovery.dns.protocol.name import Kind, parse
 from discovery.dns.server import fast_path, nxdomain_cache
 from discovery.dns.server.responder import Responder
@@ -24,6 +24,7 @@ from discovery.dns.zone.catalog import Zone
 from discovery.dns.zone.settings import Settings
 from discovery.model import Instance, Port, Service
 from harness.fakes.dns_case import Registry, instance, query_packet, responder
+from harness.fakes.dns_slots import Slots
 from harness.scale import scaled
 
 WEB = "web.default.svc.cluster.local"
@@ -35,29 +36,6 @@ LABELS = [
     b"a\0b", b"\0", b"\3svc\7cluster\5local\0", b"x\7cluster\5local", b"A" * 63, b"\xff\xc3\x28", b"w.0",
 ]  # fmt: skip
 TYPES = [1, 28, 33, 16, 65, 64, 255, 5, 6, 12, 2, 257, 41, 65000]
-
-
-class Slots:
-    """A fake of the batch buffers in :mod:`discovery.dns.transport.mmsg`."""
-
-    def __init__(self, packets: Sequence[bytes]) -> None:
-        self.memory = mmap.mmap(-1, limits.DNS_UDP_BYTES_MAX * max(1, len(packets)))
-        self.starts = [limits.DNS_UDP_BYTES_MAX * slot + 2 for slot in range(len(packets))]
-        self.sizes = [len(packet) for packet in packets]
-        self.lengths = [99] * len(packets)
-        self.truncated: set[int] = set()
-        for start, packet in zip(self.starts, packets, strict=True):
-            self.memory[start - 2 : start - 2 + len(packet)] = packet
-
-    def is_truncated(self, slot: int) -> bool:
-        return slot in self.truncated
-
-    def client(self, slot: int) -> bytes:
-        return bytes((192, 0, 2, slot & 255))
-
-    def replies(self) -> list[bytes | None]:
-        spans = zip(self.starts, self.lengths, strict=True)
-        return [self.memory[start - 2 : start - 2 + length] or None for start, length in spans]
 
 
 def serve_batch(server: Responder, packets: Sequence[bytes]) -> list[bytes | None]:
@@ -363,6 +341,29 @@ def test_all_rotations_are_cached_at_once() -> None:
         assert firsts[:4] == firsts[4:]
         assert len(set(firsts)) == 4
         assert len({repr(content(reply or b"", additional=True)) for reply in replies}) == 1
+
+
+@pytest.mark.parametrize("size", [None, *sorted(edns_module.COMMON_SIZES)])
+def test_letter_case_is_ignored_only_in_the_name(size: int | None) -> None:
+    """The EDNS size 1368 and the type 97 look like 1400 and HTTPS in another case."""
+    registry = Registry().put(instance("web", "w0", "10.0.0.1"))
+    fast, slow = responder(registry), responder(registry)
+    for rtype in ("A", "HTTPS", "AAAA"):
+        packet, name_end = query_packet(WEB, rtype, edns=size), 14 + len(WEB)
+        serve_batch(fast, [packet] * 3)
+        mixed = query_packet(WEB.title(), rtype, edns=size)
+        hits = fast.lowercase_hits
+        assert serve_batch(fast, [mixed]) == [general(slow, mixed)]
+        assert fast.lowercase_hits == hits + 1
+        for offset in (*range(2, 12), *range(name_end, len(packet))):
+            other = mixed[:offset] + bytes((mixed[offset] ^ 0x20,)) + mixed[offset + 1 :]
+            assert serve_batch(fast, [other]) == [general(slow, other)]
+            assert fast.lowercase_hits == hits + 1
+
+
+def test_no_cached_type_looks_like_a_lower_case_letter() -> None:
+    """``serve_slots`` relies on this when it converts an entire query to lower case."""
+    assert not [rtype for rtype in codes.TYPE_TEXT if rtype.to_bytes(2).upper() != rtype.to_bytes(2)]
 
 
 def test_random_case_shares_one_entry_and_rotates() -> None:

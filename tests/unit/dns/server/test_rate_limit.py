@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import ipaddress
+import random
 import struct
 import sys
+from collections import Counter
 from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, cast
@@ -24,6 +26,7 @@ from discovery.dns.server.rate_limit import Action, RateLimitedServer, RateLimit
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import RATE_EXEMPT, Settings
 from harness.fakes.dns_case import Registry, instance, query_packet
+from harness.fakes.dns_slots import Slots
 from harness.scale import scaled
 
 WEB = "web.default.svc.cluster.local"
@@ -59,53 +62,11 @@ def with_cookie(cookie: bytes) -> bytes:
     return QUERY[:-2] + struct.pack("!H", len(options)) + options
 
 
-class Slots:
-    """A fake of the batch buffers in :mod:`discovery.dns.transport.mmsg`."""
-
-    def __init__(self, batch: Batch) -> None:
-        self.memory = bytearray(4096 * len(batch))
-        self.starts = [4096 * slot + 2 for slot in range(len(batch))]
-        self.sizes = [len(packet) for packet, _ in batch]
-        self.lengths = [0] * len(batch)
-        self.inspected: list[int] = []
-        self._clients = [ipaddress.ip_address(address[0]).packed for _, address in batch]
-        for start, (packet, _) in zip(self.starts, batch, strict=True):
-            self.memory[start - 2 : start - 2 + len(packet)] = packet
-
-    def is_truncated(self, slot: int) -> bool:
-        return False
-
-    @property
-    def address_bytes(self) -> int:
-        return len(self._clients[0])
-
-    def address_prefixes(self, count: int) -> list[int]:
-        self.inspected += range(count)
-        return [int.from_bytes(client[:8], sys.byteorder) for client in self._clients[:count]]
-
-    def client(self, slot: int) -> bytes:
-        self.inspected.append(slot)
-        return self._clients[slot]
-
-
-class Memory(bytearray):
-    """A bytearray whose slices are bytes, like those of an ``mmap``."""
-
-    def __getitem__(self, index: object) -> object:  # type: ignore[override]
-        return bytes(super().__getitem__(index)) if isinstance(index, slice) else super().__getitem__(index)  # type: ignore[call-overload]
-
-
 def in_slots(server: RateLimitedServer, batch: Batch) -> Batch:
-    slots = Slots(batch)
-    slots.memory = Memory(slots.memory)
+    slots = Slots([packet for packet, _ in batch], [address[0] for _, address in batch])
     dropped = server.serve_slots(cast(Any, slots), len(batch))
     assert dropped == slots.lengths.count(0)
-    spans = zip(slots.starts, slots.lengths, batch, strict=True)
-    return [
-        (bytes(slots.memory[start - 2 : start - 2 + length]), datagram[1])
-        for start, length, datagram in spans
-        if length
-    ]
+    return [(reply, address) for reply, (_, address) in zip(slots.replies(), batch, strict=True) if reply]
 
 
 @pytest.fixture(name="serve", params=["plain", "batched"])
@@ -201,8 +162,7 @@ def test_client_cookie_gets_badcookie_and_server_cookie_bypasses_limit(serve: Se
 
 def test_addresses_are_not_inspected_below_limit() -> None:
     server, _ = make_server(rate=50)
-    slots = Slots([(QUERY, REMOTE)] * 50)
-    slots.memory = Memory(slots.memory)
+    slots = Slots([QUERY] * 50, [REMOTE[0]] * 50)
     server.serve_slots(cast(Any, slots), 50)
     assert slots.inspected == []
 
@@ -293,6 +253,36 @@ def test_batched_and_plain_udp_limit_alike(batches: list[list[tuple[bytes, str]]
         assert all(len(reply) >= 12 and reply[2] & 0x80 for reply, _ in plain + slotted)
     counts = [(item._limiter.slipped, item._limiter.dropped) for item in (plain_server, batched_server)]
     assert counts[0] == counts[1]
+
+
+@pytest.mark.parametrize("rate", [1, 7, 60, 3000])
+def test_deferred_counting_limits_exactly_the_queries_above_the_rate(rate: int) -> None:
+    """The reference counts each query at once. IPv6 queries, which are never deferred, come in between."""
+    clock, rng, counts = Clock(), random.Random(rate), Counter[bytes]()
+    limiter = RateLimiter(rate, 0, ("198.51.100.53/32", "10.0.0.0/8"), clock)
+    limiter._key = 0x9E3779B97F4A7C15  # these networks then share no counter
+    texts = ["198.51.100.53", "10.0.0.1", "198.51.100.7", "198.51.100.9", "203.0.113.1"]
+    v4, v6 = [ipaddress.ip_address(text).packed for text in texts], [ipaddress.ip_address("2001:db8::1").packed]
+    exempt, limited = v4[:2], 0
+    for number in range(1500):
+        if number % 500 == 0 or rng.random() < 1 / rate / 5:
+            clock.now += 1.0
+            counts.clear()
+        if number == 1010:
+            limiter.set_exempt(())
+            exempt = []
+        clients = rng.choices(v6 if rng.random() < 0.02 else v4, k=rng.randint(1, min(rate, 64)))
+        expected = []
+        for index, client in enumerate(clients):
+            counts[client[:3]] += client not in exempt
+            if client not in exempt and counts[client[:3]] > rate:
+                expected.append((index, Action.DROP))
+        limiter.is_busy(len(clients))
+        prefixes = [int.from_bytes(client[:8], sys.byteorder) for client in clients]
+        assert limiter.check_batch(prefixes, len(clients[0]), clients.__getitem__) == expected
+        assert len(limiter._deferred) <= rate_limit.DEFERRED_MAX
+        limited += len(expected)
+    assert limited
 
 
 @settings(max_examples=100, deadline=None)

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
-import mmap
-import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 import dnslib
 import pytest
@@ -26,6 +24,7 @@ from discovery.dns.zone.networks import Networks
 from discovery.dns.zone.settings import Settings
 from discovery.model import Instance, Port, Service
 from harness.fakes.dns_case import Registry, content, instance, query_packet
+from harness.fakes.dns_slots import Slots
 from harness.scale import scaled
 
 NETWORKS = {"blue": ("10.1.0.0/16", "fd01::/64"), "green": ("10.2.0.0/16", "10.1.9.0/24")}
@@ -309,33 +308,6 @@ def test_node_without_networks_returns_all_addresses() -> None:
 
 
 # Separation of networks
-
-
-class Slots:
-    """A fake of the batch buffers in :mod:`discovery.dns.transport.mmsg`, with source addresses."""
-
-    def __init__(self, packets: Sequence[bytes], clients: Sequence[str]) -> None:
-        self.memory = mmap.mmap(-1, limits.DNS_UDP_BYTES_MAX * len(packets))
-        self.starts = [limits.DNS_UDP_BYTES_MAX * slot + 2 for slot in range(len(packets))]
-        self.sizes = [len(packet) for packet in packets]
-        self.lengths = [99] * len(packets)
-        self._clients = [ipaddress.ip_address(client).packed for client in clients]
-        self.address_bytes = len(self._clients[0])
-        for start, packet in zip(self.starts, packets, strict=True):
-            self.memory[start - 2 : start - 2 + len(packet)] = packet
-
-    def is_truncated(self, slot: int) -> bool:
-        return False
-
-    def address_prefixes(self, count: int) -> list[int]:
-        return [int.from_bytes(client[:8], sys.byteorder) for client in self._clients[:count]]
-
-    def client(self, slot: int) -> bytes:
-        return self._clients[slot]
-
-    def reply(self, slot: int) -> bytes:
-        start = self.starts[slot] - 2
-        return self.memory[start : start + self.lengths[slot]]
 
 
 def prefiltered(registry: Registry, network: str | None) -> Registry:
