@@ -70,6 +70,9 @@ class ReadPipeline:
         """Wait for admission, build the response and share it with identical reads. See ``Coalescer.admit``."""
         flight = await self._coalescer.admit(call.request, lambda: _key(call, endpoint), woken)
         try:
+            if flight is not None and not (flight.joined or flight.woken):  # an unshared response is cheaper to build
+                self._coalescer.release(flight)
+                flight = None
             call.app.recheck_token(call)
             call.allow_raw = flight is None and is_shareable(call.request)
             response = await self._read(call, endpoint)
