@@ -65,7 +65,7 @@ class Round:
                 return None
             if response.ok:
                 return json.loads(data) if data and response.content_type == "application/json" else data
-            if response.status not in (429, 500, 503, 504) or time.monotonic() > deadline:
+            if response.status not in (408, 429, 500, 503, 504) or time.monotonic() > deadline:
                 raise UnexpectedResponse(f"{method} {path}: {response.status} {data[:200]!r}")
             await asyncio.sleep(1)
 
