@@ -362,4 +362,5 @@ class Runner:
 
 def latest_outcomes(changes: ChangeNotifier, record: InstanceRecord) -> list[Outcome | None]:
     """Return :meth:`Runner.outcomes` of the runner that follows ``changes``, or nothing if there is none."""
-    return next((listener.outcomes(record) for listener in changes.listeners if isinstance(listener, Runner)), [])
+    listeners = changes.catalog_listeners
+    return next((listener.outcomes(record) for listener in listeners if isinstance(listener, Runner)), [])
