@@ -22,7 +22,8 @@ ENDLESS = ("/api/v1/watch", "/api/v1/feed", "/api/v1/snapshot")
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("examples", [3, pytest.param(60, marks=[pytest.mark.long, pytest.mark.timeout(1800)])])
+@pytest.mark.timeout(1800)  # even three examples need a minute of CPU time, of which busy daemons leave little
+@pytest.mark.parametrize("examples", [3, pytest.param(60, marks=pytest.mark.long)])
 def test_responses_conform_to_openapi(node: Node, examples: int, tmp_path: Path) -> None:
     """Valid and invalid requests cause no 5xx and no undocumented status, header or body."""
     line = [require_client("schemathesis"), "--config-file", str(Path(__file__).with_name("schemathesis.toml"))]
