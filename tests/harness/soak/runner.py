@@ -6,6 +6,7 @@ import argparse
 import asyncio
 import contextlib
 import os
+import random
 import signal
 import sys
 import tempfile
@@ -23,9 +24,9 @@ from harness.cluster.nodes import HOST, Cluster, Node, free_port
 from harness.soak.churn import Churn, Target
 from harness.soak.trend import Trend
 
-SAMPLES: Final = 240
+SAMPLES: Final = 1200
 PROGRESS_LINES: Final = 24
-ROUNDS_PER_S: Final = 3.0
+ROUNDS_PER_S: Final = 4.0  # fills the largest bounded table in the first hour
 DNS_WORKERS: Final = 2  # the daemon's default
 FAILED_SHARE_MAX: Final = 0.01  # of the runs of each scenario
 MEMORY, DESCRIPTORS, DISK = "resident memory, MiB", "descriptors", "data directory, MiB"
@@ -90,7 +91,9 @@ async def _measure(hosts: Sequence[Node], churn: Churn, duration_s: float, round
     started = time.monotonic()
     load = asyncio.create_task(churn.run(rounds_per_s))
     for number in range(SAMPLES + 1):
-        await asyncio.wait([load], timeout=max(0, started + duration_s * number / SAMPLES - time.monotonic()))
+        # At regular times, samples would drift through the cycle of the load, which looks like a trend.
+        due = started + duration_s * (number - random.random()) / SAMPLES  # noqa: S311
+        await asyncio.wait([load], timeout=max(0, due - time.monotonic()))
         if load.done():
             load.result()
         for key, value in _sample(hosts, processes):
