@@ -10,6 +10,7 @@ import socket
 import ssl
 import time
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 import pytest
@@ -27,7 +28,7 @@ from discovery.raft import Raft, RaftConfig
 from discovery.raft.protocol.types import Settings
 from discovery.registry.service import Registry
 from discovery.security import ca, renew, renewal, renewer, rotate, server_tls, tokens
-from discovery.security.rotation import STEP_RPC, Progress, Rotation, StepRequest, identify
+from discovery.security.rotation import STEP_RPC, Progress, Rotation, Step, StepRequest, decide, identify
 from discovery.system import backup_file
 from harness.cluster.cli import run_cli
 from harness.cluster.nodes import running_node
@@ -122,15 +123,21 @@ class Nodes(contextlib.AbstractAsyncContextManager):
 
     async def rotate(self, credential, stop_after="done"):
         """Do what the command does, and return the notes. It is interrupted when all nodes reach ``stop_after``."""
+
+        def decide_or_stop(replace, leader, reports, agents):
+            # An order can outlive its step, so a look at the files between two steps could miss the phase.
+            phases = {report.rotation and report.rotation.phase for report in reports.values()}
+            return Step("done") if phases == {stop_after} else decide(replace, leader, reports, agents)
+
         replace, notes = "", []
-        async with asyncio.timeout(60):
-            while True:
-                progress = await self.step(credential, replace)
-                replace, notes = progress.replace, [*notes, *progress.notes]
-                journals = [self.certificates[id].keyrings[credential].journal for id in self.rafts]
-                if progress.phase == "done" or {item and item.rotation.phase for item in journals} == {stop_after}:
-                    return notes
-                await asyncio.sleep(0.02 * bool(progress.waiting))
+        with mock.patch("discovery.security.rotation.decide", decide_or_stop):
+            async with asyncio.timeout(60):
+                while True:
+                    progress = await self.step(credential, replace)
+                    replace, notes = progress.replace, [*notes, *progress.notes]
+                    if progress.phase == "done":
+                        return notes
+                    await asyncio.sleep(0.02 * bool(progress.waiting))
 
     async def connected(self):
         pairs = list(itertools.permutations(self.rafts, 2))
