@@ -157,14 +157,13 @@ def test_strict_agent_serves_no_registrator_service_unchecked(nodes: Cluster, en
                 Env=[f"SERVICE_NAME={name}", f"SERVICE_CHECK_{check}=true", "SERVICE_CHECK_INTERVAL=1s"],
             )  # fmt: skip
         eventually(lambda: passing("script") and passing("nat"), TIMEOUT_S, "both services without the option")
+        assert passing("nat") == ["127.0.0.9"]
+        port.close()
+        eventually(lambda: not passing("nat"), TIMEOUT_S, "the failed check")
         env.agent.kill()
         with running_agent(nodes, engine, tmp_path, [*OPTIONS, "--registrator-strict"]) as strict:
             eventually(lambda: not passing("script"), TIMEOUT_S, "the refusal")
             assert strict.agent.has_logged("SERVICE_CHECK_SCRIPT cannot be run", "HEALTHCHECK")
-            eventually(lambda: strict.agent.has_logged("/nat/", "updated"), TIMEOUT_S, "the adoption")
-            assert passing("nat") == ["127.0.0.9"]
-            port.close()
-            eventually(lambda: not passing("nat"), TIMEOUT_S, "the failed check")
 
 
 @pytest.mark.long

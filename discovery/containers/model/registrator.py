@@ -172,9 +172,6 @@ def _with_check(
             warnings[variable] = f"ignoring {variable}: {_SUPPORTED}; {remedy}"
     if kind is None:
         return spec, warnings
-    if spec.overrides_address and not strict:
-        variable = settings[CHECK_PREFIX + kind].variable
-        return spec, warnings | {variable: f"ignoring {variable}: with {PREFIX}address, it needs --registrator-strict"}
     return dataclasses.replace(spec, checks=((port, _check(kind, values, settings)),)), warnings
 
 

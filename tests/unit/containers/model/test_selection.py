@@ -379,20 +379,20 @@ def test_remedies_for_a_check_that_cannot_be_run(
     assert ([claim.status for claim in desired.claims], bool(desired.errors)) == (statuses, not statuses)
 
 
-@pytest.mark.parametrize(
-    ("labels", "env"),
-    [
-        ({}, "SERVICE_CHECK_TTL=30s"),
-        ({"discovery.address": "host"}, "SERVICE_CHECK_TCP=true"),
-        ({"discovery.address": "10.0.0.7"}, "SERVICE_CHECK_HTTP=/ SERVICE_CHECK_INTERVAL=often"),
-    ],
-)
-def test_service_that_0_7_0_served_unchecked_stays_until_the_operator_opts_in(labels: dict[str, str], env: str) -> None:
-    desired = state(REGISTRATOR, labels, "80:80/tcp", env)
+def test_service_whose_check_cannot_be_run_stays_until_the_operator_opts_in() -> None:
+    desired = state(REGISTRATOR, {}, "80:80/tcp", "SERVICE_CHECK_TTL=30s")
     assert [(claim.status, claim.checks) for claim in desired.claims] == [("ready", ())]
     [warning] = desired.warnings
-    assert env.partition("=")[0] in warning
+    assert "SERVICE_CHECK_TTL" in warning
     assert "--registrator-strict" in warning
+
+
+@pytest.mark.parametrize("address", ["host", "10.0.0.7"])
+def test_check_runs_by_default_with_an_address_label(address: str) -> None:
+    container = ({"discovery.address": address}, "80:80/tcp", "SERVICE_CHECK_TCP=true")
+    desired = state(REGISTRATOR, *container)
+    assert [len(claim.checks) for claim in desired.claims] == [1]
+    assert desired == state(STRICT, *container)
 
 
 def test_check_for_the_host_port_is_not_silently_dropped() -> None:
