@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import math
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
@@ -60,17 +59,21 @@ class Follower(ConsulClient):
         except SourceUnavailable as error:
             self.failure = str(error)
 
-    def catch_up(self) -> None:
-        """Wait until the adapter waits for the next change, and compare its records with the whole catalog."""
+    def _catalog(self, query: str = "") -> Any:
+        return self.consul.request("GET", objects.DUMP_PATH + query, headers={"X-Consul-Token": MANAGEMENT_TOKEN})
 
-        def read(query: str = "") -> Any:
-            return self.consul.request("GET", objects.DUMP_PATH + query, headers={"X-Consul-Token": MANAGEMENT_TOKEN})
+    def wait(self) -> None:
+        """Wait until the adapter waits for the next change."""
 
         def is_waiting() -> bool:
-            return self.waits_after == int(read('?filter=Node==""').headers["x-consul-index"])
+            return self.waits_after == int(self._catalog('?filter=Node==""').headers["x-consul-index"])
 
         eventually(lambda: self.failure or is_waiting(), WAIT_S, "the next query")
-        entries = (entry for node in objects.DUMP.decode(read().body) for entry in node.entries())
+
+    def catch_up(self) -> None:
+        """Wait for the adapter, and compare its records with the whole catalog."""
+        self.wait()
+        entries = (entry for node in objects.DUMP.decode(self._catalog().body) for entry in node.entries())
         expected = {entry.path: convert.record(entry) for entry in entries if self.selection.mirrors(entry)}
         assert (self.failure, self.records) == ("", expected)
 
@@ -108,7 +111,6 @@ def consul(server: Consul, monkeypatch: pytest.MonkeyPatch) -> Consul:
     monkeypatch.setattr(client, "QUERY_GAP_S", 0.0)
     monkeypatch.setattr(client, "WAIT_S", 600)
     monkeypatch.setattr(adapter, "QUERY_GAP_S", 0.0)
-    monkeypatch.setattr(adapter, "RELOAD_S", math.inf)
     for node in server.call("GET", "/v1/catalog/nodes"):
         if node["Node"] != server.id:
             deregister(server, node["Node"])
@@ -142,7 +144,7 @@ def set_node(consul: Consul, **fields: Any) -> None:
 
 
 @pytest.mark.parametrize(("names", "services"), [((), (5, 5)), (("web",), (40, 160))], ids=["all", "selected"])
-def test_change_costs_the_same_with_more_instances_of_other_services(
+def test_change_needs_the_same_reads_with_more_instances_of_other_services(
     consul: Consul, names: tuple[str, ...], services: tuple[int, int]
 ) -> None:
     requests, sizes = [], []
@@ -151,9 +153,10 @@ def test_change_costs_the_same_with_more_instances_of_other_services(
         with following(consul, names=names) as follower:
             reads = follower.reads_for(partial(register, consul, "a", "Web", {"Port": instances}))
         requests.append(sorted(path for path, _ in reads))
-        sizes.append(sum(size for path, size in reads if not (names and path == "/v1/catalog/services")))
+        sizes.append(sum(size for _, size in reads))
     assert requests[1] == requests[0]
-    assert sizes[1] == pytest.approx(sizes[0], rel=0.02)
+    node_names = 0 if names else (1600 - 400) * len('"host99",')  # a summary names the node of each instance
+    assert sizes[1] - node_names == pytest.approx(sizes[0], rel=0.02)
 
 
 @pytest.mark.usefixtures("by_service")
@@ -181,34 +184,60 @@ def test_each_kind_of_change_arrives_without_a_read_of_the_catalog(consul: Consu
     ]
     with following(consul) as follower:
         for change in changes:
-            assert {size for path, size in follower.reads_for(change) if path == objects.DUMP_PATH} <= {len("[]")}
+            assert objects.DUMP_PATH not in dict(follower.reads_for(change))
+
+
+def operation(kind: str, verb: str, **fields: Any) -> dict[str, Any]:
+    """Return an operation of a transaction on the node ``a``."""
+    if kind == "Check":
+        return {kind: {"Verb": verb, kind: {"Node": "a", **fields}}}
+    return {kind: {"Verb": verb, "Node": "a", kind: fields}}
+
+
+MOVE = operation("Service", "set", ID="unchecked", Service="db")
+MOVE_CHECK = operation("Check", "set", **check("c", "passing", "db"))
+UNINDEXED_CHANGES = {
+    "instance moves": [MOVE],
+    "instance moves to a new service": [operation("Service", "set", ID="unchecked", Service="new")],
+    "instance moves and is deleted": [MOVE, operation("Service", "delete", ID="unchecked", Service="db")],
+    "instance moves to a name that no URL can have": [operation("Service", "set", ID="unchecked", Service="no//url")],
+    "check moves": [MOVE_CHECK],
+    "check moves and is deleted": [MOVE_CHECK, operation("Check", "delete", CheckID="c")],
+    "node check moves": [operation("Check", "set", **check("disk", "critical", "db"))],
+}
 
 
 @pytest.mark.usefixtures("by_service")
-def test_change_that_the_index_of_a_service_misses_arrives_too(consul: Consul) -> None:
-    changes: list[Callable[[], object]] = [
-        lambda: set_node(consul, Check=check("c", "critical", "db")),
-        lambda: set_node(consul, Check=check("disk", "critical")),
-        lambda: set_node(consul, Check=check("disk", "critical", "db")),
-        lambda: register(consul, "a", "db", {"ID": "Web"}),
-        lambda: register(consul, "a", "excluded", {"ID": "db"}),
-        lambda: register(consul, "a", "no//url"),
-        lambda: register(consul, "a", "no//url", {"Port": 81}),
-    ]
-    with following(consul, excluded=("excluded",)) as follower:
-        for change in changes:
-            follower.reads_for(change)
+@pytest.mark.parametrize("selection", [{}, {"excluded": ("db",)}, {"names": ("web",)}], ids=["all", "exclude", "only"])
+@pytest.mark.parametrize("change", UNINDEXED_CHANGES)
+def test_change_that_the_index_of_a_service_misses_arrives(consul: Consul, selection: Any, change: str) -> None:
+    register(consul, "a", "Web", {"ID": "unchecked"}, Check=check("disk", "critical"))
+    with following(consul, **selection) as follower:
+        follower.reads_for(lambda: consul.call("PUT", "/v1/txn", UNINDEXED_CHANGES[change]))
 
 
 @pytest.mark.usefixtures("by_service")
-def test_instance_that_moves_to_an_excluded_service_is_removed_by_the_next_complete_read(
-    consul: Consul, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(client, "WAIT_S", 1)
-    monkeypatch.setattr(adapter, "RELOAD_S", 1.0)
+def test_move_of_a_check_with_an_unknown_status_arrives(consul: Consul) -> None:
+    set_node(consul, Check=check("c", "unknown", "Web"))
     with following(consul, excluded=("db",)) as follower:
-        register(consul, "a", "db", {"ID": "Web"})
-        eventually(lambda: list(follower.records) == ["b/Web"], WAIT_S, "the removal")
+        follower.reads_for(lambda: set_node(consul, Check=check("c", "unknown", "db")))
+
+
+@pytest.mark.usefixtures("by_service")
+def test_deletion_of_a_check_whose_instance_has_moved_arrives(consul: Consul) -> None:
+    with following(consul, names=("db",)) as follower:
+        follower.reads_for(lambda: register(consul, "a", "db", {"ID": "Web"}))
+        follower.reads_for(lambda: deregister(consul, "a", CheckID="c"))  # Consul updates the index of Web
+
+
+@pytest.mark.usefixtures("by_service")
+@pytest.mark.parametrize("name", ["My_App", "no//url", "-a", "a" * 64, 'é"\\'])
+@pytest.mark.parametrize("spell", [str.upper, convert.label], ids=["name", "label"])
+def test_selected_service_whose_name_is_not_a_label_arrives(consul: Consul, name: str, spell: Any) -> None:
+    with following(consul, names=("web", spell(name))) as follower:
+        follower.reads_for(lambda: register(consul, "a", name, {"ID": "x"}))
+        follower.reads_for(lambda: register(consul, "a", name, {"ID": "x", "Port": 81}))
+        follower.reads_for(lambda: register(consul, "a", "db", {"ID": "x"}))
 
 
 @pytest.mark.usefixtures("by_service")
@@ -218,6 +247,19 @@ def test_restored_snapshot_arrives(consul: Consul) -> None:
     with following(consul) as follower:
         follower.reads_for(lambda: register(consul, "a", "Web", {"Port": 81}))
         follower.reads_for(lambda: consul.request("PUT", "/v1/snapshot", snapshot, headers=headers))
+
+
+@pytest.mark.usefixtures("by_service")
+def test_instances_that_a_new_acl_rule_shows_arrive(consul: Consul) -> None:
+    rules = 'node_prefix "" { policy = "read" }\nservice_prefix "" { policy = "read" }\n'
+    token = consul.create_acl_token(rules + 'node "c" { policy = "deny" }')
+    policy = token["Policies"][0]
+    with following(consul, token["SecretID"]) as follower:
+        register(consul, "c", "Web")
+        follower.wait()
+        assert "c/Web" not in follower.records
+        consul.call("PUT", f"/v1/acl/policy/{policy['ID']}", {"Name": policy["Name"], "Rules": rules})
+        follower.reads_for(lambda: register(consul, "a", "db", {"Port": 81}))
 
 
 @pytest.mark.usefixtures("by_service")

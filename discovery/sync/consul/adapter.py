@@ -1,36 +1,33 @@
 """Follow Consul's catalog.
 
-One blocking query waits for any change. A query for each service would need a connection each, and Consul allows 200
-for each client. After a change, the adapter reads the index of each selected service, and then the services whose index
-has changed. If the whole catalog costs less than those requests, the blocking query returns it instead.
+One blocking query waits for any change, and returns a summary of each service. The adapter then reads the index of each
+selected service, and the services that have changed. If the whole catalog costs less than those requests, the query
+returns it instead. A query for each service would need a connection each, and Consul allows 200 for each client.
 """
 
 from __future__ import annotations
 
-import itertools
 import re
 import threading
-import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 from urllib.parse import quote
 
 import msgspec
 
+from discovery import model
 from discovery.core import consul_names
 from discovery.sync.consul import convert, objects
-from discovery.sync.consul.catalog import CatalogCopy
+from discovery.sync.consul.catalog import CatalogCopy, Version
 from discovery.sync.consul.client import PROBE_TIMEOUT_S, QUERY_GAP_S, ConsulClient, Params, Response
 from discovery.sync.consul.convert import Selection
-from discovery.sync.consul.objects import HealthEntry
+from discovery.sync.consul.objects import HealthEntry, Summary
 from discovery.sync.engine.adapter import Record, Sink
 from discovery.sync.engine.model import Coverage, Key, SourceIdentity, SourceUnavailable
 
 REQUEST_COST_BYTES: Final = 16 * 1024  # a request takes as much CPU, on both sides, as this much of the catalog
-RELOAD_S: Final = 30.0  # between reads of the whole catalog, which find what changes no index, such as a new ACL rule
 CONNECTIONS: Final = 4  # for the requests about single services
-_NO_NODE: Final = {"filter": 'Node == ""'}
 _NO_INSTANCE: Final = {"tag": "discovery-sync-index"}  # unlike a filter, it spares Consul the nodes and checks
 _DIGEST_SUFFIX: Final = re.compile(r"-[0-9a-f]{8}$")
 _SERVICE_NAMES: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
@@ -61,48 +58,50 @@ class ConsulAdapter:
         """Report the catalog and its changes until ``stopped`` is set. Raises SourceUnavailable."""
         is_first = True
         while not stopped.is_set():
-            for response in self._client.watch(objects.DUMP_PATH, stopped):
-                changed = self._copy.replace(self._parse(response), response.index)
-                if is_first:
-                    self._confirm_missing()
-                    sink.replace(map(convert.record, self._copy.entries()))
-                else:
-                    self._report(changed, sink)
-                is_first = False
-                if len(self._copy.selected(self._copy.names)) * REQUEST_COST_BYTES < len(response.body):
-                    break
-            self._follow_services(sink, stopped)
+            catalog_bytes = self._follow_catalog(sink, stopped, is_first)
+            self._follow_services(sink, stopped, catalog_bytes)
+            is_first = False
             stopped.wait(QUERY_GAP_S)
 
-    def _follow_services(self, sink: Sink, stopped: threading.Event) -> None:
+    def _follow_catalog(self, sink: Sink, stopped: threading.Event, is_first: bool) -> int:
+        """Report the whole catalog until single services cost less, and return its size in bytes."""
+        for response in self._client.watch(objects.DUMP_PATH, stopped):
+            entries = self._parse(response)
+            changed = self._copy.replace(entries)
+            if is_first:
+                self._confirm_missing()
+                sink.replace(map(convert.record, self._copy.entries.values()))
+            else:
+                self._report(changed, sink)
+            is_first = False
+            names = {entry.service.service.lower() for entry in entries}
+            if _can_read_singly(list(filter(self._selection.includes_name, names)), len(response.body)):
+                return len(response.body)
+            del entries  # or a second catalog stays in memory while the query waits
+        return 0
+
+    def _follow_services(self, sink: Sink, stopped: threading.Event, catalog_bytes: int) -> None:
         """Report the changes until the whole catalog must be read again."""
-        identity, reload_at = self.identity(), time.monotonic() + RELOAD_S
+        identity = self.identity()
         with ThreadPoolExecutor(CONNECTIONS, "consul-read") as pool:
-            for response in self._client.watch(objects.DUMP_PATH, stopped, _NO_NODE):
-                if response.index < self._copy.index or self.identity() != identity or time.monotonic() >= reload_at:
+            for response in self._client.watch(objects.SUMMARIES_PATH, stopped, _filter(self._selection)):
+                self._require_unfiltered(response)
+                services = self._copy.selected(response.decode(objects.SUMMARIES))
+                if self.identity() != identity or not _can_read_singly(services, catalog_bytes):
                     return
-                if response.index > self._copy.index:
-                    if (changed := self._read_changes(pool, response.index)) is None:
-                        return
-                    self._report(changed, sink)
+                self._report(self._read_changes(pool, services, response.index), sink)
 
-    def _read_changes(self, pool: ThreadPoolExecutor, index: int) -> list[HealthEntry] | None:
-        """Bring the copy up to an index and return what has changed, or ``None`` if that takes the whole catalog."""
+    def _read_changes(
+        self, pool: ThreadPoolExecutor, services: Mapping[str, Sequence[Summary]], index: int
+    ) -> list[HealthEntry]:
+        """Bring the copy up to the ``index`` of some summaries, and return what has changed."""
 
-        def get_all(names: Sequence[str], params: Params) -> dict[str, Response]:
-            return dict(zip(names, pool.map(lambda name: self._get_service(name, params), names), strict=True))
+        def get_all(names: Collection[str], params: Params) -> Iterator[tuple[str, Response]]:
+            return zip(names, pool.map(lambda name: self._get_service(name, params), names), strict=True)
 
-        listing = self._client.get("/v1/catalog/services", timeout_s=PROBE_TIMEOUT_S)
-        self._require_unfiltered(listing)
-        names = {name.lower() for name in listing.decode(_SERVICE_NAMES)}
-        if not (names and all(map(_fits_in_path, names))):
-            return None
-        indexes = {name: found.index for name, found in get_all(self._copy.selected(names), _NO_INSTANCE).items()}
-        responses = get_all(self._copy.outdated(names, indexes), {})
-        read = {name: response.decode(objects.HEALTH) for name, response in responses.items()}
-        if self._copy.has_moves(itertools.chain.from_iterable(read.values())):
-            return None
-        return self._copy.update(names, read, indexes, index)
+        versions = {name: Version(services[name], found.index) for name, found in get_all(services, _NO_INSTANCE)}
+        read = {name: found.decode(objects.HEALTH) for name, found in get_all(self._copy.outdated(versions), {})}
+        return self._copy.update(read, versions, index)
 
     def _get_service(self, name: str, params: Params, timeout_s: float = PROBE_TIMEOUT_S) -> Response:
         response = self._client.get(f"/v1/health/service/{quote(name, safe='')}", params, timeout_s=timeout_s)
@@ -131,12 +130,12 @@ class ConsulAdapter:
         names = self._client.get("/v1/catalog/services", timeout_s=timeout_s).decode(_SERVICE_NAMES)
         return [name for name in names if convert.label(name) == label]
 
-    def _parse(self, response: Response) -> Iterator[HealthEntry]:
+    def _parse(self, response: Response) -> list[HealthEntry]:
         self._require_unfiltered(response)
         nodes = response.decode(objects.DUMP)
         if not nodes:
             raise SourceUnavailable(f"Consul lists no node, not even a server; check the token, and {_REMEDY}")
-        return (entry for node in nodes for entry in node.entries())
+        return [entry for node in nodes for entry in node.entries()]
 
     def _require_unfiltered(self, response: Response) -> None:
         if response.filtered and not (self._selection.names or self._selection.excluded):
@@ -155,6 +154,21 @@ class ConsulAdapter:
         for resource, name in self._client.unreadable(resources, timeout_s):
             subject = f"the {resource} {name!r}" if name else f"all {resource}s"
             raise SourceUnavailable(f"the Consul token may not read {subject}; {_REMEDY}")
+
+
+def _filter(selection: Selection) -> Params:
+    """Return the parameters that make Consul leave out most of the services that ``--service`` does not name."""
+    if not (labels := sorted(set(map(convert.label, selection.names)))):
+        return {}
+    terms = [f'Service.Service matches "(?i)^({"|".join(labels)})$"']
+    if any(map(_DIGEST_SUFFIX.search, labels)):  # Consul cannot compute the label of a name
+        terms.append(f'Service.Service not matches "(?i)^{model.LABEL.pattern}$"')
+    return {"filter": " or ".join(terms)}
+
+
+def _can_read_singly(names: Collection[str], catalog_bytes: int) -> bool:
+    """Return whether a request for each service is possible, and costs less than the whole catalog."""
+    return len(names) * REQUEST_COST_BYTES < catalog_bytes and all(map(_fits_in_path, names))
 
 
 def _fits_in_path(name: str) -> bool:

@@ -1,91 +1,91 @@
 """The sync's copy of Consul's catalog, and which parts of it must be read again. No I/O.
 
-No route of Consul says which service has changed. Each service has an index, though, which covers its instances, their
-nodes and the checks of both.
+No route of Consul says which service has changed, so the copy compares two things for each service. Its index changes
+when an instance, a node or a check is written. It stays when an instance or a check is registered again under another
+service, but the summary then counts one less.
 """
 
 from __future__ import annotations
 
-from collections import ChainMap
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Final
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final, NamedTuple
 
 from discovery.sync.consul.convert import Selection
-from discovery.sync.consul.objects import HealthEntry
+from discovery.sync.consul.objects import HealthEntry, Summary
+
+
+class Version(NamedTuple):
+    """The summaries of a service, one for each spelling of its name, and the index that it had after they were read."""
+
+    summaries: Sequence[Summary]
+    service_index: int
 
 
 class CatalogCopy:
     """The mirrored instances. Service names are in lower case, since Consul ignores case.
 
     Attributes:
-        index: the copy has all changes up to this index of the catalog.
+        entries: by path.
         missing: the instances that Consul no longer shows, by path. The reader clears them once it has checked why.
-        names: the services that Consul has, whether they are selected or not.
     """
 
     def __init__(self, selection: Selection) -> None:
-        self.index = 0
+        self.entries: dict[str, HealthEntry] = {}
         self.missing: dict[str, HealthEntry] = {}
-        self.names: frozenset[str] = frozenset()
         self._selection: Final = selection
-        self._services: dict[str, dict[str, HealthEntry]] = {}  # by name and path
-        self._indexes: dict[str, int] = {}  # of the services that were checked since the last complete read
-        self._owners: dict[tuple[str, str, str], str] = {}  # see `_parts`
+        self._paths: dict[str, set[str]] = {}  # by service
+        self._versions: dict[str, Version] = {}  # a service that still has this version has not changed
 
-    def entries(self) -> Iterator[HealthEntry]:
-        """Yield the mirrored instances."""
-        return (entry for service in self._services.values() for entry in service.values())
+    def selected(self, summaries: Iterable[Summary]) -> dict[str, list[Summary]]:
+        """Return the summaries of each service that may have mirrored instances."""
+        services: dict[str, list[Summary]] = {}
+        for summary in summaries:
+            if summary.nodes and not summary.peer_name and self._selection.includes_name(summary.name):
+                services.setdefault(summary.name.lower(), []).append(summary)
+        return services
 
-    def selected(self, names: Iterable[str]) -> list[str]:
-        """Return the services that may have mirrored instances."""
-        return sorted(filter(self._selection.includes_name, names))
+    def outdated(self, versions: Mapping[str, Version]) -> list[str]:
+        """Return the services to read, given the versions of all selected ones."""
+        changed = [name for name, version in versions.items() if version != self._versions.get(name)]
+        return [*changed, *(name for name in self._paths if name not in versions)]
 
-    def replace(self, entries: Iterable[HealthEntry], index: int) -> list[HealthEntry]:
+    def replace(self, entries: Iterable[HealthEntry]) -> list[HealthEntry]:
         """Store the whole catalog, and return the instances that are new or have changed."""
-        services: dict[str, list[HealthEntry]] = {}
-        for entry in entries:
-            services.setdefault(entry.service.service.lower(), []).append(entry)
-        self._owners = {}
-        return self.update(services.keys(), services, {}, index)
-
-    def outdated(self, names: Collection[str], indexes: Mapping[str, int]) -> list[str]:
-        """Return the services to read, given all names and the indexes of the selected ones.
-
-        They include each new service, even if it is not selected, because it may be a renamed one.
-        """
-        known = self._indexes
-        changed = (name for name, new in indexes.items() if (new != known[name] if name in known else new > self.index))
-        return sorted({*changed, *(name for name in names if name not in self.names)})
-
-    def has_moves(self, entries: Iterable[HealthEntry]) -> bool:
-        """Return whether an instance or check has left a mirrored service. Consul does not update its index then."""
-        owners = ChainMap({}, self._owners)
-        return any(owners.setdefault(part, owner) != owner for entry in entries for part, owner in _parts(entry))
+        self._versions = {}
+        return self._store(list(self._paths), entries)
 
     def update(
-        self, names: Collection[str], read: Mapping[str, Sequence[HealthEntry]], indexes: Mapping[str, int], index: int
+        self, read: Mapping[str, Sequence[HealthEntry]], versions: Mapping[str, Version], index: int
     ) -> list[HealthEntry]:
-        """Store the services that were ``read``, and forget those that are not in ``names``. Return as :meth:`replace`.
+        """Store the services that were ``read``. Return as :meth:`replace`.
 
         Args:
-            indexes, index: those of the services and of the catalog, from before the reads.
+            versions, index: those of the services from before the reads, and the index of their summaries.
         """
-        before = dict(self.missing)
-        after: dict[str, HealthEntry] = {}
-        for name in {*read, *(name for name in self._services if name not in names)}:
-            before |= self._services.pop(name, {})
-            if service := {entry.path: entry for entry in read.get(name, ()) if self._selection.mirrors(entry)}:
-                self._services[name] = service
-                after |= service
-        self._owners.update(pair for entry in after.values() for pair in _parts(entry))
-        self.names, self._indexes, self.index = frozenset(names), dict(indexes), index
-        self.missing = {path: entry for path, entry in before.items() if path not in after}
-        return [entry for path, entry in after.items() if before.get(path) != entry]
+        self._versions = {
+            name: version
+            for name, version in versions.items()
+            if version.service_index <= index and all(map(_is_counted, read.get(name, ())))
+        }  # a summary that is older than its service may equal a later one
+        return self._store(read, (entry for entries in read.values() for entry in entries))
+
+    def _store(self, names: Iterable[str], entries: Iterable[HealthEntry]) -> list[HealthEntry]:
+        after = {entry.path: entry for entry in entries if self._selection.mirrors(entry)}
+        for name in names:
+            for path in self._paths.pop(name, set()).difference(after):
+                self.missing[path] = self.entries.pop(path)
+        changed = []
+        for path, entry in after.items():
+            if before := self.entries.get(path):  # it may come from a service that was not read
+                self._paths.get(before.service.service.lower(), set()).discard(path)
+            if entry != before:
+                changed.append(entry)
+                self.entries[path] = entry
+            self._paths.setdefault(entry.service.service.lower(), set()).add(path)
+            self.missing.pop(path, None)
+        return changed
 
 
-def _parts(entry: HealthEntry) -> Iterator[tuple[tuple[str, str, str], str]]:
-    """Yield the instance with the name of its service, and each of its checks with the ID of its instance, if any."""
-    node = entry.node.node
-    yield (node, "service", entry.service.id), entry.service.service.lower()
-    for check in entry.checks or ():
-        yield (node, "check", check.check_id), check.service_id
+def _is_counted(entry: HealthEntry) -> bool:
+    """Return whether a summary counts all checks of an instance. It leaves out those with an unknown status."""
+    return all(check.status == check.known_status for check in entry.checks or ())

@@ -154,6 +154,18 @@ class NodeVersion(Node, frozen=True):
     modify_index: int = 0
 
 
+class Summary(_Object, frozen=True):
+    """The numbers of a service's instances and checks. Without ``instance_count``, ``nodes`` has one per instance."""
+
+    name: str
+    nodes: tuple[str, ...] | None
+    checks_passing: int
+    checks_warning: int
+    checks_critical: int
+    instance_count: int = 0
+    peer_name: str = ""
+
+
 def worst(checks: Iterable[Check]) -> Status:
     """Return the worst status of some checks, or ``passing`` if there are none."""
     return health.worst(check.known_status for check in checks)
@@ -162,5 +174,7 @@ def worst(checks: Iterable[Check]) -> Status:
 DUMP_PATH: Final = "/v1/internal/ui/nodes"
 """The only route that returns the whole catalog with its health. Consul's web UI uses it."""
 DUMP: Final = msgspec.json.Decoder(list[NodeDump])
+SUMMARIES_PATH: Final = "/v1/internal/ui/services"
+SUMMARIES: Final = msgspec.json.Decoder(list[Summary])
 HEALTH: Final = msgspec.json.Decoder(list[HealthEntry])
 NODES: Final = msgspec.json.Decoder(list[NodeVersion])
