@@ -40,6 +40,7 @@ class TakeoverHistories:
         self._services: dict[Key, dict[str, takeover.History]] = {}
         self._unsaved: dict[tuple[Key, str], None] = {}
         self._witnessed: set[tuple[Key, str]] = set()  # this process has seen the successor healthy
+        self._logged: dict[tuple[Key, str], int] = {}  # the revision of the successor whose failure was logged
         self._is_refused = False
 
     @property
@@ -91,7 +92,8 @@ class TakeoverHistories:
                 self._unsaved[key, id] = None
             if after and after.state == "serving":
                 self._witnessed.add((key, id))
-            elif after and after.state == "failed" and not rivals:
+            elif after and after.state == "failed" and not rivals and self._logged.get((key, id)) != after.revision:
+                self._logged[key, id] = after.revision
                 logger.warning(
                     "withholding mirrored instance %s/%s/%s, because %s failed or expired; "
                     "to restore it, run: discovery kv delete %s", *key, id, after.successor, self._path(key, id),
@@ -133,5 +135,6 @@ class TakeoverHistories:
             return
         service.pop(id, None)
         self._witnessed.discard((key, id))
+        self._logged.pop((key, id), None)
         if not service:
             del self._services[key]

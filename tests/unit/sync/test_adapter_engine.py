@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -526,6 +527,17 @@ def test_failure_is_remembered_while_its_key_is_refused(world: World) -> None:
     world.registry.failures.clear()
     world.run(leases.ANNOUNCE_RETRY_S, 1)
     assert (world.mirrored(), len(takeover_keys(world))) == ({}, 1)
+
+
+def test_withheld_instance_is_logged_once_for_each_failure(world: World, caplog: pytest.LogCaptureFixture) -> None:
+    world.put(record("a"))
+    act(world, "start")
+    for failures in (1, 2):
+        act(world, "ready, expire")
+        for weight in (2, 3):
+            world.put(msgspec.structs.replace(record("a"), body={**record("a").body, "weight": weight}))
+            world.run(2)
+        assert (world.mirrored(), caplog.text.count("withholding")) == ({}, failures)
 
 
 @pytest.mark.parametrize("remedy", ["delete the key", "recreate the record", "move the record"])
