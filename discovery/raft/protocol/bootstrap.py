@@ -184,7 +184,8 @@ def classify_peer(identity: Identity, peer: Announcement) -> tuple[PeerKind, str
 def _classify_before_bootstrap(identity: Identity, peer: Announcement) -> tuple[PeerKind, str]:
     if peer.cluster and join_cluster(identity, peer) is None:
         command = f"discovery members add {identity.node} --raft HOST:PORT --http URL"
-        return "stranger", f"{peer.node} belongs to an existing cluster, which must add this node first: {command}"
+        remedy = f"unless `discovery join` is doing that, run: {command}"
+        return "stranger", f"{peer.node} belongs to an existing cluster, which must add this node first; {remedy}"
     return "waiting", f"{peer.node} is connected, but the cluster is not bootstrapped yet"
 
 
