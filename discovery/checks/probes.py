@@ -128,7 +128,7 @@ class Prober:
                 )  # another host must not choose a loopback URL
             check = _next_hop(check, host, status, location)
             if same_host and check.target != host:
-                raise _ProbeError("redirected to another host, which the setting check_targets forbids")
+                raise _ProbeError("redirected to another host; with check_targets or in a container, that is forbidden")
             host = check.target
         raise _ProbeError(f"stopped after {REDIRECTS_MAX} redirects")
 

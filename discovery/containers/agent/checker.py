@@ -66,12 +66,14 @@ class ClaimChecker:
     async def _probe(self, claim: Claim, check: Check) -> None:
         """Probe at the check's interval, and more often while the application may still be starting."""
         key, interval_s = (claim.container, (claim.started_at, check)), check.interval_ms / 1000
-        # Other ports on loopback belong to the host, so a redirect must not lead there.
+        # An image chooses its redirects, so they must not lead to another host, or to this host's ports on loopback.
         is_loopback = not is_host_name(check.target) and ipaddress.ip_address(check.target).is_loopback
         privileges = Privileges(is_loopback, check.target)
         attempts, is_starting = 0, True
         while True:
-            result = await self._prober.attempt(check, check.target, privileges, redirects=not is_loopback)
+            result = await self._prober.attempt(
+                check, check.target, privileges, redirects=not is_loopback, same_host=True
+            )
             attempts, passes = attempts + 1, result.status != "critical"
             delay_s = retry_delay_s(attempts + 1, interval_s)
             is_starting = is_starting and not passes and delay_s < min(interval_s, _STARTING_DELAY_S_MAX)

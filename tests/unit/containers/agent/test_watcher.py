@@ -625,6 +625,28 @@ async def test_registrator_check_decides_the_status_and_stops_with_the_container
         assert not env.watcher._checker._probes
 
 
+@pytest.mark.parametrize(("host", "state"), [("10.0.0.9", "ready"), ("10.0.0.8", "not_ready")])
+async def test_registrator_check_follows_redirects_only_within_its_host(env, monkeypatch, host, state):
+    async def respond(reader, writer):
+        status = b"200" if await reader.readline() == b"GET /next HTTP/1.1\r\n" else b"302"
+        writer.write(
+            b"HTTP/1.1 %s X\r\nLocation: http://%s/next\r\nContent-Length: 0\r\n\r\n" % (status, host.encode())
+        )
+        writer.close()
+
+    async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
+        loop, address = asyncio.get_running_loop(), server.sockets[0].getsockname()
+        connect = loop.create_connection
+        monkeypatch.setattr(loop, "create_connection", lambda factory, *_: connect(factory, *address))
+        env.use(env.engine.url, registrator=True)
+        env.add_container()
+        env.engine.containers[ID]["Config"] = {"Labels": {}, "Env": ["SERVICE_CHECK_HTTP=/health"]}
+        env.engine.containers[ID]["NetworkSettings"] = {"Ports": {"80/tcp": [{"HostIp": "10.0.0.9", "HostPort": "80"}]}}
+        await env.start()
+        await env.until(lambda: env.reconciler.addresses)
+        assert env.reconciler.states == {ID: state}
+
+
 async def test_instance_with_an_address_label_is_ready_only_while_all_its_checks_pass(env: WatcherEnv) -> None:
     servers = [await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0) for _ in range(2)]
     async with servers[0], servers[1]:
