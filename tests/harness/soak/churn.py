@@ -89,8 +89,13 @@ class Round:
 
     @contextlib.asynccontextmanager
     async def watching(self, query: str) -> AsyncIterator[None]:
-        """Keep a watch open during the block."""
-        async with self.http.get(f"{self.target.host.url}/api/v1/watch?{query}", raise_for_status=True) as response:
+        """Keep a watch open during the block. A busy node may reject the first attempts."""
+        url, deadline = f"{self.target.host.url}/api/v1/watch?{query}", time.monotonic() + _RETRY_S
+        while (response := await self.http.get(url)).status == 503 and time.monotonic() < deadline:
+            response.release()
+            await asyncio.sleep(1)
+        async with response:
+            response.raise_for_status()
             await response.content.readline()
             yield
 
