@@ -111,6 +111,7 @@ _API_ROUTES: Final = (
                 _PAGE,
                 topic=topics.instances,
                 etag=True,
+                is_cheap=instances.has_short_cached_list,
                 responses={200: responses.Instances},
                 permission="read",
             )

@@ -317,6 +317,15 @@ async def list_of_service(call: Call) -> web.StreamResponse:
     return await _cached_list_response(call, entry)
 
 
+def has_short_cached_list(call: Call) -> bool:
+    """Return whether :func:`list_of_service` only has to fill in a cached list that is too short to compress."""
+    store, names = call.store, (call.parameters["namespace"], call.parameters["service"])
+    cached = call.app.list_cache.of(store).entries.get(names)
+    if cached is None or len(cached.template) > limits.GZIP_BYTES_MIN // 2 or not PAGED_QUERY.isdisjoint(call.query):
+        return False
+    return cached.state == (store.history, store.index_of_service(*names))
+
+
 async def _cached_list_response(call: Call, cached: CachedList) -> web.StreamResponse:
     """Return a cached list with the current remaining lease times."""
     store = call.store

@@ -11,6 +11,7 @@ from typing import Final
 
 from aiohttp import hdrs, web
 
+from discovery.api.http import read_budget
 from discovery.api.http.chunked import is_large
 from discovery.api.http.compression import Compressor
 from discovery.api.http.raw_response import RawEncoder, has_bytes_body, is_shareable
@@ -29,6 +30,7 @@ class ReadPipeline:
 
     def __init__(self, coalescer: Coalescer, compressor: Compressor, raw: RawEncoder) -> None:
         self._coalescer: Final = coalescer
+        self._budget: Final = read_budget.current()
         self._raw: Final = raw
         self._compressor: Final = compressor
 
@@ -40,7 +42,7 @@ class ReadPipeline:
             waited = bool(call.query) and await self._wait_until_fresh(call, endpoint, key)
             if endpoint.etag and (not_modified := self._not_modified(call, endpoint)) is not None:
                 return not_modified
-            if endpoint.urgent and not waited:
+            if not waited and (endpoint.urgent or self._may_skip_queue(call, endpoint)):
                 call.allow_raw = is_shareable(call.request)
                 response = await self._read(call, endpoint)
             else:
@@ -50,6 +52,10 @@ class ReadPipeline:
         if has_bytes_body(response) and is_shareable(call.request) and not is_large(response):
             return self._raw.encode(response)
         return response
+
+    def _may_skip_queue(self, call: Call, endpoint: Endpoint) -> bool:
+        """Return whether a read is cheap enough. Strong ones queue, so that they share their requests to the leader."""
+        return endpoint.is_cheap is not None and not call.strong and endpoint.is_cheap(call) and self._budget.may_skip()
 
     async def _wait_until_fresh(self, call: Call, endpoint: Endpoint, key: Key | None) -> bool:
         """Run the blocking wait and the read barrier, if requested. Return whether a change ended the wait."""

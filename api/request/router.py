@@ -53,6 +53,7 @@ class Endpoint(AccessRule, frozen=True):
         per_client: its responses depend on the client's address and are not shared with other addresses.
         per_agent: its responses depend on the position of this agent, so its ETags do too.
         urgent: a cheap read that must work during an overload. It skips the read queue unless a change woke it.
+        is_cheap: for a read, ``def is_cheap(call) -> bool``: whether the response costs less than queueing for it.
         body: the schema of its JSON body, for OpenAPI; ``None`` for raw bytes or no body.
         responses: the body type by status: ``None`` if empty, ``bytes`` if not JSON, or a mapping of media types to
             types.
@@ -69,6 +70,7 @@ class Endpoint(AccessRule, frozen=True):
     per_client: bool = False
     per_agent: bool = False
     urgent: bool = False
+    is_cheap: Any = None
     body: Body | None = None
     responses: Mapping[int, Any] = {}
     media: str = "application/json"

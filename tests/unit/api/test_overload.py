@@ -214,31 +214,62 @@ async def test_woken_blocking_queries_stay_within_the_budget(
     assert list(calls.values()) == [calls_per_response] * 30
 
 
-async def test_only_short_cached_health_lists_skip_the_queue(client: Any, registry: Any, connect: Any) -> None:
-    short, long = await connect(client, 2)
+@pytest.mark.parametrize("path", [NATIVE, HEALTH])
+async def test_short_cached_list_skips_the_queue(client: Any, registry: Any, connect: Any, path: str) -> None:
+    [reader] = await connect(client, 1)
     add_instances(registry, 0)
-    expected = (await client.request("GET", HEALTH)).body
+    reader.send(path)
+    expected, headers = await reader.response(), reader.headers
     with saturated():
-        short.send(HEALTH)
-        assert await short.response() == (200, expected)
-    add_instances(registry, *range(1, INSTANCES))
-    await client.request("GET", HEALTH)
+        reader.send(path)
+        response = asyncio.create_task(reader.response())
+        await until(lambda: response.done() or client.server.app.coalescer.queued)
+        assert client.server.app.coalescer.queued == 0
+    assert await response == expected
+    assert reader.headers | {"Date": ""} == headers | {"Date": ""}
+
+
+@pytest.mark.parametrize(
+    ("path", "cached", "added"),
+    [
+        (NATIVE, 100, 0),
+        (NATIVE, 1, 1),
+        (f"{NATIVE}?limit=5", 1, 0),
+        (f"{NATIVE}?consistency=strong", 1, 0),
+        (HEALTH, INSTANCES, 0),
+        (HEALTH, 1, 1),
+    ],
+)
+async def test_long_changed_filtered_or_strong_list_is_queued(
+    client: Any, registry: Any, connect: Any, path: str, cached: int, added: int
+) -> None:
+    [reader] = await connect(client, 1)
+    add_instances(registry, *range(cached))
+    await client.request("GET", path.partition("?")[0])
+    add_instances(registry, *range(cached, cached + added))
     with saturated():
-        long.send(HEALTH)
+        reader.send(path)
         await until(lambda: client.server.app.coalescer.queued == 1)
-    assert (await long.response())[0] == 200
+    assert (await reader.response())[0] == 200
 
 
+@pytest.mark.parametrize(
+    ("path", "function"),
+    [
+        (NATIVE, "request.list_cache.CachedList.render"),
+        (HEALTH, "consul.protocol.request.ConsulRequest.respond_encoded"),
+    ],
+)
 async def test_few_pipelined_reads_skip_the_queue_in_one_iteration(
-    client: Any, registry: Any, connect: Any, monkeypatch: pytest.MonkeyPatch
+    client: Any, registry: Any, connect: Any, monkeypatch: pytest.MonkeyPatch, path: str, function: str
 ) -> None:
     monkeypatch.setattr(read_budget, "SKIPS_PER_ITERATION", 4)
     add_instances(registry, 0)
-    expected = (await client.request("GET", HEALTH)).body
+    expected = (await client.request("GET", path)).body
     readers = await connect(client, 30)
-    with calls_per_iteration("consul.protocol.request.ConsulRequest.respond_encoded") as calls:
+    with calls_per_iteration(function) as calls:
         for reader in readers * 3:
-            reader.send(HEALTH)
+            reader.send(path)
         for _ in range(3):
             assert await responses(readers) == [(200, expected)] * 30
     assert max(calls.values()) <= 10
@@ -257,8 +288,9 @@ async def test_identical_reads_share_a_response(client: Any, web: None, connect:
 
 @pytest.mark.parametrize("write", ["registration", "heartbeat"])
 async def test_read_never_shares_a_response_that_started_before_it(
-    client: Any, registry: Any, connect: Any, write: str
+    client: Any, registry: Any, connect: Any, write: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(read_budget, "SKIPS_PER_ITERATION", 0)
     add_instances(registry, 0)
     late, *early = await connect(client, 4)
     release, builds, remaining_ms = asyncio.Event(), [], 1_000
