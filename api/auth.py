@@ -299,7 +299,7 @@ def request_token(call: Call) -> str:
     if text := bearer_token(headers.get(hdrs.AUTHORIZATION, "")):
         return text
     if call.request.raw_path.startswith(CONSUL_PREFIX):
-        return headers.get(_CONSUL_TOKEN, "") or _consul_request(call).param("token")
+        return headers.get(_CONSUL_TOKEN, "") or (_consul_request(call).param("token") if call.raw_query else "")
     return ""
 
 

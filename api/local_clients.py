@@ -166,7 +166,7 @@ async def _report(verb: str, host: Host, handler: Handler, call: Call) -> web.St
         return await handler(call)  # it reports the error
     if status != "critical":
         _require_waiting_client(host, call)
-    if not (_may_speak_for(host, call, name) and host.must_queue(name)):
+    if not (host.must_queue(name) and _may_speak_for(host, call, name)):
         async with contextlib.nullcontext() if status == "passing" else host.saving(), host.requesting(name):
             response = await handler(call)
             if response.status < 300:

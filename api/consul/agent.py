@@ -161,7 +161,7 @@ def _service_in_path(request: ConsulRequest) -> ServiceEntry:
     return entry or _reject_unknown(request, "service", id)
 
 
-async def register_service(request: ConsulRequest) -> web.Response:
+async def register_service(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``PUT /v1/agent/service/register``. ``?replace-existing-checks`` removes checks that are not listed."""
     replace_checks = request.flag("replace-existing-checks")
     fields = await request.body(known=known_fields.SERVICE)
@@ -173,7 +173,7 @@ async def register_service(request: ConsulRequest) -> web.Response:
     return request.respond_empty()
 
 
-async def deregister_service(request: ConsulRequest) -> web.Response:
+async def deregister_service(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``PUT /v1/agent/service/deregister/{id}``. ``?mirror=KIND/NAME`` hands the instance to that sync."""
     id = request.call.parameters["id"]
     if request.has("mirror"):
@@ -188,7 +188,7 @@ async def deregister_service(request: ConsulRequest) -> web.Response:
     return request.respond_empty()
 
 
-async def _hand_over(request: ConsulRequest, id: str, sync: str) -> web.Response:
+async def _hand_over(request: ConsulRequest, id: str, sync: str) -> web.StreamResponse:
     """Replace a service with a mirrored instance. A batch cannot give that a lease, so a second command does."""
     call, writer = request.call, catalog_writer(request)
     if call.registry.level < feature_levels.SITES:
@@ -222,7 +222,7 @@ def _maintenance_request(request: ConsulRequest, subject: str) -> tuple[bool, st
     return request.flag("enable"), request.param("reason") or default
 
 
-async def service_maintenance(request: ConsulRequest) -> web.Response:
+async def service_maintenance(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``PUT /v1/agent/service/maintenance/{id}?enable=&reason=``. Maintenance removes a service from DNS."""
     id = request.call.parameters["id"]
     enable, reason = _maintenance_request(request, "service")
@@ -243,7 +243,7 @@ async def service_maintenance(request: ConsulRequest) -> web.Response:
     return request.respond_empty()
 
 
-async def maintenance(request: ConsulRequest) -> web.Response:
+async def maintenance(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``PUT /v1/agent/maintenance?enable=&reason=``. It removes all services of the agent from DNS."""
 
     def operation(catalog: CatalogPlan) -> None:
@@ -287,7 +287,7 @@ def _checks(request: ConsulRequest) -> Iterator[dict[str, Any] | None]:
             yield from (check_json(check, entry.tags) for check in reader.checks_of(entry))
 
 
-async def register_check(request: ConsulRequest) -> web.Response:
+async def register_check(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``PUT /v1/agent/check/register``. A check without ``ServiceID`` affects all services of the agent."""
     fields = await request.body(known=known_fields.CHECK)
     id = string_field(fields, "ServiceID")
@@ -303,7 +303,7 @@ async def register_check(request: ConsulRequest) -> web.Response:
     return request.respond_empty()
 
 
-async def deregister_check(request: ConsulRequest) -> web.Response:
+async def deregister_check(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``PUT /v1/agent/check/deregister/{id}``."""
     id = request.call.parameters["id"]
 
@@ -323,7 +323,7 @@ def report_of(request: ConsulRequest, verb: str, body: bytes) -> tuple[Status, s
     return parsing.status(string_field(fields, "Status")), string_field(fields, "Output")[:OUTPUT_CHARS_MAX]
 
 
-async def _report(request: ConsulRequest, verb: str) -> web.Response:
+async def _report(request: ConsulRequest, verb: str) -> web.StreamResponse:
     """Record the result of a TTL check. Repeating the same result only renews the TTL and changes no index."""
     id, fence = request.call.parameters["id"], Fence.of(request.call.request.headers)
     status, output = report_of(request, verb, await request.raw_body() if verb == "update" else b"")
@@ -353,22 +353,22 @@ def _apply_fence(catalog: CatalogPlan, check: CheckRecord, fence: Fence) -> None
         reject("The check has changed since the edge sent this update", OUTDATED_STATUS)
 
 
-async def pass_check(request: ConsulRequest) -> web.Response:
+async def pass_check(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``PUT /v1/agent/check/pass/{id}?note=``."""
     return await _report(request, "pass")
 
 
-async def warn_check(request: ConsulRequest) -> web.Response:
+async def warn_check(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``PUT /v1/agent/check/warn/{id}?note=``."""
     return await _report(request, "warn")
 
 
-async def fail_check(request: ConsulRequest) -> web.Response:
+async def fail_check(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``PUT /v1/agent/check/fail/{id}?note=``."""
     return await _report(request, "fail")
 
 
-async def update_check(request: ConsulRequest) -> web.Response:
+async def update_check(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``PUT /v1/agent/check/update/{id}`` with the body ``{"Status", "Output"}``."""
     return await _report(request, "update")
 

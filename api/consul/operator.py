@@ -172,14 +172,14 @@ def _counter_json(name: str, total: float, labels: Mapping[str, str]) -> dict[st
     return {"Name": name, "Count": 1, **statistics, "Rate": 0, "Stddev": 0, "Labels": labels}
 
 
-async def force_leave(request: ConsulRequest) -> web.Response:
+async def force_leave(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``PUT /v1/agent/force-leave/{name}``: remove a failed agent. As in Consul 1.7, any name is accepted."""
     with contextlib.suppress(NotFound):
         await agent_membership.remove(request.call.registry, request.call.parameters["name"], request.call.actor)
     return request.respond_empty()
 
 
-async def reload(request: ConsulRequest) -> web.Response:
+async def reload(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``PUT /v1/agent/reload``: reload the configuration and the certificates, as SIGHUP does."""
     if request.call.app.reload is None:
         reject("This process has no supervisor that could reload its configuration", _UNSUPPORTED)

@@ -194,7 +194,7 @@ async def create(request: ConsulRequest) -> web.Response:
     return request.respond_json({"ID": query.id})
 
 
-async def update(request: ConsulRequest) -> web.Response:
+async def update(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``PUT /v1/query/{id}``."""
     id = request.call.parameters["id"]
     query = parse_query(id, await request.body(known=known_fields.QUERY))
@@ -252,7 +252,7 @@ def _bind_to_session(plan: Plan, query: QueryRecord) -> None:
     plan.put(names.lock_key(query.session, key), encode(LockRecord(key, query.session, "delete", 0)))
 
 
-async def delete(request: ConsulRequest) -> web.Response:
+async def delete(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``DELETE /v1/query/{id}``. The response is 200 even if the query does not exist."""
     id = request.call.parameters["id"]
     query = _by_id(request.call.store, id)

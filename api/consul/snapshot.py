@@ -39,7 +39,7 @@ async def save(request: ConsulRequest) -> web.StreamResponse:
     return await native.download(call, headers, encode)
 
 
-async def restore(request: ConsulRequest) -> web.Response:
+async def restore(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``PUT /v1/snapshot``. As in Consul, it replaces whatever the cluster holds."""
     result, _ = await native.restore(request.call, _state(stream_body(request.call.request)), force=True)
     await request.call.registry.visible(result)

@@ -609,7 +609,10 @@ def _index_keys(entry: Entry) -> list[Location | str | int]:
 
 def _ttl_s(entry: Entry, id: str) -> float:
     """Return the TTL of a check, or 0 if it is an active one."""
-    return next((check.ttl_ms / 1000 for check in entry.checks if check.id == id and check.kind == "ttl"), 0.0)
+    for check in entry.checks:
+        if check.id == id and check.kind == "ttl":
+            return check.ttl_ms / 1000
+    return 0.0
 
 
 def _stored_results(entry: Entry, agent: str) -> dict[str, tuple[Result, int]]:

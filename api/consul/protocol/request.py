@@ -51,6 +51,7 @@ WAIT_MS_DEFAULT: Final = 300_000
 WAIT_MS_MAX: Final = 600_000
 
 INDEX_HEADER: Final = "X-Consul-Index"
+_EMPTY_HEADERS: Final[Mapping[str, str]] = {hdrs.CONTENT_TYPE: TEXT, hdrs.CONTENT_LENGTH: "0"}
 _AGENT_PATHS: Final = "/v1/agent/"
 _ANY_DATACENTER_PATHS: Final = (_AGENT_PATHS, "/v1/catalog/datacenters", "/v1/coordinate/datacenters")
 _MIRRORED_PATHS: Final = ("/v1/catalog/", "/v1/health/")
@@ -364,9 +365,12 @@ class ConsulRequest:
         await self.call.registry.visible(result)
         return result
 
-    def respond_empty(self) -> web.Response:
-        """Return 200 without a body."""
-        return self.call.app.respond(200, b"", TEXT)
+    def respond_empty(self) -> web.StreamResponse:
+        """Return 200 without a body, already serialized if the connection stays open."""
+        call = self.call
+        if call.request.content.is_eof():
+            return call.app.respond_json(call.request, 200, None, _EMPTY_HEADERS)
+        return call.app.respond(200, b"", TEXT)
 
     def respond_bool(self, value: bool) -> web.StreamResponse:
         """Return the ``true`` or ``false`` of a write whose body has been read, already serialized if possible."""

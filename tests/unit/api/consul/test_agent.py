@@ -38,6 +38,18 @@ def waiters(client: Any) -> Callable[[int], Awaitable[None]]:
     return wait_for
 
 
+@current_level_only
+async def test_serialized_empty_response_has_the_headers_of_a_regular_one(client: Any) -> None:
+    await client.register_consul(**WEB, Check={"TTL": "10s", "Status": "passing"})
+    heads = []
+    for connection in ("keep-alive", "close"):
+        response = await client.request("PUT", "/v1/agent/check/pass/service:web-1", headers={"Connection": connection})
+        assert (response.status, response.body) == (200, b"")
+        heads.append(sorted(item for item in response.headers.items() if item[0] not in ("Date", "Connection")))
+    assert heads[0] == heads[1]
+    assert {("Content-Length", "0"), ("Content-Type", "text/plain; charset=utf-8")} <= set(heads[0])
+
+
 async def test_registered_service_is_a_native_instance_and_in_every_list(client: Any) -> None:
     response = await client.register_consul(**WEB)
     assert (response.status, response.body) == (200, b"")
