@@ -8,6 +8,7 @@ The counts depend neither on the machine nor on the Python version:
 - Libraries are not counted, and neither are comprehensions, which Python 3.12 inlines.
 - Each resumption of a coroutine or generator counts as a call.
 - Requests are sent one at a time, and each function gets its lowest count. That leaves out timers and cache warm-up.
+- The first request of each kind is not counted. It fills a cache, and so misses the calls that only a hit makes.
 """
 
 from __future__ import annotations
@@ -183,7 +184,7 @@ async def _http_counts(folder: str) -> dict[str, dict[str, int]]:
             with counting() as calls:
                 await send(make_request(number))
             samples[name].append(calls)
-    return {name: _lowest(counts) for name, counts in samples.items()}
+    return {name: _lowest(counts[1:]) for name, counts in samples.items()}
 
 
 # DNS

@@ -17,7 +17,7 @@ BUDGETS = {
     "registration": 622,
     "Consul health list": 79,
     "Consul KV put": 405,
-    "Consul TTL update": 547,
+    "Consul TTL update": 521,
     "Consul catalog registration": 968,
     "DNS cache hit": 4,
     "DNS cache miss": 38,
