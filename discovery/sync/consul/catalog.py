@@ -36,7 +36,7 @@ class CatalogCopy:
         self._paths: dict[str, set[str]] = {}  # by service
         self._versions: dict[str, Version] = {}  # a service that still has this version has not changed
 
-    def selected(self, summaries: Iterable[Summary]) -> dict[str, list[Summary]]:
+    def selected(self, summaries: list[Summary]) -> dict[str, list[Summary]]:
         """Return the summaries of each service that may have mirrored instances."""
         services: dict[str, list[Summary]] = {}
         for summary in summaries:
