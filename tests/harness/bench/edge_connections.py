@@ -38,6 +38,7 @@ class _Connection(asyncio.Protocol):
         self.transport = cast(asyncio.Transport, transport)  # uvloop has its own transport classes
         self._reply = asyncio.get_running_loop().create_future()
         self._reply.cancel()
+        self._buffer, self._is_streaming = b"", False  # an overloaded node may send 408 before the first request
 
     def send(self, request: bytes, receiver: Receiver | None) -> asyncio.Future[Reply]:
         self._reply = asyncio.get_running_loop().create_future()
