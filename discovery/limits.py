@@ -239,6 +239,7 @@ FOLLOWERS_PER_CLIENT_MAX: Final = 768
 WAIT_S_DEFAULT: Final = 60.0
 WAIT_S_MAX: Final = 600.0
 WRITE_TIMEOUT_S: Final = 10.0
+AGENT_WRITES_MAX: Final = 16  # of edges at once, each for registrations, corrections and check results
 VISIBLE_TIMEOUT_S: Final = 1.0  # wait until the DNS workers serve a write
 TOKENS_MAX: Final = 10_000
 REMOVED_HOSTS_MAX: Final = 1_000  # whose revoked tokens the cluster remembers

@@ -9,6 +9,7 @@ import msgspec
 from aiohttp import web
 
 from discovery import limits
+from discovery.api.agents.admission import admitted
 from discovery.api.consul.backend import active_checks, catalog_writer
 from discovery.api.consul.protocol.records import check_at
 from discovery.api.request.context import JSON, VISIBLE, Call
@@ -60,7 +61,10 @@ async def post(call: Call) -> web.StreamResponse:
     if not live_nodes.is_edge(call.store, name):
         raise NotFound(f"no edge is registered as agent {name}: register it first")
     accepted = owned(call.store, report, name)
-    await apply(call.registry, accepted, name)
+    await apply(call.registry, Report(renewals=accepted.renewals), name)  # a lease could expire in the queue
+    if writes := bool(accepted.verdicts) + len(accepted.consul):
+        async with admitted(call, "results", writes):
+            await apply(call.registry, Report(accepted.verdicts, accepted.consul), name)
     return call.app.respond(200, codec.encode(Receipt(_size(report) - _size(accepted))), JSON, {VISIBLE: "true"})
 
 

@@ -13,6 +13,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from discovery.api.agents import entries, vouchers
+from discovery.api.agents.admission import admitted
 from discovery.api.agents.entries import Correction, Entry, Outcome
 from discovery.api.consul.backend.catalog_plan import CatalogPlan
 from discovery.api.consul.backend.catalog_writer import CatalogWriter, Registry
@@ -52,12 +53,13 @@ async def post(call: Call) -> web.StreamResponse:
         msgspec.msgpack.encode(correction)  # numbers must fit into a command
     except (msgspec.MsgspecError, ValueError, OverflowError, RecursionError) as error:
         codec.reject("body", "is malformed", str(error))
-    if correction.voucher:
-        call.access = await vouchers.redeem(call, correction.voucher, caller.agent)
-    try:
-        outcome = await apply(call.registry, correction, caller, call.access, call.actor)
-    except ConsulError as error:
-        raise Conflict(error.text) from None
+    async with admitted(call, "correction"):
+        if correction.voucher:
+            call.access = await vouchers.redeem(call, correction.voucher, caller.agent)
+        try:
+            outcome = await apply(call.registry, correction, caller, call.access, call.actor)
+        except ConsulError as error:
+            raise Conflict(error.text) from None
     return call.app.respond(200, codec.encode(Receipt(outcome)), JSON, {VISIBLE: "true"})
 
 

@@ -9,6 +9,7 @@ import msgspec
 from aiohttp import web
 
 from discovery import limits
+from discovery.api.agents.admission import admitted
 from discovery.api.consul.backend import agent_membership
 from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.records import NodeRecord
@@ -150,7 +151,8 @@ async def register(call: Call) -> web.StreamResponse:
             f"agent {name} is in the datacenter {agent.datacenter}, but this cluster is {datacenter}: "
             f"start the agent with --datacenter {datacenter}"
         )
-    registration = await agent_membership.register(call.registry, agent, call.actor)
+    async with admitted(call, "registration"):
+        registration = await agent_membership.register(call.registry, agent, call.actor)
     return call.app.respond(200, codec.encode(Registration(registration)), JSON, _VISIBLE)
 
 

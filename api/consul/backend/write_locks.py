@@ -1,6 +1,6 @@
-"""Queue the writes through one node that would conflict with each other.
+"""Queue the writes through one node that would conflict with each other, or that share a limited number of slots.
 
-The locks only save failed attempts. Correctness rests on the guards of each command, which also cover other nodes.
+The locks only save work. Correctness rests on the guards of each command, which also cover other nodes.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, Self
 
 from discovery import limits
 from discovery.errors import Unavailable
@@ -44,12 +44,12 @@ class WriteLocks:
         """Whether the block would be entered without waiting."""
         return _WAITERS.keys().isdisjoint(self._locks)
 
-    async def __aenter__(self) -> None:
+    async def __aenter__(self) -> Self:
         """Acquire all locks. Raises Unavailable after ``limits.WRITE_TIMEOUT_S``."""
         if self.are_free:
             _WAITERS.update(dict.fromkeys(self._locks))
             self._held += self._locks
-            return
+            return self
         self.waited = True
         try:
             async with asyncio.timeout(limits.WRITE_TIMEOUT_S):
@@ -61,6 +61,7 @@ class WriteLocks:
         except BaseException:
             self._release()
             raise
+        return self
 
     async def __aexit__(self, *_: object) -> None:
         """Release all locks."""
@@ -87,6 +88,16 @@ class WriteLocks:
                 asyncio.get_running_loop().call_later(self.release_delay_s, _pass_on, lock)
             else:
                 _pass_on(lock)
+
+
+def least_contended(owner: object, subject: str, names: Iterable[Name], count: int) -> list[Name]:
+    """Return the ``count`` names with the shortest queues, for locks that stand for interchangeable slots."""
+
+    def writes(name: Name) -> int:
+        lock = (owner, (subject, *name))
+        return 1 + len(_WAITERS[lock] or ()) if lock in _WAITERS else 0
+
+    return sorted(names, key=writes)[:count]
 
 
 def _pass_on(lock: _Lock) -> None:

@@ -1,0 +1,33 @@
+"""Limit the writes that a node works on for edges, so that a fleet that returns from an outage cannot starve Raft.
+
+Writes that wait for one read barrier or log entry all continue in one event loop iteration. Each takes about a
+millisecond to plan, and every node then applies them in one pass. Hundreds of them would outlast the election timeout.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator
+from typing import Literal
+
+from discovery import limits
+from discovery.api.consul.backend.write_locks import WriteLocks, least_contended
+from discovery.api.http.server import Connection
+from discovery.api.request.context import Call
+from discovery.errors import NotApplied
+
+Kind = Literal["registration", "correction", "results"]
+
+
+@contextlib.asynccontextmanager
+async def admitted(call: Call, kind: Kind, writes: int = 1) -> AsyncIterator[None]:
+    """Wait until a request may make its writes. Each kind has its own queue. Raises NotApplied or Unauthorized."""
+    slots = least_contended(call.app, "cluster", [(kind, str(slot)) for slot in range(limits.AGENT_WRITES_MAX)], writes)
+    async with WriteLocks(call.app, "cluster", slots) as locks:
+        if locks.waited:
+            connection = call.request.protocol
+            assert isinstance(connection, Connection)
+            if connection.is_abandoned():
+                raise NotApplied("the edge has stopped waiting for this request")
+            call.app.recheck_token(call)
+        yield
