@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Annotated, Any, Final, Literal, TypedDict, cast
+from typing import Annotated, Any, Final, TypedDict, cast
 
 import msgspec
 
@@ -40,7 +40,7 @@ from discovery.checks.redaction import HIDDEN
 from discovery.core import inputs, validation
 from discovery.core.agents import Caller
 from discovery.core.selection import TIERS
-from discovery.errors import FieldError, InvalidInput
+from discovery.errors import FieldError
 from discovery.model import (
     PROTOCOLS,
     STATUSES,
@@ -49,7 +49,6 @@ from discovery.model import (
     MirroredCheck,
     Policy,
     Port,
-    Protocol,
     Service,
     ServiceType,
     Status,
@@ -299,55 +298,6 @@ class _FastFields(TypedDict, total=False):
 _fast_decoder: Final = msgspec.json.Decoder(_FastFields)
 
 
-class _Canonical(msgspec.Struct, forbid_unknown_fields=True, gc=False):
-    """An object whose values are spelled as in a response, so that they need no conversion."""
-
-
-class _CanonicalPort(_Canonical):
-    port: int
-    name: str | None = None
-    protocol: Protocol = "tcp"
-
-
-class _CanonicalCheck(_Canonical):
-    id: str
-    status: Literal["passing", "warning", "critical"]
-    name: str = ""
-    of_node: bool = False
-
-
-class _CanonicalMirror(_Canonical):
-    sync: str
-    node: str = ""
-    node_address: str = ""
-    node_meta: dict[str, str] = {}
-    id: str = ""
-    name: str = ""
-    checks: tuple[_CanonicalCheck, ...] = ()
-
-
-class _CanonicalCopy(_Canonical):
-    """The body with which a sync registers an instance."""
-
-    addresses: tuple[str, ...]
-    status: Status
-    host: str
-    mirror: _CanonicalMirror
-    ports: tuple[_CanonicalPort, ...] = ()
-    hostname: str | None = None
-    weight: int = 1
-    priority: int = 0
-    dns_ttl: int | None = None
-    tags: tuple[str, ...] = ()
-    meta: dict[str, str] = {}
-    warning: bool = False
-    locality: str = ""
-    lease: str | None = None
-
-
-_copy_decoder: Final = msgspec.json.Decoder(_CanonicalCopy)
-
-
 def names(namespace: str, service: str, instance_id: str | None = None) -> tuple[str, str, str]:
     """Validate the names in a path, and return them with namespace and service in lower case."""
     namespace, service = codec.ascii_lower(namespace), codec.ascii_lower(service)
@@ -389,54 +339,6 @@ def registration(
     return _parse_fast(namespace, service, instance_id, body) or _parse_strict(
         namespace, service, instance_id, body, caller, can_complete
     )
-
-
-def decoded_registration(
-    namespace: str,
-    service: str,
-    instance_id: str,
-    value: object,
-    caller: Callable[[], Caller],
-    can_complete: bool = False,
-) -> Registration:
-    """Parse like :func:`registration` a body that :func:`.codec.decode_json` has returned."""
-    return _parse_copy(namespace, service, instance_id, value) or _parse_decoded(
-        namespace, service, instance_id, value, caller, can_complete
-    )
-
-
-def _parse_copy(namespace: str, service: str, instance_id: str, value: object) -> Registration | None:
-    """Parse a valid mirrored instance in its canonical form. Return ``None`` for anything else.
-
-    The validation rejects every spelling that the strict parser would convert, such as upper case.
-    """
-    try:
-        body = msgspec.convert(value, _copy_decoder.type)
-        join = 0 if body.lease is None else codec.lease_id("lease", body.lease)
-    except (msgspec.ValidationError, InvalidInput):
-        return None
-    origin = body.mirror
-    node_meta = tuple(sorted(origin.node_meta.items()))
-    checks = tuple([MirroredCheck(check.id, check.name, check.status, check.of_node) for check in origin.checks])
-    spec = Instance(
-        namespace=namespace,
-        service=service,
-        id=instance_id,
-        addresses=body.addresses,
-        ports=tuple([Port(port.name, port.port, port.protocol) for port in body.ports]),
-        hostname=body.hostname,
-        weight=body.weight,
-        priority=body.priority,
-        dns_ttl=body.dns_ttl,
-        tags=body.tags,
-        meta=tuple(sorted(body.meta.items())),
-        status=body.status,
-        host=body.host,
-        locality=body.locality,
-        warning=body.warning,
-        mirror=Mirror(origin.sync, origin.node, origin.node_address, node_meta, origin.id, origin.name, checks),
-    )
-    return None if validation.instance(spec) else Registration(spec, True, None, bool(join), join, host_given=True)
 
 
 def _parse_fast(namespace: str, service: str, instance_id: str, body: bytes) -> Registration | None:
@@ -489,12 +391,18 @@ def _parse_strict(
     caller: Callable[[], Caller],
     can_complete: bool = False,
 ) -> Registration:
-    return _parse_decoded(namespace, service, instance_id, codec.decode_json(body), caller, can_complete)
+    return decoded_registration(namespace, service, instance_id, codec.decode_json(body), caller, can_complete)
 
 
-def _parse_decoded(
-    namespace: str, service: str, instance_id: str, value: object, caller: Callable[[], Caller], can_complete: bool
+def decoded_registration(
+    namespace: str,
+    service: str,
+    instance_id: str,
+    value: object,
+    caller: Callable[[], Caller],
+    can_complete: bool = False,
 ) -> Registration:
+    """Parse like :func:`registration` a body that :func:`.codec.decode_json` has returned."""
     fields = INSTANCE.read_value("", value)
     if "id" in fields or "service" in fields or "namespace" in fields:
         _check_path(fields, namespace=namespace, service=service, id=instance_id)

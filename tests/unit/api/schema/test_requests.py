@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
 
 import pytest
 from hypothesis import example, given
@@ -61,47 +60,3 @@ def test_typical_registration_takes_the_fast_path() -> None:
 @pytest.mark.parametrize("body", [b"", b"[]", b"{", b"\xff", b'{"address": "\\ud800"}'])
 def test_invalid_json_is_left_to_the_strict_parser(body: bytes) -> None:
     assert requests._parse_fast("default", "web", "web-0", body) is None
-
-
-COPY = {
-    "addresses": ["10.0.0.7"], "status": "ready", "host": "", "mirror": {"sync": "consul/a"}, "lease": "a1",
-    "ports": [{"name": "http", "port": 80, "protocol": "udp"}, {"name": None, "port": 81}], "hostname": "web-0",
-    "weight": 2, "priority": 3, "dns_ttl": 4, "tags": ["", "v1"], "meta": {"b": "1", "a": "2"}, "warning": True,
-    "locality": "eu/a",
-}  # fmt: skip
-CHECK = {"id": "c", "name": "C", "status": "warning", "of_node": True}
-MIRROR = {
-    "sync": "consul/a",
-    "node": "N",
-    "node_address": "x",
-    "node_meta": {"b": "1", "a": ""},
-    "id": "I",
-    "name": "S",
-}
-VALUES = [
-    None, True, 0, -1, 80, 80.0, 70_000, 10**30, "", "0", "a1", "Web", "web.", "EU/a", "10s", "READY", "TCP",
-    "FD00::1", "fd00::1", "db.example", "0.0.0.0", "Consul/A", "x" * 5000, [], ["a"] * 5000, {}, {"": "a"}, {"a": None},
-]  # fmt: skip
-
-
-def variants(value: object) -> Iterator[object]:
-    """Yield the value with each of its parts replaced, removed or added."""
-    yield from VALUES
-    if isinstance(value, list):
-        yield value * 2
-        yield value * 500
-        yield from ([variant, *value[1:]] for variant in variants(value[0]))
-    elif isinstance(value, dict):
-        yield {**value, "unknown": 1}
-        for name, item in value.items():
-            yield {other: value[other] for other in value if other != name}
-            yield from ({**value, name: variant} for variant in variants(item))
-
-
-@pytest.mark.parametrize("names", [("default@east", "web", "a"), ("Default", "Web", "A"), ("default", "web", "a b")])
-def test_parser_of_copies_agrees_with_the_strict_one_or_defers(names: tuple[str, str, str]) -> None:
-    body = {**COPY, "mirror": {**MIRROR, "checks": [CHECK]}}
-    assert (requests._parse_copy(*names, body) is not None) == ("@" in names[0])
-    for value in (body, *variants(body)):
-        if actual := requests._parse_copy(*names, value):
-            assert actual == requests._parse_strict(*names, json.dumps(value).encode(), caller, True)
