@@ -120,7 +120,8 @@ class RemainingTimes:
         if self._term != self._leadership.term:
             self._term, self._round_trip_s, self._known_until = self._leadership.term, math.inf, now
         if now >= self._known_until:
-            self._known, self._known_until = {}, now + limits.REMAINING_AGE_S_MAX
+            # A new leader reports full TTLs until its predecessor's times arrive, so early answers soon expire.
+            self._known, self._known_until = {}, now + min(limits.REMAINING_AGE_S_MAX, self._leadership.term_age_s())
             self._batch.ids |= self._read
             self._read = set()
         return self._known

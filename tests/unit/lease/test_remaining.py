@@ -23,6 +23,7 @@ class Follower:
         self.requests: list[tuple[list[int], asyncio.Future[bytes]]] = []
         self.lead = Leadership("n2", lambda: self.now)
         self.lead.update("n1", 1, False)
+        self.now += 60
         self.times = remaining.RemainingTimes(self, self.lead, lambda: self.now)
 
     def on_request(self, kind, handler) -> None:
@@ -76,6 +77,19 @@ async def test_leader_is_asked_again(patient, event: str) -> None:
     else:
         follower.times.forget([1])
     assert await follower.read({1: 9_000}, [1]) == [{1: 9_000}]
+
+
+async def test_full_ttl_that_precedes_the_carryover_is_not_reused(patient) -> None:
+    follower = Follower()
+    follower.lead.update("n3", 2, False)
+    follower.now += 0.01
+    await follower.read({1: 60_000}, [1])
+    follower.now += 0.02
+    reading = asyncio.ensure_future(follower.times.recent([1]))
+    await until(lambda: reading.done() or len(follower.requests) == 2)
+    assert not reading.done()
+    follower.answer({1: 5_000})
+    assert await reading == {1: 5_000}
 
 
 async def test_one_request_refreshes_the_leases_that_are_being_read(patient) -> None:
