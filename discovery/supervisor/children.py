@@ -134,7 +134,7 @@ class Children:
         """Restart the helpers if their settings may be new, and return the rollout that replaces the workers."""
         for helper in self.helpers if helpers else ():
             helper.signal(upgrade.STOP_SIGNAL)
-        self.udp_keeper.release()
+        self.udp_keeper.retire()
         old_workers = []
         for index, worker in enumerate(self.workers):
             if worker.popen is not None:

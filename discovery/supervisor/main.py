@@ -454,6 +454,7 @@ class Supervisor:
         children = self._children
         if child in children.retiring:
             del children.retiring[child]
+            children.udp_keeper.on_retired(now)
             child.on_exit(status, now, restart=False)
             children.notify_node()
             return

@@ -3,7 +3,7 @@
 The supervisor and the worker share a Unix socket pair. The worker deposits its sockets there (SCM_RIGHTS, unix(7)),
 where the unread message keeps them open. When the worker exits, the supervisor takes them and offers them to the next
 one. A socket that nobody reads swallows queries, so the offer expires. It also does if the successor is of a release
-that ignores the channel.
+that ignores the channel. A reload offers the sockets while the old worker still reads them.
 """
 
 from __future__ import annotations
@@ -27,12 +27,14 @@ class Keeper:
     def __init__(self) -> None:
         self.deadline: float | None = None
         self._ends: tuple[socket.socket, ...] = ()  # ours and the worker's
+        self._retiring: tuple[socket.socket, ...] = ()  # the channel of a worker that is being replaced
         self._offered: list[socket.socket] = []
 
     def open_channel(self) -> int:
         """Return the descriptor for a new worker, with any offer waiting in it. Raises OSError."""
-        self._close_channel()
-        self._ends = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+        ends = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+        _close(self._ends)
+        self._ends = ends
         _send(self._ends[0], self._offered)
         return self._ends[1].fileno()
 
@@ -42,6 +44,19 @@ class Keeper:
             self._withdraw()
             self._offered, self.deadline = deposited, now + OFFER_S
 
+    def retire(self) -> None:
+        """Offer the sockets of the running worker to its replacement. The offer stands until :meth:`on_retired`."""
+        deposited = _receive(self._ends[0]) if self._ends else []
+        self._withdraw()
+        if deposited:
+            _close(self._retiring)
+            self._offered, self._retiring, self._ends = deposited, self._ends, ()
+
+    def on_retired(self, now: float) -> None:
+        """Let the offer of :meth:`retire` expire, because the old worker has exited."""
+        _close(self._retiring)
+        self._retiring, self.deadline = (), now + OFFER_S if self._offered else None
+
     def expire(self, now: float) -> None:
         """Withdraw the offer if its time is up. A worker that has accepted it keeps the sockets."""
         if self.deadline is not None and now >= self.deadline:
@@ -50,18 +65,13 @@ class Keeper:
     def release(self) -> None:
         """Let the sockets close with the current worker. Call it before stopping the worker on purpose."""
         self._withdraw()
-        self._close_channel()
+        _close((*self._ends, *self._retiring))
+        self._ends = self._retiring = ()
 
     def _withdraw(self) -> None:
         unclaimed = _receive(self._ends[1]) if self._ends else []
-        for sock in (*self._offered, *unclaimed):
-            sock.close()
+        _close((*self._offered, *unclaimed))
         self._offered, self.deadline = [], None
-
-    def _close_channel(self) -> None:
-        for end in self._ends:
-            end.close()
-        self._ends = ()
 
 
 class Depositor:
@@ -89,6 +99,11 @@ class Depositor:
     def close(self) -> None:
         """Close this end. The deposit stays."""
         self._channel.close()
+
+
+def _close(sockets: Sequence[socket.socket]) -> None:
+    for sock in sockets:
+        sock.close()
 
 
 def _send(channel: socket.socket, sockets: Sequence[socket.socket]) -> None:

@@ -6,6 +6,7 @@ import os
 import signal
 import socket
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import dnslib
@@ -58,9 +59,9 @@ def test_supervisor_sheds_openssl_and_keeps_its_name_and_arguments(edge: Edge) -
     assert STARTUP_VARIABLE.encode() not in Path(f"/proc/{edge.node_process()}/environ").read_bytes()
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM], ids=lambda number: number.name)
-def test_queries_wait_for_the_successor_of_a_dead_worker(edge: Edge, number: signal.Signals) -> None:
-    worker = lone_worker(edge)
+@contextmanager
+def queries_after_death(edge: Edge, worker: int, number: signal.Signals) -> Iterator[None]:
+    """End the worker and send queries. After the block, its successor must answer them all."""
     query = dnslib.DNSRecord.question(f"{NAME}.svc.cluster.local").pack()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
         client.settimeout(30)
@@ -69,10 +70,17 @@ def test_queries_wait_for_the_successor_of_a_dead_worker(edge: Edge, number: sig
         eventually(lambda: has_exited(worker), what="the worker to exit")
         for _ in range(20):
             client.send(query)  # a closed port would make the next call raise
+        yield
         answers = [str(dnslib.DNSRecord.parse(client.recv(512)).a.rdata) for _ in range(20)]
     assert answers == [ADDRESS] * 20
     lone_worker(edge, worker)
     assert socket_count(edge) == 1
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM], ids=lambda number: number.name)
+def test_queries_wait_for_the_successor_of_a_dead_worker(edge: Edge, number: signal.Signals) -> None:
+    with queries_after_death(edge, lone_worker(edge), number):
+        pass
 
 
 def test_upgrade_loses_no_query_and_leaves_no_unread_socket(edge: Edge) -> None:
@@ -95,8 +103,19 @@ def test_reload_loses_no_query_and_leaves_no_unread_socket(edge: Edge) -> None:
             os.kill(other.supervisor, signal.SIGHUP)
             eventually(lambda: "reload complete" in other.log(), 60, "the reload")
         assert set(answers) == {ADDRESS}
-        lone_worker(other, worker)
+        worker = lone_worker(other, worker)
         assert socket_count(other) == 1
+
+        config.write_text("[dns]\nttl = 8\n")
+        process = other.node_process()
+        os.kill(process, signal.SIGSTOP)  # the replacement gets no state until the old worker is dead
+        try:
+            os.kill(other.supervisor, signal.SIGHUP)
+            eventually(lambda: len(other.worker_processes()) == 2, what="the replacement to start")
+            with queries_after_death(other, worker, signal.SIGKILL):
+                os.kill(process, signal.SIGCONT)
+        finally:
+            os.kill(process, signal.SIGCONT)
 
 
 def test_port_closes_if_no_successor_can_serve(edge: Edge) -> None:
