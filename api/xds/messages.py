@@ -45,6 +45,8 @@ TOKEN_KEY: Final = "discovery.token"  # noqa: S105
 """The key in a client's node metadata for its token. gRPC's xDS client cannot send an Authorization header."""
 ROUTES_KEY: Final = "discovery.routes"
 """The key in a client's node metadata that adapts its clusters to the generated routes."""
+IDENTITY_KEY: Final = "discovery.identity"
+"""The key in a gRPC client's node metadata that says that its bootstrap has the files of a service identity."""
 
 NAMES_MAX: Final = 2 * limits.ENVOY_RESOURCES_MAX  # per request; a service with a gRPC route has two clusters
 
@@ -161,7 +163,7 @@ class Request(msgspec.Struct, gc=False):
         version: the version of the last response that the client accepted.
         node: the client's ID. A client may send its ID and metadata only in the first request of a stream.
         error: why the client rejected the response ``nonce`` (a NACK), or ``None``.
-        token, uses_routes: see :data:`TOKEN_KEY` and :data:`ROUTES_KEY`.
+        token, uses_routes, has_identity: see :data:`TOKEN_KEY`, :data:`ROUTES_KEY` and :data:`IDENTITY_KEY`.
         user_agent: the name of the client's xDS library.
     """
 
@@ -174,6 +176,7 @@ class Request(msgspec.Struct, gc=False):
     token: str = ""
     uses_routes: bool = False
     user_agent: str = ""
+    has_identity: bool = False
 
 
 def decode_request(data: bytes) -> Request:
@@ -195,4 +198,5 @@ def decode_request(data: bytes) -> Request:
         token=metadata[TOKEN_KEY].string_value if TOKEN_KEY in metadata else "",
         uses_routes=ROUTES_KEY in metadata and metadata[ROUTES_KEY].bool_value,
         user_agent=request.node.user_agent_name,
+        has_identity=IDENTITY_KEY in metadata and metadata[IDENTITY_KEY].bool_value,
     )

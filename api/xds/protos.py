@@ -60,4 +60,5 @@ PreviousPrioritiesConfig: Final = _message(
 RetryPolicy: Final = _message("envoy.config.route.v3.RetryPolicy")
 RouteConfiguration: Final = _message("envoy.config.route.v3.RouteConfiguration")
 Router: Final = _message("envoy.extensions.filters.http.router.v3.Router")
+UpstreamTlsContext: Final = _message("envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext")
 VirtualHost: Final = _message("envoy.config.route.v3.VirtualHost")

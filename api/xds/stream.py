@@ -85,7 +85,7 @@ class Stream:
         self.opened: Final = server.now()
         self._wakeup: Final = asyncio.Event()
         self._node = ""
-        self._uses_routes = self._is_java = False
+        self._uses_routes = self._has_identity = self._is_java = False
         self._first: bytes | None = None  # read for its token, and not yet processed
         self._reported: Final[set[str]] = set()
 
@@ -153,6 +153,7 @@ class Stream:
     async def _on_request(self, request: Request) -> None:
         self._node = request.node or self._node
         self._uses_routes |= request.uses_routes
+        self._has_identity |= request.has_identity
         self._is_java |= request.user_agent == JAVA_USER_AGENT
         type_url = request.type_url or self._type
         state = self._states.get(type_url) or self._subscribe(type_url, request)
@@ -178,7 +179,7 @@ class Stream:
             subscription = EndpointSubscription(cache, self, self._access, is_java=self._is_java)
         elif type_url == CLUSTER:
             subscription = ClusterSubscription(
-                cache, self, self._access, ClusterOptions(self._source, self._uses_routes)
+                cache, self, self._access, ClusterOptions(self._source, self._uses_routes, self._has_identity)
             )
         elif type_url == LISTENER:
             subscription = ListenerSubscription(cache, self, self._access)

@@ -26,6 +26,7 @@ from discovery.api.xds.clusters import ClusterOptions, encode_cluster
 from discovery.api.xds.host_names import Service
 from discovery.api.xds.messages import ENCODING, EncodedResource
 from discovery.api.xds.resource_cache import Resource, ResourceCache
+from discovery.core import mesh
 from discovery.core.acl import Access, AccessTarget
 from discovery.errors import InvalidInput, Overloaded
 
@@ -352,7 +353,8 @@ class ClusterSubscription(FullStateSubscription):
         async for name, query in in_slices(list(self._named.items())):
             service = (query.namespace, query.service)
             if (query.proxyless or service in self._all.parts) and self._may_read(service):
-                clusters.append(encode_cluster(name, self._options))
+                is_mesh = self._options.has_identity and (query.port or "").startswith(mesh.PORT_PREFIX)
+                clusters.append(encode_cluster(name, self._options, server=mesh.identity(*service) if is_mesh else ""))
         return combine(clusters)
 
     def close(self) -> None:

@@ -20,7 +20,7 @@ from discovery.cli.admin.xds_bootstrap import Address, Connection, Tls
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Group
 from discovery.client import profile
-from discovery.core import inputs
+from discovery.core import inputs, mesh
 from discovery.security import client_tls
 from discovery.system import user_files
 
@@ -29,6 +29,7 @@ _FILE: Final = options.UserPath(exists=True, dir_okay=False, readable=False, pat
 _ENVOY_ONLY: Final = ("listen", "admin", "server_name")
 _SECTIONS: Final = {
     "Envoy options": ("--listen", "--admin"),
+    "gRPC options": ("--mesh-dir",),
     "Security options": ("--tls", "--ca-file", "--cert-file", "--key-file", "--server-name", "--token-file"),
 }
 
@@ -91,6 +92,10 @@ Examples, for an agent that runs with --xds 127.0.0.1:8502:
 @click.option(
     "--admin", type=_ListenAddress(), metavar="IP:PORT", help="Address of Envoy's admin interface  [default: none]"
 )
+@click.option(
+    "--mesh-dir", type=options.UserPath(file_okay=False, readable=False), envvar=mesh.FOLDER_VARIABLE, metavar="DIR",
+    help=f"Folder of `discovery run --mesh`, for calls to mesh ports  [default: ${mesh.FOLDER_VARIABLE}]",
+)  # fmt: skip
 @click.option("--tls", is_flag=True, help="Connect with TLS. --ca-file, --cert-file and --server-name imply it")
 @click.option(
     "--ca-file", type=_FILE, metavar="FILE",
@@ -108,7 +113,7 @@ Examples, for an agent that runs with --xds 127.0.0.1:8502:
 @click.pass_context
 def bootstrap(
     context: click.Context, /, grpc: bool, servers: Sequence[Address], node_id: str | None, listen: Address,
-    admin: Address | None, token_file: Path | None, **tls_options: Any,
+    admin: Address | None, mesh_dir: str | None, token_file: Path | None, **tls_options: Any,
 ) -> None:  # fmt: skip
     """Print a bootstrap file for Envoy or gRPC.
 
@@ -120,6 +125,8 @@ def bootstrap(
     for name in _ENVOY_ONLY if grpc else ():
         if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
             raise click.UsageError(f"--{name.replace('_', '-')} applies only to Envoy; remove it or --grpc")
+    if not grpc and context.get_parameter_source("mesh_dir") is ParameterSource.COMMANDLINE:
+        raise click.UsageError("--mesh-dir applies only to gRPC; add --grpc, or use `discovery run --mesh --upstream`")
     if admin == listen and listen[1]:
         raise click.UsageError("--admin and --listen must be different addresses")
     connection = Connection(
@@ -134,7 +141,8 @@ def bootstrap(
             "note: gRPC in Java needs the CA in the JVM's trust store. gRPC in Node.js has no TLS for xDS, so give it "
             "an edge on loopback"
         )
-    document = xds_bootstrap.grpc(connection) if grpc else xds_bootstrap.envoy(connection, listen, admin)
+    folder = os.path.abspath(mesh_dir) if mesh_dir else ""
+    document = xds_bootstrap.grpc(connection, folder) if grpc else xds_bootstrap.envoy(connection, listen, admin)
     click.echo(json.dumps(document, indent=2))
 
 

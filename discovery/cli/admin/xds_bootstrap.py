@@ -1,6 +1,6 @@
 """Build the bootstrap documents that connect Envoy and gRPC to the xDS server. No I/O.
 
-Sources: envoy.config.bootstrap.v3 in its JSON form, and gRFC A27 and A65 for gRPC.
+Sources: envoy.config.bootstrap.v3 in its JSON form, and gRFC A27, A29 and A65 for gRPC.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 from discovery import model
-from discovery.core import inputs
+from discovery.core import inputs, mesh
 
 Address = tuple[str, int]
 Document = dict[str, Any]
@@ -18,6 +18,8 @@ Document = dict[str, Any]
 ROUTES_NAME: Final = "discovery"
 ROUTES_KEY: Final = "discovery.routes"
 TOKEN_KEY: Final = "discovery.token"  # noqa: S105
+IDENTITY_KEY: Final = "discovery.identity"
+PROVIDER: Final = "discovery"
 
 _CLUSTER: Final = "discovery"  # the name of a generated cluster always has a dot
 _ADS: Final = {"ads": {}, "resource_api_version": "V3"}
@@ -42,8 +44,11 @@ class Connection(NamedTuple):
     token: str = ""
 
 
-def grpc(connection: Connection) -> Document:
-    """Return the file for ``GRPC_XDS_BOOTSTRAP``. gRPC cannot send a header, so the token is node metadata."""
+def grpc(connection: Connection, mesh_dir: str = "") -> Document:
+    """Return the file for ``GRPC_XDS_BOOTSTRAP``. gRPC cannot send a header, so the token is node metadata.
+
+    ``mesh_dir`` is the absolute path of the folder with the client's identity, or empty.
+    """
     credentials: Document = {"type": "insecure"}
     if (tls := connection.tls) is not None:
         files = {
@@ -56,9 +61,19 @@ def grpc(connection: Connection) -> Document:
         {"server_uri": inputs.join_host_port(*server), "channel_creds": [credentials], "server_features": ["xds_v3"]}
         for server in connection.servers
     ]
-    metadata = {"metadata": {TOKEN_KEY: connection.token}} if connection.token else {}
-    node = {"id": connection.node_id, "locality": {}, **metadata}  # the Node.js library fails without a locality
-    return {"xds_servers": servers, "node": node}
+    node: Document = {"id": connection.node_id, "locality": {}}  # the Node.js library fails without a locality
+    for key, value in ((TOKEN_KEY, connection.token), (IDENTITY_KEY, bool(mesh_dir))):
+        if value:
+            node.setdefault("metadata", {})[key] = value
+    providers = {"certificate_providers": {PROVIDER: _file_watcher(mesh_dir)}} if mesh_dir else {}
+    return {"xds_servers": servers, "node": node, **providers}
+
+
+def _file_watcher(mesh_dir: str) -> Document:
+    """Return the provider of gRPC's certificates. Its default interval of 10 minutes would miss a CA rotation."""
+    identity, ca = f"{mesh_dir}/{mesh.IDENTITY_FILE}", f"{mesh_dir}/{mesh.CA_FILE}"
+    files = {"certificate_file": identity, "private_key_file": identity, "ca_certificate_file": ca}
+    return {"plugin_name": "file_watcher", "config": {**files, "refresh_interval": "1s"}}
 
 
 def envoy(connection: Connection, listen: Address, admin: Address | None) -> Document:

@@ -8,10 +8,12 @@ import pytest
 from envoy.extensions.filters.network.http_connection_manager.v3.http_connection_manager_pb2 import (
     HttpConnectionManager,
 )
+from envoy.extensions.transport_sockets.tls.v3.tls_pb2 import UpstreamTlsContext
 
 from discovery import limits
 from discovery.api.handlers.envoy_endpoints import split_prefix
-from discovery.api.xds.messages import CLUSTER, ENDPOINTS, LISTENER
+from discovery.api.xds.messages import CLUSTER, ENDPOINTS, IDENTITY_KEY, LISTENER
+from discovery.cli.admin import xds_bootstrap
 from discovery.model import Policy
 from harness.waiting import until
 
@@ -143,3 +145,19 @@ async def test_listeners_count_toward_the_subscription_limit(xds: Any, monkeypat
     client = await xds.envoy()
     client.send(LISTENER, "web.default", "db.default")
     assert ((await client.end())["grpc-status"], xds.server.cache.subscription_count) == ("8", 0)
+
+
+@pytest.mark.parametrize("has_identity", [True, False])
+async def test_mesh_port_pins_the_server_for_a_client_with_an_identity(xds: Any, has_identity: bool) -> None:
+    mesh = ["_proxyless._mesh-grpc._tcp.api.prod", f"_proxyless.{split_prefix('v1')}_mesh-grpc._tcp.api.prod"]
+    client = await xds.envoy()
+    client.send(CLUSTER, *mesh, "_proxyless._grpc._tcp.api.prod", metadata={IDENTITY_KEY: has_identity})
+    clusters = (await client.receive()).resources
+    sockets = {name: item.transport_socket for name, item in clusters.items() if item.HasField("transport_socket")}
+    assert (len(clusters), sorted(sockets)) == (3, sorted(mesh) if has_identity else [])
+    for socket in sockets.values():
+        tls = UpstreamTlsContext.FromString(socket.typed_config.value).common_tls_context
+        peer = tls.validation_context
+        assert [match.exact for match in peer.match_subject_alt_names] == ["spiffe://discovery/ns/prod/sa/api"]
+        providers = tls.tls_certificate_provider_instance, peer.ca_certificate_provider_instance
+        assert [provider.instance_name for provider in providers] == [xds_bootstrap.PROVIDER] * 2

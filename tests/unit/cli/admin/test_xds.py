@@ -82,6 +82,19 @@ def test_grpc_gets_servers_certificates_and_token(tmp_path: Path) -> None:
     assert "JVM's trust store" in result.stderr
 
 
+@pytest.mark.parametrize(("arguments", "environment"), [("--mesh-dir web", {}), ("", {"DISCOVERY_MESH_DIR": "web"})])
+def test_grpc_gets_the_identity_files(tmp_path: Path, arguments: str, environment: dict[str, str]) -> None:
+    document = json.loads(run(f"--grpc {arguments}", **environment).stdout)
+    [provider] = document["certificate_providers"].values()
+    files = [provider["config"][f"{name}_file"] for name in ("certificate", "private_key", "ca_certificate")]
+    assert files == [str(tmp_path / "web/tls" / name) for name in ("identity.pem", "identity.pem", "ca.pem")]
+    assert document["node"]["metadata"] == {messages.IDENTITY_KEY: True}
+
+
+def test_envoy_ignores_the_identity_of_the_environment() -> None:
+    assert envoy("", DISCOVERY_MESH_DIR="web") == envoy("")
+
+
 @pytest.mark.parametrize(
     ("arguments", "warning"),
     [
@@ -106,6 +119,7 @@ def test_exposure_is_printed_with_a_warning(arguments: str, warning: str) -> Non
         ("--admin 127.0.0.1:10000", "must be different"),
         ("--grpc --listen 127.0.0.1:80", "--listen applies only to Envoy"),
         ("--grpc --server-name n1", "--server-name applies only to Envoy"),
+        ("--mesh-dir web", "--mesh-dir applies only to gRPC"),
         ("--token-file empty", "is empty"),
         ("--token-file missing", "missing"),
         ("--key-file client.pem", "needs --cert-file"),
