@@ -112,15 +112,18 @@ class SetService(msgspec.Struct, frozen=True, array_like=True, tag="set_service"
 
     Args:
         retained: the aliases that the client may keep but not add. The command fails unless the service has them.
+        clears_callers: an empty ``allow_from`` replaces the stored list. Otherwise it keeps that list, so that a client
+            that does not know the setting cannot erase it. This needs no feature level: below 12 there is no list.
     """
 
     service: Service
     if_revision: int | None = None
     retained: tuple[str, ...] = ()
+    clears_callers: bool = False
 
 
 class DeleteService(msgspec.Struct, frozen=True, array_like=True, tag="delete_service"):
-    """Command that removes the settings of a service. It fails while the service has instances."""
+    """Command that removes the settings of a service. It fails while the service has instances or allowed callers."""
 
     namespace: str
     service: str
@@ -428,6 +431,7 @@ SINCE_FIELD: Final[dict[type, tuple[tuple[str, int], ...]]] = {
         ("service.has_routing", feature_levels.POLICIES),
         ("retained", feature_levels.POLICIES),
         ("service.failover", feature_levels.SITES),
+        ("service.allow_from", feature_levels.MESH),
     ),
     DeleteService: (("is_conditional", feature_levels.POLICIES),),
     Guarded: _NESTED_INSTANCE_FIELDS,

@@ -32,6 +32,7 @@ SPLIT_TOTAL: Final = 10_000  # the shares of a traffic split are hundredths of a
 SPLIT_TAGS_MAX: Final = 16
 FAILOVER_SITES_MAX: Final = 64  # entries in the failover list of a service
 MIRROR_CHECKS_MAX: Final = 128  # check results that a mirrored instance carries
+CALLERS_MAX: Final = 256  # entries in allow_from; each is a filter chain in the service's sidecars
 ALIASES_PER_SERVICE_MAX: Final = 64
 ALIAS_LABELS_MAX: Final = 16  # the index of aliases has an entry for each label
 META_PAIRS_MAX: Final = 64

@@ -289,6 +289,7 @@ class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):
         brake_timeout_ms: how long the brake delays expiry; ``None`` for the default.
         policy: the selection policy, or ``None`` if no rule is set. It needs feature level 10.
         aliases: further DNS names, in lower case and without the final dot. They need feature level 10.
+        allow_from: who may call it in the mesh, as ``NAMESPACE/SERVICE`` or ``NAMESPACE/*``. It needs feature level 12.
     """
 
     namespace: str
@@ -304,6 +305,7 @@ class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):
     brake_timeout_ms: int | None = None
     policy: Policy | None = None
     aliases: tuple[str, ...] = ()
+    allow_from: tuple[str, ...] = ()
 
     @property
     def has_routing(self) -> bool:
@@ -317,6 +319,7 @@ class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 _BASIC_SERVICE_FIELDS: Final = Service.__struct_fields__.index("policy")
+_ROUTED_SERVICE_FIELDS: Final = Service.__struct_fields__.index("allow_from")
 _BASIC_POLICY_FIELDS: Final = Policy.__struct_fields__.index("failover")
 
 
@@ -500,8 +503,10 @@ def canonical_record(record: InstanceRecord) -> Any:
 def canonical_settings(record: ServiceRecord) -> Any:
     """Return a value that encodes service settings as :func:`canonical_record` encodes an instance."""
     spec = record.spec
-    if spec.failover:
+    if spec.allow_from:
         return record
+    if spec.failover:
+        return astuple(spec)[:_ROUTED_SERVICE_FIELDS], *astuple(record)[1:]
     fields = astuple(spec)[:_BASIC_SERVICE_FIELDS]
     if spec.has_routing:
         fields += (spec.policy and astuple(spec.policy)[:_BASIC_POLICY_FIELDS], spec.aliases)

@@ -70,16 +70,16 @@ async def get(call: Call) -> web.StreamResponse:
 
 
 async def put(call: Call) -> web.StreamResponse:
-    """Replace the settings of a service."""
+    """Replace the settings of a service. Without allow_from, that list is kept."""
     namespace, name = _names(call)
-    spec = requests.service(namespace, name, call.body)
+    spec, clears_callers = requests.service(namespace, name, call.body)
     if_revision = call.number("if_revision")
     if _target(call.store, spec, spec.external_name, call.app.zone) is not None:
         await call.registry.barrier()
     _check_loop(call.store, spec, call.app.zone)
     retained = await aliases.check(call, spec, if_revision)
     try:
-        result = await call.write(SetService(spec, if_revision, retained))
+        result = await call.write(SetService(spec, if_revision, retained, clears_callers))
     except Conflict as conflict:
         raise aliases.with_owner(call, spec, conflict) from None
     counts = call.store.counts(namespace, name)
@@ -91,7 +91,7 @@ async def put(call: Call) -> web.StreamResponse:
 
 
 async def delete(call: Call) -> web.StreamResponse:
-    """Delete the settings of a service. 409 while it has instances."""
+    """Delete the settings of a service. 409 while it has instances or allowed callers."""
     return await call.write_response(await call.write(DeleteService(*_names(call), call.number("if_revision"))), 204)
 
 

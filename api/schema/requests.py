@@ -37,7 +37,7 @@ from discovery.api.schema.types import (
     object_or,
 )
 from discovery.checks.redaction import HIDDEN
-from discovery.core import inputs, validation
+from discovery.core import inputs, mesh, validation
 from discovery.core.agents import Caller
 from discovery.core.selection import TIERS
 from discovery.errors import FieldError
@@ -246,6 +246,10 @@ SERVICE: Final = Body(
             "The sites to try, in order, if no local instance is ready. * stands for all other sites",
         ),
         "aliases": Field(list_of(ALIAS, limits.ALIASES_PER_SERVICE_MAX), "Further DNS names of the service"),
+        "allow_from": Field(
+            list_of(TEXT, limits.CALLERS_MAX),
+            "Who may call it in the mesh: SERVICE, NAMESPACE/SERVICE or NAMESPACE/*. If absent, the list is kept",
+        ),
         **dict.fromkeys(("namespace", "name"), _IN_PATH),
         **_read_only("instances", "ready", "braked", "created_revision", "revision", "dns", "notes"),
     }
@@ -546,8 +550,8 @@ def status_body(body: bytes) -> Status:
     return cast(Status, SET_STATUS.read(body)["status"])
 
 
-def service(namespace: str, name: str, body: bytes) -> Service:
-    """Parse the body of ``PUT …/services/{svc}``.
+def service(namespace: str, name: str, body: bytes) -> tuple[Service, bool]:
+    """Parse the body of ``PUT …/services/{svc}``. Also return whether it gives an empty ``allow_from``.
 
     Raises:
         InvalidInput: names every invalid field.
@@ -569,9 +573,19 @@ def service(namespace: str, name: str, body: bytes) -> Service:
         brake_timeout_ms=fields.get("brake_timeout"),
         policy=_policy(fields),
         aliases=fields.get("aliases", ()),
+        allow_from=_callers(fields.get("allow_from", ()), namespace),
     )
     reject_all(validation.service(spec))
-    return spec
+    return spec, fields.get("allow_from") == ()
+
+
+def _callers(given: tuple[str, ...], namespace: str) -> tuple[str, ...]:
+    """Return the entries of ``allow_from`` in their stored form, each once."""
+    entries = [mesh.qualify(item, namespace) for item in given]
+    for position, entry in enumerate(entries):
+        if rule := mesh.caller_rule(entry):
+            reject(f"allow_from[{position}]", rule, given[position])
+    return tuple(dict.fromkeys(entries))
 
 
 def _policy(fields: dict[str, Any]) -> Policy | None:

@@ -231,6 +231,7 @@ class SettingsView(TypedDict):
     split: dict[str, float | int]
     failover: tuple[str, ...]
     aliases: tuple[str, ...]
+    allow_from: tuple[str, ...]
 
 
 class _Notes(TypedDict, total=False):
@@ -291,6 +292,7 @@ def settings(spec: Service) -> SettingsView:
         "split": {tag: _percent(share) for tag, share in policy.split},
         "failover": policy.failover,
         "aliases": spec.aliases,
+        "allow_from": spec.allow_from,
     }
 
 

@@ -69,10 +69,11 @@ class Policy(NamedTuple):
 
 
 class Settings(NamedTuple):
-    """The settings of a service that affect the selection."""
+    """The settings of a service that affect the selection, and the callers that its sidecars admit."""
 
     policy: Policy | None = None
     publish_not_ready: bool = False
+    allow_from: tuple[str, ...] = ()
 
     @property
     def failover(self) -> tuple[str, ...]:
@@ -91,7 +92,8 @@ class Settings(NamedTuple):
             split=tuple(sorted(shares)),
             failover=tuple(view.get("failover", ())),
         )
-        return cls(None if policy == Policy() else policy, view.get("publish_not_ready", False))
+        callers = tuple(view.get("allow_from", ()))
+        return cls(None if policy == Policy() else policy, view.get("publish_not_ready", False), callers)
 
 
 def parse_position(headers: Mapping[str, str]) -> Position:

@@ -65,6 +65,8 @@ CONVERGENCE: Final = 12
 """Agents restore the services of their hosts. The store remembers deregistrations, and the status before a drain."""
 AUDIT: Final = 12
 """The state holds an audit trail. Its records, events and tokens are dated by the leader's wall clock."""
+MESH: Final = 12
+"""A service can list the services that may call it."""
 LEVEL: Final = 12
 """The highest level that this version supports."""
 

@@ -14,7 +14,7 @@ from ipaddress import AddressValueError, IPv6Address
 from typing import Any, Final
 
 from discovery import limits
-from discovery.core import acl, consul_names, sites
+from discovery.core import acl, consul_names, mesh, sites
 from discovery.core.feature_levels import AGENTS, LEVEL, NAMES, POLICIES, SITES
 from discovery.core.selection import TIERS
 from discovery.errors import FieldError
@@ -576,7 +576,19 @@ def service(spec: Service, level: int = LEVEL) -> list[FieldError]:
         errors += ttl(spec.default_ttl_ms, "default_ttl")
     if spec.policy is not None:
         errors += _check_no_policy(spec.policy) if spec.type == "external" else policy(spec.policy)
-    return errors + aliases(spec.aliases)
+    return errors + aliases(spec.aliases) + _check_callers(spec)
+
+
+def _check_callers(spec: Service) -> list[FieldError]:
+    if spec.allow_from and spec.namespace == "system":
+        return [_error("allow_from", mesh.SYSTEM_RULE)]
+    return _check_count("allow_from", spec.allow_from, limits.CALLERS_MAX) or [
+        _error(f"allow_from[{position}]", rule, text)
+        for position, text in enumerate(spec.allow_from)
+        if (
+            rule := mesh.caller_rule(text) or ("must not repeat a caller" if text in spec.allow_from[:position] else "")
+        )
+    ]
 
 
 def _check_no_policy(rules: Policy) -> list[FieldError]:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+import shlex
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from http import HTTPStatus
 from typing import Any, Final
 
@@ -16,12 +17,13 @@ from discovery.cli.services import split
 from discovery.client import http
 from discovery.client.instance import Instance
 from discovery.client.problem import format_problem
-from discovery.core import feature_levels, inputs, selection
+from discovery.core import feature_levels, inputs, mesh, selection
 
 ATTEMPTS_MAX: Final = 10
 SETTINGS: Final = (
     "type", "virtual_ips", "ports", "external_name", "dns_ttl", "default_ttl", "publish_not_ready", "min_healthy",
     "brake_timeout", "prefer", "prefer_min", "use_priority", "use_weight", "split", "failover", "aliases",
+    "allow_from",
 )  # fmt: skip
 _DURATIONS: Final = ("dns_ttl", "default_ttl", "brake_timeout")
 _READ_ONLY: Final = (
@@ -66,6 +68,18 @@ def _parse_sites(ctx: click.Context, param: click.Parameter, values: tuple[str, 
     return tuple([site.lower() for names in lists for site in names])
 
 
+def _parse_callers(values: Iterable[str], namespace: str) -> list[str]:
+    """Return the entries of all ``--allow-from`` options, each of which may be a list."""
+    lists = [inputs.comma_list(value) for value in values]
+    if not all(lists):
+        raise click.UsageError("--allow-from must name a service; to refuse all callers, use --unset allow-from")
+    entries = {text: mesh.qualify(text, namespace) for texts in lists for text in texts}
+    for text, entry in entries.items():
+        if rule := mesh.caller_rule(entry):
+            raise click.UsageError(f"--allow-from {text!r} {rule}")
+    return list(entries.values())
+
+
 @click.group(
     cls=Group,
     epilog="""\b
@@ -75,6 +89,7 @@ Examples:
   discovery service set web --unset min-healthy
   discovery service set web --prefer zone,region --alias www.corp.internal
   discovery service set web --failover east --failover west
+  discovery service set api --allow-from web --allow-from 'ops/*'
   discovery service split web v1=90 v2=10
   discovery service set db --type external --external-name db.example.net
   discovery service delete db""",
@@ -131,6 +146,9 @@ def show(name: str, namespace: str, strong: bool, as_json: bool, **connection: A
               "replaces the list)")  # fmt: skip
 @click.option("--alias", "aliases", multiple=True, metavar="NAME",
               help="Further DNS name, or *.NAME for a wildcard (repeatable; replaces the list)")  # fmt: skip
+@click.option("--allow-from", multiple=True, metavar="SERVICE",
+              help="Service that may call this one in the mesh: a name in its namespace, NAMESPACE/SERVICE or "
+              "NAMESPACE/* (repeatable; replaces the list)")  # fmt: skip
 @click.option("--unset", multiple=True, type=options.Choice(tuple(_UNSET_NAMES)), metavar="SETTING",
               help="Return a setting, such as dns-ttl, or all to the default (repeatable)")  # fmt: skip
 @options.if_revision
@@ -153,10 +171,27 @@ def set_(
         raise click.UsageError(f"{both[0]} cannot be both set and unset")
     if "prefer" in removed:
         removed.add("prefer_min")  # it is invalid without prefer
+    if "allow_from" in changes or "allow_from" in removed:  # the server keeps a list that a write omits
+        changes["allow_from"] = _parse_callers(values["allow_from"], target.namespace)
     with http.Client(servers, token, timeout_s) as client:
-        _, view = _update(client, target, changes, removed, if_revision, visible)
+        before, view = _update(client, target, changes, removed, if_revision, visible)
         _print(view, as_json)
         output.print_notes(view)
+    callers = view.get("allow_from", [])
+    if values["allow_from"]:
+        _note_lost_callers(target, before.get("allow_from", []), callers)
+    elif callers and "all" in removed and "allow_from" not in before:
+        output.fail(
+            "allow_from is unchanged, because this edge is older than the cluster",
+            hint="upgrade that edge, or pass a node with --server",
+        )
+
+
+def _note_lost_callers(target: targets.Service, before: list[str], after: list[str]) -> None:
+    """Name the callers that a new list no longer admits, because the user may have meant to add to the old one."""
+    if lost := [entry for entry in before if mesh.admitting_entry(after, entry) is None]:
+        command = f"discovery service set {target} --allow-from {shlex.quote(','.join(after + lost))}"
+        output.note(f"removed {', '.join(lost)} from allow_from; to allow the old and the new callers, run: {command}")
 
 
 @service.command(
@@ -221,8 +256,10 @@ def _update(
         current = {} if response.status == HTTPStatus.NOT_FOUND else output.require_success(response).json()
         if current and (unknown := sorted(changes.keys() - current.keys())):
             output.fail(f"{response.server} does not support the setting {unknown[0]}", hint="upgrade that server")
-        kept = {} if "all" in removed else current
-        if kept and "failover" not in kept:
+        kept = current
+        if "all" in removed:
+            kept = {"allow_from": []} if current.get("allow_from") else {}
+        elif current and "failover" not in current:
             _reject_old_edge(client, response.server)
         body = {key: value for key, value in kept.items() if key not in (*_READ_ONLY, *removed)} | dict(changes)
         query = {
@@ -282,7 +319,7 @@ def _print_split(target: targets.Service, view: View, report: split.Report, as_j
 @options.namespace
 @options.client
 def delete(name: str, namespace: str, as_json: bool, **connection: Any) -> None:
-    """Delete the settings of a service that has no instances.
+    """Delete the settings of a service that has no instances and no allowed callers.
 
     Also succeeds if the service does not exist, and says so.
     """
@@ -291,10 +328,10 @@ def delete(name: str, namespace: str, as_json: bool, **connection: Any) -> None:
         before = options.send(client, "GET", f"{target.path()}?consistency=strong")
         existed = before.status != HTTPStatus.NOT_FOUND
         if existed:
-            output.require_success(before)
+            has_instances = output.require_success(before).json()["instances"]
             response = options.send(client, "DELETE", target.path())
             hint = f"to keep the instances and reset the settings, run `discovery service set {target} --unset all`"
-            output.require_success(response, hint if response.status == HTTPStatus.CONFLICT else "")
+            output.require_success(response, hint if response.status == HTTPStatus.CONFLICT and has_instances else "")
     if as_json:
         output.print_json({"service": str(target), "existed": existed})
     elif existed:

@@ -351,6 +351,8 @@ def set_service(ctx: ApplyContext, command: SetService) -> Result:
         return limit_reached("services", limits.SERVICES_MAX)
     if refusal := _alias_refusal(ctx, command, None if old is None else old.spec):
         return refusal
+    if old is not None and not spec.allow_from and not command.clears_callers:
+        spec = msgspec.structs.replace(spec, allow_from=old.spec.allow_from)
     if old is not None and old.spec == spec:
         return ctx.written(dns=old.mod_revision, service=old)
     growth = Growth(ctx)
@@ -383,7 +385,7 @@ def _alias_refusal(ctx: ApplyContext, command: SetService, old: Service | None) 
 
 
 def delete_service(ctx: ApplyContext, command: DeleteService) -> Result:
-    """Remove the settings of a service. Fails while it has instances; a missing service is not an error."""
+    """Remove the settings of a service. Fails while it has instances or callers; a missing service is not an error."""
     errors = validation.names(command.namespace, command.service, level=ctx.level)
     if errors := errors + validation.revision(command.if_revision):
         return invalid(errors)
@@ -396,5 +398,9 @@ def delete_service(ctx: ApplyContext, command: DeleteService) -> Result:
     if state.instances:
         text = f"service {command.service} has {len(state.instances)} instances: deregister them first"
         return Failure("conflict", text, "service", "must have no instances")
+    if state.record is not None and state.record.spec.allow_from:  # an older sync deletes settings that look empty
+        remedy = f"discovery service set {command.namespace}/{command.service} --unset allow-from"
+        text = f"service {command.service} has allowed callers: remove them first with `{remedy}`"
+        return Failure("conflict", text, "allow_from", "must be empty")
     ctx.remove_service(command.namespace, command.service)
     return ctx.written(deleted=1)

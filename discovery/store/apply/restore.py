@@ -102,6 +102,8 @@ class ValidatingLoader(Loader):
                 raise InvalidInput(f"service {name} needs feature level {feature_levels.POLICIES}")
             if self.level < feature_levels.SITES and record.spec.failover:
                 raise InvalidInput(f"service {name} needs feature level {feature_levels.SITES}")
+            if self.level < feature_levels.MESH and record.spec.allow_from:
+                raise InvalidInput(f"service {name} needs feature level {feature_levels.MESH}")
             aliases += len(record.spec.aliases)
             self._track_revision(record.mod_revision)
         super()._services(rows)

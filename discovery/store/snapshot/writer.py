@@ -236,6 +236,8 @@ class Snapshot:
             return feature_levels.AUDIT
         if any(token.serial for token in self._tokens):  # other fields of level 12 can be dropped
             return feature_levels.CONVERGENCE
+        if any(service[3] is not None and service[3].spec.allow_from for service in self._services):
+            return feature_levels.MESH
         if self._has_site_data():
             return feature_levels.SITES
         if self._has_routing_data():

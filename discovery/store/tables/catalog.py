@@ -46,11 +46,12 @@ def settings_size(spec: Service) -> int:
 
 
 def routing_size(spec: Service) -> int:
-    """Return the size of a service's aliases, split tags and failover sites.
+    """Return the size of a service's aliases, split tags, failover sites and callers.
 
     The shares are left out, so that shifting traffic between tags never needs capacity.
     """
-    names = (*spec.aliases, *(tag for tag, _ in spec.policy.split), *spec.failover) if spec.policy else spec.aliases
+    tags = [tag for tag, _ in spec.policy.split] if spec.policy else ()
+    names = (*spec.aliases, *tags, *spec.failover, *spec.allow_from)
     return len(_encode(names)) if names else 0
 
 

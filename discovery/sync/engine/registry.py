@@ -39,9 +39,12 @@ CONNECTIONS: Final = 16  # concurrent writes share a Raft round trip
 # The request itself is valid, and may succeed with a new token or after a pause.
 _RETRYABLE_STATUSES: Final = frozenset({401, 429})
 _POLICY_FIELDS: Final = ("prefer", "prefer_min", "use_priority", "use_weight", "split", "failover")
-_OPERATOR_SETTINGS: Final = ("dns_ttl", "default_ttl", "min_healthy", "brake_timeout", "aliases", *_POLICY_FIELDS)
+_OPERATOR_SETTINGS: Final = (
+    "dns_ttl", "default_ttl", "min_healthy", "brake_timeout", "aliases", "allow_from", *_POLICY_FIELDS,
+)  # fmt: skip
 _DEFAULTS: Final[Body] = {
     "aliases": [],
+    "allow_from": [],
     "prefer": [],
     "prefer_min": 1,
     "use_priority": False,

@@ -272,7 +272,13 @@ class Recorder:
             use_reserve=self.pick(False, True),
         )
 
+    def mesh_command(self):
+        callers = self.pick((), (), ("default/db",), ("default/db", "shop/*"), ("*",))
+        return c.SetService(Service(*self.pick(*SERVICES), allow_from=callers), clears_callers=self.pick(False, True))
+
     def command(self):
+        if self.level >= feature_levels.MESH and self.random.random() < 0.04:
+            return self.mesh_command()
         if self.at_sites_level(0.25):
             return self.site_command()
         if self.at_policies_level(0.15):

@@ -73,3 +73,10 @@ def test_call_reads_other_sites_only_if_it_fails_over(server: Any) -> None:
         server.respond_with((200, {"instances": [], "settings": {"failover": ["*"]}}), (404, {}))
         assert not client.select("web").groups
         assert server.requests[-1].path.endswith("/web/sites")
+
+
+def test_cache_follows_the_allowed_callers() -> None:
+    cache = Cache()
+    for fields, callers in (({"allow_from": ["a/b", "c/*"]}, ("a/b", "c/*")), ({}, ())):
+        cache.serve(settings(**fields), SYNCED)
+        assert cache.state.current.settings.allow_from == callers

@@ -27,6 +27,7 @@ DEFAULTS = {
     "failover": [],
     "split": {},
     "aliases": [],
+    "allow_from": [],
     "instances": 0,
     "ready": 0,
     "braked": 0,

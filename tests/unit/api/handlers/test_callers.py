@@ -1,0 +1,70 @@
+"""The setting ``allow_from`` over HTTP."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from discovery import limits
+from discovery.core import feature_levels
+
+API = "/api/v1/namespaces/shop/services/api"
+
+
+@pytest.mark.parametrize(
+    ("given", "stored"),
+    [
+        ("web", ["shop/web"]),
+        (["Web", "web", "shop/web", " web.shop "], ["shop/web"]),
+        (["ops/*", "Default/my_db"], ["ops/*", "default/my_db"]),
+        (["web.default", "db.ops.svc.cluster.local.", "*.ops"], ["default/web", "ops/db", "ops/*"]),
+        ("spiffe://discovery/ns/ops/sa/db", ["ops/db"]),
+    ],
+)
+async def test_callers_are_stored_in_one_form(client: Any, given: object, stored: list[str]) -> None:
+    assert (await client.request("PUT", API, {"allow_from": given})).json["allow_from"] == stored
+    assert (await client.request("GET", API)).json["allow_from"] == stored
+
+
+@pytest.mark.parametrize(
+    ("text", "rule"),
+    [
+        *[(text, "name each namespace") for text in ("*", "*/*", "*/web", "*.*")],
+        *[(text, "SERVICE, NAMESPACE/SERVICE or NAMESPACE/*") for text in ("", "/", "shop/", "/web", "a/b/c", "a b")],
+        *[(text, "SERVICE, NAMESPACE/SERVICE or NAMESPACE/*") for text in ("10.0.0.1", "www.example.com", "\u212a")],
+        ("web-*", "whole"),
+        ("web,db", "one caller"),
+        ("shop@east/web", "another site"),
+        ("system/discovery", "no identity"),
+    ],
+)
+async def test_invalid_caller_changes_nothing(client: Any, text: str, rule: str) -> None:
+    await client.request("PUT", API, {"allow_from": ["web"]})
+    response = await client.request("PUT", API, {"allow_from": ["db", "db", text]})
+    assert (response.status, response.errors[0][0]) == (400, "allow_from[2]")
+    assert rule in response.errors[0][1]
+    assert (await client.request("GET", API)).json["allow_from"] == ["shop/web"]
+
+
+async def test_longest_list_is_accepted(client: Any) -> None:
+    callers = [f"{'n' * 63}/{number:063}" for number in range(limits.CALLERS_MAX)]
+    assert (await client.request("PUT", API, {"allow_from": callers})).json["allow_from"] == callers
+    assert (await client.request("PUT", API, {"allow_from": [*callers, "web"]})).status == 400
+
+
+async def test_only_an_empty_list_removes_the_callers(client: Any) -> None:
+    await client.request("PUT", API, {"allow_from": ["web"]})
+    for body in ({}, {"dns_ttl": 3}, {"allow_from": None}):
+        assert (await client.request("PUT", API, body)).json["allow_from"] == ["shop/web"]
+    assert (await client.request("DELETE", API)).status == 409
+    assert (await client.request("PUT", API, {"allow_from": []})).json["allow_from"] == []
+    assert (await client.request("DELETE", API)).status == 204
+
+
+async def test_cluster_below_the_level_refuses_callers(client: Any, registry: Any) -> None:
+    registry.level = feature_levels.SITES
+    response = await client.request("PUT", API, {"allow_from": ["web"]})
+    assert response.status >= 400
+    assert "feature level 12" in response.json["detail"]
+    assert (await client.request("PUT", API, {"allow_from": []})).status == 201
