@@ -39,6 +39,7 @@ from discovery.api.http.problem import BadRequest, ReadRejected
 from discovery.api.http.raw_response import RawEncoder, has_bytes_body, is_keep_alive
 from discovery.api.http.request_guard import RateLimiter, RequestGuard, UnknownHost
 from discovery.api.http.server import Connection, Runner, Server, client_of
+from discovery.api.identity import routes as identity
 from discovery.api.join.authority import Authority
 from discovery.api.local_clients import Host, with_record
 from discovery.api.request import blocking, member_news
@@ -135,6 +136,7 @@ class App:
         self.reload: Final = settings.reload
         self.definition_errors: Final = settings.definition_errors
         self.authority: Final = settings.authority
+        self.signing: Final = identity.Signing(settings.certificate_names)
         self.anonymous: Final = settings.anonymous
         self.allowed: Final = settings.allowed
         self.bodies: Final = Uploads()
@@ -266,7 +268,7 @@ class App:
         authorizer = self.authorizer
         try:
             if CLIENT in request.headers:
-                authorizer = await self._admit_forwarded(call)
+                authorizer = await self._admit_forwarded(call, route)
             if authorizer is not None:
                 await authorizer.authorize(call, endpoint)
             if self._key_reads is not None and is_key_read(route, call):
@@ -304,7 +306,7 @@ class App:
             return response if is_large(response) else self._raw.encode(response)
         return response
 
-    async def _admit_forwarded(self, call: Call) -> Authorizer | None:
+    async def _admit_forwarded(self, call: Call, route: Route) -> Authorizer | None:
         """Apply the headers with which an edge describes its client, and return the authorizer for that client.
 
         An edge that receives them passes them on, and the node decides.
@@ -322,7 +324,7 @@ class App:
             return self.authorizer
         if headers.get(_HISTORY, call.store.history) != call.store.history:
             raise NotApplied("the edge has the state of another cluster, or one from before a restore; see its log")
-        if call.request.method not in ("GET", "HEAD") and self._is_cut_off():
+        if call.request.method not in ("GET", "HEAD") and route.name != identity.ROUTE.name and self._is_cut_off():
             raise NotApplied("this node has no leader, and nothing was changed; retry")
         call.forwarded = await callers.forwarded_caller(call, trusted)
         return self._stricter_authorizers.get(headers.get(callers.ANONYMOUS, ""), self.authorizer)

@@ -30,6 +30,7 @@ from discovery.api.handlers import (
     topics,
     watch,
 )
+from discovery.api.identity import routes as identity
 from discovery.api.join import routes as join
 from discovery.api.request.context import BYTES, JSON
 from discovery.api.request.pagination import PAGE_QUERY
@@ -511,6 +512,7 @@ _API_ROUTES: Final = (
             )
         },
     ),
+    identity.ROUTE,
     *agents.ROUTES,
     *renewals.ROUTES,
     *syncs.ROUTES,

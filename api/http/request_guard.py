@@ -64,9 +64,11 @@ class RateLimiter:
 
     Args:
         limit: requests per second and client.
+        unit: what a client is, for the error.
     """
 
-    def __init__(self, limit: int) -> None:
+    def __init__(self, limit: int, unit: str = "address") -> None:
+        self._unit: Final = unit
         self._limit: Final = limit
         self._second = 0
         self._counts: dict[str, int] = {}
@@ -78,7 +80,8 @@ class RateLimiter:
             self._counts = {}  # bounded by the requests of one second
         count = self._counts[client] = self._counts.get(client, 0) + 1
         if count > self._limit:
-            raise TooManyRequests(f"rate limit exceeded: at most {self._limit} requests per second per address", (), 1)
+            detail = f"rate limit exceeded: at most {self._limit} requests per second per {self._unit}"
+            raise TooManyRequests(detail, (), 1)
 
 
 class UnknownHost(Forbidden):

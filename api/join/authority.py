@@ -1,14 +1,16 @@
-"""The cluster's CA, as far as a node can share it with hosts that join."""
+"""The cluster's CA, as far as a node can share it with hosts that join and with services."""
 
 from __future__ import annotations
 
 import functools
+import time
 from typing import Final, Protocol
 
 import msgspec
 
 from discovery.core import trust
 from discovery.errors import Conflict, Unavailable
+from discovery.security import identity
 from discovery.security.renewer import Renewer
 from discovery.system import user_files
 
@@ -87,6 +89,22 @@ class Authority:
         if report.error:
             raise Unavailable("this node cannot use its CA key or renew its certificate; see its log, or try another")
         raise Conflict(f"hosts cannot join: the cluster's CA did not issue the HTTPS certificate. {OWN_CERTIFICATES}")
+
+    def issuer(self) -> identity.Issuer:
+        """Return the public certificates for the identities of services. Raises Unavailable."""
+        report = self._renewer.report
+        if not report.ca:
+            raise Unavailable("this node cannot use its CA key; see its log, or try another node")
+        chain = next((managed.chain for managed in report.managed.values()), "")
+        return identity.Issuer(report.ca, "".join(trust.certificates(chain)[1:]), report.trusted)
+
+    def sign(self, issuer: identity.Issuer, csr: str, id: str, host: str, valid_s: float) -> tuple[str, float]:
+        """Call :func:`discovery.security.identity.sign` with the CA key. Blocks. Raises InvalidInput, Unavailable."""
+        try:
+            return identity.sign(issuer, self.read_key(), csr, id, host, valid_s, time.time())
+        except Unavailable:
+            self._renewer.request_check()  # the files may have been replaced since the last report
+            raise
 
     def read_key(self) -> str:
         """Read the CA key, which is not kept in memory. Blocks. Raises Unavailable."""

@@ -17,7 +17,7 @@ from discovery.api.schema.types import Body
 from discovery.core.acl import Permission
 
 Kind = Literal["read", "write", "stream", "plain"]
-Scope = Literal["path", "query", "each", "all", "default", "consul key", "consul keys"]
+Scope = Literal["path", "query", "each", "exact", "all", "default", "consul key", "consul keys"]
 
 _STEM_CHARS: Final = 5  # segments that agree this far count as similar: health and healthz, service and services
 _PREFIX_STEMS: Final = frozenset({"api", "v1", "v3"})  # too common to suggest a path on their own
@@ -30,7 +30,8 @@ class AccessRule(msgspec.Struct, frozen=True, kw_only=True):
         permission: ``open`` requires none.
         scope: ``path`` or ``query`` for the service or key named there. ``each`` if the handler checks every resource
             that it touches and filters its lists. ``all`` for everything. For the Consul API: ``default`` for that
-            namespace, ``consul key`` for the key in the path, ``consul keys`` for all Consul keys.
+            namespace, ``consul key`` for the key in the path, ``consul keys`` for all Consul keys. ``exact`` if
+            only a rule for exactly the service in the path counts; the handler checks the token itself.
     """
 
     permission: Permission

@@ -84,6 +84,10 @@ class Rule(msgspec.Struct, frozen=True, gc=False):
             return target.key is not None and _matches(self.key, target.key, target.prefix)
         return self.alias is None
 
+    def names(self, namespace: str, service: str) -> bool:
+        """Return whether the rule allows registering this service and no other."""
+        return self.level >= LEVEL["register"] and (self.namespace, self.service, self.site) == (namespace, service, "")
+
     def covers_any_in(self, namespace: str, level: int) -> bool:
         """Return whether the scope includes at least one service in the namespace."""
         if self.namespace is None:

@@ -1,6 +1,6 @@
 """A small certificate authority (CA) for one cluster. It works on PEM bytes and does no I/O.
 
-No long-running process imports this module, because ``cryptography`` costs memory. Its certificates meet
+No process of the daemon imports this module, because ``cryptography`` costs memory. Its certificates meet
 the requirements of :mod:`discovery.security.server_tls`: they contain the node id as a DNS name, and are valid for both
 servers and clients.
 """
@@ -23,12 +23,11 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from discovery import model
 from discovery.errors import InvalidInput
+from discovery.security.identity import SKEW
 
 DAYS_MAX: Final = 36_500
 DAY_S: Final = 86_400
 CA_DAYS: Final = 3650
-_SKEW: Final = datetime.timedelta(hours=1)
-"""Certificates are backdated by this much to allow for clock skew."""
 _CURVE: Final = ec.SECP256R1  # signing takes 0.03 ms; RSA would block a node's event loop for milliseconds
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
@@ -210,6 +209,13 @@ def new_key() -> bytes:
     return _key_pem(ec.generate_private_key(_CURVE()))
 
 
+def new_request() -> tuple[str, str]:
+    """Return a new key and a certificate request for it, both PEM. The node that signs it chooses the names."""
+    key = ec.generate_private_key(_CURVE())
+    request = x509.CertificateSigningRequestBuilder(x509.Name([])).sign(key, hashes.SHA256())
+    return _key_pem(key).decode(), request.public_bytes(serialization.Encoding.PEM).decode()
+
+
 def reissue(authority: Pair, pem: bytes, key: bytes, days: float, now: float) -> bytes:
     """Return a certificate of this CA for ``key``, with the names of the first one in ``pem``. Raises InvalidInput."""
     public = serialization.load_pem_private_key(key, password=None).public_key()
@@ -325,7 +331,7 @@ def _builder(
         .issuer_name(issuer)
         .public_key(public)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(start - _SKEW)
+        .not_valid_before(start - SKEW)
         .not_valid_after(end if latest is None else min(end, latest))
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public), critical=False)
     )

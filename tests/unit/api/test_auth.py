@@ -58,6 +58,8 @@ def allowed(permission: str, scope: str, rules: Sequence[str]) -> bool:
     """Return whether SECURITY.md allows a token with ``rules`` a request in which every name is ``web``."""
     if permission == "open":
         return True
+    if scope == "exact":
+        return "operate" in rules
     everywhere = max((LEVEL[rule] for rule in rules if ":" not in rule), default=0)
     somewhere = max((LEVEL[rule.partition(":")[0]] for rule in rules), default=0)
     return LEVEL[permission] <= (somewhere if scope == "each" else everywhere)

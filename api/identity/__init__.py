@@ -1,0 +1,1 @@
+"""The identities of services: who gets a certificate, and the record of the requests."""

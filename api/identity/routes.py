@@ -1,0 +1,174 @@
+"""Handlers for the identity of a service. They wait for no write, so they need no quorum."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterable
+from typing import Final, Protocol, cast
+from urllib.parse import urlsplit
+
+import msgspec
+from aiohttp import hdrs, web
+
+from discovery import limits
+from discovery.api.auth import Authorizer, request_token
+from discovery.api.caller import AGENT_TOKEN
+from discovery.api.http.request_guard import RateLimiter
+from discovery.api.join.authority import Authority
+from discovery.api.request.context import JSON, VISIBLE, Call
+from discovery.api.request.router import Endpoint, Route
+from discovery.api.request.token_access import EdgeAccess
+from discovery.api.schema import codec, requests
+from discovery.api.schema.types import TEXT, Body, Field
+from discovery.core import mesh, sites
+from discovery.core.agents import PERMISSION_TARGET
+from discovery.errors import Conflict, Forbidden, Unauthorized
+from discovery.security import identity
+
+REQUEST: Final = Body({"csr": Field(TEXT, "A certificate request in PEM. Only its P-256 key is used", required=True)})
+_BODY_BYTES_MAX: Final = 8192
+_HEADERS: Final[dict[str, str]] = {hdrs.CACHE_CONTROL: "no-store", VISIBLE: "true"}
+
+
+class IdentityVersion(msgspec.Struct):
+    """The state of the CAs. A service asks again after ``check_after`` seconds, and renews if ``version`` changes."""
+
+    version: str
+    check_after: float
+
+
+class ServiceIdentity(IdentityVersion):
+    """A SPIFFE ID, its certificate chain and the CAs to trust, as PEM. Times are in seconds from now."""
+
+    id: str
+    certificate: str
+    ca: str
+    renew_after: float
+    expires_after: float
+
+
+class Signing:
+    """What the identity requests of one node share.
+
+    Args:
+        own_names: returns the DNS names in the node's HTTPS certificate.
+
+    Attributes:
+        turn: held while signing, so that a burst leaves threads for the node's other work.
+    """
+
+    def __init__(self, own_names: Callable[[], Iterable[str]]) -> None:
+        self.own_names: Final = own_names
+        self.limiter: Final = RateLimiter(identity.SIGNATURES_PER_S_MAX, "token")
+        self.turn: Final = asyncio.Lock()
+
+
+class _App(Protocol):
+    """The part of :class:`discovery.api.app.App` that identities need."""
+
+    authority: Authority | None
+    authorizer: Authorizer | None
+    signing: Signing
+
+
+async def get(call: Call) -> web.StreamResponse:
+    """Return a version that changes when the service must renew its certificate at once."""
+    authority = await _authorize(call, *_service(call))
+    body = IdentityVersion(authority.issuer().version, identity.check_interval_s())
+    return call.app.respond(200, codec.encode(body), JSON, {hdrs.CACHE_CONTROL: "no-store"})
+
+
+async def post(call: Call) -> web.StreamResponse:
+    """Sign a certificate that proves the identity of a service. Needs a token that names exactly that service."""
+    return call.app.respond(200, codec.encode(await _issue(call, *_service(call))), JSON, _HEADERS)
+
+
+def _service(call: Call) -> tuple[str, str]:
+    return requests.names(call.parameters["namespace"], call.parameters["service"])[:2]
+
+
+async def _issue(call: Call, namespace: str, service: str) -> ServiceIdentity:
+    authority, signing = await _authorize(call, namespace, service), cast(_App, call.app).signing
+    signing.limiter.check(call.access.name, time.monotonic())
+    id, host = mesh.identity(namespace, service), f"{service}.{namespace}.svc.{call.app.zone}"
+    _refuse_name_of_node(call, host, signing.own_names())
+    csr = REQUEST.read(call.body)["csr"]
+    async with signing.turn:
+        issuer = authority.issuer()
+        lifetime_s = identity.lifetime_s(is_cut_off=call.registry.staleness_ms() >= limits.STALE_AFTER_S * 1000)
+        chain, valid_s = await asyncio.to_thread(authority.sign, issuer, csr, id, host, lifetime_s)
+    return ServiceIdentity(issuer.version, identity.check_interval_s(), id, chain, issuer.trusted, valid_s / 3, valid_s)
+
+
+async def _authorize(call: Call, namespace: str, service: str) -> Authority:
+    """Set ``call.access``, and return the CA if the client may have the identity.
+
+    Raises:
+        Unauthorized, Forbidden: it may not.
+        Conflict: this cluster has no identities.
+        Unavailable: this node cannot find out whether the token exists.
+    """
+    app, failure = cast(_App, call.app), f"cannot issue an identity for {namespace}/{service}"
+    if app.authorizer is None:
+        raise Conflict(
+            f"{failure}: this node checks no tokens, so anyone could get one. Create the cluster with "
+            "`discovery init`, or restart its nodes with `discovery serve --http-anonymous none`"
+        )
+    if fault := await _token_fault(call, app.authorizer, namespace, service):
+        command = f"discovery tokens create {service} --allow register:{namespace}/{service}"
+        error = Forbidden if call.access.name else Unauthorized
+        raise error(f"{failure}: {fault}. Create a token with `{command}`, and pass it with --token-file")
+    if namespace == PERMISSION_TARGET.namespace or sites.is_mirror(namespace):
+        owner = "another site" if sites.is_mirror(namespace) else "the cluster itself"
+        raise Forbidden(f"{failure}: its namespace belongs to {owner}. Use `discovery run --namespace` with another")
+    if app.authority is None:
+        raise Conflict(
+            f"{failure}: this node does not have the CA key. Create the cluster with `discovery init`, or give its "
+            "nodes the key with tls.ca_key (docs/security.md)"
+        )
+    return app.authority
+
+
+async def _token_fault(call: Call, authorizer: Authorizer, namespace: str, service: str) -> str:
+    """Set ``call.access``, and return why its token does not prove the identity, or an empty string."""
+    if not (text := request_token(call)):
+        return "the request has no token"
+    try:
+        access = call.access = await authorizer.authenticate(text)
+    except Unauthorized as error:
+        return error.detail
+    if isinstance(access, EdgeAccess) or text == call.request.headers.get(AGENT_TOKEN):
+        return f"the token {access.name} belongs to an edge, not to a service"
+    # A rule for many services, such as that of a sync or a container agent, must not be able to impersonate them.
+    if access.allows("operate") or any(rule.names(namespace, service) for rule in access.rules):
+        return ""
+    return f"the token {access.name} has no rule to register exactly this service, and wildcards do not count"
+
+
+def _refuse_name_of_node(call: Call, host: str, own_names: Iterable[str]) -> None:
+    """Raise Conflict if clients that check only the CA and the host name would take the service for a node."""
+    advertised = (urlsplit(member.http).hostname or "" for member in call.registry.status().members)
+    if {host, f"*.{host.partition('.')[2]}"} & {name.removesuffix(".") for name in (*own_names, *advertised)}:
+        raise Conflict(
+            f"cannot issue an identity for {host}: it is also the name of a node, which the service could then "
+            "impersonate. Use `discovery run` with another name or --namespace"
+        )
+
+
+ROUTE: Final = Route(
+    "identity",
+    "/api/v1/namespaces/{namespace}/services/{service}/identity",
+    {
+        "GET": Endpoint(get, "plain", responses={200: IdentityVersion}, permission="register", scope="exact"),
+        "POST": Endpoint(
+            post,
+            "write",
+            body_max=_BODY_BYTES_MAX,
+            body=REQUEST,
+            responses={200: ServiceIdentity},
+            permission="register",
+            scope="exact",
+        ),
+    },
+)
