@@ -525,7 +525,9 @@ class HostRecord:
         elif item is not None:
             replaces = correction.action == "restore" and correction.created  # its stored checks keep their results
             for check in () if replaces else correction.entry.checks:
-                if check.kind == "ttl" and (result := item.results.get(check.id)) and result.at_s <= sent_s:
+                result = item.results.get(check.id) if check.kind == "ttl" else None
+                # A report has the time at which its request began, so an earlier one may have been noted since.
+                if result and result.at_s <= sent_s and self._result(item, check.id, sent_s).status == check.status:
                     source: Literal["host", "replayed"] = "host" if check.status == "critical" else "replayed"
                     item.results[check.id] = Result(check.status, check.output, source, result.at_s)
             if correction.action == "restore" and (stored := entries.read(store, self.agent, name)):

@@ -162,6 +162,26 @@ async def test_agent_stops_renewing_while_it_cannot_report_a_failure(agent: Agen
     assert (agent.overrides, agent.status("web"), agent.host.may_stay_alive()) == ({}, "not_ready", True)
 
 
+@pytest.mark.parametrize(("first", "last", "status"), [("pass", "critical", "not_ready"), ("fail", "passing", "ready")])
+async def test_slow_report_survives_a_correction_that_overtakes_it(
+    agent: Agent, monkeypatch: Any, first: str, last: Any, status: str
+) -> None:
+    assert await agent.put(REGISTER, WEB) == 200
+    agent.cut()
+    assert await agent.put(f"/v1/agent/check/{first}/service:web") == 200
+    correct, started_s = NodeTransport.correct, [agent.now]
+
+    async def overtake(*arguments: Any) -> Any:
+        if started_s:  # the request has timed out at the registry, so the agent takes it over
+            assert await agent.host.accept_report("service:web", last, "", started_s.pop())
+        return await correct(*arguments)
+
+    monkeypatch.setattr(NodeTransport, "correct", overtake)
+    agent.heal()
+    await agent.run_for(3)
+    assert (started_s, agent.status("web")) == ([], status)
+
+
 async def test_registration_follows_an_accepted_deregistration(agent: Agent) -> None:
     await agent.put(REGISTER, WEB)
     agent.cut()
