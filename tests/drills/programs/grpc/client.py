@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import os
 import sys
 
 import grpc
@@ -10,7 +11,10 @@ import grpc
 
 @functools.cache
 def channel(target: str) -> grpc.Channel:
-    return grpc.insecure_channel(target, [("grpc.enable_http_proxy", 0)])
+    options = [("grpc.enable_http_proxy", 0)]
+    if "DISCOVERY_MESH_DIR" in os.environ:
+        return grpc.secure_channel(target, grpc.xds_channel_credentials(), options)
+    return grpc.insecure_channel(target, options)
 
 
 def call(word: str) -> str:

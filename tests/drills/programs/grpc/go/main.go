@@ -11,7 +11,9 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/credentials/xds"
 	"google.golang.org/grpc/status"
 	_ "google.golang.org/grpc/xds"
 	"google.golang.org/protobuf/types/known/wrapperspb"
@@ -19,10 +21,21 @@ import (
 
 var channels = map[string]*grpc.ClientConn{}
 
+func channelCredentials() credentials.TransportCredentials {
+	if os.Getenv("DISCOVERY_MESH_DIR") == "" {
+		return insecure.NewCredentials()
+	}
+	result, err := xds.NewClientCredentials(xds.ClientOptions{FallbackCreds: credentials.NewTLS(nil)})
+	if err != nil {
+		log.Fatal(err)
+	}
+	return result
+}
+
 func call(word string) string {
 	target, wait := strings.CutPrefix(word, "wait:")
 	if channels[target] == nil {
-		channel, err := grpc.NewClient(target, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithNoProxy())
+		channel, err := grpc.NewClient(target, grpc.WithTransportCredentials(channelCredentials()), grpc.WithNoProxy())
 		if err != nil {
 			log.Fatal(err)
 		}

@@ -2,15 +2,19 @@
 // A gRPC client for test_grpc_clients.py, which describes its input and output.
 const readline = require("node:readline");
 const grpc = require("@grpc/grpc-js");
-require("@grpc/grpc-js-xds").register();
+const xds = require("@grpc/grpc-js-xds");
 
+xds.register();
+const credentials = process.env.DISCOVERY_MESH_DIR
+  ? new xds.XdsChannelCredentials(grpc.credentials.createSsl())
+  : grpc.credentials.createInsecure();
 const clients = new Map();
 const decode = (reply) => reply.subarray(2).toString(); // a short google.protobuf.StringValue
 
 function call(word) {
   const target = word.replace(/^wait:/, "");
   if (!clients.has(target)) {
-    clients.set(target, new grpc.Client(target, grpc.credentials.createInsecure(), { "grpc.enable_http_proxy": 0 }));
+    clients.set(target, new grpc.Client(target, credentials, { "grpc.enable_http_proxy": 0 }));
   }
   const metadata = new grpc.Metadata({ waitForReady: word !== target });
   const options = { deadline: Date.now() + 30_000 };

@@ -1,12 +1,15 @@
 import com.google.protobuf.StringValue;
 import io.grpc.CallOptions;
 import io.grpc.Channel;
+import io.grpc.ChannelCredentials;
 import io.grpc.Grpc;
 import io.grpc.InsecureChannelCredentials;
 import io.grpc.MethodDescriptor;
 import io.grpc.StatusRuntimeException;
+import io.grpc.TlsChannelCredentials;
 import io.grpc.protobuf.ProtoUtils;
 import io.grpc.stub.ClientCalls;
+import io.grpc.xds.XdsChannelCredentials;
 import java.io.BufferedReader;
 import java.io.InputStreamReader;
 import java.util.Arrays;
@@ -22,12 +25,15 @@ public class Client {
           .setType(MethodDescriptor.MethodType.UNARY)
           .setFullMethodName("example.Web/Who")
           .build();
+  private static final ChannelCredentials CREDENTIALS =
+      System.getenv("DISCOVERY_MESH_DIR") == null
+          ? InsecureChannelCredentials.create()
+          : XdsChannelCredentials.create(TlsChannelCredentials.create());
   private static final Map<String, Channel> channels = new HashMap<>();
 
   private static String call(String word) {
     String target = word.replaceFirst("^wait:", "");
-    Channel channel =
-        channels.computeIfAbsent(target, name -> Grpc.newChannelBuilder(name, InsecureChannelCredentials.create()).build());
+    Channel channel = channels.computeIfAbsent(target, name -> Grpc.newChannelBuilder(name, CREDENTIALS).build());
     try {
       CallOptions options = CallOptions.DEFAULT.withDeadlineAfter(30, TimeUnit.SECONDS);
       options = word.equals(target) ? options : options.withWaitForReady();
