@@ -32,6 +32,7 @@ class CacheState:
 
     Args:
         on_loaded: called when the first state has arrived, or when the first watch is rejected.
+        on_change: called after each change of ``current``, and whenever a server confirms it.
 
     Attributes:
         current: the last complete state, at the position of the agent that last confirmed it.
@@ -40,7 +41,10 @@ class CacheState:
         error: the reason why it does not.
     """
 
-    def __init__(self, operations: Operations, namespace: str, service: str, on_loaded: Callable[[], object]) -> None:
+    def __init__(
+        self, operations: Operations, namespace: str, service: str, on_loaded: Callable[[], object],
+        on_change: Callable[[], object] = lambda: None,
+    ) -> None:  # fmt: skip
         self.service = service
         self.current = ServiceState(service, (), Settings(), Position())
         self.loaded = False
@@ -48,6 +52,7 @@ class CacheState:
         self.error: errors.DiscoveryError | None = None
         self._operations = operations
         self._on_loaded = on_loaded
+        self._on_change = on_change
         self._query = {"namespace": namespace, "service": service}
         self._confirmed_at = -math.inf
         self._node_staleness_s = 0.0
@@ -186,6 +191,7 @@ class CacheState:
         self._confirmed_at = max(self._confirmed_at, self._operations.clock() - self._node_staleness_s)
         if self._node_is_current:
             self.connected, self.error = True, None
+        self._on_change()
         if not self.loaded:
             self.loaded = True
             self._on_loaded()

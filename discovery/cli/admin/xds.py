@@ -16,9 +16,10 @@ from click.core import ParameterSource
 
 from discovery import model
 from discovery.cli.admin import xds_bootstrap
-from discovery.cli.admin.xds_bootstrap import Address, Connection, Tls
+from discovery.cli.admin.xds_bootstrap import Connection, Tls
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Group
+from discovery.cli.common.envoy import Address
 from discovery.client import profile
 from discovery.core import inputs, mesh
 from discovery.security import client_tls

@@ -6,13 +6,11 @@ Sources: envoy.config.bootstrap.v3 in its JSON form, and gRFC A27, A29 and A65 f
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from discovery import model
+from discovery.cli.common.envoy import Address, Document, extension, http2_options, http_manager, socket_address
 from discovery.core import inputs, mesh
-
-Address = tuple[str, int]
-Document = dict[str, Any]
 
 # The server defines these too, in modules that the command line must not load.
 ROUTES_NAME: Final = "discovery"
@@ -23,7 +21,6 @@ PROVIDER: Final = "discovery"
 
 _CLUSTER: Final = "discovery"  # the name of a generated cluster always has a dot
 _ADS: Final = {"ads": {}, "resource_api_version": "V3"}
-_EXTENSIONS: Final = "type.googleapis.com/envoy.extensions"
 
 
 class Tls(NamedTuple):
@@ -89,44 +86,28 @@ def envoy(connection: Connection, listen: Address, admin: Address | None) -> Doc
     ads = {"api_type": "GRPC", "transport_api_version": "V3", "set_node_on_first_message_only": True}
     return {
         "node": {"id": connection.node_id, "cluster": "discovery-proxy", "metadata": {ROUTES_KEY: True}},
-        **({"admin": {"address": _address(admin)}} if admin else {}),
+        **({"admin": {"address": socket_address(admin)}} if admin else {}),
         "dynamic_resources": {"ads_config": {**ads, "grpc_services": [service]}, "cds_config": _ADS},
         "static_resources": {"listeners": [_listener(listen)], "clusters": [_cluster(connection)]},
     }
 
 
-def _address(address: Address) -> Document:
-    return {"socket_address": {"address": address[0], "port_value": address[1]}}
-
-
-def _extension(name: str, message: str, **fields: Any) -> Document:
-    return {"name": name, "typed_config": {"@type": f"{_EXTENSIONS}.{message}", **fields}}
-
-
 def _listener(address: Address) -> Document:
-    manager = _extension(
-        "envoy.filters.network.http_connection_manager",
-        "filters.network.http_connection_manager.v3.HttpConnectionManager",
-        stat_prefix="services",
-        rds={"route_config_name": ROUTES_NAME, "config_source": _ADS},
-        strip_trailing_host_dot=True,
-        upgrade_configs=[{"upgrade_type": "websocket"}],
-        http_filters=[_extension("envoy.filters.http.router", "filters.http.router.v3.Router")],
-    )
-    return {"name": "services", "address": _address(address), "filter_chains": [{"filters": [manager]}]}
+    routes = {"route_config_name": ROUTES_NAME, "config_source": _ADS}
+    manager = http_manager("services", rds=routes, strip_trailing_host_dot=True)
+    return {"name": "services", "address": socket_address(address), "filter_chains": [{"filters": [manager]}]}
 
 
 def _cluster(connection: Connection) -> Document:
     """Return the cluster of the xDS servers. Keep-alive pings detect a server that has vanished."""
     has_names = any(model.is_host_name(host) for host, _ in connection.servers)
-    endpoints = [{"endpoint": {"address": _address(server)}} for server in connection.servers]
-    http2 = {"http2_protocol_options": {"connection_keepalive": {"interval": "5s", "timeout": "2s"}}}
-    options = {"@type": f"{_EXTENSIONS}.upstreams.http.v3.HttpProtocolOptions", "explicit_http_config": http2}
+    endpoints = [{"endpoint": {"address": socket_address(server)}} for server in connection.servers]
+    options = http2_options(connection_keepalive={"interval": "5s", "timeout": "2s"})
     return {
         "name": _CLUSTER,
         **({"type": "STRICT_DNS", "dns_lookup_family": "V4_PREFERRED"} if has_names else {"type": "STATIC"}),
         "connect_timeout": "1s",
-        "typed_extension_protocol_options": {"envoy.extensions.upstreams.http.v3.HttpProtocolOptions": options},
+        "typed_extension_protocol_options": options,
         "load_assignment": {"cluster_name": _CLUSTER, "endpoints": [{"lb_endpoints": endpoints}]},
         **({"transport_socket": _tls_socket(connection.tls, connection.servers)} if connection.tls else {}),
     }
@@ -148,4 +129,4 @@ def _tls_socket(tls: Tls, servers: Sequence[Address]) -> Document:
         context["tls_certificates"] = [pair]
     sni = {"sni": hosts[0]} if len(hosts) == 1 and model.is_host_name(hosts[0]) else {}
     message = "transport_sockets.tls.v3.UpstreamTlsContext"
-    return _extension("envoy.transport_sockets.tls", message, common_tls_context=context, **sni)
+    return extension("envoy.transport_sockets.tls", message, common_tls_context=context, **sni)

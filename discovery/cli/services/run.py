@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -16,11 +16,15 @@ from discovery.cli.common.command import CONNECTION_SECTION, Command
 from discovery.cli.services import instance, instance_ids, run_check
 from discovery.cli.services.default_address import RegisteringClient
 from discovery.cli.services.run_process import TERMINATION_SIGNALS, Child, StartError
+from discovery.client.http import Client
 from discovery.client.registration import LEAVE_TIMEOUT_S, KeepAlive, Registration
 from discovery.client.servers import to_list
 from discovery.core import validation
 from discovery.core.health import COMMAND_FAILED
 from discovery.model import Instance, Port
+
+if TYPE_CHECKING:
+    from discovery.cli.mesh.sidecar import Sidecar
 
 DEREGISTER_TIMEOUT_S: Final = 3 * LEAVE_TIMEOUT_S  # limits the delay of a signal if no server responds
 POLL_S: Final = 0.02  # used only while a signal is deferred
@@ -60,11 +64,16 @@ Examples:
   discovery run web --address 10.0.0.7 --port http=8080 --ttl 5 --drain 10 --grace 20 \\
       --server http://10.0.0.1:8500 --server http://10.0.0.2:8500 -- /usr/bin/web-server
   discovery run web -a 10.0.0.7 -p http=8080 --check-http http/healthz -- /usr/bin/web-server
+  discovery run web --port http=8080 --mesh --upstream api=9191 -- /usr/bin/web-server
 
-CMD starts immediately, even if no server is reachable. A heartbeat is sent every third of the TTL, and a lost
+CMD starts even if no server is reachable. A heartbeat is sent every third of the TTL, and a lost
 registration is restored automatically.
 
 With checks, the instance is not_ready, and so absent from DNS, unless all checks pass. A failing check never stops CMD.
+
+With --mesh, CMD must listen only on 127.0.0.1. Each port NAME is registered as mesh-NAME, on which Envoy admits the
+services in `discovery service set --allow-from`. --port mesh-NAME=N fixes its number, and --port envoy-metrics=N serves
+/metrics. CMD finds tls/identity.pem and tls/ca.pem in $DISCOVERY_MESH_DIR.
 
 On SIGTERM, SIGINT or SIGQUIT, the instance is removed from DNS and, after --drain, deregistered. CMD then receives the
 signal. After --grace, CMD and its descendants are killed. A second signal skips the drain. Other signals are forwarded
@@ -81,6 +90,7 @@ The exit code is that of CMD, 128+N if signal N terminated it, or 126 or 127 if 
             "--check-rise",
             "--check-fall",
         ),
+        "Service mesh": ("--mesh", "--upstream", "--mesh-dir"),
         "Lease and shutdown": ("--ttl", "--drain", "--grace"),
         **CONNECTION_SECTION,
     },
@@ -103,13 +113,22 @@ The exit code is that of CMD, 128+N if signal N terminated it, or 126 or 127 if 
     metavar="TIME",
     help="Time for CMD to exit after the signal before it is killed  [default: no limit]",
 )
+@click.option("--mesh", is_flag=True,
+              help="Give CMD a certificate, and put its ports behind an Envoy that requires mutual TLS")  # fmt: skip
+@click.option("--upstream", "upstreams", multiple=True, metavar="[NS/]SERVICE[:PORT]=LOCAL",
+              help="Let CMD call a service of the mesh at 127.0.0.1:LOCAL (repeatable). PORT is a port name, "
+                   "by default http")  # fmt: skip
+@click.option("--mesh-dir", type=options.UserPath(path_type=Path, file_okay=False), metavar="DIR",
+              help="Folder for the certificate and Envoy's files  [default: discovery-mesh/NS/SERVICE/ID in /var/lib "
+                   "for root, else in ~/.local/state]")  # fmt: skip
 @check_options
 @options.servers_with_token_file
 @click.argument("command", nargs=-1, required=True, metavar="-- CMD [ARG…]", type=click.UNPROCESSED)
 def run(
     service: str, command: Sequence[str], namespace: str, instance_id: str | None, ttl: float | None, drain_s: float,
     grace_s: float | None, http_checks: Sequence[str], tcp_checks: Sequence[str], interval_s: float, timeout_s: float,
-    rise: int, fall: int, servers: Sequence[str], token_file: Path | None, **fields: Any,
+    rise: int, fall: int, servers: Sequence[str], token_file: Path | None, mesh: bool, upstreams: Sequence[str],
+    mesh_dir: Path | None, **fields: Any,
 ) -> None:  # fmt: skip
     """Run a command and keep it registered while it runs.
 
@@ -119,9 +138,20 @@ def run(
     name = instance_id or instance_ids.default_id(fields["ports"])
     _validate_instance(target.name, target.namespace, name, ttl, fields)
     client = RegisteringClient(to_list(servers, learns=True), options.fixed_token(), token_file=token_file)
-    checks = _parse_checks(http_checks, tcp_checks, fields, lambda: client.address)
+    checked = {**fields, "addresses": ["127.0.0.1"]} if mesh else fields
+    checks = _parse_checks(http_checks, tcp_checks, checked, lambda: client.address)
+    sidecar = None
+    if mesh:
+        sidecar = _create_sidecar(target, name, fields, upstreams, mesh_dir, client)
+        fields["ports"] = sidecar.registered_ports
+        _validate_instance(target.name, target.namespace, name, ttl, fields)
+        checks.insert(0, sidecar)
+        click.get_current_context().call_on_close(sidecar.stop)
+        sidecar.start()
+    elif upstreams or mesh_dir:
+        raise click.UsageError(f"{'--upstream' if upstreams else '--mesh-dir'} works only in the mesh: add --mesh")
     try:
-        child = Child(command)
+        child = Child(command) if sidecar is None else Child(command, sidecar.on_reaped)
     except StartError as error:
         _log(str(error))
         sys.exit(error.code)
@@ -135,8 +165,23 @@ def run(
             checks, max(interval_s, 0.05), timeout_s, run_check.Readiness(rise, fall), keep_alive.set_ready, _log
         ).start()
     keep_alive.start()
-    shutdown = Shutdown(DEREGISTER_TIMEOUT_S + drain_s, NEVER if grace_s is None else grace_s)
-    sys.exit(_supervise(child, keep_alive, shutdown))
+    leave_s = DEREGISTER_TIMEOUT_S + drain_s + (0 if sidecar is None else sidecar.drain_s_max)
+    sys.exit(_supervise(child, keep_alive, Shutdown(leave_s, NEVER if grace_s is None else grace_s), sidecar))
+
+
+def _create_sidecar(
+    service: targets.Service, name: str, fields: dict[str, Any], upstreams: Sequence[str], folder: Path | None,
+    client: Client,
+) -> Sidecar:  # fmt: skip
+    """Return a sidecar whose clients share the servers and the token of ``client``. Raises ClickException."""
+    from discovery.cli.mesh import plan, sidecar
+
+    def connect() -> Client:
+        return Client(client.server_list, client.token, token_file=client.token_file)
+
+    if fields["status"] is not None:
+        raise click.UsageError("--status cannot be combined with --mesh, because the sidecar sets the status")
+    return sidecar.Sidecar(plan.parse(service, fields["ports"], upstreams), name, folder, connect, _log)
 
 
 def _parse_checks(
@@ -235,20 +280,23 @@ class Shutdown:
         return max(0.0, min(WAIT_S_MAX, self.kill_at - now))
 
 
-def _supervise(child: Child, keep_alive: KeepAlive, shutdown: Shutdown) -> int:
+def _supervise(child: Child, keep_alive: KeepAlive, shutdown: Shutdown, sidecar: Sidecar | None = None) -> int:
     """Handle signals until CMD exits, then deregister. Return the exit code."""
     while child.exit_code is None:
-        event = child.wait(shutdown.timeout_s(time.monotonic()))
+        event = child.wait(min(NEVER if sidecar is None else sidecar.tend(), shutdown.timeout_s(time.monotonic())))
         now = time.monotonic()
         if event is not None:
             _handle_signal(child, keep_alive, shutdown, *event)
-        if (number := shutdown.release(keep_alive.finished.is_set(), now)) is not None:
+        has_left = keep_alive.finished.is_set() and (sidecar is None or sidecar.drain())
+        if (number := shutdown.release(has_left, now)) is not None:
             child.send(number)
         if now >= shutdown.kill_at and child.exit_code is None:
             _log("the command did not exit within --grace and was killed")
             child.kill_all()
     failure = f"{COMMAND_FAILED}: exit status {child.exit_code}" if shutdown.is_crash(child.exit_code) else ""
     keep_alive.leave(skip_drain=True, detail=failure)
+    if sidecar is not None:
+        sidecar.drain()
     keep_alive.finished.wait(DEREGISTER_TIMEOUT_S)
     return child.exit_code
 

@@ -13,7 +13,7 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -50,7 +50,10 @@ class StartError(Exception):
 
 
 class Child:
-    """The running command. Create it before any thread, so that all threads inherit the blocked signals.
+    """The running command. Threads inherit its blocked signals; one that starts before it must block them itself.
+
+    Args:
+        on_reaped: receives the pid and the return code of every other child that exits.
 
     :attr:`subreaper_error` explains why orphans cannot be adopted, or is ``None``.
 
@@ -58,7 +61,8 @@ class Child:
         StartError: the program does not exist or is not executable.
     """
 
-    def __init__(self, command: Sequence[str]) -> None:
+    def __init__(self, command: Sequence[str], on_reaped: Callable[[int, int], None] = lambda *_: None) -> None:
+        self._on_reaped = on_reaped
         previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, WAITED_SIGNALS)
         parent = os.getpid()
         self.subreaper_error = become_subreaper(parent)
@@ -99,9 +103,11 @@ class Child:
                 return
             if pid == 0:
                 return
+            code = os.waitstatus_to_exitcode(status)
             if pid == self._popen.pid:
-                code = self._popen.returncode = os.waitstatus_to_exitcode(status)
-                self.exit_code = code if code >= 0 else 128 - code
+                self._popen.returncode, self.exit_code = code, code if code >= 0 else 128 - code
+            else:
+                self._on_reaped(pid, code)
 
     def send(self, number: int) -> None:
         """Send a signal to the command if it is still running."""

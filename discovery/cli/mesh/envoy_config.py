@@ -1,0 +1,229 @@
+"""The files that configure a sidecar's Envoy. No I/O.
+
+Each allowed caller has its own filter chain, which its sidecar selects by SNI and which accepts only its identity.
+Envoy closes only the connections of a chain that is removed, so a change does not disturb other callers. The RBAC
+filter cannot do that, and lets a denied caller read the greeting of a server that speaks first.
+
+Paths are relative to the sidecar's folder, in which Envoy runs. The absolute path of a socket could be too long.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from discovery.cli.common.envoy import EXTENSIONS, Document, extension, http2_options, http_manager, socket_address
+from discovery.cli.mesh.plan import Plan, Upstream
+from discovery.core import mesh
+
+LOOPBACK: Final = "127.0.0.1"
+BOOTSTRAP_FILE: Final = "envoy/bootstrap.json"
+LISTENERS_FILE: Final = "envoy/listeners.json"
+ADMIN_SOCKET: Final = "envoy/admin.sock"
+INBOUND_STATS: Final = rf"^listener\.{mesh.PORT_PREFIX}[^.]*\.downstream_cx_active$"
+"""Matches the gauges of the connections from callers."""
+OPEN_STATS: Final = rf"^listener\.({mesh.PORT_PREFIX}|upstream-)[^.]*\.downstream_cx_active$"
+"""Matches those and the gauges of the connections to upstreams."""
+
+_CONFIG: Final = "type.googleapis.com/envoy.config"
+_CALLER_SUFFIX: Final = "caller.invalid"  # other callers send the server's name, which must select no chain
+_NOBODY: Final = {"exact": "nobody:"}  # with an empty list of names, Envoy would accept every certificate of the CA
+_ADMIN: Final = {"pipe": {"path": ADMIN_SOCKET}}
+_ADMIN_CLUSTER: Final = "envoy/admin"  # not a valid port name
+_UNLIMITED: Final = 2**31 - 1
+_NO_BREAKERS: Final = {  # by default, Envoy would refuse the 1,025th connection
+    "thresholds": [
+        dict.fromkeys(("max_connections", "max_pending_requests", "max_requests", "max_retries"), _UNLIMITED)
+    ]
+}
+_RETRIES: Final = {  # only of requests that no instance has received
+    "retry_on": "connect-failure,refused-stream,reset-before-request",
+    "num_retries": 10,
+    "retry_back_off": {"base_interval": "0.002s", "max_interval": "0.02s"},
+    "host_selection_retry_max_attempts": 5,
+    "retry_host_predicate": [extension("previous_hosts", "retry.host.previous_hosts.v3.PreviousHostsPredicate")],
+}
+_KEEP_ALIVE: Final = {"keepalive_time": 30, "keepalive_interval": 10, "keepalive_probes": 6}
+
+
+def bootstrap(plan: Plan, any_address: str) -> Document:
+    """Return the part of the configuration that never changes. ``any_address`` is ``::`` or ``0.0.0.0``."""
+    clusters = [_local_cluster(name, socket_address((LOOPBACK, port))) for name, port in plan.plain.items()]
+    clusters += [_upstream_cluster(plan, upstream) for upstream in dict.fromkeys(plan.upstreams.values())]
+    listeners = [_outbound_listener(local, upstream) for local, upstream in plan.upstreams.items()]
+    if plan.metrics:
+        clusters.append(_local_cluster(_ADMIN_CLUSTER, _ADMIN))
+        listeners.append(_metrics_listener(any_address, plan.metrics))
+    limit = extension(
+        "envoy.resource_monitors.global_downstream_max_connections",
+        "resource_monitors.downstream_connections.v3.DownstreamConnectionsConfig",
+        max_active_downstream_connections=_UNLIMITED,
+    )
+    return {
+        "node": {"id": str(plan.service), "cluster": str(plan.service)},
+        "admin": {"address": _ADMIN},
+        "overload_manager": {"resource_monitors": [limit]},  # Envoy warns if there is none
+        "dynamic_resources": {"lds_config": _file(LISTENERS_FILE)},
+        "static_resources": {"listeners": listeners, "clusters": clusters},
+    }
+
+
+def listeners(ports: Mapping[str, int], allowed: Iterable[str], any_address: str) -> Document:
+    """Return the listeners on the mesh ports. ``allowed`` has ``NAMESPACE/SERVICE`` or ``NAMESPACE/*``."""
+    callers = sorted(set(allowed))
+    return {"resources": [_inbound_listener(name, any_address, port, callers) for name, port in ports.items()]}
+
+
+def secrets(*, admits_callers: bool) -> dict[str, Document]:
+    """Return the files that name the certificates, by path. Envoy reads those again when they are replaced.
+
+    Args:
+        admits_callers: if false, every handshake of a caller fails. Open connections stay.
+    """
+    pair, trust = {"filename": mesh.IDENTITY_FILE}, {"trusted_ca": {"filename": mesh.CA_FILE}}
+    pin = {} if admits_callers else {"verify_certificate_hash": ["0" * 64]}
+    contents: dict[str, Document] = {
+        "identity": {"tls_certificate": {"certificate_chain": pair, "private_key": pair}},
+        "servers": {"validation_context": trust},
+        "callers": {"validation_context": trust | pin},
+    }
+    kind = f"{EXTENSIONS}.transport_sockets.tls.v3.Secret"
+    return {
+        _secret_file(name): {"resources": [{"@type": kind, "name": name, **content}]}
+        for name, content in contents.items()
+    }
+
+
+def endpoints_file(upstream: Upstream) -> str:
+    """Return the path of the file that has the endpoints of an upstream."""
+    return f"envoy/{upstream.resource}.json"
+
+
+def no_endpoints(upstream: Upstream) -> Document:
+    """Return the content of :func:`endpoints_file` until a server has responded."""
+    return {"resources": [{"@type": f"{_CONFIG}.endpoint.v3.ClusterLoadAssignment", "cluster_name": upstream.resource}]}
+
+
+def _file(path: str) -> Document:
+    return {"path_config_source": {"path": path}}
+
+
+def _secret_file(name: str) -> str:
+    return f"envoy/{name}.json"
+
+
+def _secret(name: str) -> Document:
+    return {"name": name, "sds_config": _file(_secret_file(name))}
+
+
+def _tls(side: str, port: str, trust: str, peers: Sequence[Document], **fields: Any) -> Document:
+    names = [{"san_type": "URI", "matcher": peer} for peer in peers or [_NOBODY]]
+    common = {
+        "tls_params": {"tls_minimum_protocol_version": "TLSv1_3", "tls_maximum_protocol_version": "TLSv1_3"},
+        "alpn_protocols": ["h2"] if port == "grpc" else [],
+        "tls_certificate_sds_secret_configs": [_secret("identity")],
+        "combined_validation_context": {
+            "default_validation_context": {"match_typed_subject_alt_names": names},
+            "validation_context_sds_secret_config": _secret(trust),
+        },
+    }
+    return extension("tls", f"transport_sockets.tls.v3.{side}TlsContext", common_tls_context=common, **fields)
+
+
+def _listener(name: str, host: str, port: int, **fields: Any) -> Document:
+    address = socket_address((host, port), ipv4_compat=host == "::")
+    return {"name": name, "stat_prefix": name, "address": address, "enable_reuse_port": False, **fields}
+
+
+def _tcp_filter(prefix: str, cluster: str, **fields: Any) -> Document:
+    message = "filters.network.tcp_proxy.v3.TcpProxy"
+    return extension("tcp", message, stat_prefix=prefix, cluster=cluster, idle_timeout="0s", **fields)
+
+
+def _http_filter(prefix: str, match: Document, route: Document, **fields: Any) -> Document:
+    host = {"name": "all", "domains": ["*"], "routes": [{"match": match, "route": route}]}
+    old_clients = {"accept_http_10": True, "default_host_for_http_10": "localhost"}
+    return http_manager(prefix, route_config={"virtual_hosts": [host]}, http_protocol_options=old_clients, **fields)
+
+
+# From callers to the command
+
+
+def _inbound_listener(name: str, host: str, port: int, callers: Sequence[str]) -> Document:
+    chains = [
+        {"filter_chain_match": {"server_names": [_server_name(caller)]}, **_inbound_chain(name, caller, [caller])}
+        for caller in callers
+    ]
+    listener = _listener(
+        mesh.PORT_PREFIX + name,
+        host,
+        port,
+        traffic_direction="INBOUND",
+        socket_options=[{"level": 1, "name": 9, "int_value": 1}],  # SO_KEEPALIVE, for callers whose host has vanished
+        listener_filters=[extension("tls_inspector", "filters.listener.tls_inspector.v3.TlsInspector")],
+        filter_chains=chains,
+        default_filter_chain=_inbound_chain(name, "direct", callers),  # for callers without a sidecar
+    )
+    return {"@type": f"{_CONFIG}.listener.v3.Listener", **listener}
+
+
+def _server_name(caller: str) -> str:
+    namespace, _, service = caller.partition("/")
+    return f"{service}.{namespace}.{_CALLER_SUFFIX}"
+
+
+def _peer(caller: str) -> Document:
+    namespace, _, service = caller.partition("/")
+    return {"prefix": mesh.identity(namespace, "")} if service == "*" else {"exact": mesh.identity(namespace, service)}
+
+
+def _inbound_chain(port: str, label: str, callers: Sequence[str]) -> Document:
+    # A resumed session would skip the check of the certificate.
+    no_resumption = {"disable_stateless_session_resumption": True, "disable_stateful_session_resumption": True}
+    tls = _tls("Downstream", port, "callers", [*map(_peer, callers)], require_client_certificate=True, **no_resumption)
+    filters = [_tcp_filter(f"{port}_from_{label}", port)]
+    return {"filters": filters, "transport_socket": tls, "transport_socket_connect_timeout": "15s"}
+
+
+def _local_cluster(name: str, address: Document) -> Document:
+    assignment = {"cluster_name": name, "endpoints": [{"lb_endpoints": [{"endpoint": {"address": address}}]}]}
+    return {"name": name, "load_assignment": assignment, "circuit_breakers": _NO_BREAKERS}
+
+
+def _metrics_listener(host: str, port: int) -> Document:
+    match = {"path": "/metrics", "headers": [{"name": ":method", "string_match": {"exact": "GET"}}]}
+    route = {"cluster": _ADMIN_CLUSTER, "prefix_rewrite": "/stats/prometheus"}
+    chain = {"filters": [_http_filter("metrics", match, route)]}
+    return _listener(mesh.METRICS_PORT, host, port, filter_chains=[chain])
+
+
+# From the command to upstreams
+
+
+def _label(upstream: Upstream) -> str:
+    return f"{upstream.port}_to_{upstream.service}"
+
+
+def _outbound_listener(local: int, upstream: Upstream) -> Document:
+    if upstream.port in ("http", "grpc"):
+        route = {"cluster": upstream.resource, "timeout": "0s", "retry_policy": _RETRIES}
+        proxy = _http_filter(_label(upstream), {"prefix": "/"}, route, stream_idle_timeout="0s")
+    else:
+        proxy = _tcp_filter(_label(upstream), upstream.resource, max_connect_attempts=5)
+    return _listener(f"upstream-{local}", LOOPBACK, local, filter_chains=[{"filters": [proxy]}])
+
+
+def _upstream_cluster(plan: Plan, upstream: Upstream) -> Document:
+    server, name = _peer(str(upstream.service)), _server_name(str(plan.service))
+    return {
+        "name": upstream.resource,
+        "alt_stat_name": _label(upstream),
+        "type": "EDS",
+        "eds_cluster_config": {"eds_config": _file(endpoints_file(upstream))},
+        "connect_timeout": "2s",
+        "common_lb_config": {"healthy_panic_threshold": {}},  # never use an instance that is not ready
+        "circuit_breakers": _NO_BREAKERS,
+        "upstream_connection_options": {"tcp_keepalive": _KEEP_ALIVE},
+        "typed_extension_protocol_options": http2_options() if upstream.port == "grpc" else {},
+        "transport_socket": _tls("Upstream", upstream.port, "servers", [server], sni=name, max_session_keys=0),
+    }

@@ -1,0 +1,281 @@
+"""The life of a sidecar: its start before the command, its threads, its readiness, and its shutdown."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import signal
+import socket
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+import click
+
+from discovery.cli.common import targets
+from discovery.cli.mesh import envoy_config, folder, ports, proxy, updates
+from discovery.cli.mesh.envoy_config import LOOPBACK
+from discovery.cli.mesh.plan import Plan, Upstream
+from discovery.client import errors, http
+from discovery.client.cache_state import CacheState
+from discovery.client.operations import Operations
+from discovery.client.protocol import Operation, Sleep
+from discovery.client.runner import Runner
+from discovery.core import mesh
+
+REGISTRY_WAIT_S: Final = 5.0  # the longest that servers which do not respond can delay the command
+ENVOY_WAIT_S: Final = 15.0
+DRAIN_S_MAX: Final = 3.0  # for callers to close their connections, and again for the last responses
+POLL_S: Final = 0.02  # only while the sidecar starts or stops
+EXPIRY_CHECK_S: Final = 1.0
+
+
+class Sidecar:
+    """The identity and the proxy of one instance. It is also a readiness check. Use it in the main thread.
+
+    Args:
+        path: its folder, or ``None`` for the default.
+        connect: returns a new client.
+
+    Attributes:
+        registered_ports: the ports to register in place of those of the command.
+
+    Raises:
+        click.ClickException: Envoy, the folder or a port is not available.
+    """
+
+    drain_s_max: Final = DRAIN_S_MAX
+
+    def __init__(
+        self, plan: Plan, instance: str, path: Path | None, connect: Callable[[], http.Client],
+        log: Callable[[str], None],
+    ) -> None:  # fmt: skip
+        self._plan, self._connect, self._log = plan, connect, log
+        program = proxy.find() if plan.needs_envoy else None
+        try:
+            self._folder = folder.Folder(path or folder.default_path(plan.service, instance, os.environ), plan.service)
+            self._ports = ports.Ports(plan, self._folder.saved.ports)
+            self._certificate = updates.Certificate(plan.service, self._folder, time.time)
+            self._admission = updates.Admission(self._folder.saved.allowed)
+            self._mutex = threading.Lock()  # for the admission and its files
+            self._allowed_at_close: set[str] | None = None
+            self._written: object = None  # the decision that Envoy's files have
+            self._admits_callers = False
+            self._write_first_files()
+        except OSError as error:
+            raise click.ClickException(
+                f"cannot write to {error.filename or 'the folder of the sidecar'}: {error.strerror}; "
+                "choose another folder with --mesh-dir"
+            ) from error
+        self._proxy = None if program is None else proxy.Proxy(program, self._folder, log)
+        self._tasks: list[updates.Task] = []
+        self._unchecked = dict(plan.plain)  # the ports that may yet turn out to be exposed
+        self._drain_until = float("inf")
+        self.registered_ports: Final = plan.registered(self._ports.inbound)
+
+    def __str__(self) -> str:
+        return "mesh"
+
+    def _write_first_files(self) -> None:
+        self._folder.save(ports=self._ports.inbound)
+        if self._plan.needs_envoy:
+            bootstrap = envoy_config.bootstrap(self._plan, self._ports.any_address)
+            self._folder.write_json(envoy_config.BOOTSTRAP_FILE, bootstrap)
+            self._write_admission()
+        for upstream in self._plan.upstreams.values():
+            if not self._folder.read(envoy_config.endpoints_file(upstream)):
+                self._folder.write_json(envoy_config.endpoints_file(upstream), envoy_config.no_endpoints(upstream))
+
+    # The start
+
+    def start(self) -> None:
+        """Get the files and start Envoy, as far as the registry allows. Then export the folder to the command.
+
+        Raises:
+            click.ClickException: a server has refused a request, which no retry would change.
+        """
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # only the main thread may get signals
+        try:
+            self._start_threads()
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        _wait(self._has_tried_all, REGISTRY_WAIT_S)
+        self._report_start()
+        if self._proxy is not None and self._certificate.expires is not None:
+            _wait(self._is_proxy_ready, ENVOY_WAIT_S)
+        os.environ[mesh.FOLDER_VARIABLE] = str(self._folder.path)
+
+    def _start_threads(self) -> None:
+        own = self._plan.service
+        self._start_task(f"get a certificate for {own}", self._certificate.step, Runner(self._connect()))
+        if self._plan.plain:
+            self._follow(own, f"follow the callers of {own}", self._update_callers, self._on_settings)
+        for upstream in dict.fromkeys(self._plan.upstreams.values()):
+            step = functools.partial(self._update_endpoints, upstream)
+            self._follow(upstream.service, f"follow the upstream {upstream.service}", step)
+
+    def _start_task(self, what: str, step: updates.Step, runner: Runner) -> None:
+        self._tasks.append(task := updates.Task(what, step, lambda _: None))
+        runner.start(what, task.repeat())
+
+    def _follow(
+        self, service: targets.Service, what: str, step: Callable[[CacheState], Operation[float]],
+        on_change: Callable[[CacheState], None] = lambda _: None,
+    ) -> None:  # fmt: skip
+        """Watch a service, and run a step after each change. Its first run waits for the watch's first attempt."""
+        client, runner = self._connect(), Runner(self._connect())
+
+        def changed() -> None:
+            on_change(watch)
+            runner.wake()
+
+        def after_first_attempt() -> Operation[float]:
+            while not watch.loaded and watch.error is None:
+                yield Sleep(10 * POLL_S)
+            return (yield from step(watch))
+
+        operations = Operations(time.monotonic, http.TIMEOUT_S, servers=client.server_list)
+        watch = CacheState(operations, *service, on_loaded=runner.wake, on_change=changed)
+        Runner(client).start(f"watch {service}", watch.follow())
+        self._start_task(what, after_first_attempt, runner)
+
+    def _has_tried_all(self) -> bool:
+        return all(task.has_run for task in self._tasks)
+
+    def _report_start(self) -> None:
+        for task in self._tasks:
+            if isinstance(error := task.error, errors.RequestRejected):
+                raise click.ClickException(f"cannot {task.what}: {error}{self._remedy(error)}")
+        for task in self._tasks:
+            task.log = self._log
+            if task.error is not None or not task.has_run:
+                self._log(f"cannot {task.what}, retrying: {task.error or 'no server has responded yet'}")
+        for name in self._plan.fixed.keys() - self._plan.plain.keys():
+            self._log(
+                f"warning: there is no --port {name}, so the command itself must serve {mesh.PORT_PREFIX}{name} with "
+                "mutual TLS and check its callers; allow_from does not apply to it"
+            )
+
+    def _remedy(self, error: errors.RequestRejected) -> str:
+        if isinstance(error, errors.NotFound):
+            return "\nThe mesh needs release 0.8.0 or newer on all nodes and on this host's edge."
+        if not isinstance(error, errors.Unauthorized | errors.Forbidden):
+            return ""
+        own, upstreams = self._plan.service, self._plan.upstreams.values()
+        rules = dict.fromkeys([f"register:{own}", *(f"read:{upstream.service}" for upstream in upstreams)])
+        command = f"discovery tokens create {own.name} --allow {' --allow '.join(rules)}"
+        return f"\nCreate a token with `{command} > FILE`, and pass --token-file FILE."
+
+    def _is_proxy_ready(self) -> bool:
+        self.tend()
+        return self._proxy is not None and self._proxy.is_ready()
+
+    # The steps, each in its own thread
+
+    def _on_settings(self, watch: CacheState) -> None:
+        with self._mutex:  # a deleted service has the default settings, which deny everyone
+            self._admission.report(watch.current.settings.allow_from, time.time(), is_current=watch.connected)
+
+    def _update_callers(self, watch: CacheState) -> Operation[float]:
+        self._write_admission()
+        updates.require_watch(watch)
+        yield from ()
+        return EXPIRY_CHECK_S
+
+    def _write_admission(self) -> None:
+        with self._mutex:
+            allowed, inbound = self._admission.allowed, self._ports.inbound
+            is_open = self._admission.is_open(self._certificate.expires, time.time())
+            # Envoy does not update a listener that it has closed, but it still removes one.
+            if self._allowed_at_close is not None and not self._allowed_at_close <= set(allowed or ()):
+                inbound = {}
+        if (allowed, inbound, is_open) == self._written:
+            return
+        listeners = envoy_config.listeners(inbound, allowed or (), self._ports.any_address)
+        self._folder.write_json(envoy_config.LISTENERS_FILE, listeners)
+        for name, document in envoy_config.secrets(admits_callers=is_open).items():
+            self._folder.write_json(name, document)
+        self._folder.save(allowed=allowed)
+        self._written, self._admits_callers = (allowed, inbound, is_open), is_open and allowed is not None
+
+    def _update_endpoints(self, upstream: Upstream, watch: CacheState) -> Operation[float]:
+        if not watch.loaded:
+            updates.require_watch(watch)
+        yield from updates.fetch_endpoints(upstream, self._folder)
+        updates.require_watch(watch)
+        return 3 * updates.CHECK_S
+
+    def probe(self, timeout_s: float) -> str | None:
+        """Return why the instance cannot take calls, or ``None``."""
+        if (expires := self._certificate.expires) is None:
+            return "there is no certificate yet"
+        if expires <= time.time():
+            return "the certificate has expired"
+        if self._plan.plain and not self._admits_callers:
+            return "the allowed callers are not known yet"
+        if self._proxy is not None and not self._proxy.is_ready(timeout_s):
+            return "Envoy is not running"
+        for name, port in self._plan.plain.items():  # Envoy accepts connections even if the command does not
+            if not _accepts(self._ports.inbound[name], timeout_s):
+                return f"Envoy does not listen on port {self._ports.inbound[name]}"
+            if not _accepts(port, timeout_s):
+                return f"the command does not listen on {LOOPBACK}:{port}"
+            self._warn_if_exposed(name)
+        return None
+
+    def _warn_if_exposed(self, name: str) -> None:
+        if (port := self._unchecked.pop(name, None)) and (sockets := ports.exposed(port)):
+            self._log(
+                f"warning: the command listens on {' and '.join(sockets)}, so callers can reach it without encryption "
+                f"or permission; make it listen only on {LOOPBACK}:{port}"
+            )
+
+    # For the main loop
+
+    def tend(self) -> float:
+        """Start or restart Envoy if that is due. Return the seconds until the next call, unless a child exits."""
+        if self._proxy is None:
+            return float("inf")
+        if self._certificate.expires is not None:
+            self._proxy.keep_running(time.monotonic())
+        return float("inf") if self._proxy.is_running else 5 * POLL_S
+
+    def on_reaped(self, pid: int, code: int) -> None:
+        """Note the exit of a child other than the command."""
+        if self._proxy is not None:
+            self._proxy.on_reaped(pid, code)
+
+    def drain(self) -> bool:
+        """Refuse new callers. Return whether the others have closed their connections, or have had the time for it.
+
+        A caller's sidecar closes its HTTP connections once it has learned of the deregistration and has its responses.
+        """
+        if self._proxy is None or not self._plan.plain:
+            return True
+        if self._allowed_at_close is None:
+            with self._mutex:
+                self._allowed_at_close = set(self._admission.allowed or ())
+            self._proxy.refuse_callers()
+            self._drain_until = time.monotonic() + DRAIN_S_MAX
+        return time.monotonic() >= self._drain_until or self._proxy.is_zero(envoy_config.INBOUND_STATS)
+
+    def stop(self) -> None:
+        """End Envoy, after it has delivered what the command sent last."""
+        if (envoy := self._proxy) is not None and envoy.is_running:
+            _wait(lambda: envoy.is_zero(envoy_config.OPEN_STATS), DRAIN_S_MAX)
+            envoy.kill()
+
+
+def _wait(condition: Callable[[], bool], timeout_s: float) -> None:
+    deadline = time.monotonic() + timeout_s
+    while not condition() and time.monotonic() < deadline:
+        time.sleep(POLL_S)
+
+
+def _accepts(port: int, timeout_s: float) -> bool:
+    with contextlib.suppress(OSError), socket.create_connection((LOOPBACK, port), timeout_s) as sock:
+        return bool(sock.getsockname() != sock.getpeername())  # the kernel can connect a socket to itself
+    return False

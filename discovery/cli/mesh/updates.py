@@ -1,0 +1,183 @@
+"""Keep a sidecar's certificate, callers and endpoints current. No I/O: requests are operations, and time is passed in.
+
+A *step* is an operation that updates files and returns the seconds until it is due again.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable
+from typing import Final
+
+from discovery.cli.common import targets
+from discovery.cli.mesh import envoy_config
+from discovery.cli.mesh.folder import Folder
+from discovery.cli.mesh.plan import Upstream
+from discovery.client import errors
+from discovery.client.cache_state import CacheState
+from discovery.client.operations import SERVER_TIMEOUT_S
+from discovery.client.protocol import Clock, Operation, Request, Response, Sleep, Unreachable
+from discovery.core import mesh
+from discovery.core.server_list import retry_delay_s
+from discovery.errors import InvalidInput
+from discovery.security import ca
+from discovery.system import user_files
+
+CHECK_S: Final = 10.0  # the longest pause. Pauses do not count the time for which the host is suspended
+RETRY_S_MAX: Final = 3.0
+_SIGN_TIMEOUT_S: Final = 10.0
+
+Step = Callable[[], Operation[float]]
+
+
+class Task:
+    """A step that is repeated forever, with a backoff after failures. It logs the start and the end of an outage.
+
+    Args:
+        what: completes "cannot …".
+
+    Attributes:
+        has_run: the first attempt has ended.
+        error: that of the last attempt.
+        log: receives messages for the user.
+    """
+
+    def __init__(self, what: str, step: Step, log: Callable[[str], None]) -> None:
+        self.what, self._step, self.log = what, step, log
+        self.has_run = False
+        self.error: Exception | None = None
+
+    def repeat(self) -> Operation[None]:
+        """Run the step whenever it is due, or the runner is woken."""
+        failures = 0
+        while True:
+            try:
+                delay_s = yield from self._step()
+            except (Unreachable, errors.DiscoveryError, OSError) as error:
+                failures += 1
+                delay_s = retry_delay_s(failures, RETRY_S_MAX)
+                self._record(errors.Unavailable(str(error)) if isinstance(error, Unreachable) else error)
+            else:
+                failures = 0
+                self._record(None)
+            yield Sleep(delay_s)
+
+    def _record(self, error: Exception | None) -> None:
+        if type(error) is not type(self.error):
+            self.log(f"can {self.what} again" if error is None else f"cannot {self.what}, retrying: {error}")
+        self.error, self.has_run = error, True
+
+
+def _call(method: str, path: str, body: object = None, timeout_s: float = SERVER_TIMEOUT_S) -> Operation[Response]:
+    """Send a request once. Raises Unreachable, Unavailable, RequestRejected."""
+    response: Response = yield Request(method, path, None if body is None else json.dumps(body).encode(), {}, timeout_s)
+    if not response.ok:
+        rejection = errors.rejection(response)
+        raise errors.Unavailable(str(rejection)) if errors.is_temporary(response) else rejection
+    return response
+
+
+def _expiry(pem: bytes) -> float:
+    return ca.describe(pem)[0].expires
+
+
+class Certificate:
+    """The identity files. They are renewed at each start, when the server said so, and when the cluster's CAs change.
+
+    Args:
+        clock: returns Unix time, which goes on while the host is suspended.
+
+    Attributes:
+        expires: the Unix time at which the certificate expires, or ``None`` if there is none.
+    """
+
+    def __init__(self, service: targets.Service, folder: Folder, clock: Clock) -> None:
+        self._path, self._folder, self._clock = service.path("identity"), folder, clock
+        self._signed_at = self._renew_at = -math.inf
+        self._check_s = CHECK_S
+        self.expires: float | None = None
+        try:
+            if folder.saved.version and ca.describe(folder.read(mesh.CA_FILE)):
+                self.expires = _expiry(folder.read(mesh.IDENTITY_FILE))
+        except InvalidInput:
+            pass  # the first renewal replaces missing or damaged files
+
+    def step(self) -> Operation[float]:
+        """Renew the certificate if that is due."""
+        is_current = self._signed_at <= self._clock() < self._renew_at  # the clock may also have been set back
+        if not is_current or not self._folder.read(mesh.IDENTITY_FILE) or (yield from self._is_outdated()):
+            yield from self._renew()
+        return max(0.0, min(self._check_s, self._renew_at - self._clock()))
+
+    def _is_outdated(self) -> Operation[bool]:
+        try:
+            response = yield from _call("GET", self._path)
+            with errors.parsing(response):
+                return bool(response.json()["version"] != self._folder.saved.version)
+        except (Unreachable, errors.DiscoveryError):
+            return False
+
+    def _renew(self) -> Operation[None]:
+        key, request = ca.new_request()
+        response = yield from _call("POST", self._path, {"csr": request}, _SIGN_TIMEOUT_S)
+        with errors.parsing(response):
+            fields = response.json()
+            chain, authorities, version = fields["certificate"].encode(), fields["ca"].encode(), str(fields["version"])
+            renew_s, check_s = float(fields["renew_after"]), float(fields["check_after"])
+            try:
+                expires = _expiry(chain)
+            except InvalidInput as error:
+                raise ValueError(error) from error
+        # A node without a leader signs for a short time only. That must not replace a certificate that lasts longer.
+        is_shorter = version == self._folder.saved.version and self.expires is not None and expires < self.expires
+        if not is_shorter or not self._folder.read(mesh.IDENTITY_FILE):
+            self._folder.write(mesh.CA_FILE, authorities, user_files.PUBLIC)
+            self._folder.write(mesh.IDENTITY_FILE, chain + key.encode())
+            self._folder.save(version=version)
+            self.expires = expires
+        self._signed_at = self._clock()
+        self._renew_at, self._check_s = self._signed_at + renew_s, min(check_s, CHECK_S)
+
+
+class Admission:
+    """The decision which callers a sidecar admits.
+
+    The last known list applies during an outage, but only as long as the sidecar's own certificate is valid. Its expiry
+    alone would not stop a caller that was denied meanwhile, because that caller need not verify it.
+
+    Attributes:
+        allowed: the list, or ``None`` if it is unknown, which denies everyone.
+    """
+
+    def __init__(self, saved: tuple[str, ...] | None) -> None:
+        self.allowed = saved
+        self._confirmed_at = self._lapsed_at = -math.inf
+
+    def report(self, allowed: tuple[str, ...], now: float, *, is_current: bool) -> None:
+        """Note the list of a server. One without a leader may be behind the list that is already known."""
+        if is_current or self.allowed is None:
+            self.allowed = allowed
+        if is_current:
+            self._confirmed_at = max(now, self._lapsed_at)
+
+    def is_open(self, expires: float | None, now: float) -> bool:
+        """Return whether to accept new connections. After an expiry, that needs a certificate and a current list."""
+        if expires is not None and now >= expires:
+            self._lapsed_at = expires
+            return False
+        return self._confirmed_at >= self._lapsed_at
+
+
+def require_watch(watch: CacheState) -> None:
+    """Raise the reason why a watch does not follow a node that has a leader, if there is one."""
+    if (error := watch.error) is not None:
+        raise error.with_traceback(None)
+
+
+def fetch_endpoints(upstream: Upstream, folder: Folder) -> Operation[None]:
+    """Store the endpoints of an upstream. The server has applied its split and the locality of this host."""
+    response = yield from _call("POST", "/v3/discovery:endpoints", {"resource_names": [upstream.resource]})
+    with errors.parsing(response):
+        resources = response.json()["resources"]
+    folder.write_json(envoy_config.endpoints_file(upstream), {"resources": resources})
