@@ -5,6 +5,8 @@ from __future__ import annotations
 import ssl
 from collections.abc import Callable
 
+from discovery.security.node_only import refuse_services
+
 
 def context(current: Callable[[], ssl.SSLContext | None], *, require_client_cert: bool) -> ssl.SSLContext:
     """Return the context for listening sockets. Established connections keep their certificate.
@@ -23,7 +25,7 @@ def context(current: Callable[[], ssl.SSLContext | None], *, require_client_cert
         connection.context = selected
         return None
 
-    listening = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    listening = refuse_services(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
     listening.minimum_version = ssl.TLSVersion.TLSv1_3
     listening.verify_mode = ssl.CERT_REQUIRED if require_client_cert else ssl.CERT_NONE
     listening.num_tickets = 0  # no session resumption, so certificates are verified on every connection

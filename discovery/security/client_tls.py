@@ -14,6 +14,7 @@ import ssl
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
+from discovery.security.node_only import refuse_services
 from discovery.security.pem_files import normalized
 from discovery.system import user_files
 
@@ -97,7 +98,7 @@ class PemFiles(NamedTuple):
         culprit = f"{self.ca_label}{self.ca}"
         try:
             with normalized(self.ca) if self.ca else contextlib.nullcontext() as ca:
-                ssl_context = ssl.create_default_context(cafile=ca)
+                ssl_context = refuse_services(ssl.create_default_context(cafile=ca))
             if self.cert:
                 culprit = f"{self.cert_label}{self.cert}"
                 with normalized(self.cert) as cert, normalized(self.key or self.cert) as key:

@@ -18,6 +18,7 @@ from typing import Any, Final, Literal, NoReturn
 
 import msgspec
 
+from discovery.security.node_only import IS_SERVICE, refuse_services
 from discovery.security.pem_files import in_memory, normalized
 from discovery.system import user_files
 
@@ -113,7 +114,7 @@ def load_https(files: TlsFiles, host: str) -> Credentials:
         InvalidCertificate: a file is unreadable, the files do not match, or the certificate is for another host.
     """
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    client = refuse_services(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
     _load_pair(server, files)
     server.set_alpn_protocols(["http/1.1", "h2"])  # h2 is for xDS clients, which accept nothing else
     _trust(client, files.cert)  # trust it as is, because the clients' CAs are unknown here
@@ -139,7 +140,7 @@ def load_https(files: TlsFiles, host: str) -> Credentials:
 
 
 def _context(protocol: ssl._SSLMethod, files: TlsFiles) -> ssl.SSLContext:
-    context = ssl.SSLContext(protocol)
+    context = refuse_services(ssl.SSLContext(protocol))
     context.check_hostname = False  # the Raft handshake compares the certificate's names with the peer's id
     context.verify_mode = ssl.CERT_REQUIRED
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the only trusted CA may be an intermediate
@@ -231,6 +232,8 @@ def _self_test(server: ssl.SSLContext, client: ssl.SSLContext, files: TlsFiles) 
             text = "must allow both server and client authentication (extended key usage)"
             raise InvalidCertificate("cert", f"{files.cert} {text}") from error
         text = f"is not signed by a CA in {files.ca} ({error.verify_message})"
+        if error.verify_code == IS_SERVICE:
+            text = f"would be rejected by peers: {error.verify_message}"
         raise InvalidCertificate("cert", f"{files.cert} {text}") from error
     except ssl.SSLError as error:
         raise InvalidCertificate("cert", f"{files.cert} cannot be used for TLS 1.3 ({_reason(error)})") from error

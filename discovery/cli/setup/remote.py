@@ -23,6 +23,7 @@ from discovery.core import join_token, trust
 from discovery.core.join_token import JoinToken
 from discovery.errors import InvalidInput
 from discovery.security import client_tls
+from discovery.security.node_only import refuse_services
 
 CA_TIMEOUT_S: Final = 5.0
 CA_BYTES_MAX: Final = 262_144
@@ -30,7 +31,7 @@ CA_BYTES_MAX: Final = 262_144
 
 def trusting(ca: str) -> ssl.SSLContext:
     """Return a context that trusts only the CA certificates in a PEM text, and checks the host name."""
-    context = ssl.create_default_context(cadata=ca)
+    context = refuse_services(ssl.create_default_context(cadata=ca))
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     return context
 

@@ -6,7 +6,8 @@ import time
 from pathlib import Path
 from typing import Final
 
-from discovery.security import ca
+from discovery.core import mesh
+from discovery.security import ca, identity
 from discovery.security.server_tls import TlsFiles
 
 _DAY_S: Final = 24 * 3600
@@ -32,6 +33,14 @@ class Authority:
         files = TlsFiles(str(self.folder / f"{node}.pem"), str(self.folder / f"{node}-key.pem"), str(self.ca))
         self.install(files, self.issue(name or node, *addresses, days=days, age_days=age_days))
         return files
+
+    def service_files(self, id: str = mesh.identity("default", "web")) -> TlsFiles:
+        """Write the identity of the service ``default/web``, with this SPIFFE ID."""
+        (key, csr), issuer = ca.new_request(), identity.Issuer(self.pair.cert.decode(), "", "")
+        host = "web.default.svc.cluster.local"
+        chain, _ = identity.sign(issuer, self.pair.key.decode(), csr, id, host, 3600, time.time())
+        (path := self.folder / "identity.pem").write_text(chain + key)
+        return TlsFiles(str(path), str(path), str(self.ca))
 
     def install(self, files: TlsFiles, pair: ca.Pair) -> None:
         """Write a key and a certificate, replacing each file atomically."""

@@ -175,3 +175,12 @@ async def test_malformed_request_gets_400_over_tls(served: Served, client_contex
     with contextlib.closing(writer):
         writer.write(b"GET\r\n\r\n")
         assert (await asyncio.wait_for(reader.read(), 20)).startswith(b"HTTP/1.1 400 ")
+
+
+@pytest.mark.parametrize("served", ["mtls"], indirect=True)
+async def test_identity_of_a_service_is_no_client_certificate(
+    served: Served, ca: Authority, client_context: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(client_tls.CERT_VARIABLE, ca.service_files().cert)
+    with contextlib.suppress(OSError):
+        assert (await served.get_health(client_tls.context()))[0] == b""
