@@ -23,7 +23,8 @@ STEP: Final = Body(
     {
         "credential": Field(choice("ca", "secret"), "What to rotate", required=True),
         "replace": Field(TEXT, "From the previous response; without it, the request changes nothing"),
-        "force": Field(FLAG, "Rotate the CA even if that may lock out running edges"),
+        "force": Field(FLAG, "Rotate the CA even if that may lock out running edges, or distrust without waiting"),
+        "distrust": Field(FLAG, "Instead of rotating, make services stop trusting the CAs that were rotated out"),
     }
 )
 
@@ -35,7 +36,9 @@ async def step(call: Call) -> web.StreamResponse:
     if status.leader is None:
         raise Unavailable("no leader is known")
     credential = cast(Credential, fields["credential"])
-    request = StepRequest(credential, fields.get("replace", ""), call.actor, fields.get("force", False))
+    if (distrust := fields.get("distrust", False)) and credential != "ca":
+        codec.reject("distrust", "needs the credential ca")
+    request = StepRequest(credential, fields.get("replace", ""), call.actor, fields.get("force", False), distrust)
     response = call.registry.consensus().request(
         status.leader, STEP_RPC, msgspec.msgpack.encode(request), STEP_TIMEOUT_S
     )

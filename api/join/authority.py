@@ -96,7 +96,9 @@ class Authority:
         if not report.ca:
             raise Unavailable("this node cannot use its CA key; see its log, or try another node")
         chain = next((managed.chain for managed in report.managed.values()), "")
-        return identity.Issuer(report.ca, "".join(trust.certificates(chain)[1:]), report.trusted)
+        former = identity.read_former(self._rotations.former_authorities())
+        trusted = [*trust.certificates(report.trusted), *(ca.pem for ca in former if time.time() < ca.trusted_until)]
+        return identity.Issuer(report.ca, "".join(trust.certificates(chain)[1:]), "".join(dict.fromkeys(trusted)))
 
     def sign(self, issuer: identity.Issuer, csr: str, id: str, host: str, valid_s: float) -> tuple[str, float]:
         """Call :func:`discovery.security.identity.sign` with the CA key. Blocks. Raises InvalidInput, Unavailable."""

@@ -18,6 +18,7 @@ from discovery.lease.pause import PAUSE_S_MAX, CertificatePause
 from discovery.node.keyrings import CaKeyring, Keyring, SecretKeyring
 from discovery.raft.transport.pool import Transport
 from discovery.security.cert_reloader import CertReloader
+from discovery.security.identity import read_former
 from discovery.security.renewal import Request
 from discovery.security.renewer import Renewer
 from discovery.security.rotation import COMMANDS, Credential
@@ -62,6 +63,10 @@ class Certificates:
     def former_authorities(self) -> str:
         """Return the certificates of the CAs that were dropped last."""
         return self._ca.former
+
+    def are_services_renewing(self) -> bool:
+        """Return whether running services may still have identities of a CA that was just dropped."""
+        return any(ca.is_being_replaced(time.time()) for ca in read_former(self._ca.former))
 
     def unfinished_command(self) -> str:
         """Return the command that finishes a rotation in progress, or an empty string."""

@@ -10,6 +10,7 @@ import abc
 import contextlib
 import os
 import secrets
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import ClassVar, Final
@@ -22,6 +23,7 @@ from discovery.config.schema import Config
 from discovery.core import trust
 from discovery.errors import ConfigError, Unavailable
 from discovery.security import server_tls
+from discovery.security.identity import FormerCa, read_former
 from discovery.security.pem_files import in_memory
 from discovery.security.renewer import Renewer, run_module
 from discovery.security.rotation import Credential, Phase, Rotation, identify
@@ -219,9 +221,17 @@ class CaKeyring(Keyring):
         if journal.rotation.phase == "use":
             writes = [write for pair in self._pairs().items() for write in self._reissue(*pair, journal.material)]
             return replace(journal, pending=(*writes, (tls.ca_key, key)))
-        earlier = [pem.encode() for pem in trust.certificates(self.former)]
-        former = [pem for pem in dict.fromkeys([*bundle, *earlier]) if pem != cert][:FORMER_MAX]
-        return replace(journal, pending=((str(self._former_path), b"".join(former)), (tls.ca, cert)))
+        former = [FormerCa.dropped(pem.decode(), time.time()) for pem in dict.fromkeys(bundle) if pem != cert]
+        former += [ca for ca in read_former(self.former) if ca.pem.encode() not in bundle]
+        content = "".join(map(str, former[:FORMER_MAX])).encode()
+        return replace(journal, pending=((str(self._former_path), content), (tls.ca, cert)))
+
+    def distrust(self) -> None:
+        """Make services stop trusting the former CAs."""
+        if (text := "".join(trust.certificates(self.former))) != self.former:
+            with self._file_access():
+                backup_file.replace(self._former_path, text.encode())
+            self.former = text
 
     def _reissue(self, key_path: str, cert_paths: Sequence[str], material: Material) -> Iterator[tuple[str, bytes]]:
         """Return the writes for one key and its certificates."""

@@ -26,7 +26,7 @@ from discovery.errors import Conflict, InvalidInput, NotApplied, NotFound, Outco
 from discovery.feed.frames import Sample
 from discovery.lease.leadership import require_level
 from discovery.node.certificates import Certificates
-from discovery.node.keyrings import LINKS_MAX, Keyring, Material, compute
+from discovery.node.keyrings import LINKS_MAX, CaKeyring, Keyring, Material, compute
 from discovery.raft.node import Raft
 from discovery.registry import audit
 from discovery.registry.service import Registry
@@ -128,6 +128,8 @@ class Rotator:
             reports = {node: result for node, result in results.items() if isinstance(result, Report)}
             if waiting := self._blockers(results):
                 return Progress(request.replace, "begin", waiting)
+            if request.distrust:
+                return await self._distrust(request, term, reports)
             if not request.replace:
                 return Progress(rotation.being_replaced(self._raft.node, reports), "begin")
             agents = self._agents() if credential == "ca" else {}
@@ -142,9 +144,18 @@ class Rotator:
             results = await self._ask_all(list(step.nodes), _ORDER_RPC, _Order(term, credential, step), str)
         failed = {node: error for node, error in results.items() if isinstance(error, RegistryError)}
         notes = [result for result in results.values() if isinstance(result, str) and result]
+        assert step.action != "distrust"
         if step.action == "done" and any(report.bundle for report in reports.values()):
             notes += _left_behind(agents)
         return Progress(request.replace, step.action, step.waiting or self._blockers(failed), tuple(notes))
+
+    async def _distrust(self, request: StepRequest, term: int, reports: Mapping[str, Report]) -> Progress:
+        step = rotation.decide_distrust(reports, force=request.force)
+        results = await self._ask_all(list(step.nodes), _ORDER_RPC, _Order(term, "ca", step), str)
+        if waiting := step.waiting or self._blockers(results):
+            return Progress("", "drop", waiting)
+        await audit.note(self._registry, request.actor, "cluster", "distrusted", "ca", "the former CAs, for services")
+        return Progress("", "done")
 
     async def _ask_all(self, nodes: list[str], kind: str, order: _Order, type: type[Any]) -> dict[str, object]:
         """Return each node's response or error."""
@@ -235,7 +246,8 @@ class Rotator:
                 (self._raft.transport.public_key,) = await self._call("public_key")
             state = None if keyring.journal is None else keyring.journal.rotation
             bundle = self._certificates.bundle_digest() if order.credential == "ca" else ""
-            return Report(self._raft.incarnation, await asyncio.to_thread(keyring.current), state, bundle)
+            current, is_renewing = await asyncio.to_thread(keyring.current), self._certificates.are_services_renewing()
+            return Report(self._raft.incarnation, current, state, bundle, is_renewing=is_renewing)
 
     async def _obey(self, peer: str, order: _Order) -> str:
         """Carry out a step, and return a note for the operator or an empty string."""
@@ -248,6 +260,10 @@ class Rotator:
                 raise
 
     async def _carry_out(self, keyring: Keyring, step: Step) -> str:
+        if step.action == "distrust":
+            assert isinstance(keyring, CaKeyring)
+            await asyncio.to_thread(keyring.distrust)
+            return ""
         state, own = step.rotation, None if keyring.journal is None else keyring.journal.rotation
         assert state is not None
         assert step.action != "done"

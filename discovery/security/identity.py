@@ -8,7 +8,9 @@ A node signs in its own process, because a child process for each request would 
 from __future__ import annotations
 
 import datetime
+import math
 import os
+import re
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -28,6 +30,9 @@ SIGNATURES_PER_S_MAX: Final = 50  # per token and node
 SKEW: Final = datetime.timedelta(hours=1)
 """Certificates are backdated by this much to allow for clock skew."""
 _VARIABLE: Final = "DISCOVERY_TESTING_IDENTITY_S"
+_GRACE_LINE: Final = "Services trust the next certificate until the Unix time {}\n"
+_CERTIFICATE: Final = "-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----"
+_FORMER: Final = re.compile(f"(?:{_GRACE_LINE.format('([0-9]{1,12})')})?({_CERTIFICATE})")
 _CSR_COMMAND: Final = "openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj / -keyout key.pem"
 
 
@@ -48,6 +53,33 @@ class Issuer(msgspec.Struct, frozen=True):
     def version(self) -> str:
         """A text that changes whenever services must renew at once."""
         return trust.digest(self.ca)[:16] + trust.digest(self.trusted)[:16]
+
+
+class FormerCa(msgspec.Struct, frozen=True):
+    """A CA that a rotation has dropped. Services trust it until the last identity that it may have signed expires.
+
+    The time is a comment in the file of former CAs, so it reaches joining nodes and ``discovery certs save`` with them.
+    """
+
+    pem: str
+    trusted_until: int = 0
+
+    @classmethod
+    def dropped(cls, pem: str, now: float) -> FormerCa:
+        """Return a CA that is dropped now."""
+        return cls(pem, math.ceil(now + lifetime_s()))
+
+    def is_being_replaced(self, now: float) -> bool:
+        """Return whether running services may not have noticed yet that the CA was dropped."""
+        return now < self.trusted_until - lifetime_s() + 3 * check_interval_s()
+
+    def __str__(self) -> str:
+        return (_GRACE_LINE.format(self.trusted_until) if self.trusted_until else "") + self.pem
+
+
+def read_former(text: str) -> list[FormerCa]:
+    """Parse the file of former CAs."""
+    return [FormerCa(pem + "\n", int(until or 0)) for until, pem in _FORMER.findall(text)]
 
 
 def lifetime_s(*, is_cut_off: bool = False) -> float:

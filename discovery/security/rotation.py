@@ -14,6 +14,8 @@ from typing import Final, Literal
 
 import msgspec
 
+from discovery.errors import Conflict
+
 Credential = Literal["ca", "secret"]
 Phase = Literal["accept", "use", "drop"]
 Action = Literal["accept", "use", "drop", "finish"]
@@ -54,6 +56,7 @@ class Report(msgspec.Struct, frozen=True):
         current: the ID of the credential in use.
         bundle: the digest of the CA certificates that it tells clients to trust; empty if it tells them none.
         obstacle: why it cannot take part, with the remedy. The text follows the node's ID.
+        is_renewing: running services may still have identities of a CA that was just dropped.
     """
 
     incarnation: str
@@ -61,6 +64,7 @@ class Report(msgspec.Struct, frozen=True):
     rotation: Rotation | None = None
     bundle: str = ""
     obstacle: str = ""
+    is_renewing: bool = False
 
 
 class Waiting(msgspec.Struct, frozen=True):
@@ -75,12 +79,13 @@ class Step(msgspec.Struct, frozen=True):
     """The next step: ``action`` on ``nodes``, unless hosts are ``waiting``.
 
     Args:
-        action: ``begin`` makes the leader create a new credential and accept it.
+        action: ``begin`` makes the leader create a new credential and accept it. ``distrust`` is not part of a
+            rotation; see :func:`decide_distrust`.
         rotation: the rotation to continue or, for ``begin``, to create; ``new`` is then empty.
         source: a node that has the new credential.
     """
 
-    action: Action | Literal["begin", "done"]
+    action: Action | Literal["begin", "done", "distrust"]
     nodes: tuple[str, ...] = ()
     rotation: Rotation | None = None
     source: str = ""
@@ -90,13 +95,15 @@ class Step(msgspec.Struct, frozen=True):
 class StepRequest(msgspec.Struct, frozen=True):
     """A request for one step. ``replace`` is the ID of the credential to replace; if empty, nothing changes.
 
-    ``force`` begins a rotation even if it may lock out running edges.
+    ``force`` begins a rotation even if it may lock out running edges. ``distrust`` asks for the step of
+    :func:`decide_distrust` instead.
     """
 
     credential: Credential
     replace: str
     actor: str
     force: bool = False
+    distrust: bool = False
 
 
 class Progress(msgspec.Struct, frozen=True):
@@ -144,6 +151,20 @@ def decide(replace: str, leader: str, reports: Mapping[str, Report], agents: Map
         return Step("accept" if action == "use" else "drop", waiting=waiting)
     source = min(node for node, count in completed.items() if 0 < count < len(ACTIONS))
     return Step(action, nodes, rotation, source)
+
+
+def decide_distrust(reports: Mapping[str, Report], *, force: bool) -> Step:
+    """Return the step that makes services stop trusting the former CAs. ``force`` does not wait for them to renew.
+
+    Raises:
+        Conflict: a rotation is in progress.
+    """
+    if _newest(reports) is not None:
+        raise Conflict(f"the old CA is still in use: finish its rotation with `{COMMANDS['ca']}`, then repeat this")
+    if not force and any(report.is_renewing for report in reports.values()):
+        remedy = "this takes up to 30 s after a rotation; --force does not wait, and may fail calls meanwhile"
+        return Step("distrust", waiting=(Waiting("the services", "are renewing their identities", remedy),))
+    return Step("distrust", tuple(sorted(reports)))
 
 
 def _newest(reports: Mapping[str, Report]) -> Rotation | None:

@@ -27,7 +27,8 @@ from discovery.node.certificates import Certificates
 from discovery.raft import Raft, RaftConfig
 from discovery.raft.protocol.types import Settings
 from discovery.registry.service import Registry
-from discovery.security import ca, renew, renewal, renewer, rotate, server_tls, tokens
+from discovery.security import ca, identity, renew, renewal, renewer, rotate, server_tls, tokens
+from discovery.security.pem_files import in_memory
 from discovery.security.rotation import STEP_RPC, Progress, Rotation, Step, StepRequest, decide, identify
 from discovery.system import backup_file
 from harness.cluster.cli import run_cli
@@ -327,3 +328,78 @@ def test_files_are_valid_after_a_crash_at_any_write(tmp_path, monkeypatch, share
         assert restarted.keyrings["ca"].current() == (state.new if is_new else state.old)
         assert not restarted.renewer.report.error
         assert verifies(root.cert, config)
+
+
+class Holder:
+    """A service with the identity and the CAs that a node gives it now."""
+
+    def __init__(self, nodes, id="n2"):
+        authority, (key, csr) = nodes.certificates[id].authority, ca.new_request()
+        issuer = authority.issuer()
+        chain, _ = authority.sign(issuer, csr, "spiffe://discovery/ns/a/sa/b", "b.a.svc.test", 3600)
+        self.version, self.trusted = issuer.version, issuer.trusted
+        self.server, self.client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        self.server.verify_mode = ssl.CERT_REQUIRED
+        for context in (self.server, self.client):
+            context.load_verify_locations(cadata=issuer.trusted)
+            with in_memory((chain + key).encode()) as path:
+                context.load_cert_chain(path)
+
+    def can_call(self, other):
+        try:
+            server_tls._handshake(other.server, self.client, "b.a.svc.test")
+        except ssl.SSLError:
+            return False
+        return True
+
+
+async def test_services_of_any_phase_of_two_rotations_can_call_each_other(tmp_path):
+    async with three(tmp_path, new_root()) as nodes:
+        holders = [Holder(nodes)]
+        for phase in ("accept", "use", "drop", "done", "done"):
+            await nodes.rotate("ca", stop_after=phase)
+            holders.append(Holder(nodes))
+        await nodes.stop("n3")
+        await nodes.start("n3")
+        holders.append(Holder(nodes, "n3"))
+        assert all(one.can_call(other) for one, other in itertools.product(holders, repeat=2))
+        versions = [holder.version for holder in holders]
+        assert [versions.index(version) for version in versions] == [0, 1, 2, 2, 2, 5, 5]
+        later = time.time() + identity.LIFETIME_S + 1
+        with mock.patch("time.time", return_value=later):
+            issuer = nodes.certificates["n1"].authority.issuer()
+        assert issuer.trusted == issuer.ca, "every certificate of the old CAs has expired"
+
+
+async def test_distrust_waits_for_services_to_renew_and_ends_trust_in_the_old_ca(tmp_path, monkeypatch):
+    async with three(tmp_path, new_root()) as nodes:
+
+        async def distrust(*, force=False):
+            payload = msgspec.msgpack.encode(StepRequest("ca", "", "test", force, distrust=True))
+            response = await nodes.retry(lambda id: nodes.rafts[id].request(id, STEP_RPC, payload, 30))
+            return msgspec.msgpack.decode(response, type=Progress)
+
+        monkeypatch.setattr(identity, "check_interval_s", lambda: 1000)
+        old = Holder(nodes)
+        await nodes.rotate("ca", stop_after="use")
+        await nodes.connected()
+        with pytest.raises(Conflict, match="discovery certs rotate"):
+            await distrust(force=True)
+        await nodes.rotate("ca")
+        await nodes.connected()
+        renewed = Holder(nodes)
+        assert [item.host for item in (await distrust()).waiting] == ["the services"]
+        assert old.can_call(Holder(nodes))
+        monkeypatch.setattr(identity, "check_interval_s", lambda: 0)
+        async with asyncio.timeout(60):
+            while (await distrust()).phase != "done":
+                await asyncio.sleep(0.02)
+        assert "distrusted" in {
+            record.action for record in nodes.registries[await nodes.leader()].store.audit.records()
+        }
+        await nodes.stop("n3")
+        await nodes.start("n3")
+        for new in (Holder(nodes, id) for id in nodes.rafts):
+            assert (new.can_call(renewed), renewed.can_call(new)) == (True, True)
+            assert (old.can_call(new), new.can_call(old), new.version == renewed.version) == (False, False, False)
+        assert old.trusted in nodes.certificates["n3"].former_authorities(), "clients must still remove it"

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 import msgspec
 
-from discovery.cli.admin.rotate import rotate_ca
+from discovery.cli.admin.rotate import distrust, rotate_ca
 from discovery.cli.common import output
 from discovery.cli.common.command import Group
 from discovery.cli.common.options import UserPath
@@ -82,6 +82,7 @@ def certs() -> None:
 
 
 certs.add_command(rotate_ca)
+certs.add_command(distrust)
 
 
 class PairFiles:

@@ -1,4 +1,4 @@
-"""``discovery certs rotate`` and ``discovery secret rotate``: ask the leader for each step, and print the progress."""
+"""``certs rotate``, ``certs distrust`` and ``secret rotate``: ask the leader for each step, and print the progress."""
 
 from __future__ import annotations
 
@@ -28,6 +28,7 @@ _PHASES: Final = (
     "3/3 all hosts drop the old {}",
 )
 _PHASES_STARTED: Final = {"begin": 0, "accept": 1, "use": 2, "drop": 3, "finish": 3, "done": 3}
+_SAVE_AGAIN: Final = "note: a file from `discovery certs save` is now outdated; save it again"
 _EPILOG: Final = """\
 All nodes must be running; the command names any that it waits for. The cluster keeps serving throughout. If the command
 is interrupted, repeat it on any host to finish the rotation."""
@@ -52,6 +53,33 @@ def rotate_ca(**arguments: Any) -> None:
     _rotate("ca", **arguments)
 
 
+@click.command(cls=Command, epilog="All nodes must be running. Sidecars follow within 10 s.")
+@click.option("--force", is_flag=True, help="Do not give running services 30 s after a rotation to renew")
+@_rotation_options
+def distrust(wait_s: float, as_json: bool, force: bool, **connection: Any) -> None:
+    """Make services stop trusting the CAs that were rotated out.
+
+    After `discovery certs rotate`, services trust the old CA for another 72 hours, so that those which are cut off keep
+    working. Run this if the old key may have leaked.
+    """
+    display, request = _Display("ca", phases=()), {"credential": "ca", "replace": "", "force": force, "distrust": True}
+    deadline = time.monotonic() + wait_s
+    with Client(**connection) as client:
+        progress = _step(client, request, is_first=True)
+        while progress.phase != "done":
+            display.show(progress)
+            if time.monotonic() > deadline:
+                lines = ["timed out ending the trust in the former CAs", *_describe(progress)]
+                output.fail("\n  ".join(lines), hint="run `discovery certs distrust` again to finish")
+            time.sleep(RETRY_INTERVAL_S)
+            progress = _step(client, request)
+    output.note(_SAVE_AGAIN)
+    if as_json:
+        output.print_json({"distrusted": "ca"})
+    else:
+        click.echo("services now trust only the current CA")
+
+
 @click.group(cls=Group)
 def secret() -> None:
     """Manage the secret that authenticates the nodes."""
@@ -67,8 +95,8 @@ def rotate_secret(**arguments: Any) -> None:
 class _Display:
     """The progress on stderr. Each line is printed once. ``since`` is when the last phase started."""
 
-    def __init__(self, credential: Credential) -> None:
-        self._name = NAMES[credential]
+    def __init__(self, credential: Credential, phases: tuple[str, ...] = _PHASES) -> None:
+        self._name, self._phases = NAMES[credential], phases
         self._printed: set[str] = set()
         self._started = 0
         self.since = self._unblocked_at = time.monotonic()
@@ -77,7 +105,7 @@ class _Display:
         """Print what is new, including any phase whose response was lost."""
         now, started = time.monotonic(), _PHASES_STARTED[progress.phase]
         if started and started != self._started:  # it goes back if a node was removed during the rotation
-            for line in _PHASES[self._started if started > self._started else 0 : started]:
+            for line in self._phases[self._started if started > self._started else 0 : started]:
                 output.note(line.format(self._name))
             self._started, self.since = started, now
         if not progress.waiting:
@@ -96,29 +124,32 @@ def _describe(progress: Progress) -> list[str]:
 
 def _rotate(credential: Credential, wait_s: float, as_json: bool, force: bool = False, **connection: Any) -> None:
     name, display = NAMES[credential], _Display(credential)
+    request = {"credential": credential, "replace": "", "force": force}
     with Client(**connection) as client:
-        progress = _step(client, credential, "", force, is_first=True)
+        progress = _step(client, request, is_first=True)
         while progress.phase != "done":
             if time.monotonic() - display.since > wait_s and progress.waiting:
                 hint = f"run `{COMMANDS[credential]}` again to finish; nodes keep working in every phase"
                 output.fail("\n  ".join([f"timed out rotating the {name}", *_describe(progress)]), hint=hint)
             time.sleep(RETRY_INTERVAL_S if progress.waiting else 0)
-            progress = _step(client, credential, progress.replace, force)
+            progress = _step(client, request | {"replace": progress.replace})
             display.show(progress)
     if credential == "ca":
         output.note("note: login tokens pin the old CA; `discovery tokens rotate NAME --login` prints a new one")
-    output.note("note: a file from `discovery certs save` is now outdated; save it again")
+        output.note(
+            "note: services trust the old CA for 72 hours; if its key may have leaked, run `discovery certs distrust`"
+        )
+    output.note(_SAVE_AGAIN)
     if as_json:
         output.print_json({"rotated": credential})
     else:
         click.echo(f"rotated the {name}; no node accepts the old one")
 
 
-def _step(client: Client, credential: Credential, replace: str, force: bool, *, is_first: bool = False) -> Progress:
+def _step(client: Client, request: dict[str, Any], *, is_first: bool = False) -> Progress:
     """Request a step. A cluster that is unavailable counts as something to wait for."""
-    body = {"credential": credential, "replace": replace, "force": force}
     try:
-        response = client.send("POST", PATH, json.dumps(body).encode())
+        response = client.send("POST", PATH, json.dumps(request).encode())
     except Unreachable as error:
         if is_first:
             output.fail(str(error))
@@ -128,4 +159,5 @@ def _step(client: Client, credential: Credential, replace: str, force: bool, *, 
             hint = "upgrade all nodes first" if response.status == HTTPStatus.NOT_FOUND else ""
             return msgspec.json.decode(output.require_success(response, hint).body, type=Progress)
         reason = format_problem(response)
-    return Progress(replace, "begin", (Waiting("the cluster", f"is unavailable ({reason})", "see `discovery status`"),))
+    waiting = Waiting("the cluster", f"is unavailable ({reason})", "see `discovery status`")
+    return Progress(request["replace"], "begin", (waiting,))

@@ -44,3 +44,13 @@ def test_timeout_names_the_host_and_the_command_that_finishes(server):
 def test_only_a_new_ca_ends_the_login_tokens(server, command):
     server.respond_with(progress("done"))
     assert ("login tokens" in run_cli(command, "rotate", "--server", server.url).stderr) == (command == "certs")
+
+
+def test_distrust_repeats_its_request_until_no_one_is_waited_for(server):
+    server.respond_with(progress("begin", waiting=[DOWN]), (503, {}), progress("done"))
+    result = run_cli("certs", "distrust", "--server", server.url)
+    assert [(request.json()["distrust"], request.json()["replace"]) for request in server.requests] == [(True, "")] * 3
+    assert "waiting: n3 is not connected" in result.stderr
+    server.respond_with(progress("begin", waiting=[DOWN]))
+    result = run_cli("certs", "distrust", "--wait", "0", "--server", server.url, code=1)
+    assert "run `discovery certs distrust` again" in result.stderr
