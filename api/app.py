@@ -136,7 +136,7 @@ class App:
         self.reload: Final = settings.reload
         self.definition_errors: Final = settings.definition_errors
         self.authority: Final = settings.authority
-        self.signing: Final = identity.Signing(settings.certificate_names)
+        self.signing: Final = identity.Signing(registry, settings.certificate_names)
         self.anonymous: Final = settings.anonymous
         self.allowed: Final = settings.allowed
         self.bodies: Final = Uploads()
@@ -445,6 +445,7 @@ class App:
         self._exposition = Exposition(self.registry, self.counters, server, self, streams)
         if self._is_member:  # an edge cannot tell an old secret from a token
             self._exposition.add(lambda: self.tokens.samples(time.time() * 1000))
+            self._exposition.add(self.signing.audit.samples)
 
     @property
     def waiting_count(self) -> int:
@@ -509,6 +510,7 @@ def make_app(
     app = App(registry, resolver, settings, now)
     server = Server(app.handle, app)
     app.attach(server, streams)
+    server.on_shutdown.append(app.signing.audit.close)
     if app.link is not None:
         server.on_shutdown.append(app.link.upstream.close)
     return server

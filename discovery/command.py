@@ -300,7 +300,7 @@ class DropToken(msgspec.Struct, frozen=True, array_like=True, tag="drop_token"):
     name: str
 
 
-AuditKind = Literal["key", "token", "member", "setting", "status", "cluster"]
+AuditKind = Literal["key", "token", "member", "setting", "status", "cluster", "identity"]
 
 
 class Note(msgspec.Struct, frozen=True, array_like=True, tag="note"):
@@ -310,6 +310,12 @@ class Note(msgspec.Struct, frozen=True, array_like=True, tag="note"):
     action: str
     name: str
     detail: str = ""
+
+
+class Notes(msgspec.Struct, frozen=True, array_like=True, tag="notes"):
+    """Command that adds several records to the audit trail, each with its own actor."""
+
+    records: tuple[tuple[str, Note], ...]
 
 
 class Guarded(msgspec.Struct, frozen=True, array_like=True, tag="guarded"):
@@ -391,7 +397,7 @@ _CatalogCommand = _InstanceCommand | Guarded | Batch | SetService | DeleteServic
 _LeaseCommand = Grant | Revoke | Evict | Unbrake | Checkpoint
 _TokenCommand = PutToken | ReplaceToken | DropToken
 _OtherCommand = Put | Delete | Txn | StartHistory | Stage | Switch | Unstage | _TokenCommand
-Command = _CatalogCommand | _LeaseCommand | _OtherCommand | Note
+Command = _CatalogCommand | _LeaseCommand | _OtherCommand | Note | Notes
 
 Judge = ReportChecks
 """Earlier name of :class:`ReportChecks`, kept for existing importers."""
@@ -408,6 +414,7 @@ SINCE: Final[dict[type, int]] = {
     Batch: feature_levels.ATOMIC,
     Relocate: feature_levels.POLICIES,
     Note: feature_levels.AUDIT,
+    Notes: feature_levels.AUDIT,
 }
 """The feature level that each command type requires. Types not listed require the base level."""
 

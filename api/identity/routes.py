@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections.abc import Callable, Iterable
 from typing import Final, Protocol, cast
@@ -12,22 +13,24 @@ import msgspec
 from aiohttp import hdrs, web
 
 from discovery import limits
-from discovery.api.auth import Authorizer, request_token
+from discovery.api.auth import Authorizer, log, request_token
 from discovery.api.caller import AGENT_TOKEN
 from discovery.api.http.request_guard import RateLimiter
+from discovery.api.identity.audit import IdentityAudit
 from discovery.api.join.authority import Authority
-from discovery.api.request.context import JSON, VISIBLE, Call
+from discovery.api.request.context import JSON, VISIBLE, Call, Registry
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.request.token_access import EdgeAccess
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import TEXT, Body, Field
 from discovery.core import mesh, sites
 from discovery.core.agents import PERMISSION_TARGET
-from discovery.errors import Conflict, Forbidden, Unauthorized
+from discovery.errors import ClientError, Conflict, Forbidden, ServerError, Unauthorized
 from discovery.security import identity
 
 REQUEST: Final = Body({"csr": Field(TEXT, "A certificate request in PEM. Only its P-256 key is used", required=True)})
 _BODY_BYTES_MAX: Final = 8192
+_REASON: Final = re.compile(r"(?:cannot issue an identity for \S+: )?(.+?)(?:\. |; |$)")
 _HEADERS: Final[dict[str, str]] = {hdrs.CACHE_CONTROL: "no-store", VISIBLE: "true"}
 
 
@@ -58,7 +61,8 @@ class Signing:
         turn: held while signing, so that a burst leaves threads for the node's other work.
     """
 
-    def __init__(self, own_names: Callable[[], Iterable[str]]) -> None:
+    def __init__(self, registry: Registry, own_names: Callable[[], Iterable[str]]) -> None:
+        self.audit: Final = IdentityAudit(registry, registry.node_id)
         self.own_names: Final = own_names
         self.limiter: Final = RateLimiter(identity.SIGNATURES_PER_S_MAX, "token")
         self.turn: Final = asyncio.Lock()
@@ -81,7 +85,24 @@ async def get(call: Call) -> web.StreamResponse:
 
 async def post(call: Call) -> web.StreamResponse:
     """Sign a certificate that proves the identity of a service. Needs a token that names exactly that service."""
-    return call.app.respond(200, codec.encode(await _issue(call, *_service(call))), JSON, _HEADERS)
+    (namespace, service), audit = _service(call), cast(_App, call.app).signing.audit
+    try:
+        issued = await _issue(call, namespace, service)
+    except ClientError as error:
+        audit.add(call.actor, "refused", f"{namespace}/{service}", _reason(error))
+        raise
+    except ServerError:
+        audit.count_failure()
+        raise
+    validity = f"valid for {issued.expires_after / 3600:.3g}h"
+    audit.add(call.actor, "issued", f"{namespace}/{service}", validity)
+    log.info("issued the identity %s to %s, %s", issued.id, call.actor, validity)
+    return call.app.respond(200, codec.encode(issued), JSON, _HEADERS)
+
+
+def _reason(error: ClientError) -> str:
+    """Return the cause of a refusal, without what failed and the remedy."""
+    return match[1] if (match := _REASON.match(error.detail)) else error.detail
 
 
 def _service(call: Call) -> tuple[str, str]:

@@ -46,6 +46,12 @@ def _note(ctx: ApplyContext, note: commands.Note) -> Result:
     return ctx.written()
 
 
+def _notes(ctx: ApplyContext, notes: commands.Notes) -> Result:
+    for actor, note in notes.records:
+        ctx.tables.audit.add(ctx.wall_ms, actor, note.kind, note.action, note.name, note.detail)
+    return ctx.written()
+
+
 _HANDLERS: Final[dict[type, Callable[[ApplyContext, Any], Result]]] = {
     commands.Register: catalog.register,
     commands.Deregister: catalog.deregister,
@@ -72,6 +78,7 @@ _HANDLERS: Final[dict[type, Callable[[ApplyContext, Any], Result]]] = {
     commands.ReplaceToken: tokens.replace,
     commands.DropToken: tokens.drop,
     commands.Note: _note,
+    commands.Notes: _notes,
 }
 _NO_INSTANCES: Final[Mapping[str, InstanceRecord]] = MappingProxyType({})
 

@@ -353,6 +353,7 @@ def record(level, overrides):
             log.apply(c.encode(log.agent("e1")))
         if level >= feature_levels.AUDIT:
             log.apply(c.encode(c.Note("member", "added", "n2", "learner at 10.0.0.2:8300"), None, "::1 a via e1"))
+            log.apply(c.encode(c.Notes((("::1 a", c.Note("identity", "issued", "default/web")),)), None, "n1"))
         log.restore(source.store, "restored")
         log.run(STEPS)
         log.restore(source.store, "refused")

@@ -10,16 +10,20 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 
+from discovery.api.identity import audit
 from discovery.api.join.authority import Authority
 from discovery.command import DropToken, PutToken
+from discovery.errors import NotApplied
 from discovery.security import ca, identity, renew, tokens
 from discovery.security.renewal import Request
 from discovery.security.renewer import Renewer
 from harness.api.server import serving
 from harness.cluster import certificates
+from harness.waiting import until
 
 WEB = "/api/v1/namespaces/default/services/web/identity"
 KEY, CSR = ca.new_request()
+NO_RULE = "no rule to register exactly this service, and wildcards do not count"
 PEM = serialization.Encoding.PEM
 
 
@@ -189,3 +193,45 @@ async def test_unusable_key_sends_the_client_to_another_node(node, registry, tmp
         damage()
         response = await node.request("POST", WEB, {"csr": CSR}, headers)
         assert (response.status, "another node" in response.json["detail"]) == (503, True)
+
+
+def trail(registry):
+    records = sorted(registry.store.audit.records(["identity"]), key=lambda record: record.id)
+    return [(record.actor, record.action, record.name, record.detail) for record in records]
+
+
+async def test_requests_of_many_clients_are_audited_in_one_write(registry, authority, monkeypatch):
+    monkeypatch.setattr(audit, "INTERVAL_S", 3600)
+    web, wide = bearer(registry, "register:default/web"), bearer(registry, "register", name="wide")
+    async with serving(registry, "read", authority=authority) as client:
+        for headers, csr in ((web, CSR), (wide, CSR), (web, CSR), ({}, CSR), (web, "")):
+            await client.request("POST", WEB, {"csr": csr}, headers)
+        await client.request("GET", WEB, headers=web)
+        metrics = (await client.request("GET", "/metrics")).body.decode()
+    assert registry.actors == ["n1"], "the node writes what is pending when it stops"
+    assert trail(registry) == [
+        ("127.0.0.1 one", "issued", "default/web", "valid for 72h; 2 times"),
+        ("127.0.0.1 wide", "refused", "default/web", f"the token wide has {NO_RULE}"),
+        ("127.0.0.1", "refused", "default/web", "the request has no token"),
+        ("127.0.0.1 one", "refused", "default/web", "csr is not a certificate request in PEM format"),
+    ]
+    for outcome, count in (("issued", 2), ("refused", 3), ("failed", 0)):
+        assert f'discovery_identity_requests_total{{outcome="{outcome}"}} {count}' in metrics
+
+
+async def test_records_wait_for_a_quorum_and_refusals_do_not_displace_grants(node, registry, monkeypatch):
+    monkeypatch.setattr(audit, "INTERVAL_S", 0.01)
+    monkeypatch.setattr(audit, "DELAY_S_MAX", -1)
+    monkeypatch.setitem(audit.PENDING_MAX, "refused", 2)
+    headers, registry.failure = bearer(registry, "operate"), NotApplied("no leader")
+    for number in range(5):
+        await node.request("POST", WEB.replace("web", f"s{number}"), {"csr": CSR})
+    assert (await node.request("POST", WEB, {"csr": CSR}, headers)).status == 200
+    assert trail(registry) == []
+    registry.failure = None
+    records = await until(lambda: trail(registry))
+    assert [record[1:3] for record in records] == [
+        ("refused", "default/s0"), ("refused", "default/s1"), ("refused", "*"), ("issued", "default/web")
+    ]  # fmt: skip
+    assert "3 times" in records[2][3]
+    assert "; requested at 20" in records[3][3]
