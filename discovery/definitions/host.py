@@ -207,6 +207,7 @@ class Host:
             await asyncio.sleep(TICK_S)
 
     def _refresh(self) -> None:
+        self.record.expire(self.clock())
         self.record.request_probes(self.prove)
         self._publish()
 

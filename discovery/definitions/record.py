@@ -408,6 +408,13 @@ class HostRecord:
             return replace(result, status="critical", output=EXPIRED)
         return result
 
+    def expire(self, now: float) -> None:
+        """Note the TTLs that have run out in doubt. A later cut or a restart would give each result a new TTL."""
+        for item in map(self.items.__getitem__, self._doubts):
+            results = {id: self._result(item, id, now) for id in item.results}
+            self.version += results != item.results
+            item.results = results
+
     def _checks(self, item: Item, now: float) -> tuple[CheckRecord, ...]:
         """Return the checks of an entry with the host's results."""
         return tuple(
@@ -428,6 +435,7 @@ class HostRecord:
 
     def corrections(self, store: Store, now: float) -> list[Correction]:
         """Return the corrections that are due, and end the doubts that need none. Call this only in contact."""
+        self.expire(now)
         due = self.removals()
         node_checks = self._node_checks(store, now)
         for name, item in list(self.items.items()):

@@ -11,6 +11,7 @@ import pytest
 
 from discovery.api.consul.backend import agent_membership
 from discovery.api.consul.backend.catalog_writer import CatalogWriter
+from discovery.api.consul.protocol import records
 from discovery.checks.allowlist import Allowlist
 from discovery.checks.scripts import Scripts
 from discovery.command import Deregister, Evict
@@ -180,6 +181,34 @@ async def test_slow_report_survives_a_correction_that_overtakes_it(
     agent.heal()
     await agent.run_for(3)
     assert (started_s, agent.status("web")) == ([], status)
+
+
+async def run_out_during_a_cut(agent: Agent) -> None:
+    assert await agent.put(REGISTER, {"Name": "web", "Check": {"TTL": "10s", "Status": "passing"}}) == 200
+    agent.cut()
+    await agent.run_for(11)
+    watcher = asyncio.create_task(agent.host.watch())
+    await until(lambda: agent.overrides == {"web": "not_ready"})
+    watcher.cancel()
+
+
+async def test_check_that_ran_out_during_a_cut_stays_critical_in_the_next(agent: Agent) -> None:
+    await run_out_during_a_cut(agent)
+    agent.heal()
+    [check] = agent.host.record.items["service", "web"].entry.checks
+    await agent.registry.write(Evict(1, ((check.lease, agent.registry.store.lease(check.lease).version, None),)))
+    await CatalogWriter(agent.registry, "").run(lambda catalog: catalog.expire(records.key_of(check)))
+    await agent.run_for(2)
+    assert (agent.status("web"), agent.host.is_settled) == ("not_ready", True)
+    agent.cut()
+    agent.host.replaced()
+    assert agent.overrides == {"web": "not_ready"}
+
+
+async def test_check_that_ran_out_during_a_cut_stays_critical_after_a_restart(agent: Agent, tmp_path: Path) -> None:
+    await run_out_during_a_cut(agent)
+    await agent.host.save()
+    assert Agent(agent.registry, tmp_path).overrides == {"web": "not_ready"}
 
 
 async def test_registration_follows_an_accepted_deregistration(agent: Agent) -> None:
