@@ -251,6 +251,10 @@ TOKEN_OLD_SECRETS_MAX: Final = 16
 TOKEN_TTL_MS_MAX: Final = 100 * 365 * 24 * 3_600_000
 TOKEN_RULE_CHARS_MAX: Final = 640  # a key plus the rule's prefix
 TOKEN_CATCH_UP_S_MAX: Final = 2.0  # wait for a token that may just have been created on another node
+IDENTITY_REQUEST_BYTES_MAX: Final = 8 * 1024
+IDENTITY_SIGNATURES_MAX: Final = 50  # per second, token and node
+IDENTITY_GRANTS_PENDING_MAX: Final = 5_000  # audit records that a node has not written yet
+IDENTITY_REFUSALS_PENDING_MAX: Final = 50
 
 # Feed and DNS
 FEED_FRAME_BYTES_MAX: Final = 16 * 1024 * 1024

@@ -28,7 +28,10 @@ Action = Literal["issued", "refused"]
 INTERVAL_S: Final = 2.0
 DELAY_S_MAX: Final = 10.0
 """A record that is written later than this states the time of its request."""
-PENDING_MAX: Final[dict[Action, int]] = {"issued": 5000, "refused": 50}
+PENDING_MAX: Final[dict[Action, int]] = {
+    "issued": limits.IDENTITY_GRANTS_PENDING_MAX,
+    "refused": limits.IDENTITY_REFUSALS_PENDING_MAX,
+}
 """Further requests are counted in one record."""
 BATCH_MAX: Final = 500
 LAST_WRITE_S_MAX: Final = 1.0

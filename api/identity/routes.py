@@ -29,7 +29,6 @@ from discovery.errors import ClientError, Conflict, Forbidden, ServerError, Unau
 from discovery.security import identity
 
 REQUEST: Final = Body({"csr": Field(TEXT, "A certificate request in PEM. Only its P-256 key is used", required=True)})
-_BODY_BYTES_MAX: Final = 8192
 _REASON: Final = re.compile(r"(?:cannot issue an identity for \S+: )?(.+?)(?:\. |; |$)")
 _HEADERS: Final[dict[str, str]] = {hdrs.CACHE_CONTROL: "no-store", VISIBLE: "true"}
 
@@ -64,7 +63,7 @@ class Signing:
     def __init__(self, registry: Registry, own_names: Callable[[], Iterable[str]]) -> None:
         self.audit: Final = IdentityAudit(registry, registry.node_id)
         self.own_names: Final = own_names
-        self.limiter: Final = RateLimiter(identity.SIGNATURES_PER_S_MAX, "token")
+        self.limiter: Final = RateLimiter(limits.IDENTITY_SIGNATURES_MAX, "token")
         self.turn: Final = asyncio.Lock()
 
 
@@ -185,7 +184,7 @@ ROUTE: Final = Route(
         "POST": Endpoint(
             post,
             "write",
-            body_max=_BODY_BYTES_MAX,
+            body_max=limits.IDENTITY_REQUEST_BYTES_MAX,
             body=REQUEST,
             responses={200: ServiceIdentity},
             permission="register",

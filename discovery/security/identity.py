@@ -26,7 +26,6 @@ CUT_OFF_LIFETIME_S: Final = 3600.0
 """The lifetime at a node without a leader, which cannot know whether the token was revoked."""
 CHECK_INTERVAL_S: Final = 10.0
 """How often the holder of a certificate asks whether the CAs have changed."""
-SIGNATURES_PER_S_MAX: Final = 50  # per token and node
 SKEW: Final = datetime.timedelta(hours=1)
 """Certificates are backdated by this much to allow for clock skew."""
 _VARIABLE: Final = "DISCOVERY_TESTING_IDENTITY_S"

@@ -10,11 +10,12 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 
+from discovery import limits
 from discovery.api.identity import audit
 from discovery.api.join.authority import Authority
 from discovery.command import DropToken, PutToken
 from discovery.errors import NotApplied
-from discovery.security import ca, identity, renew, tokens
+from discovery.security import ca, renew, tokens
 from discovery.security.renewal import Request
 from discovery.security.renewer import Renewer
 from harness.api.server import serving
@@ -169,7 +170,7 @@ async def test_variable_shortens_the_lifetime(node, registry, monkeypatch):
 
 
 async def test_one_token_cannot_use_up_the_signatures_of_others(registry, authority, monkeypatch):
-    monkeypatch.setattr(identity, "SIGNATURES_PER_S_MAX", 2)
+    monkeypatch.setattr(limits, "IDENTITY_SIGNATURES_MAX", 2)
     busy, other = bearer(registry, "operate"), bearer(registry, "operate", name="other")
     async with serving(registry, "none", authority=authority) as client:
         for _ in range(1000):
