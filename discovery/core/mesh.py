@@ -16,6 +16,8 @@ METRICS_PORT: Final = "envoy-metrics"
 FOLDER_VARIABLE: Final = "DISCOVERY_MESH_DIR"
 IDENTITY_FILE: Final = "tls/identity.pem"
 """The certificate and the key of a service, relative to the folder of its sidecar."""
+CHAIN_FILE: Final = "tls/cert.pem"
+"""The same without the key, which Java would take for an invalid certificate."""
 CA_FILE: Final = "tls/ca.pem"
 
 ANY: Final = "*"

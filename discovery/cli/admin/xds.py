@@ -30,7 +30,7 @@ _FILE: Final = options.UserPath(exists=True, dir_okay=False, readable=False, pat
 _ENVOY_ONLY: Final = ("listen", "admin", "server_name")
 _SECTIONS: Final = {
     "Envoy options": ("--listen", "--admin"),
-    "gRPC options": ("--mesh-dir",),
+    "Options for gRPC": ("--mesh-dir",),
     "Security options": ("--tls", "--ca-file", "--cert-file", "--key-file", "--server-name", "--token-file"),
 }
 

@@ -68,8 +68,8 @@ def grpc(connection: Connection, mesh_dir: str = "") -> Document:
 
 def _file_watcher(mesh_dir: str) -> Document:
     """Return the provider of gRPC's certificates. Its default interval of 10 minutes would miss a CA rotation."""
-    identity, ca = f"{mesh_dir}/{mesh.IDENTITY_FILE}", f"{mesh_dir}/{mesh.CA_FILE}"
-    files = {"certificate_file": identity, "private_key_file": identity, "ca_certificate_file": ca}
+    names = {"certificate": mesh.CHAIN_FILE, "private_key": mesh.IDENTITY_FILE, "ca_certificate": mesh.CA_FILE}
+    files = {f"{kind}_file": f"{mesh_dir}/{name}" for kind, name in names.items()}
     return {"plugin_name": "file_watcher", "config": {**files, "refresh_interval": "1s"}}
 
 

@@ -134,6 +134,7 @@ class Certificate:
         if not is_shorter or not self._folder.read(mesh.IDENTITY_FILE):
             self._folder.write(mesh.CA_FILE, authorities, user_files.PUBLIC)
             self._folder.write(mesh.IDENTITY_FILE, chain + key.encode())
+            self._folder.write(mesh.CHAIN_FILE, chain, user_files.PUBLIC)
             self._folder.save(version=version)
             self.expires = expires
         self._signed_at = self._clock()

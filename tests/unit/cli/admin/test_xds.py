@@ -87,7 +87,7 @@ def test_grpc_gets_the_identity_files(tmp_path: Path, arguments: str, environmen
     document = json.loads(run(f"--grpc {arguments}", **environment).stdout)
     [provider] = document["certificate_providers"].values()
     files = [provider["config"][f"{name}_file"] for name in ("certificate", "private_key", "ca_certificate")]
-    assert files == [str(tmp_path / "web/tls" / name) for name in ("identity.pem", "identity.pem", "ca.pem")]
+    assert files == [str(tmp_path / "web/tls" / name) for name in ("cert.pem", "identity.pem", "ca.pem")]
     assert document["node"]["metadata"] == {messages.IDENTITY_KEY: True}
 
 
