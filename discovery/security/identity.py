@@ -106,6 +106,7 @@ def sign(issuer: Issuer, ca_key: str, csr: str, id: str, host: str, valid_s: flo
     from cryptography.exceptions import UnsupportedAlgorithm
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec
+    from cryptography.x509.oid import ExtendedKeyUsageOID
 
     public, root = _requested_key(csr), x509.load_pem_x509_certificate(issuer.ca.encode())
     try:
@@ -119,7 +120,7 @@ def sign(issuer: Issuer, ca_key: str, csr: str, id: str, host: str, valid_s: flo
     if end <= start:
         raise Unavailable("the CA has expired; check this node's clock, or replace the CA (docs/security.md)")
     subject = x509.Name([x509.NameAttribute(x509.NameOID.ORGANIZATION_NAME, "discovery")])  # a CN could be a host
-    purposes = [x509.ExtendedKeyUsageOID.SERVER_AUTH, x509.ExtendedKeyUsageOID.CLIENT_AUTH]
+    purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     builder = (
         x509.CertificateBuilder(root.subject, subject, public, x509.random_serial_number())
         .not_valid_before(start - SKEW)
