@@ -316,6 +316,7 @@ def test_client_needs_no_unix_or_server_module_and_deregisters_at_exit(server: A
             "limits",
             "security",
             "security.client_tls",
+            "security.node_only",
             "security.pem_files",
             "system",
             "system.host",
