@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 from dataclasses import replace
 from http import HTTPStatus
@@ -14,7 +15,7 @@ from discovery.cli.explain import instances, mirrors, policy, target
 from discovery.cli.explain.facts import Facts, Gap, Json
 from discovery.cli.explain.target import Target
 from discovery.client import http
-from discovery.core import consul_names, inputs, sites
+from discovery.core import consul_names, inputs, mesh, sites
 from discovery.core.selection import Position
 from discovery.core.zones import CONSUL_ZONE
 from discovery.model import OWN_SERVICE, STATUSES, is_instance_id, is_name
@@ -23,6 +24,7 @@ INSTANCES_MAX: Final = 1_000
 EVENTS_MAX: Final = 200
 NAMESPACES_SEARCHED_MAX: Final = 20
 SITES_READ_MAX: Final = 20
+ABSENT_CALLERS_MAX: Final = 10
 _DETAIL_CHARS_MAX: Final = 300
 _STATIC_TYPES: Final = ("SRV", "TXT", "MX", "PTR")
 _CONSUL_TYPES: Final = {
@@ -36,14 +38,17 @@ class Collector:
     """The requests for one explanation. A request that fails becomes a gap in the facts.
 
     Args:
-        get: sends a GET request.
+        get: sends a GET request. Raises Unreachable.
         client_ip: the address to resolve for, or ``None`` for that of this host.
         position: the position to select for, or ``None`` for that of the server.
+        caller: the service whose call in the mesh to explain, as the user wrote it.
     """
 
     def __init__(
-        self, get: Callable[[str], http.Response], client_ip: str | None = None, position: Position | None = None
-    ) -> None:
+        self, get: Callable[[str], http.Response], client_ip: str | None = None, position: Position | None = None,
+        caller: str = "",
+    ) -> None:  # fmt: skip
+        self._caller = caller
         self._send = get
         self._client_ip = client_ip
         self._facts = Facts(Target("other", ""), target.DEFAULT_ZONE, position=position)
@@ -69,9 +74,15 @@ class Collector:
             self._query()
         elif facts.target.kind == "node":
             self._node()
+        if self._caller:
+            facts.caller = mesh.qualify(self._caller, facts.target.namespace or namespace)
+            facts.target = target.with_mesh_port(facts.target)
         if facts.target.service:
             self._service()
         self._resolve()
+        if facts.service is not None:
+            self._callers(facts.service.get("allow_from", []))
+            self._identities()
         if facts.service_missing:
             self._service_names(namespaces)
         return facts
@@ -316,6 +327,38 @@ class Collector:
             if instance is not None and service["ID"] != f"{instance['service']}:{instance['id']}":  # not a native one
                 names = {"service": service["Service"], "id": service["ID"], "node": entry["Node"]["Node"]}
                 facts.results[instance["id"]] = {"consul": names, "checks": list(map(_check_result, entry["Checks"]))}
+
+    def _callers(self, allow_from: list[str]) -> None:
+        """Find the callers that do not exist. A list omits what the token may not read, so a 404 must confirm it."""
+        facts = self._facts
+        entries = list(dict.fromkeys(filter(None, (facts.caller, *allow_from))))
+        namespaces = list(dict.fromkeys(entry.partition("/")[0] for entry in entries))[:NAMESPACES_SEARCHED_MAX]
+        known: list[str] = []
+        for namespace in namespaces:
+            services = self._list(
+                http.path("namespaces", namespace, "services"), "services", limit=limits.LIST_LIMIT_MAX
+            )
+            known += [f"{namespace}/{service['name']}" for service in services]
+            if services or self._status != HTTPStatus.OK:
+                known.append(f"{namespace}/{mesh.ANY}")
+        unlisted = [entry for entry in entries if entry.partition("/")[0] in namespaces and entry not in known]
+        for entry in unlisted[:ABSENT_CALLERS_MAX]:
+            namespace, _, name = entry.partition("/")
+            if name == mesh.ANY:
+                facts.absent_callers[entry] = []
+            elif self._get(_service_path(namespace, name)) is None and self._status == HTTPStatus.NOT_FOUND:
+                names = [path.partition("/")[2] for path in known if path.startswith(f"{namespace}/")]
+                facts.absent_callers[entry] = [f"{namespace}/{each}" for each in target.similar(name, names)]
+
+    def _identities(self) -> None:
+        """Ask whether the cluster has a CA and tokens. An edge forwards the question, so it needs a leader."""
+        facts = self._facts
+        if not (facts.caller and (facts.cluster or {}).get("leader")):
+            return
+        with contextlib.suppress(http.Unreachable, ValueError):  # the edge may have lost its link just now
+            response = self._send(_service_path(facts.target.namespace, facts.target.service, "identity"))
+            if response.status == HTTPStatus.CONFLICT:  # a token that may only read gets 403, which says nothing
+                facts.identity_refusal = str(response.json().get("detail", ""))[:_DETAIL_CHARS_MAX]
 
     def _service_names(self, namespaces: list[str]) -> None:
         own = self._facts.target.namespace

@@ -1,11 +1,12 @@
-"""``explain``: say why a name does or does not resolve."""
+"""``explain``: say why a name does or does not resolve, or whether one service may call another."""
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import ipaddress
+import re
 import sys
-from functools import partial
 from typing import Any, Final
 
 import click
@@ -14,8 +15,8 @@ from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
 from discovery.cli.explain import diagnosis, host, target, text
 from discovery.cli.explain.collect import Collector
-from discovery.client.http import Client
-from discovery.core import inputs, validation
+from discovery.client.http import Client, Unreachable
+from discovery.core import inputs, mesh, validation
 from discovery.core.selection import Position
 
 NAME_CHARS_MAX: Final = 300  # a DNS name has 253, but NAMESPACE/SERVICE/ID can be longer
@@ -29,11 +30,19 @@ def _parse_name(ctx: click.Context, param: click.Parameter, value: str) -> str:
     return name
 
 
-def _parse_ip(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
-    try:
-        return None if value is None else str(ipaddress.ip_address(value.strip()))
-    except ValueError:
-        raise click.BadParameter(f"{value!r} is not an IP address") from None
+def _parse_client(ctx: click.Context, param: click.Parameter, value: str | None) -> tuple[str | None, str]:
+    """Return the address or the service that ``--from`` names."""
+    if value is None:
+        return None, ""
+    with contextlib.suppress(ValueError):
+        return str(ipaddress.ip_address(value.strip())), ""
+    entry = mesh.qualify(value, "default")
+    rule = mesh.caller_rule(entry)
+    if rule == mesh.SYSTEM_RULE:
+        raise click.BadParameter(f"{value[:NAME_CHARS_MAX]!r} {rule}")
+    if rule or mesh.ANY in entry or re.fullmatch(r"[\d./]+", value.strip()):
+        raise click.BadParameter(f"{value[:NAME_CHARS_MAX]!r} is not an IP address, SERVICE or NAMESPACE/SERVICE")
+    return None, value
 
 
 def _parse_place(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
@@ -52,13 +61,15 @@ Examples:
   discovery explain web
   discovery explain _http._tcp.web.default.svc.cluster.local
   discovery explain v2._tag.web --from-locality eu/b
+  discovery explain api --from web
   discovery explain v1.web.service.consul --json""",
 )
 @click.argument("name", callback=_parse_name)
 @options.namespace
 @click.option(
-    "--from", "client_ip", metavar="IP", callback=_parse_ip,
-    help="Resolve as if the query came from this address; implies --skip-resolver  [default: your address]",
+    "--from", "origin", metavar="IP|SERVICE", callback=_parse_client,
+    help="Resolve as if the query came from this address, or tell whether this service may call NAME in the mesh; "
+    "implies --skip-resolver  [default: your address]",
 )  # fmt: skip
 @click.option(
     "--from-host", metavar="AGENT", callback=_parse_place,
@@ -73,7 +84,7 @@ Examples:
 def explain(
     name: str,
     namespace: str,
-    client_ip: str | None,
+    origin: tuple[str | None, str],
     from_host: str,
     from_locality: str,
     skip_resolver: bool,
@@ -85,19 +96,21 @@ def explain(
     NAME is a short name (web, web.default, default/web), a full name, an alias, a Consul name or any other DNS name.
     The result lists the instances with their checks, the rules that chose among them, recent removals and similar
     names, and tells whether this host's resolver reaches the cluster. Exits with 0 if the name resolves, and otherwise
-    with 1.
+    with 1. With --from SERVICE, it exits with 0 if that service may call NAME.
     """
+    client_ip, caller = origin
     position = Position(from_host, from_locality) if from_host or from_locality else None
     with Client(connection["servers"], connection["token"], connection["timeout_s"]) as client:
-        facts = Collector(partial(options.send, client, "GET"), client_ip, position).collect(
-            name, inputs.name(namespace)
-        )
-    if not skip_resolver and client_ip is None and position is None:
+        try:
+            facts = Collector(client.get, client_ip, position, caller).collect(name, inputs.name(namespace))
+        except Unreachable as error:
+            output.fail(str(error))
+    if not skip_resolver and client_ip is None and position is None and not caller:
         facts.host = host.inspect(facts, host.system_resolver)
     explanation = diagnosis.diagnose(facts)
     if as_json:
         output.print_json(dataclasses.asdict(explanation))
     else:
         click.echo(text.render(explanation))
-    if not explanation.resolves:
+    if not (explanation.mesh.may_call if caller and explanation.mesh else explanation.resolves):
         sys.exit(1)

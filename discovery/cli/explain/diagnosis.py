@@ -9,13 +9,14 @@ from http import HTTPStatus
 from typing import Final
 
 from discovery import limits
-from discovery.cli.explain import host_diagnosis, instances, mirrors, policy
+from discovery.cli.explain import calls, host_diagnosis, instances, mirrors, policy
+from discovery.cli.explain.calls import MeshReport
 from discovery.cli.explain.facts import Facts, Finding, Host, Json
 from discovery.cli.explain.host_diagnosis import brief
 from discovery.cli.explain.instances import InstanceReport
 from discovery.cli.explain.policy import SelectionReport
 from discovery.cli.explain.target import SIMILAR_MAX, similar
-from discovery.core import consul_names, sites
+from discovery.core import consul_names, mesh, sites
 
 REMOVALS_MAX: Final = 5
 _SEVERITIES: Final = ("error", "warning", "note")
@@ -55,6 +56,7 @@ class Explanation:
         selection: the result of the service's policy, if one applies to the name.
         sites: the other sites that have instances of the service.
         failover_site: the site that the name has failed over to.
+        mesh: who may call the service, if it is in the mesh or the user asked about a caller.
     """
 
     name: str
@@ -74,6 +76,7 @@ class Explanation:
     selection: SelectionReport | None
     sites: list[Json]
     failover_site: str | None
+    mesh: MeshReport | None
 
 
 def diagnose(facts: Facts) -> Explanation:
@@ -86,12 +89,18 @@ def diagnose(facts: Facts) -> Explanation:
     findings += [*policy.diagnose(facts), *mirrors.diagnose(facts, resolves), *host_diagnosis.diagnose(facts)]
     if resolves is False and not any(finding.severity == "error" for finding in findings):
         findings.append(_no_record(facts))
+    mesh_report, about_calls = calls.diagnose(facts)
+    if any(finding.code in ("no_service", "all_removed") for finding in findings):  # these say more
+        about_calls = [finding for finding in about_calls if finding.code not in ("no_service", "no_mesh_port")]
+    findings = [*about_calls, *findings] if facts.caller else [*findings, *about_calls]
     findings.sort(key=lambda finding: _SEVERITIES.index(finding.severity))
     return Explanation(
         name=target.name,
         kind=target.kind,
         resolves=resolves,
-        verdict=_verdict(facts, resolves, findings),
+        verdict=calls.verdict(facts, mesh_report, findings)
+        if mesh_report and facts.caller
+        else _verdict(facts, resolves, findings),
         server=facts.server,
         rcode=facts.rcode,
         answers=facts.answers,
@@ -105,6 +114,7 @@ def diagnose(facts: Facts) -> Explanation:
         selection=policy.report(facts),
         sites=list(facts.sites.values()),
         failover_site=facts.failover_site or None,
+        mesh=mesh_report,
     )
 
 
@@ -270,8 +280,12 @@ def _no_match(facts: Facts) -> Iterator[Finding]:
         yield Finding("error", "no_instance", f"The service {target.path} has no instance {wanted}.", remedy)
     elif causes == {"no_port"}:
         ports = sorted({f"_{p['name']}._{p['protocol']}" for item in named for p in item["ports"] if p["name"]})
+        message = f"No instance has a {target.protocol} port named {target.port}."
         remedy = f"The named ports are {brief(ports)}." if ports else f"Register with --port {target.port}=NUMBER."
-        yield Finding("error", "no_port", f"No instance has a {target.protocol} port named {target.port}.", remedy)
+        if f"_{mesh.PORT_PREFIX}{target.port}._{target.protocol}" in ports:
+            message = f"The port {target.port} is in the mesh, so it is registered as {mesh.PORT_PREFIX}{target.port}."
+            remedy = f"Call it through: discovery run CALLER --mesh --upstream {target.path}:{target.port}=PORT -- CMD"
+        yield Finding("error", "no_port", message, remedy)
     elif causes in ({"no_tag"}, {"no_tag", "no_port"}):
         yield _no_tag(facts, named)
 

@@ -18,7 +18,8 @@ class Finding:
     """One result of the diagnosis.
 
     Args:
-        severity: an ``error`` explains why the name does not resolve. A ``warning`` can affect some clients.
+        severity: an ``error`` explains why the name does not resolve, or why a call in the mesh fails. A ``warning``
+            can affect some clients.
         code: a stable name for programs.
     """
 
@@ -82,6 +83,9 @@ class Facts:
         selection: the result of the service's policy. ``outcomes`` has its effect on the listed instances, by ID.
         sites: the instance counts and the stale mark of each other site that has instances of the service.
         stale_syncs: the syncs that cannot reach their source, with the reason.
+        caller: the service (``NAMESPACE/SERVICE``) whose call in the mesh the user asked about.
+        absent_callers: it and the entries of ``allow_from`` that match no service, each with similar names.
+        identity_refusal: the server's reason why the cluster issues no identities.
     """
 
     target: Target
@@ -111,6 +115,9 @@ class Facts:
     outcomes: dict[str, Json] = field(default_factory=dict)
     sites: dict[str, Json] = field(default_factory=dict)
     stale_syncs: dict[str, str] = field(default_factory=dict)
+    caller: str = ""
+    absent_callers: dict[str, list[str]] = field(default_factory=dict)
+    identity_refusal: str = ""
 
     @property
     def other_site(self) -> str:

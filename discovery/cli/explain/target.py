@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
 
-from discovery.core import consul_names, inputs, sites
+from discovery.core import consul_names, inputs, mesh, sites
 from discovery.dns.protocol import name as dns_name
 from discovery.model import OWN_SERVICE
 
@@ -79,6 +79,14 @@ def host_of(text: str) -> str:
     """Return the host of a URL or of ``HOST:PORT``, and any other text without surrounding whitespace."""
     match = _HOST.fullmatch(text.strip())
     return (match[1] or match[2]) if match else text.strip()
+
+
+def with_mesh_port(target: Target) -> Target:
+    """Return the name that a sidecar uses for the name of a plain port."""
+    if not target.port or target.port.startswith(mesh.PORT_PREFIX):
+        return target
+    port = mesh.PORT_PREFIX + target.port
+    return replace(target, port=port, name=target.name.replace(f"_{target.port}.", f"_{port}.", 1), typed="")
 
 
 def similar(name: str, candidates: Iterable[str]) -> list[str]:

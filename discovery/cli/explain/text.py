@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import textwrap
 from collections.abc import Iterator
 from typing import Final
 
@@ -15,6 +16,7 @@ from discovery.client.problem import printable
 
 RECORDS_MAX: Final = 10
 LINE_CHARS_MAX: Final = 600
+_LIST_CHARS: Final = 118  # per line of a list
 _EXCLUSIONS: Final = {"split": "no share", "priority": "standby", "locality": "farther tier"}
 
 
@@ -24,6 +26,7 @@ def render(explanation: Explanation) -> str:
         f"DNS answer of {explanation.server}": _answers(explanation),
         _selection_heading(explanation): _selection(explanation),
         _instances_heading(explanation): _instances(explanation),
+        "Mesh": _mesh(explanation),
         "Other sites": _sites(explanation),
         "Recently removed": _removals(explanation),
         "Similar names": iter(explanation.similar),
@@ -108,6 +111,16 @@ def _instances(explanation: Explanation) -> Iterator[str]:
             if not text or text not in report.reason:
                 text = text if text.startswith(check["name"]) else f"{check['name']}: {text}".removesuffix(": ")
                 yield f"  check {check['status']}: {text}"
+
+
+def _mesh(explanation: Explanation) -> Iterator[str]:
+    report = explanation.mesh
+    if report is not None and report.allow_from is not None:
+        callers = f"allow_from: {', '.join(report.allow_from) or 'nobody'}"
+        yield from textwrap.wrap(
+            callers, _LIST_CHARS, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False
+        )
+        yield f"ready ports: {brief(report.ports) or 'none'}"
 
 
 def _sites(explanation: Explanation) -> Iterator[str]:

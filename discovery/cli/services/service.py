@@ -319,9 +319,9 @@ def _print_split(target: targets.Service, view: View, report: split.Report, as_j
 @options.namespace
 @options.client
 def delete(name: str, namespace: str, as_json: bool, **connection: Any) -> None:
-    """Delete the settings of a service that has no instances and no allowed callers.
+    """Delete the settings of a service that has no instances.
 
-    Also succeeds if the service does not exist, and says so.
+    Its allow_from must be empty. Also succeeds if the service does not exist, and says so.
     """
     target = targets.service(name, namespace)
     with http.Client(**connection) as client:
