@@ -208,7 +208,7 @@ const loadChecks = serialized(async () => {
 const loadSelections = serialized(async () => {
   if (!link.live) return;
   const selected = atServices() && registry.services.get(view.selected);
-  if (selected && await loadSites(selected).catch(() => false)) drawPolicy(registry.services.get(view.selected));
+  if (selected && await loadSites(selected).catch(() => false)) drawPolicy(registry, view);
   const wanted = new Map(selected ? [[selected, []]] : []);
   for (const instance of new Set([dialog.instance, ...(selected ? table.seen.map((row) => row.instance) : [])])) {
     const service = instance && serviceOf(instance);
@@ -217,7 +217,7 @@ const loadSelections = serialized(async () => {
   const start = performance.now();
   const loaded = await Promise.all([...wanted].map(([service, ids]) => loadSelection(service, ids)));
   if (!loaded.includes(true)) return;
-  drawPolicy(registry.services.get(view.selected));
+  drawPolicy(registry, view);
   table.refresh();
   dialog.update();
   const pauseMs = Math.max(SELECTION_PAUSE_MS, SELECTION_PAUSE_FACTOR * (performance.now() - start));
@@ -307,7 +307,7 @@ function draw() {
 
 function drawNow() {
   const rows = rowsOf(registry, view);
-  drawPolicy(registry.services.get(view.selected));
+  drawPolicy(registry, view);
   table.set(rows);
   index.set(services.rowsOf(registry, view, rows));
   $("table").ariaRowCount = String(rows.length + 1);

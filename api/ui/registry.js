@@ -47,6 +47,7 @@ class Service extends Counts {
   settings = null;
   changes = 0; // counts the lines of the watch
   selection = null; // the last result of its policy
+  meshPorts = null; // its instances by their kinds of ports
   sites = []; // its instance counts at other sites
   sitesAt = -Infinity;
   consulName = ""; // the original name, if it differs from the label

@@ -2,6 +2,7 @@
 
 import { ApiError, fetchJson, servicePathOf } from "./api.js";
 import { $, drawFacts } from "./controls.js";
+import { meshOf } from "./mesh.js";
 import { sitesOf } from "./syncs.js";
 import { count, printable, setText } from "./text.js";
 
@@ -9,6 +10,7 @@ const REUSE_MS = 15_000; // an agent may restart with another locality, which th
 const RETRY_MS = 3000;
 const IDS_MAX = 100; // per request
 const IDS_CHARS_MAX = 6000; // the IDs go in the URL
+const LIST = new Intl.ListFormat("en-GB");
 const EXCLUSIONS = { split: "no share", priority: "standby", locality: "farther tier" };
 
 const percent = (value) => (value > 0 && value < 0.01 ? "<0.01%" : `${Number(value.toFixed(2))}%`);
@@ -76,20 +78,25 @@ export function outcomeOf(service, instance) {
   return { state: "selected", label: tags ? `${share} · ${tags}` : share, text: `Selected${tags && ` for ${tags}`}, with ${share} of the traffic.` };
 }
 
-/** Display the policy, aliases and other sites of the selected service, if it has any, and the columns that go with a policy. */
-export function drawPolicy(service) {
+/** Display the policy, aliases, callers and other sites of the selected service, if it has any, and the columns that go with a policy. */
+export function drawPolicy(registry, { selected, scope }) {
+  const service = registry.services.get(selected);
+  const { callers, problems } = meshOf(service, registry, scope);
   const [rules, aliases, sites] = [rulesOf(service), service?.settings?.aliases ?? [], sitesOf(service)];
   $("table").classList.toggle("policy", rules.length > 0);
-  $("policy").hidden = !rules.length && !aliases.length && !sites.length;
+  $("policy").hidden = !rules.length && !aliases.length && !callers.length && !sites.length;
   if ($("policy").hidden) return;
   const { position, steps = [], error } = (rules.length && service.selection) || {};
-  setText($("policy-title"), rules.length ? `Selection policy${aliases.length ? " and aliases" : ""}` : aliases.length ? "Aliases" : "Other sites");
+  const subjects = [rules.length && "selection policy", aliases.length && "aliases", callers.length && "callers"].filter(Boolean);
+  setText($("policy-title"), (LIST.format(subjects) || "other sites").replace(/^./, (letter) => letter.toUpperCase()));
   drawFacts($("policy-facts"), [
     ["Rules", rules.length ? [rules.join(" · ")] : []],
     ["Position", position ? [`${position.host || "this agent"}${position.locality ? ` in ${position.locality}` : ", which has no locality"}`] : []],
     ["Result", error ? [`Cannot read the selection: ${printable(error, 600)}`] : resultOf(service, position, steps)],
     ["Sites", sites],
     ["Aliases", aliases.length ? [aliases.join(", ")] : []],
+    ["Allowed callers", callers],
+    ["Mesh", problems],
   ]);
 }
 

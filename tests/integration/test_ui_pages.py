@@ -118,6 +118,27 @@ def test_selection_is_displayed_and_follows_changes(page: Any, node: Node, audit
     assert "eu/a" in page.locator("#instance-facts").inner_text()
 
 
+def test_callers_and_what_keeps_them_out_are_displayed(page: Any, node: Node, audit: Audit) -> None:
+    def shows(text: str) -> str:
+        page.locator("#policy", has_text=text).wait_for()
+        return str(page.locator("#policy").inner_text())
+
+    node.register("vault", "v-0", "10.0.7.1", ports={"mesh-http": 21000, "envoy-metrics": 9102}, ttl=None)
+    page.goto(f"{node.url}/ui#default/vault")
+    assert "Anyone" not in shows("discovery service set default/vault --allow-from CALLER")
+    node.request("PUT", "namespaces/default/services/vault", {"allow_from": ["vault", "default/*", "wbe", "pos/*"]})
+    assert "default/vault, default/*, default/wbe, pos/*" in shows("No service matches default/wbe, pos/*.")
+    node.register("vault", "v-1", "10.0.7.2", ports={"http": 80}, ttl=None)
+    node.register("vault", "v-0", "10.0.7.1", ports={"mesh-http": 21000, "http": 80}, status="draining", ttl=None)
+    text = shows("No instance with a mesh port is ready")
+    assert all(part in text for part in ("without a mesh port: v-1.", "beside the mesh ports of v-0."))
+    audit("callers")
+    node.request("DELETE", "namespaces/default/services/vault/instances/v-0")
+    shows("No instance has a mesh port")
+    node.request("PUT", "namespaces/default/services/vault", {"allow_from": []})
+    page.locator("#policy").wait_for(state="hidden")
+
+
 def test_failover_syncs_and_mirrored_instances_are_displayed(page: Any, node: Node, audit: Audit) -> None:
     path, stale_key = "namespaces/default/services/roam", "kv/sync/cluster/east/stale"
     node.register("roam", "r-0", "10.0.6.1", status="not_ready", ttl=None)
