@@ -12,7 +12,7 @@ from discovery import limits
 from discovery.api.handlers import kv, service_sites
 from discovery.api.http.server import Connection
 from discovery.api.request import blocking, member_news, quorum
-from discovery.api.request.context import REVISION, Call
+from discovery.api.request.context import LEVEL, REVISION, Call
 from discovery.api.schema import codec, requests
 from discovery.api.watch.encoding import Format
 from discovery.api.watch.watcher import Watcher
@@ -87,6 +87,7 @@ def _headers(call: Call, topic: Topic) -> dict[str, str]:
         **call.read_headers(index_of(store, topic)),
         **call.position_headers(),
         REVISION: str(store.revision),
+        LEVEL: str(call.registry.level),
         hdrs.CACHE_CONTROL: "no-store",
     }
 

@@ -6,6 +6,9 @@ order to return to a preferred server.
 
 If the service has ``failover``, the cache replaces its watch with one that includes the other sites. It can then fail
 over and back without a request.
+
+An older edge omits ``allow_from``. If the settings came from one, the cache loads them again from the first server that
+reports feature level 12, because a resumed watch would not report the list until it changes.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from discovery.client.operations import SERVER_TIMEOUT_S, Operations
 from discovery.client.protocol import Operation, Response, Sleep, Stream, Unreachable, retry_delay_s
 from discovery.client.service_state import ServiceState, Settings, Sites, parse_position
 from discovery.client.watch_cursor import Group, WatchCursor
-from discovery.core import server_list, sites
+from discovery.core import feature_levels, server_list, sites
 from discovery.core.selection import Position
 
 QUIET_S: Final = 10.0
@@ -58,6 +61,7 @@ class CacheState:
         self._node_staleness_s = 0.0
         self._position = Position()  # of the agent that serves the current stream
         self._opened_at = -math.inf
+        self._server_has_callers = False
         self._synced = False  # the current stream has caught up
         self._with_sites = False
         self._is_local = not sites.is_mirror(namespace)
@@ -75,6 +79,7 @@ class CacheState:
         self._sorted: dict[str, tuple[Instance, ...]] = {}  # lacks the sites that have changed
         self._stale: set[str] = set()
         self._settings = Settings()
+        self._may_lack_callers = False
         query = {**self._query, "sites": "true" if self._with_sites else None}
         self._cursor = WatchCursor(query, None, self._on_group)
 
@@ -130,6 +135,8 @@ class CacheState:
         self._node_staleness_s = server_list.staleness_s(headers)
         self._opened_at = self._operations.clock()
         self._position = parse_position(headers)
+        level = headers.get("x-registry-level", "")
+        self._server_has_callers = level.isdecimal() and int(level) >= feature_levels.MESH
         self._cursor.start(headers.get("x-registry-history"))
         return self._node_is_current or not self.loaded  # an old state is better than none
 
@@ -158,12 +165,13 @@ class CacheState:
                 self._stale.discard(message["site"])
             elif message.get("resource") == "service" and not self._site_of(message):
                 self._settings = Settings.from_json(message.get("settings", {}))
+                self._may_lack_callers = not self._server_has_callers
         if not self._synced or group[-1][1]["kind"] == "progress":
             return
         needs_sites = self._is_local and bool(self._settings.failover)
         if self.loaded or needs_sites == self._with_sites:
             self._publish()
-        if needs_sites != self._with_sites:
+        if needs_sites != self._with_sites or (self._may_lack_callers and self._server_has_callers):
             self._with_sites = needs_sites
             self._restart()
 

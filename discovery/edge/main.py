@@ -111,7 +111,8 @@ class StateFile:
         self._members_path = self._directory.path / MEMBERS_FILE
         self._saved_members = Known()
         self._legacy_path = self._directory.path / LEGACY_STATE_FILE
-        self._legacy_store: Store | None = None
+        self._outdated_store: Store | None = None
+        self._lacks_records = False
         self._has_token = bool(config.edge.token_file)
 
     def close(self) -> None:
@@ -119,9 +120,14 @@ class StateFile:
         self._directory.close()
 
     @property
+    def needs_snapshot(self) -> bool:
+        """Whether the loaded state lacks fields that an older version dropped, such as ``allow_from``."""
+        return self._outdated_store is not None
+
+    @property
     def is_legacy(self) -> bool:
-        """Whether the loaded state lacks fields that an older version dropped, so that a snapshot must replace it."""
-        return self._legacy_store is not None
+        """Whether DNS needs some of those fields."""
+        return self.needs_snapshot and self._lacks_records
 
     async def load(self, replica: Replica) -> None:
         """Install the saved state in ``replica``, if it is readable."""
@@ -136,8 +142,9 @@ class StateFile:
         except (OSError, CorruptData) as problem:
             logger.warning("cannot load the saved state from %s, waiting for a node: %s", path, problem)
             return
-        if path == self._legacy_path or metadata.level < edge_frames.RECORDS_LEVEL:
-            self._legacy_store = store
+        self._lacks_records = path == self._legacy_path or metadata.level < edge_frames.RECORDS_LEVEL
+        if self._lacks_records or metadata.level < min(feature_levels.MESH, feature_levels.supported()):
+            self._outdated_store = store
         else:
             self._saved, self._saved_level = _version(store), metadata.level
         replica.install(store, age_s, is_complete=not self.is_legacy)
@@ -159,9 +166,9 @@ class StateFile:
         """Save the state if it has changed, and update its timestamp."""
         store = replica.store
         version = _version(store)
-        if not store.history or store is self._legacy_store:
+        if not store.history or store is self._outdated_store:
             return
-        self._legacy_store = None
+        self._outdated_store = None
         current_at = time.time() - replica.staleness_ms() / 1000
         metadata = Metadata(replica.token_required, tuple(replica.previous_histories), self._saved_level)
         snapshot = store.snapshot() if version != self._saved else None
@@ -328,7 +335,7 @@ class Edge:
         on_records = partial(self._frontend.reload, process="edge")
         self._tasks.spawn("static files", self._control.watch_static_files(self._settings.versions_file, on_records))
         await self._state_file.load(self._replica)
-        self._feed_client.needs_snapshot = self._state_file.is_legacy or not self._replica.has_right_keys
+        self._feed_client.needs_snapshot = self._state_file.needs_snapshot or not self._replica.has_right_keys
         # Report liveness only from here on, because loading the state has no time limit.
         self._tasks.spawn("liveness", report_liveness(liveness.LivenessSlot(self._settings.liveness_slot)))
         if self._frontend.cert_reloader is not None:

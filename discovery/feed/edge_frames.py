@@ -33,7 +33,7 @@ CONTENT_TYPE: Final = "application/vnd.discovery.feed"
 STATE_TYPE: Final = "application/gzip"
 LEVEL_HEADER: Final = "X-Registry-Level"
 RECORDS_LEVEL: Final = feature_levels.SITES
-"""The last feature level that added to the records of this feed. An edge below it drops or misreads some of them."""
+"""The last feature level that added to the records that DNS needs. An edge below it drops or misreads some of them."""
 _GZIP: Final = 16 + zlib.MAX_WBITS
 _COMPRESSION_LEVEL: Final = 1  # compresses to a fifth; higher levels save only another 10%
 _CHUNK_BYTES: Final = 256 * 1024

@@ -132,7 +132,11 @@ def test_fields_and_consul_names_are_mirrored(east: Node, west: Node) -> None:
     for query, expected in (("", None), ("?consul=true", names), ("?consul=false", None)):
         assert east.request("GET", listing + query).json()["instances"][0].get("consul") == expected
 
+    assert east.request("PUT", "namespaces/default/services/web", {"allow_from": ["db"]}).json()["allow_from"]
+
     sync_once("--source", east.url, "--server", west.url, "--site", "fields")
+    for namespace in ("default", "default@fields"):
+        assert not west.request("GET", f"namespaces/{namespace}/services/web").json().get("allow_from")
     copy = instances(west, "default@fields")["a"]
     assert {name: copy[name] for name in fields} == fields
     assert (copy["host"], copy["mirror"]) == ("west.fields", {"sync": "cluster/fields"})

@@ -25,9 +25,9 @@ class Cache:
         self.operation = self.state.follow()
         self.stream: Any = next(self.operation)
 
-    def serve(self, *messages: dict[str, Any], status: int = 200) -> None:
+    def serve(self, *messages: dict[str, Any], status: int = 200, headers: dict[str, str] | None = None) -> None:
         """Respond to the current request, and continue until the next one."""
-        if status == 200 and self.stream.on_headers({}):
+        if status == 200 and self.stream.on_headers(headers or {}):
             all(self.stream.on_line(json.dumps(message).encode() + b"\n") for message in messages)
         assert isinstance(self.operation.send(Response(status, {}, b"{}", "http://a")), Sleep)
         self.stream = next(self.operation)
@@ -80,3 +80,16 @@ def test_cache_follows_the_allowed_callers() -> None:
     for fields, callers in (({"allow_from": ["a/b", "c/*"]}, ("a/b", "c/*")), ({}, ())):
         cache.serve(settings(**fields), SYNCED)
         assert cache.state.current.settings.allow_from == callers
+
+
+def test_settings_from_a_server_without_callers_are_loaded_again_from_one_with_them() -> None:
+    """An older edge omits the list, and a resumed watch would not report it until it changes."""
+    cache, current = Cache(), {"x-registry-level": "12"}
+    for headers in ({}, {"x-registry-level": "0"}):
+        cache.serve(settings(), SYNCED, headers=headers)
+        assert "since=1" in cache.stream.path
+    cache.serve(SYNCED, headers=current)
+    assert "since" not in cache.stream.path
+    cache.serve(settings(allow_from=["a/b"]), SYNCED, headers=current)
+    assert ("since=1" in cache.stream.path, cache.state.current.settings.allow_from) == (True, ("a/b",))
+    assert cache.state.connected

@@ -17,6 +17,7 @@ from discovery.edge.replica import Replica
 from discovery.errors import ConfigError
 from discovery.feed import edge_frames
 from discovery.feed.server import FeedHub
+from discovery.store import Store
 
 
 @pytest.fixture
@@ -103,6 +104,23 @@ async def test_state_of_release_0_7_is_complete(config: Config) -> None:
     await saved(config)
     (Path(config.data_dir) / METADATA_FILE).write_text('{"token_required": false, "level": 11}')
     assert not await loads_as_legacy(config)
+
+
+async def test_state_of_release_0_7_needs_a_snapshot_for_its_callers(config: Config) -> None:
+    async def needs_snapshot(replacement: Store | None = None) -> bool:
+        state_file, edge = StateFile(config), replica()
+        await state_file.load(edge)
+        needed = state_file.needs_snapshot
+        if replacement is not None:
+            edge.install(replacement)
+        await state_file.save(edge)
+        state_file.close()
+        return needed
+
+    before = await saved(config)
+    assert not await needs_snapshot()
+    (Path(config.data_dir) / METADATA_FILE).write_text('{"token_required": false, "level": 11}')
+    assert [await needs_snapshot(), await needs_snapshot(before.store), await needs_snapshot()] == [True, True, False]
 
 
 async def test_state_of_an_older_version_needs_a_snapshot_until_one_is_saved(

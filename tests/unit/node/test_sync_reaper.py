@@ -95,7 +95,10 @@ def test_settings_that_an_operator_replaced_stay(leader: Leader) -> None:
     assert leader.sweep() == (edited, False)
 
 
-@pytest.mark.parametrize("fields", [{"dns_ttl": 7}, {"policy": Policy(("zone",))}, {"aliases": ("web.example",)}])
+@pytest.mark.parametrize(
+    "fields",
+    [{"dns_ttl": 7}, {"policy": Policy(("zone",))}, {"aliases": ("web.example",)}, {"allow_from": ("shop/*",)}],
+)
 def test_fields_that_an_operator_added_stay(leader: Leader, fields: dict[str, Any]) -> None:
     leader.apply(command.SetService(msgspec.structs.replace(VIRTUAL, **fields)))
     assert leader.sweep() == (Service("shop", "web", **fields), False)

@@ -62,6 +62,11 @@ async def test_only_an_empty_list_removes_the_callers(client: Any) -> None:
     assert (await client.request("DELETE", API)).status == 204
 
 
+async def test_watch_tells_whether_its_settings_can_have_callers(client: Any, level: int) -> None:
+    async with client.watch("?namespace=shop&service=api") as watch:
+        assert watch.response.headers["X-Registry-Level"] == str(level)
+
+
 async def test_cluster_below_the_level_refuses_callers(client: Any, registry: Any) -> None:
     registry.level = feature_levels.SITES
     response = await client.request("PUT", API, {"allow_from": ["web"]})

@@ -1012,6 +1012,20 @@ def test_policy_and_aliases_survive_changes_of_the_managed_settings(world: World
         assert (settings.policy, settings.aliases) == (expected, aliases)
 
 
+def test_callers_survive_changes_of_the_managed_settings_and_the_end_of_the_service(world: World) -> None:
+    theirs = model.Service("default", "web", allow_from=("shop/*",))
+    world.registry.apply(command.SetService(theirs))
+    world.start()
+    for spec in (PUBLISH, external("example.org")):
+        world.cluster.set("web", "a", **spec)
+        world.run(2)
+        assert world.registry.settings() != theirs
+        assert world.registry.settings().allow_from == theirs.allow_from
+    world.cluster.delete("web")
+    world.run(2)
+    assert world.registry.settings() == theirs
+
+
 def test_policy_written_just_before_the_settings_are_deleted_stays(world: World) -> None:
     theirs = model.Service("default", "web", policy=model.Policy(("zone",)))
     world.cluster.set("web", "a", **PUBLISH)
