@@ -1,6 +1,9 @@
-"""One call through two sidecars with real Envoy. The drills in ``tests/drills/test_mesh*.py`` cover the rest."""
+"""``discovery run --mesh`` with a real node. The drills in ``tests/drills/test_mesh*.py`` cover the rest."""
 
 from __future__ import annotations
+
+import subprocess
+import sys
 
 import pytest
 
@@ -22,3 +25,10 @@ def test_call_is_refused_until_the_caller_is_allowed(tmp_path):
         assert "warning" not in api.log + web.log
         assert "envoy:" not in api.log + web.log
         mesh.stop_runs()
+
+
+def test_cluster_without_a_ca_is_an_error_before_the_command_starts(node, tmp_path):
+    command = ["run", "web", "--mesh", "--mesh-dir", str(tmp_path), "--server", node.url, "--", "echo", "started"]
+    result = subprocess.run([sys.executable, "-m", "discovery", *command], capture_output=True, text=True, timeout=60)
+    assert (result.returncode, result.stdout) == (1, "")
+    assert "discovery init" in result.stderr

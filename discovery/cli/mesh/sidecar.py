@@ -18,7 +18,7 @@ import click
 from discovery.cli.common import targets
 from discovery.cli.mesh import envoy_config, folder, ports, proxy, updates
 from discovery.cli.mesh.envoy_config import LOOPBACK
-from discovery.cli.mesh.plan import Plan, Upstream
+from discovery.cli.mesh.plan import Plan
 from discovery.client import errors, http
 from discovery.client.cache_state import CacheState
 from discovery.client.operations import Operations
@@ -54,11 +54,12 @@ class Sidecar:
         log: Callable[[str], None],
     ) -> None:  # fmt: skip
         self._plan, self._connect, self._log = plan, connect, log
+        self._renewed: Final = threading.Event()
         program = proxy.find() if plan.needs_envoy else None
         try:
             self._folder = folder.Folder(path or folder.default_path(plan.service, instance, os.environ), plan.service)
             self._ports = ports.Ports(plan, self._folder.saved.ports)
-            self._certificate = updates.Certificate(plan.service, self._folder, time.time)
+            self._certificate = updates.Certificate(plan.service, self._folder, time.time, self._on_renewal)
             self._admission = updates.Admission(self._folder.saved.allowed)
             self._mutex = threading.Lock()  # for the admission and its files
             self._allowed_at_close: set[str] | None = None
@@ -106,6 +107,7 @@ class Sidecar:
         self._report_start()
         if self._proxy is not None and self._certificate.expires is not None:
             _wait(self._is_proxy_ready, ENVOY_WAIT_S)
+        self._renewed.clear()
         os.environ[mesh.FOLDER_VARIABLE] = str(self._folder.path)
 
     def _start_threads(self) -> None:
@@ -113,9 +115,8 @@ class Sidecar:
         self._start_task(f"get a certificate for {own}", self._certificate.step, Runner(self._connect()))
         if self._plan.plain:
             self._follow(own, f"follow the callers of {own}", self._update_callers, self._on_settings)
-        for upstream in dict.fromkeys(self._plan.upstreams.values()):
-            step = functools.partial(self._update_endpoints, upstream)
-            self._follow(upstream.service, f"follow the upstream {upstream.service}", step)
+        for service in dict.fromkeys(upstream.service for upstream in self._plan.upstreams.values()):
+            self._follow(service, f"follow the upstream {service}", functools.partial(self._update_endpoints, service))
 
     def _start_task(self, what: str, step: updates.Step, runner: Runner) -> None:
         self._tasks.append(task := updates.Task(what, step, lambda _: None))
@@ -175,6 +176,10 @@ class Sidecar:
 
     # The steps, each in its own thread
 
+    def _on_renewal(self) -> None:
+        self._renewed.set()
+        os.kill(os.getpid(), signal.SIGCHLD)  # wakes the main loop, and has no other effect
+
     def _on_settings(self, watch: CacheState) -> None:
         with self._mutex:  # a deleted service has the default settings, which deny everyone
             self._admission.report(watch.current.settings.allow_from, time.time(), is_current=watch.connected)
@@ -201,10 +206,11 @@ class Sidecar:
         self._folder.save(allowed=allowed)
         self._written, self._admits_callers = (allowed, inbound, is_open), is_open and allowed is not None
 
-    def _update_endpoints(self, upstream: Upstream, watch: CacheState) -> Operation[float]:
+    def _update_endpoints(self, service: targets.Service, watch: CacheState) -> Operation[float]:
         if not watch.loaded:
             updates.require_watch(watch)
-        yield from updates.fetch_endpoints(upstream, self._folder)
+        for upstream in {upstream for upstream in self._plan.upstreams.values() if upstream.service == service}:
+            yield from updates.fetch_endpoints(upstream, self._folder)
         updates.require_watch(watch)
         return 3 * updates.CHECK_S
 
@@ -236,12 +242,17 @@ class Sidecar:
     # For the main loop
 
     def tend(self) -> float:
-        """Start or restart Envoy if that is due. Return the seconds until the next call, unless a child exits."""
-        if self._proxy is None:
+        """Start or restart Envoy if that is due. Return the seconds until the next call, unless SIGCHLD arrives."""
+        if self._proxy is None or self._certificate.expires is None:
             return float("inf")
-        if self._certificate.expires is not None:
-            self._proxy.keep_running(time.monotonic())
+        self._proxy.keep_running(time.monotonic())
         return float("inf") if self._proxy.is_running else 5 * POLL_S
+
+    def take_renewal(self) -> bool:
+        """Return whether the identity files have been replaced since :meth:`start` or the last call."""
+        if is_renewed := self._renewed.is_set():
+            self._renewed.clear()
+        return is_renewed
 
     def on_reaped(self, pid: int, code: int) -> None:
         """Note the exit of a child other than the command."""

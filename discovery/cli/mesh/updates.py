@@ -78,8 +78,12 @@ def _call(method: str, path: str, body: object = None, timeout_s: float = SERVER
     return response
 
 
-def _expiry(pem: bytes) -> float:
-    return ca.describe(pem)[0].expires
+def _describe(pem: bytes) -> ca.Description | None:
+    """Describe the first certificate in a file, unless that is missing or damaged."""
+    try:
+        return ca.describe(pem)[0]
+    except InvalidInput:
+        return None
 
 
 class Certificate:
@@ -87,26 +91,29 @@ class Certificate:
 
     Args:
         clock: returns Unix time, which goes on while the host is suspended.
+        on_change: called after the files were replaced.
 
     Attributes:
         expires: the Unix time at which the certificate expires, or ``None`` if there is none.
     """
 
-    def __init__(self, service: targets.Service, folder: Folder, clock: Clock) -> None:
+    def __init__(self, service: targets.Service, folder: Folder, clock: Clock, on_change: Callable[[], None]) -> None:
+        self._on_change = on_change
         self._path, self._folder, self._clock = service.path("identity"), folder, clock
         self._signed_at = self._renew_at = -math.inf
         self._check_s = CHECK_S
-        self.expires: float | None = None
-        try:
-            if folder.saved.version and ca.describe(folder.read(mesh.CA_FILE)):
-                self.expires = _expiry(folder.read(mesh.IDENTITY_FILE))
-        except InvalidInput:
-            pass  # the first renewal replaces missing or damaged files
+        held = self._held()
+        self.expires = None if held is None else held.expires
+
+    def _held(self) -> ca.Description | None:
+        """Describe the certificate in the folder, if the files are complete."""
+        has_authorities = self._folder.saved.version and _describe(self._folder.read(mesh.CA_FILE))
+        return _describe(self._folder.read(mesh.IDENTITY_FILE)) if has_authorities else None
 
     def step(self) -> Operation[float]:
         """Renew the certificate if that is due."""
         is_current = self._signed_at <= self._clock() < self._renew_at  # the clock may also have been set back
-        if not is_current or not self._folder.read(mesh.IDENTITY_FILE) or (yield from self._is_outdated()):
+        if not is_current or self._held() is None or (yield from self._is_outdated()):
             yield from self._renew()
         return max(0.0, min(self._check_s, self._renew_at - self._clock()))
 
@@ -125,18 +132,17 @@ class Certificate:
             fields = response.json()
             chain, authorities, version = fields["certificate"].encode(), fields["ca"].encode(), str(fields["version"])
             renew_s, check_s = float(fields["renew_after"]), float(fields["check_after"])
-            try:
-                expires = _expiry(chain)
-            except InvalidInput as error:
-                raise ValueError(error) from error
+            if (signed := _describe(chain)) is None:
+                raise ValueError("no certificate")
         # A node without a leader signs for a short time only. That must not replace a certificate that lasts longer.
-        is_shorter = version == self._folder.saved.version and self.expires is not None and expires < self.expires
-        if not is_shorter or not self._folder.read(mesh.IDENTITY_FILE):
+        held = self._held() if version == self._folder.saved.version else None
+        if held is None or held.begins > self._clock() or held.expires <= signed.expires:
             self._folder.write(mesh.CA_FILE, authorities, user_files.PUBLIC)
             self._folder.write(mesh.IDENTITY_FILE, chain + key.encode())
             self._folder.write(mesh.CHAIN_FILE, chain, user_files.PUBLIC)
             self._folder.save(version=version)
-            self.expires = expires
+            self.expires = signed.expires
+            self._on_change()
         self._signed_at = self._clock()
         self._renew_at, self._check_s = self._signed_at + renew_s, min(check_s, CHECK_S)
 

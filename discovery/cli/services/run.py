@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 
 DEREGISTER_TIMEOUT_S: Final = 3 * LEAVE_TIMEOUT_S  # limits the delay of a signal if no server responds
 POLL_S: Final = 0.02  # used only while a signal is deferred
+RELOAD_AFTER_S: Final = 2.0  # --mesh-signal would end a command that has not yet installed its handler
 WAIT_S_MAX: Final = 3600.0
 PLACEHOLDER_ADDRESS: Final = "192.0.2.1"  # stands for the default address during validation
 NEVER: Final = float("inf")
@@ -90,7 +92,7 @@ The exit code is that of CMD, 128+N if signal N terminated it, or 126 or 127 if 
             "--check-rise",
             "--check-fall",
         ),
-        "Service mesh": ("--mesh", "--upstream", "--mesh-dir"),
+        "Service mesh": ("--mesh", "--upstream", "--mesh-dir", "--mesh-signal"),
         "Lease and shutdown": ("--ttl", "--drain", "--grace"),
         **CONNECTION_SECTION,
     },
@@ -121,6 +123,8 @@ The exit code is that of CMD, 128+N if signal N terminated it, or 126 or 127 if 
 @click.option("--mesh-dir", type=options.UserPath(path_type=Path, file_okay=False), metavar="DIR",
               help="Folder for the certificate and Envoy's files  [default: discovery-mesh/NS/SERVICE/ID in /var/lib "
                    "for root, else in ~/.local/state]")  # fmt: skip
+@click.option("--mesh-signal", type=options.Choice(("HUP", "USR1", "USR2")),
+              help="Signal that makes CMD read the certificate again; it is sent after each renewal")  # fmt: skip
 @check_options
 @options.servers_with_token_file
 @click.argument("command", nargs=-1, required=True, metavar="-- CMD [ARG…]", type=click.UNPROCESSED)
@@ -128,7 +132,7 @@ def run(
     service: str, command: Sequence[str], namespace: str, instance_id: str | None, ttl: float | None, drain_s: float,
     grace_s: float | None, http_checks: Sequence[str], tcp_checks: Sequence[str], interval_s: float, timeout_s: float,
     rise: int, fall: int, servers: Sequence[str], token_file: Path | None, mesh: bool, upstreams: Sequence[str],
-    mesh_dir: Path | None, **fields: Any,
+    mesh_dir: Path | None, mesh_signal: str | None, **fields: Any,
 ) -> None:  # fmt: skip
     """Run a command and keep it registered while it runs.
 
@@ -148,8 +152,9 @@ def run(
         checks.insert(0, sidecar)
         click.get_current_context().call_on_close(sidecar.stop)
         sidecar.start()
-    elif upstreams or mesh_dir:
-        raise click.UsageError(f"{'--upstream' if upstreams else '--mesh-dir'} works only in the mesh: add --mesh")
+    elif upstreams or mesh_dir or mesh_signal:
+        option = "--upstream" if upstreams else "--mesh-dir" if mesh_dir else "--mesh-signal"
+        raise click.UsageError(f"{option} works only in the mesh: add --mesh")
     try:
         child = Child(command) if sidecar is None else Child(command, sidecar.on_reaped)
     except StartError as error:
@@ -166,7 +171,9 @@ def run(
         ).start()
     keep_alive.start()
     leave_s = DEREGISTER_TIMEOUT_S + drain_s + (0 if sidecar is None else sidecar.drain_s_max)
-    sys.exit(_supervise(child, keep_alive, Shutdown(leave_s, NEVER if grace_s is None else grace_s), sidecar))
+    shutdown = Shutdown(leave_s, NEVER if grace_s is None else grace_s)
+    reload_signal = signal.Signals[f"SIG{mesh_signal.upper()}"] if mesh_signal else None
+    sys.exit(_supervise(child, keep_alive, shutdown, sidecar, reload_signal))
 
 
 def _create_sidecar(
@@ -237,7 +244,7 @@ class Shutdown:
         self._deregister_timeout_s = deregister_timeout_s
         self._grace_s = grace_s
         self._deferred_signal: int | None = None
-        self._requested = False
+        self.is_requested = False
         self._is_signaled = False  # CMD has received a termination signal
         self._forward_at = NEVER
         self.kill_at = NEVER
@@ -247,7 +254,7 @@ class Shutdown:
 
         ``delivered`` means that CMD has already received the signal from the terminal.
         """
-        first, self._requested = not self._requested, True
+        first, self.is_requested = not self.is_requested, True
         if first and not delivered:
             self._deferred_signal, self._forward_at = number, now + self._deregister_timeout_s
             return False, False
@@ -280,10 +287,19 @@ class Shutdown:
         return max(0.0, min(WAIT_S_MAX, self.kill_at - now))
 
 
-def _supervise(child: Child, keep_alive: KeepAlive, shutdown: Shutdown, sidecar: Sidecar | None = None) -> int:
+def _supervise(
+    child: Child, keep_alive: KeepAlive, shutdown: Shutdown, sidecar: Sidecar | None, reload_signal: int | None
+) -> int:
     """Handle signals until CMD exits, then deregister. Return the exit code."""
+    reloads_from = time.monotonic() + RELOAD_AFTER_S
     while child.exit_code is None:
-        event = child.wait(min(NEVER if sidecar is None else sidecar.tend(), shutdown.timeout_s(time.monotonic())))
+        timeout_s = NEVER if sidecar is None else sidecar.tend()
+        if sidecar is not None and reload_signal and not shutdown.is_requested:
+            if (early_s := reloads_from - time.monotonic()) > 0:
+                timeout_s = min(timeout_s, early_s)
+            elif sidecar.take_renewal():
+                child.send(reload_signal)
+        event = child.wait(min(timeout_s, shutdown.timeout_s(time.monotonic())))
         now = time.monotonic()
         if event is not None:
             _handle_signal(child, keep_alive, shutdown, *event)

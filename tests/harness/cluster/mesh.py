@@ -24,6 +24,7 @@ import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
@@ -158,6 +159,18 @@ class Run:
             raise TimeoutError(f"{error}\n{self.log}") from None
         return self
 
+    @contextlib.contextmanager
+    def frozen(self) -> Iterator[None]:
+        """Stop ``discovery run`` during the block. Envoy and the command go on."""
+        assert self.process is not None
+        os.kill(pid := self.pid, signal.SIGSTOP)
+        os.waitid(os.P_PID, self.process.pid, os.WSTOPPED)  # nsenter stops when its child has stopped
+        try:
+            yield
+        finally:
+            for each in (pid, self.process.pid):
+                os.kill(each, signal.SIGCONT)
+
     def stop(self, number: int = signal.SIGTERM) -> None:
         """Send a signal if it is running, and wait for its exit."""
         if self.process is not None and self.process.poll() is None:
@@ -253,10 +266,20 @@ class Mesh:
 
     def start_daemon(self, host: Machine) -> None:
         """Start the node or edge of a machine again. Does not wait."""
-        host.start(f"exec discovery {'edge' if host in self.edges else 'serve'} --config {_CONFIG}", "daemon.log")
+        command = "edge --ca-file /etc/discovery/ca.pem" if host in self.edges else "serve"
+        host.start(f"exec discovery {command} --config /etc/discovery/discovery.toml", "daemon.log")
 
+    def restart_daemons(self, hosts: Sequence[Machine]) -> None:
+        """Restart daemons with the environment of their machines, which ``init`` and ``join`` do not pass on."""
+        for host in hosts:
+            self.stop_daemon(host)
+            self.start_daemon(host)
+        self.wait_healthy(hosts)
 
-_CONFIG: Final = "/etc/discovery/discovery.toml"
+    def wait_healthy(self, hosts: Sequence[Machine]) -> None:
+        """Wait until each of these nodes can serve a consistent read."""
+        for host in hosts:
+            eventually(partial(host.output, "discovery services --strong --json"), TIMEOUT_S, f"the node {host.name}")
 
 
 def _is_daemon(process: Path, host: Machine) -> bool:
@@ -282,4 +305,6 @@ def mesh_cluster(
             if identity_s is not None:
                 host.environment["DISCOVERY_TESTING_IDENTITY_S"] = str(identity_s)
         mesh = Mesh(folder, hosts[:nodes], hosts[nodes : nodes + edges], hosts[nodes + edges :])
+        if identity_s is not None:
+            mesh.restart_daemons(mesh.nodes)
         yield mesh

@@ -1,0 +1,138 @@
+"""When a sidecar renews its certificate, and which callers it admits."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+
+import pytest
+
+from discovery.cli.common.targets import Service
+from discovery.cli.mesh import updates
+from discovery.cli.mesh.folder import Folder
+from discovery.client import errors
+from discovery.client.protocol import Response, Unreachable
+from discovery.client.runner import drive
+from discovery.core import mesh
+from discovery.security import ca, identity
+
+WEB = Service("default", "web")
+HOUR_S = 3600
+
+
+class Host:
+    """A sidecar's certificate, its clock, and a server that signs."""
+
+    def __init__(self, folder):
+        self.folder, self.now, self.version, self.lifetime_s, self.changes = folder, 1_800_000_000, "a", 72 * HOUR_S, 0
+        self.is_down = False
+        self._authority = ca.new_authority("test", 365, self.now)
+        self.restart()
+
+    def restart(self):
+        self.certificate = updates.Certificate(WEB, self.folder, lambda: self.now, self._count)
+
+    def _count(self):
+        self.changes += 1
+
+    def step(self):
+        return drive(self.certificate.step(), self._respond)
+
+    def _respond(self, request):
+        if self.is_down:
+            raise Unreachable("down")
+        body = {"version": self.version, "check_after": 10}
+        if request.method == "POST":
+            pem, key = self._authority.cert.decode(), self._authority.key.decode()
+            names = mesh.identity(*WEB), "web.default.svc.test"
+            csr = json.loads(request.body)["csr"]
+            chain, _ = identity.sign(identity.Issuer(pem, "", pem), key, csr, *names, self.lifetime_s, self.now)
+            body |= {"certificate": chain, "ca": pem, "renew_after": self.lifetime_s / 3}
+        return Response(200, {}, json.dumps(body).encode(), "server")
+
+
+@pytest.fixture
+def host(tmp_path):
+    with contextlib.closing(Folder(tmp_path, WEB)) as folder:
+        host = Host(folder)
+        assert host.step() == updates.CHECK_S
+        yield host
+
+
+@pytest.mark.parametrize(("hours", "changes"), [(23, 1), (24, 2), (500, 2)])
+def test_renewal_follows_the_wall_clock_of_a_suspended_host(host, hours, changes):
+    host.now += hours * HOUR_S
+    assert host.step() <= updates.CHECK_S
+    assert host.changes == changes
+
+
+def test_certificate_from_the_future_is_replaced(host):
+    host.now -= 2 * HOUR_S
+    host.step()
+    assert host.changes == 2
+
+
+def test_change_of_the_cas_causes_a_renewal(host):
+    host.version, host.lifetime_s = "b", HOUR_S
+    host.step(), host.step()
+    assert (host.changes, host.certificate.expires) == (2, host.now + HOUR_S)
+
+
+def test_short_certificate_of_a_node_without_a_leader_does_not_replace_a_longer_one(host):
+    before, host.lifetime_s = host.folder.read(mesh.IDENTITY_FILE), HOUR_S
+    host.restart()
+    host.step()
+    assert host.folder.read(mesh.IDENTITY_FILE) == before
+    host.now += 71.5 * HOUR_S
+    host.step()
+    assert host.certificate.expires == host.now + HOUR_S
+
+
+def test_saved_certificate_survives_a_restart_during_an_outage(host):
+    host.is_down = True
+    host.step()
+    host.restart()
+    with pytest.raises(Unreachable):
+        host.step()
+    assert host.certificate.expires == host.now + 72 * HOUR_S
+
+
+@pytest.mark.parametrize("name", [mesh.IDENTITY_FILE, mesh.CA_FILE])
+def test_damaged_file_is_replaced_at_a_restart(host, name):
+    host.folder.write(name, b"damaged")
+    host.restart()
+    assert host.certificate.expires is None
+    host.step()
+    assert ca.describe(host.folder.read(name))
+
+
+def test_server_without_a_leader_does_not_replace_a_known_list():
+    admission = updates.Admission(None)
+    for allowed, is_current, expected in (("a", False, "a"), ("b", False, "a"), ("c", True, "c")):
+        admission.report((allowed,), 0, is_current=is_current)
+        assert admission.allowed == (expected,)
+
+
+def test_list_from_before_the_expiry_admits_nobody_until_it_is_confirmed():
+    admission = updates.Admission(("a",))
+    admission.report(("a",), 50, is_current=True)
+    assert admission.is_open(100, 99)
+    assert not admission.is_open(100, 100)
+    admission.report(("a",), 110, is_current=False)
+    assert not admission.is_open(200, 120)  # renewed
+    admission.report(("a",), 130, is_current=True)
+    assert admission.is_open(200, 130)
+
+
+def test_task_backs_off_and_logs_each_kind_of_failure_once():
+    outcomes, lines = [Unreachable("down"), errors.Unavailable("busy"), errors.Forbidden("no"), None], []
+
+    def step():
+        yield from ()
+        if error := outcomes.pop(0):
+            raise error
+        return 7
+
+    pauses = updates.Task("work", step, lines.append).repeat()
+    assert [next(pauses).seconds for _ in range(4)] == [0.1, 0.2, 0.4, 7]
+    assert lines == ["cannot work, retrying: down", "cannot work, retrying: no", "can work again"]
