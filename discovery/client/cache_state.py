@@ -24,10 +24,11 @@ from discovery.client.operations import SERVER_TIMEOUT_S, Operations
 from discovery.client.protocol import Operation, Response, Sleep, Stream, Unreachable, retry_delay_s
 from discovery.client.service_state import ServiceState, Settings, Sites, parse_position
 from discovery.client.watch_cursor import Group, WatchCursor
-from discovery.core import feature_levels, server_list, sites
+from discovery.core import server_list, sites
 from discovery.core.selection import Position
 
 QUIET_S: Final = 10.0
+_MESH_LEVEL: Final = 12  # feature_levels.MESH; that module would load the errors of the server
 
 
 class CacheState:
@@ -136,7 +137,7 @@ class CacheState:
         self._opened_at = self._operations.clock()
         self._position = parse_position(headers)
         level = headers.get("x-registry-level", "")
-        self._server_has_callers = level.isdecimal() and int(level) >= feature_levels.MESH
+        self._server_has_callers = level.isdecimal() and int(level) >= _MESH_LEVEL
         self._cursor.start(headers.get("x-registry-history"))
         return self._node_is_current or not self.loaded  # an old state is better than none
 
