@@ -190,7 +190,7 @@ $(CLIENTS_STAMP): | packages
 # Programs from conda-forge, programs that were written for Consul, and gRPC clients. Only the long tests use the slow builds.
 programs: $(CLIENTS)/bin/consul $(CLIENTS)/bin/consul-go-client $(CLIENTS)/newest
 SLOW_PROGRAMS := nomad consul-template orders.jar grpc-client.jar grpc-go-client grpc-node-client
-slow-programs: $(addprefix $(CLIENTS)/bin/,$(SLOW_PROGRAMS))
+slow-programs: $(addprefix $(CLIENTS)/bin/,$(SLOW_PROGRAMS)) $(CLIENTS)/kubernetes-crds
 
 $(CLIENTS)/bin/consul: requirements/conda.txt
 $(CLIENTS)/bin/nomad: requirements/conda-slow.txt
@@ -200,7 +200,8 @@ $(CLIENTS)/bin/orders.jar: $(shell find tests/drills/programs/spring -type f 2>/
 $(CLIENTS)/bin/grpc-client.jar: $(shell find tests/drills/programs/grpc/java -type f 2>/dev/null)
 $(CLIENTS)/bin/grpc-go-client: $(wildcard tests/drills/programs/grpc/go/*)
 $(CLIENTS)/bin/grpc-node-client: $(wildcard tests/drills/programs/grpc/node/*)
-$(addprefix $(CLIENTS)/bin/,consul consul-go-client $(SLOW_PROGRAMS)): | packages
+$(CLIENTS)/kubernetes-crds: $(wildcard requirements/kubernetes-crds/*)
+$(addprefix $(CLIENTS)/bin/,consul consul-go-client $(SLOW_PROGRAMS)) $(CLIENTS)/kubernetes-crds: | packages
 	@tests/install-programs $(@F)
 
 # A virtual environment of the newest Python with the runtime packages.
