@@ -332,6 +332,8 @@ RELOCATIONS_PER_COMMAND_MAX: Final = 500  # instances that follow a change of th
 # Kubernetes
 KUBERNETES_PAGE_BYTES_MAX: Final = 64 * 1024 * 1024  # 500 objects, each at most 1.5 MiB (etcd) and usually a few KiB
 KUBERNETES_LINE_BYTES_MAX: Final = 4 * 1024 * 1024
+KUBERNETES_SLICE_ENDPOINTS_MAX: Final = 1000  # the API server rejects more
+KUBERNETES_EXPORT_PORTS_MAX: Final = 100
 
 # Consul as the source of a sync
 CONSUL_SOURCE_BYTES_MAX: Final = 512 * 1024 * 1024  # the catalog is one response, with about 1 KiB per instance

@@ -1,21 +1,26 @@
-"""``discovery sync kubernetes``: mirror the Services of a Kubernetes cluster into the registry."""
+"""``discovery sync kubernetes``: mirror the Services of a Kubernetes cluster into the registry, and export to it."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
 from discovery.cli.common import options
 from discovery.cli.common.command import Command
 from discovery.cli.sync.common import SECTIONS, SyncOptions, run_source, split_names, sync_options, validate_label
+from discovery.core import sync_keys
 from discovery.sync.engine.model import CLUSTER_META_KEY, Owner
 from discovery.sync.engine.work_queue import WorkQueue
 from discovery.sync.kubernetes.cache import ObjectCache
 from discovery.sync.kubernetes.convert import ANSWER_MODES, AnswerMode
+
+if TYPE_CHECKING:
+    from discovery.sync.engine.tasks import Task
+    from discovery.sync.kubernetes.transport import ApiConfig
 
 logger: Final = logging.getLogger(__name__)
 
@@ -31,13 +36,18 @@ Examples:
   discovery sync kubernetes                               # in a pod with a service account
   discovery sync kubernetes --api http://127.0.0.1:8001   # through `kubectl proxy`
   discovery sync kubernetes --context blue --cluster blue --namespace shop
+  discovery sync kubernetes --export shop                 # also write the registry's services to Kubernetes
 
 Runs until it is stopped. It needs the verbs list and watch on services and endpointslices. An instance, virtual
 service or external service is removed as soon as it disappears from Kubernetes, or --ttl after the last copy of this
-process dies. For high availability, run two copies with the same options.""",
+process dies. For high availability, run two copies with the same options.
+
+--export writes Services, EndpointSlices and the routes of splits. It needs the role in deploy/kubernetes/export.yaml,
+and changes only objects that it has created. They stay while the registry is unreachable or the sync is stopped.""",
     option_sections={
         "Kubernetes connection": ("--kubeconfig", "--context", "--api", "--api-token-file", "--api-ca"),
         "Selecting Services": ("--namespace", "--exclude", "--selector"),
+        "Exporting": ("--export", "--export-grace", "--no-import"),
         **SECTIONS,
     },
 )
@@ -103,13 +113,24 @@ process dies. For high availability, run two copies with the same options.""",
     show_default=True,
     help="What a Service's name resolves to: its pods, its cluster IP, or its load balancer",
 )
+@click.option(
+    "--export", "exports", multiple=True, callback=_validate_namespaces, metavar="NS",
+    help="Namespace of the registry to write to the Kubernetes namespace of the same name (repeatable)",
+)  # fmt: skip
+@click.option(
+    "--export-grace", "grace_s", type=options.Duration(), default="10m", show_default=True, metavar="TIME",
+    help="How long an exported Service keeps its cluster IP and ports after its last instance has gone",
+)  # fmt: skip
+@click.option("--no-import", is_flag=True, help="Only export; mirror nothing into the registry")
 @sync_options(keep_stale="forever")
 def kubernetes(
     api: str | None, kubeconfig: Path | None, context: str | None, api_token_file: Path | None, api_ca: Path | None,
     cluster: str, namespaces: Sequence[str], exclude: Sequence[str], selector: str, answer: AnswerMode, region: str,
-    common: SyncOptions,
+    exports: Sequence[str], grace_s: float, no_import: bool, common: SyncOptions,
 ) -> None:  # fmt: skip
-    """Mirror Kubernetes Services and EndpointSlices."""
+    """Mirror Kubernetes Services, or export to Kubernetes."""
+    if no_import and not exports:
+        raise click.UsageError("--no-import leaves nothing to do; add --export NS")
     # Imported late, so that other commands start without the Kubernetes client.
     from discovery.sync.kubernetes import kubeconfig as kubeconfigs
 
@@ -124,4 +145,19 @@ def kubernetes(
     connection = Cluster(config, cache, selector)
     source = KubernetesSource(connection, cache, cluster, answer, common.settings.ttl_s, region=region)
     logger.info("following %s as cluster %s", config.url, cluster)
-    run_source(Owner(cluster, CLUSTER_META_KEY), source, queue, common)
+    tasks = _export_tasks(config, cluster, exports, grace_s, common) if exports else []
+    run_source(Owner(cluster, CLUSTER_META_KEY), None if no_import else source, queue, common, tasks)
+
+
+def _export_tasks(
+    config: ApiConfig, cluster: str, namespaces: Sequence[str], grace_s: float, common: SyncOptions
+) -> list[Task]:
+    from discovery.sync.cluster.remote import Remote
+    from discovery.sync.kubernetes.export.status import ExportStatus
+    from discovery.sync.kubernetes.export.writer import Exporter
+
+    owner = Owner(cluster, kind=sync_keys.EXPORT)
+    with common.connect() as client:
+        access = client.server_list, client.token, client.token_file
+    exporters = [Exporter(config, Remote(*access), owner, namespace, grace_s) for namespace in namespaces]
+    return [*exporters] if common.settings.once else [*exporters, ExportStatus(owner, exporters)]

@@ -20,12 +20,17 @@ class Receiver(Protocol[T_contra]):
         """Replace all entries."""
 
     def update(self, entries: Iterable[T_contra] = (), deleted: Iterable[str] = ()) -> None:
-        """Store entries, and delete those with the given :func:`instance_path`."""
+        """Store entries, and delete those with the given :func:`instance_path` or :func:`settings_path`."""
 
 
 def instance_path(view: Mapping[str, Any]) -> str:
     """Return the text that identifies an instance within its namespace."""
     return f"{view['service']}/{view['id']}"
+
+
+def settings_path(service: str) -> str:
+    """Return the text that identifies the settings of a service. No instance has this path."""
+    return f"{service}/"
 
 
 class Changes(Generic[T]):
@@ -36,12 +41,17 @@ class Changes(Generic[T]):
 
     Args:
         convert: converts an instance from the API to an entry.
+        convert_settings: converts the name and the settings of a service to an entry. Without it, they are ignored.
 
     Attributes:
         synced: whether the current stream has caught up.
     """
 
-    def __init__(self, namespace: str, convert: Callable[[Mapping[str, Any]], T]) -> None:
+    def __init__(
+        self, namespace: str, convert: Callable[[Mapping[str, Any]], T],
+        convert_settings: Callable[[str, Mapping[str, Any]], T] | None = None,
+    ) -> None:  # fmt: skip
+        self._convert_settings = convert_settings
         self._namespace = namespace
         self._convert = convert
         self.restart()
@@ -66,6 +76,11 @@ class Changes(Generic[T]):
             elif message.get("resource") == "instance":
                 entry = self._convert(message["instance"]) if message["kind"] == "put" else None
                 self._pending[instance_path(message)] = entry
+                self._due = True
+            elif message.get("resource") == "service" and self._convert_settings:
+                name = message["service"]
+                entry = self._convert_settings(name, message["settings"]) if message["kind"] == "put" else None
+                self._pending[settings_path(name)] = entry
                 self._due = True
 
     def flush(self, receiver: Receiver[T]) -> None:

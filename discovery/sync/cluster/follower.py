@@ -35,12 +35,21 @@ class Follower(Generic[T]):
 
     Args:
         convert: converts an instance from the API to an entry of the receiver.
+        convert_settings: converts the name and the settings of a service to an entry. Without it, they are ignored.
     """
 
-    def __init__(self, remote: Remote, namespace: str, convert: Callable[[View], T]) -> None:
+    def __init__(
+        self, remote: Remote, namespace: str, convert: Callable[[View], T],
+        convert_settings: Callable[[str, View], T] | None = None,
+    ) -> None:  # fmt: skip
         self._remote = remote
         self._namespace = namespace
-        self._changes = Changes(namespace, convert)
+        self._changes = Changes(namespace, convert, convert_settings)
+        self._stream: _Stream[T] | None = None
+
+    def catch_up(self) -> bool:
+        """Wait until the receiver has every change from before this call. Return false if that fails. Thread-safe."""
+        return (stream := self._stream) is not None and stream.catch_up()
 
     def follow(self, receiver: Receiver[T], stopped: threading.Event) -> None:
         """Keep the receiver up to date until ``stopped`` is set. Each call must pass the same receiver.
@@ -52,7 +61,7 @@ class Follower(Generic[T]):
         while not stopped.is_set():
             started = time.monotonic()
             server = self._select(failures)
-            stream = _Stream(self._remote, server, self._namespace, self._changes, receiver)
+            self._stream = stream = _Stream(self._remote, server, self._namespace, self._changes, receiver)
             resumed = self._changes.cursor.since is not None
             try:
                 stream.run(stopped)
@@ -97,6 +106,20 @@ class _Stream(Generic[T]):
         self._ended = threading.Event()
         self._waiting_since: float | None = None  # set while the reader waits for data
         self._probe_error: SourceUnavailable | None = None
+        self._delivered = 0  # the receiver has all changes up to this revision
+        self._progress = threading.Condition()
+
+    def catch_up(self) -> bool:
+        """Wait until the receiver has the revision that a strong read reports now. Return whether it has."""
+        if not self.caught_up or self._ended.is_set():
+            return False
+        try:
+            with self._remote.client(self._server.url) as client:
+                revision = self._remote.probe(client, self._server, self._namespace)
+        except SourceUnavailable:  # the monitor ends the stream if this lasts
+            return False
+        with self._progress:
+            return self._progress.wait_for(lambda: self._delivered >= revision, TIMEOUT_S)
 
     def run(self, stopped: threading.Event) -> None:
         """Read the stream until it ends. Raises SourceUnavailable or _Compacted, unless ``stopped`` is set."""
@@ -125,6 +148,10 @@ class _Stream(Generic[T]):
             *lines, rest = (rest + data).split(b"\n")
             continues = self._feed(lines) and bool(data)
             self._changes.flush(self._receiver)
+            if self._changes.synced:
+                with self._progress:
+                    self._delivered = self._changes.cursor.since or 0
+                    self._progress.notify_all()
             if self._changes.synced and not self.caught_up:
                 self.caught_up = True
                 self._client.set_read_timeout(QUIET_S)

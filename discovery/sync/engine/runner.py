@@ -55,7 +55,7 @@ def run(
         stack.callback(gc.set_threshold, *gc.get_threshold())
         gc.set_threshold(_GC_THRESHOLD)
         replica = None if source is None else _Replica(owner, source, queue, settings, connect, stack, stopped)
-        telemetry = Telemetry(time.monotonic) if replica is None else replica.reconciler.telemetry
+        telemetry = replica.reconciler.telemetry if replica else Telemetry(time.monotonic, has_reconciler=False)
         contexts = [TaskContext(task, owner.sync, settings, connect(), telemetry) for task in tasks]
 
         def task_problems() -> list[str]:

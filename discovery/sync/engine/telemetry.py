@@ -54,20 +54,24 @@ def watch_metrics(statuses: Iterable[WatchStatus]) -> Iterator[Metric]:
 class Telemetry:
     """The state that a reconciler reports. Other threads may call :meth:`stalled` and read the attributes.
 
+    Args:
+        has_reconciler: false if only tasks run. The metrics of a reconciler would then report a constant outage.
+
     Attributes:
         registry_problem: why the registry cannot be used, or empty.
         planned_count: the number of writes that ``--dry-run`` has printed.
     """
 
-    def __init__(self, clock: Callable[[], float]) -> None:
-        self.metrics = metrics = CollectorRegistry()
+    def __init__(self, clock: Callable[[], float], *, has_reconciler: bool = True) -> None:
+        self.metrics = CollectorRegistry()
+        metrics = self.metrics if has_reconciler else None
         self.registry_problem = "no response yet"
         self.planned_count = 0
         self._clock = clock
         self._progress_at = clock()
         self._problems: dict[Key, Sequence[str]] = {}
         self._warnings: dict[Key, Sequence[str]] = {}
-        self.writes = Counter("discovery_sync_writes", "Writes to the registry", ["kind"], registry=metrics)
+        self.writes = Counter("discovery_sync_writes", "Writes to the registry", ["kind"], registry=self.metrics)
         self.fetches = Counter(
             "discovery_sync_confirmations", "Direct reads of the source before a write", ["result"], registry=metrics
         )

@@ -1,10 +1,10 @@
-"""List and watch one Kubernetes resource with lightkube. Every failure is raised as an ApiServerError."""
+"""List, watch and write one Kubernetes resource. Every failure is raised as an ApiServerError."""
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import httpx2
 import lightkube
@@ -13,22 +13,24 @@ from lightkube.generic_resource import create_namespaced_resource
 
 from discovery.client.problem import printable
 from discovery.sync.kubernetes.credentials import CredentialError
-from discovery.sync.kubernetes.objects import Object, Resource
+from discovery.sync.kubernetes.objects import KINDS, Resource
 from discovery.sync.kubernetes.transport import ApiConfig, ApiServerError, InvalidResponse, Transport, WatchEnded
 from discovery.sync.kubernetes.warm_up import warm_up
 
 PAGE_SIZE: Final = 500
 PAGE_S_MAX: Final = 30.0
+WRITE_S_MAX: Final = 10.0
 MESSAGE_CHARS_MAX: Final = 500
 
 # Generic resources are plain dictionaries. With lightkube's models, one invalid object would fail its whole page.
 _GENERIC_RESOURCES: Final[dict[Resource, Any]] = {
-    "services": create_namespaced_resource("", "v1", "GenericService", "services"),
-    "endpointslices": create_namespaced_resource("discovery.k8s.io", "v1", "GenericEndpointSlice", "endpointslices"),
+    resource: create_namespaced_resource(*version.rpartition("/")[::2], f"Generic{kind}", resource)
+    for resource, (version, kind) in KINDS.items()
 }
 warm_up(_GENERIC_RESOURCES.values())
 
 Item = Mapping[str, Any]
+T = TypeVar("T")
 
 
 class ResourceClient:
@@ -63,7 +65,7 @@ class ResourceClient:
         """Release the client."""
         self._client.close()
 
-    def list(self, decode: Callable[[Item], Object | None], name: str = "") -> tuple[list[Object], str]:
+    def list(self, decode: Callable[[Item], T | None], name: str = "") -> tuple[list[T], str]:
         """Return the decoded objects, or only the one with this name, and the version to watch from."""
         with _translated_errors():
             fields: Any = {"metadata.name": name} if name else None
@@ -76,6 +78,16 @@ class ResourceClient:
             yield from self._client.watch(
                 self._resource, namespace=self._namespace, resource_version=version, server_timeout=timeout_s
             )
+
+
+def write(config: ApiConfig, method: str, resource: Resource, namespace: str, name: str, body: Item) -> None:
+    """Create (POST), replace (PUT) or delete an object. lightkube cannot send the preconditions of a deletion."""
+    version = KINDS[resource][0]
+    url = f"{config.url.rstrip('/')}/{'apis' if '/' in version else 'api'}/{version}/namespaces/{namespace}/{resource}"
+    params = {} if method == "DELETE" else {"fieldManager": "discovery", "fieldValidation": "Strict"}
+    with _translated_errors():
+        request = httpx2.Request(method, url if method == "POST" else f"{url}/{name}", json=body)
+        Transport(config, params, WRITE_S_MAX).handle_request(request)
 
 
 @contextlib.contextmanager

@@ -12,8 +12,19 @@ import msgspec
 
 SERVICE_NAME_LABEL: Final = "kubernetes.io/service-name"
 """The label of an EndpointSlice that names its Service."""
+REGISTRY_LABEL: Final = "discovery/registry"
+"""The label of every exported object. Its value is the ID of the registry that owns the object."""
 
-Resource = Literal["services", "endpointslices"]
+Resource = Literal["services", "endpointslices", "httproutes", "trafficsplits"]
+KINDS: Final[dict[Resource, tuple[str, str]]] = {
+    "services": ("v1", "Service"),
+    "endpointslices": ("discovery.k8s.io/v1", "EndpointSlice"),
+    "httproutes": ("gateway.networking.k8s.io/v1", "HTTPRoute"),
+    "trafficsplits": ("split.smi-spec.io/v1alpha2", "TrafficSplit"),
+}
+"""The ``apiVersion`` and ``kind`` of each resource."""
+CUSTOM_RESOURCES: Final[tuple[Resource, ...]] = ("httproutes", "trafficsplits")
+"""The resources that a cluster has only if their CRD is installed."""
 
 
 class _Object(msgspec.Struct, frozen=True, rename="camel"):
@@ -27,6 +38,11 @@ class Metadata(_Object, frozen=True):
     namespace: str = "default"
     resource_version: str = ""
     labels: dict[str, str] | None = None
+
+    @property
+    def is_exported(self) -> bool:
+        """Whether the export of any registry wrote the object."""
+        return REGISTRY_LABEL in (self.labels or {})
 
 
 class ServicePort(_Object, frozen=True):
@@ -156,6 +172,7 @@ class ReflectorStatus(msgspec.Struct, frozen=True):
         errors: the number of failed requests.
         lists: the number of complete lists.
         skipped: the number of times that an object could not be decoded.
+        missing: the last list request showed that the CRD of the resource is not installed.
     """
 
     resource: Resource
@@ -167,3 +184,4 @@ class ReflectorStatus(msgspec.Struct, frozen=True):
     errors: int = 0
     lists: int = 0
     skipped: int = 0
+    missing: bool = False

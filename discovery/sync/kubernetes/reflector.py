@@ -14,13 +14,14 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from http import HTTPStatus
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
 from discovery.client.problem import printable
 from discovery.sync.kubernetes.client import Item, ResourceClient
 from discovery.sync.kubernetes.objects import (
+    CUSTOM_RESOURCES,
     SERVICE_NAME_LABEL,
     TYPES,
     EndpointSlice,
@@ -39,18 +40,21 @@ RETRY_S_MAX: Final = 1.0  # after a list request that was refused, which costs t
 RELIST_DELAY_S_MAX: Final = 10.0  # after a list that was transferred in vain
 REPORT_INTERVAL_S: Final = 5.0
 READ_S_MAX: Final = 5.0
+MISSING_RETRY_S: Final = 10.0  # between attempts to list a resource whose CRD is not installed
+
+T_contra = TypeVar("T_contra", contravariant=True)
 
 
-class Sink(Protocol):
+class Sink(Protocol[T_contra]):
     """The receiver of a reflector's objects. A scope is a namespace, or ``""`` for all."""
 
-    def replace(self, resource: Resource, scope: str, objects: Sequence[Object]) -> None:
+    def replace(self, resource: Resource, scope: str, objects: Sequence[T_contra]) -> None:
         """Replace all objects of a resource in a scope."""
 
-    def put(self, obj: Object) -> None:
+    def put(self, obj: T_contra) -> None:
         """Add or update an object."""
 
-    def delete(self, obj: Object) -> None:
+    def delete(self, obj: T_contra) -> None:
         """Remove an object."""
 
 
@@ -80,6 +84,7 @@ class Reflector(threading.Thread):
         report: logs one line. A repeated request error is reported once, and so is the recovery.
         namespace: ``""`` for all.
         selector: a label selector, or ``""`` for all objects.
+        convert: converts an object for the sink, by default to a :class:`Service` or an :class:`EndpointSlice`.
 
     Attributes:
         status: replaced as a whole on each change, so any thread may read it.
@@ -89,17 +94,19 @@ class Reflector(threading.Thread):
         self,
         config: ApiConfig,
         resource: Resource,
-        sink: Sink,
+        sink: Sink[Any],
         report: Callable[[str], None],
         *,
         namespace: str = "",
         selector: str = "",
+        convert: Callable[[Item], object] | None = None,
     ) -> None:
         super().__init__(name=f"reflector-{resource}", daemon=True)
         self.status = ReflectorStatus(resource, namespace)
         self._resource: Resource = resource
         self._scope = namespace
         self._sink = sink
+        self._convert = convert or (lambda item: msgspec.convert(item, TYPES[resource]))
         self._report = report
         self._client = ResourceClient(config, resource, namespace, selector, on_watch=self._record_connected)
         self._backoff = Backoff()
@@ -126,6 +133,10 @@ class Reflector(threading.Thread):
         try:
             version = self._list()
         except ApiServerError as error:
+            if error.status == HTTPStatus.NOT_FOUND and self._resource in CUSTOM_RESOURCES:
+                self._sink.replace(self._resource, self._scope, [])
+                self._update(connected=False, forbidden=False, missing=True, error="")
+                return MISSING_RETRY_S
             self._record_failure(error, forbidden=error.status == HTTPStatus.FORBIDDEN)
             return self._backoff.after_list(0) if isinstance(error, InvalidResponse) else self._backoff.after_refusal()
         listed_at = time.monotonic()
@@ -141,7 +152,7 @@ class Reflector(threading.Thread):
         """List all objects into the sink. Return the version to watch from."""
         objects, version = self._client.list(self._decode)
         self._sink.replace(self._resource, self._scope, objects)
-        self._update(lists=self.status.lists + 1, forbidden=False, last_success=time.time())
+        self._update(lists=self.status.lists + 1, forbidden=False, missing=False, last_success=time.time())
         return version
 
     def _watch(self, version: str) -> str:
@@ -168,12 +179,12 @@ class Reflector(threading.Thread):
         # An object that has become invalid is removed too, as it would be by the next list.
         identity = {name: item["metadata"][name] for name in ("name", "namespace") if name in item["metadata"]}
         with contextlib.suppress(msgspec.ValidationError):
-            self._sink.delete(msgspec.convert({"metadata": identity}, TYPES[self._resource]))
+            self._sink.delete(self._convert({"metadata": identity}))
 
-    def _decode(self, item: Item) -> Object | None:
+    def _decode(self, item: Item) -> object | None:
         """Decode an object. An invalid one is reported and skipped, so that it does not block the others."""
         try:
-            return msgspec.convert(item, TYPES[self._resource])
+            return self._convert(item)
         except msgspec.ValidationError as error:
             metadata = item.get("metadata")
             name = f"{metadata.get('namespace')}/{metadata.get('name')}" if isinstance(metadata, dict) else "an object"

@@ -102,7 +102,7 @@ class Transport(httpx2.BaseTransport):
 
     Args:
         params: query parameters to add to every request.
-        page_s_max: the timeout for one page of a list.
+        page_s_max: the timeout for one page of a list, or for a write.
         on_watch: called when the server has accepted a watch.
     """
 
@@ -123,7 +123,7 @@ class Transport(httpx2.BaseTransport):
         """Send a request. After 401, repeat it once if there are new credentials.
 
         Raises:
-            ApiServerError: the status is not 200. Redirects are not followed.
+            ApiServerError: the status is not 2xx. Redirects are not followed.
         """
         credential = self._config.credentials.get()
         try:
@@ -156,7 +156,7 @@ class Transport(httpx2.BaseTransport):
             response = connection.handle_request(self._prepare(request, credential, timeout_s, is_watch))
             cleanup.callback(response.close)
             chunks = _with_deadline(response.iter_raw(), timeout_s)
-            if response.status_code != HTTPStatus.OK:
+            if not response.is_success:
                 body = _read_body(chunks, limits.KUBERNETES_LINE_BYTES_MAX, "an error response")
                 message = _error_message(body, credential) or httpx2.codes.get_reason_phrase(response.status_code)
                 raise ApiServerError(f"the API server returned {response.status_code}: {message}", response.status_code)
@@ -171,6 +171,8 @@ class Transport(httpx2.BaseTransport):
     ) -> httpx2.Request:
         params = {**self._params, **({"allowWatchBookmarks": "true"} if is_watch else {})}
         headers = [("Accept", "application/json"), ("User-Agent", f"discovery/{__version__}"), *self._config.headers]
+        if request.content:
+            headers.append(("Content-Type", "application/json"))
         if credential.token:
             headers.append(("Authorization", f"Bearer {credential.token}"))
         extensions: dict[str, object] = {"timeout": httpx2.Timeout(CONNECT_S_MAX, read=timeout_s).as_dict()}
@@ -180,6 +182,7 @@ class Transport(httpx2.BaseTransport):
             request.method,
             request.url.copy_merge_params(params),
             headers=[(name.encode(), value.encode()) for name, value in headers],
+            content=request.content,
             extensions=extensions,
         )
 

@@ -42,12 +42,24 @@ _KINDS: Final = {
     "deployments": ("apps/v1", "Deployment"),
     "poddisruptionbudgets": ("policy/v1", "PodDisruptionBudget"),
     "endpointslices": ("discovery.k8s.io/v1", "EndpointSlice"),
+    "httproutes": ("gateway.networking.k8s.io/v1", "HTTPRoute"),
+    "trafficsplits": ("split.smi-spec.io/v1alpha2", "TrafficSplit"),
+    "customresourcedefinitions": ("apiextensions.k8s.io/v1", "CustomResourceDefinition"),
+    "nodes": ("v1", "Node"),
+    "roles": (_RBAC, "Role"),
     "clusterroles": (_RBAC, "ClusterRole"),
     "clusterrolebindings": (_RBAC, "ClusterRoleBinding"),
     "rolebindings": (_RBAC, "RoleBinding"),
     "subjectaccessreviews": ("authorization.k8s.io/v1", "SubjectAccessReview"),
 }
-_CLUSTER_SCOPED: Final = {"namespaces", "clusterroles", "clusterrolebindings", "subjectaccessreviews"}
+_CLUSTER_SCOPED: Final = {
+    "namespaces",
+    "nodes",
+    "customresourcedefinitions",
+    "clusterroles",
+    "clusterrolebindings",
+    "subjectaccessreviews",
+}
 _READER_RULES: Final = [
     {"apiGroups": [""], "resources": ["services"], "verbs": ["list", "watch"]},
     {"apiGroups": ["discovery.k8s.io"], "resources": ["endpointslices"], "verbs": ["list", "watch"]},

@@ -230,3 +230,11 @@ def test_host_is_the_node_and_locality_needs_a_region(fields: Any, region: str, 
     [body] = desired.instances.values()
     assert (body["host"], body.get("locality")) == expected
     assert bool(desired.warnings) == (expected[1] == "eu")
+
+
+@pytest.mark.parametrize("mode", ["endpoints", "cluster-ip", "load-balancer"])
+def test_exported_objects_are_not_imported(mode: AnswerMode) -> None:
+    metadata = {"name": "web", "labels": {"discovery/registry": "any"}}
+    exported = msgspec.convert({"metadata": metadata, "spec": {"clusterIP": "10.96.0.7"}}, Service)
+    assert convert(exported, slice_of(pod("web-0", "10.0.0.7")), mode=mode) == DesiredState()
+    assert convert(service(), slice_of(pod("web-0", "10.0.0.7"), metadata=metadata), mode=mode) == DesiredState()

@@ -1,0 +1,1 @@
+"""The export of services from the registry to Kubernetes."""

@@ -1,0 +1,244 @@
+"""Convert a service of the registry to the content of its Kubernetes objects. No I/O.
+
+A service becomes a ClusterIP Service without a selector, and EndpointSlices. A split adds the same for each tag, and a
+route. The name of every object but the main Service ends with a digest, so that services do not compete for names.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import ipaddress
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from discovery import limits, model
+from discovery.core import mesh
+from discovery.sync.engine.model import CLUSTER_META_KEY, Body
+from discovery.sync.kubernetes.objects import Resource
+
+_NAME_CHARS_MAX: Final = 63
+_DIGEST_CHARS: Final = 8
+_PORT_MAX: Final = 65535
+_HTTP_PROTOCOLS: Final = ("http", "http2", "grpc")
+_STATUS_ORDER: Final = ("ready", "draining", "not_ready", "maintenance")
+
+
+class Port(NamedTuple):
+    """A port, with the name and the protocol that it has in Kubernetes."""
+
+    name: str
+    protocol: str
+    number: int
+
+    @property
+    def application(self) -> str:
+        """The protocol that meshes assume. As in Istio, a name such as ``http-admin`` starts with it."""
+        prefix = self.name.partition("-")[0]
+        return prefix if prefix in _HTTP_PROTOCOLS and self.protocol == "TCP" else self.protocol.lower()
+
+
+class Instance(NamedTuple):
+    """The exportable part of an instance: at most one address per family. ``notes`` say what was left out."""
+
+    addresses: tuple[str, ...]
+    ports: tuple[Port, ...]
+    status: str
+    tags: frozenset[str] = frozenset()
+    notes: tuple[str, ...] = ()
+
+
+class Settings(NamedTuple):
+    """The settings that the export uses. ``split`` has each tag with its share in hundredths of a percent."""
+
+    type: str = "headless"
+    split: tuple[tuple[str, int], ...] = ()
+
+
+class Wanted(NamedTuple):
+    """An object without its metadata. ``services`` are those that it refers to, starting with its parent."""
+
+    resource: Resource
+    name: str
+    content: Body
+    services: tuple[str, ...] = ()
+
+
+def settings(view: Mapping[str, Any]) -> Settings:
+    """Convert the settings of a service from the API."""
+    return Settings(view["type"], tuple((tag, round(share * 100)) for tag, share in view.get("split", {}).items()))
+
+
+def instance(view: Mapping[str, Any]) -> Instance | None:
+    """Convert an instance from the API. Return ``None`` if it came from Kubernetes, to which it must not return."""
+    if CLUSTER_META_KEY in view["meta"]:
+        return None
+    notes: list[str] = []
+    networks = dict(zip(view["addresses"], view.get("networks") or (), strict=False))
+    addresses: dict[bool, str] = {}
+    for address in sorted(view["addresses"], key=lambda address: networks.get(address) is not None):
+        if reason := _rejection(address):
+            notes.append(f"skipping the address {address}, which is {reason}; register one that pods can reach")
+        else:
+            addresses.setdefault(":" in address, address)
+    ports = _ports(view["ports"], notes)
+    if not ports:
+        notes.append("skipping instances that have no port, or only those of a sidecar")
+    usable = tuple(addresses.values()) if ports else ()
+    return Instance(usable, ports, view["status"], frozenset(view["tags"]), tuple(notes))
+
+
+def _rejection(text: str) -> str:
+    """Return why an address cannot be an endpoint, or an empty string."""
+    try:
+        address = ipaddress.ip_address(text)
+    except ValueError:
+        return "a host name"
+    if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped:
+        return "IPv4-mapped"
+    kinds = {"loopback": address.is_loopback, "link-local": address.is_link_local, "multicast": address.is_multicast}
+    return "unspecified" if address.is_unspecified else next((kind for kind, holds in kinds.items() if holds), "")
+
+
+def _ports(views: Iterable[Mapping[str, Any]], notes: list[str]) -> tuple[Port, ...]:
+    """Name the ports. Kubernetes demands DNS labels that are unique across protocols."""
+    ports: dict[str, Port] = {}
+    for view in views:
+        given, protocol, number = view["name"] or "", view["protocol"], view["port"]
+        if given.startswith(mesh.PORT_PREFIX) or given == mesh.METRICS_PORT:
+            continue
+        suffix = "" if protocol == "tcp" or given.endswith(protocol) else f"-{protocol}"
+        stem = given or (f"port-{number}" if f"default{suffix}" in ports else "default")
+        name = _label(stem, _NAME_CHARS_MAX - len(suffix)) + suffix
+        if ports.setdefault(name, port := Port(name, protocol.upper(), number)) != port:
+            notes.append(f"skipping the port {stem}/{protocol}, because another is also exported as {name}; rename it")
+    return tuple(sorted(ports.values()))
+
+
+def _label(text: str, chars_max: int) -> str:
+    return re.sub("[^a-z0-9]", "-", text.lower())[:chars_max].strip("-")
+
+
+def _digest(*parts: object) -> str:
+    return hashlib.sha256("\0".join(map(str, parts)).encode()).hexdigest()
+
+
+def is_valid_name(service: str) -> bool:
+    """Return whether Kubernetes accepts a name for a Service: an RFC 1035 label."""
+    return model.is_label(service) and service[0].isalpha()
+
+
+def derived_name(service: str, part: str) -> str:
+    """Return the name for a tag or port of a service. It is valid whatever they are, and no other pair has it."""
+    stem = _label(f"{service}-{part}", _NAME_CHARS_MAX - _DIGEST_CHARS - 1)
+    return f"{stem}-{_digest(service, part)[:_DIGEST_CHARS]}"
+
+
+def choose_ports(instances: Sequence[Instance], chosen: Sequence[Port]) -> tuple[list[Port], list[Port]]:
+    """Return the ports of the Service, and the numbers to remember.
+
+    A port keeps its ``chosen`` number. A new one gets the commonest number of its instances, or the next that is free.
+    A port that no instance has is remembered until its number is needed.
+    """
+    counts = Counter(port for instance in instances for port in instance.ports)
+    offered = {port[:2] for port in counts}
+    ports: dict[str, Port] = {}
+    taken: set[tuple[str, int]] = set()
+    kept = [port for port in chosen if port[:2] in offered or not offered]
+    for port in [*kept, *sorted(counts, key=lambda port: (-counts[port], port))]:
+        if port.name not in ports and len(ports) < limits.KUBERNETES_EXPORT_PORTS_MAX:
+            number = port.number
+            while (port.protocol, number) in taken:
+                number = number % _PORT_MAX + 1
+            ports[port.name] = port._replace(number=number)
+            taken.add((port.protocol, number))
+    absent = [port for port in chosen if port.name not in ports and port[1:] not in taken]
+    return sorted(ports.values()), sorted([*ports.values(), *absent][: limits.KUBERNETES_EXPORT_PORTS_MAX])
+
+
+def objects(
+    name: str, settings: Settings, instances: Sequence[Instance], ports: Sequence[Port], routes: Resource | None
+) -> Iterator[Wanted]:
+    """Yield the objects of a service. ``routes`` is the resource for a split, if the cluster has one."""
+    yield from _service(name, instances, ports)
+    weights = {}
+    for tag, share in settings.split:
+        tagged = [instance for instance in instances if tag in instance.tags]
+        yield from _service(derived_name(name, tag), tagged, ports)
+        if share and any(instance.status == "ready" for instance in tagged):
+            weights[derived_name(name, tag)] = share, {p.name for i in tagged if i.status == "ready" for p in i.ports}
+    if routes == "trafficsplits" and weights:
+        spec = {"service": name, "backends": [{"service": to, "weight": share} for to, (share, _) in weights.items()]}
+        yield Wanted(routes, name, {"spec": spec}, (name, *weights))
+    for port in ports if routes == "httproutes" else ():
+        shares = {to: share for to, (share, served) in weights.items() if port.name in served}
+        if shares and port.application in _HTTP_PROTOCOLS:
+            yield _http_route(name, port, shares)
+
+
+def _http_route(name: str, port: Port, shares: Mapping[str, int]) -> Wanted:
+    """Return a route with the defaults that the API server would add, so that it equals the stored one."""
+    target = {"group": "", "kind": "Service", "port": port.number}
+    rule = {
+        "matches": [{"path": {"type": "PathPrefix", "value": "/"}}],
+        "backendRefs": [{**target, "name": to, "weight": share} for to, share in shares.items()],
+    }
+    spec = {"parentRefs": [{**target, "name": name}], "hostnames": None, "rules": [rule]}
+    return Wanted("httproutes", derived_name(name, port.name), {"spec": spec}, (name, *shares))
+
+
+def _service(name: str, instances: Sequence[Instance], ports: Sequence[Port]) -> Iterator[Wanted]:
+    spec = {
+        "type": "ClusterIP",
+        "ports": [{**_port(port), "targetPort": port.number} for port in ports],
+        "ipFamilyPolicy": "PreferDualStack",
+        "internalTrafficPolicy": "Cluster",
+        **dict.fromkeys(("selector", "externalName", "externalIPs", "publishNotReadyAddresses")),
+    }
+    yield Wanted("services", name, {"spec": spec})
+    groups: dict[tuple[str, tuple[Port, ...]], dict[str, str]] = {}
+    for instance in sorted(instances, key=lambda instance: _STATUS_ORDER.index(instance.status)):
+        for address in instance.addresses:  # of two instances with the same address and ports, the better one counts
+            family = "IPv6" if ":" in address else "IPv4"
+            groups.setdefault((family, instance.ports), {}).setdefault(address, instance.status)
+    for (family, group_ports), statuses in sorted(groups.items()):
+        for part, addresses in _divide(sorted(statuses)):
+            endpoints = [_endpoint(address, statuses[address]) for address in addresses]
+            content = {"addressType": family, "ports": list(map(_port, group_ports)), "endpoints": endpoints}
+            digest = _digest(name, family, part, *map(tuple, group_ports))[: 2 * _DIGEST_CHARS]
+            yield Wanted("endpointslices", f"{name}-{digest}", content, (name,))
+
+
+def _divide(addresses: Sequence[str], part: str = "") -> Iterator[tuple[str, Sequence[str]]]:
+    """Halve a list by the bits of a digest until each part fits a slice. A change then concerns only one slice."""
+    if len(addresses) > limits.KUBERNETES_SLICE_ENDPOINTS_MAX:
+        bits = {address: int(_digest(address), 16) >> len(part) & 1 for address in addresses}
+        for bit in (0, 1):
+            yield from _divide([address for address in addresses if bits[address] == bit], f"{part}{bit}")
+    elif addresses:
+        yield part, addresses
+
+
+def _port(port: Port) -> Body:
+    return {"name": port.name, "protocol": port.protocol, "port": port.number, "appProtocol": port.application}
+
+
+def _endpoint(address: str, status: str) -> Body:
+    ready, draining = status == "ready", status == "draining"
+    conditions = {"ready": ready, "serving": ready or draining, "terminating": draining}
+    return {"addresses": [address], "conditions": conditions}
+
+
+def warnings(
+    settings: Settings, instances: Sequence[Instance], ports: Sequence[Port], routes: Resource | None
+) -> Iterator[str]:
+    """Yield what the consumers of the objects will miss."""
+    counts = Counter(address for instance in instances for address in instance.addresses)
+    if shared := [address for address, count in counts.items() if count > 1]:
+        yield f"several instances have the address {min(shared)}, and Istio uses only one of them"
+    if len({port.name for instance in instances for port in instance.ports}) > len(ports):
+        yield f"only {len(ports)} of its ports fit a Service"
+    plain = [port.name for port in ports if port.application not in _HTTP_PROTOCOLS]
+    if settings.split and routes == "httproutes" and plain:
+        yield f"its split does not apply to the port {plain[0]}; an HTTPRoute needs a port named http, http2 or grpc"

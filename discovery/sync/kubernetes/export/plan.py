@@ -1,0 +1,185 @@
+"""Plan the writes that make Kubernetes match one service of the registry. No I/O.
+
+An object belongs to the export if it has the ID of the registry as a label. No other is written or referred to. What
+must outlive the process is in annotations of the main Service, so any replica can continue after any other.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Annotated, Final, Literal, NamedTuple
+
+import msgspec
+
+from discovery import model
+from discovery.sync.engine.model import Body
+from discovery.sync.kubernetes.export import convert
+from discovery.sync.kubernetes.export.convert import Instance, Port, Settings, Wanted
+from discovery.sync.kubernetes.objects import CUSTOM_RESOURCES, KINDS, REGISTRY_LABEL, SERVICE_NAME_LABEL, Resource
+
+SERVICE_LABEL: Final = "discovery/service"
+"""The label that names the service of the registry from which an object was made."""
+PORTS_ANNOTATION: Final = "discovery/ports"
+EMPTY_ANNOTATION: Final = "discovery/empty-since"
+
+Ref = tuple[Resource, str]
+"""The resource and the name of an object."""
+_Ports = list[tuple[str, Literal["TCP", "UDP", "SCTP"], Annotated[int, msgspec.Meta(ge=1, le=65535)]]]
+_PORTS: Final = msgspec.json.Decoder(_Ports)
+
+
+class Write(NamedTuple):
+    """A request. The body of an update or a deletion has the UID and the version that the object must still have."""
+
+    verb: Literal["create", "update", "delete"]
+    resource: Resource
+    name: str
+    body: Body
+
+
+class Target(NamedTuple):
+    """The circumstances of a plan.
+
+    Args:
+        registry: the ID of the registry.
+        routes: the resource for splits, if the cluster has one.
+        unknown: the resources that cannot be listed now. Their objects are left alone.
+        grace_s: how long a Service outlives its last instance.
+        now: the Unix time.
+    """
+
+    registry: str
+    routes: Resource | None
+    unknown: Collection[Resource]
+    grace_s: float
+    now: float
+
+
+@dataclass
+class Plan:
+    """The writes for one service, in the order that keeps it reachable.
+
+    Attributes:
+        deferred: the creations that wait until a Service exists.
+        problems: why objects cannot be written.
+        warnings: what Kubernetes cannot represent.
+        expires_at: the Unix time at which the Service is deleted, unless an instance returns.
+    """
+
+    writes: list[Write] = field(default_factory=list)
+    deferred: list[Write] = field(default_factory=list)
+    problems: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    expires_at: float = math.inf
+
+
+def owner(obj: Body) -> tuple[str, str]:
+    """Return the registry and the service that an object was exported from. The registry is empty if it was not."""
+    labels = obj["metadata"].get("labels") or {}
+    return labels.get(REGISTRY_LABEL, ""), labels.get(SERVICE_LABEL) or obj["metadata"]["name"]
+
+
+def plan(
+    name: str, settings: Settings, instances: Sequence[Instance], owned: Mapping[Ref, Body],
+    find: Callable[[Ref], Body | None], target: Target,
+) -> Plan:  # fmt: skip
+    """Return the plan for a service. ``owned`` are its objects, and ``find`` returns any object of the namespace."""
+    result = Plan(warnings=sorted({note for instance in instances for note in instance.notes}))
+    main, other = owned.get(("services", name)), find(("services", name))
+    if not convert.is_valid_name(name) and instances:
+        result.warnings = ["skipping it, because the name of a Service must start with a letter and have no underscore"]
+    elif settings.type != "headless" and (main or not other):  # otherwise the settings were probably imported
+        result.warnings.append(f"the addresses of {settings.type} services are not exported, only instances")
+    usable = [instance for instance in instances if instance.addresses and convert.is_valid_name(name)]
+    chosen, empty_since = _remembered(main, target.now)
+    ports, remembered = convert.choose_ports(usable, chosen)
+    annotations = {PORTS_ANNOTATION: msgspec.json.encode(remembered).decode(), EMPTY_ANNOTATION: None}
+    wanted: list[Wanted] = []
+    if usable or (ports and target.now < empty_since + target.grace_s):
+        wanted = list(convert.objects(name, settings, usable, ports, target.routes))
+        result.warnings += convert.warnings(settings, usable, ports, target.routes)
+        if settings.split and not (target.routes or target.unknown):
+            result.warnings.append("its split has no route; install the CRD HTTPRoute of the Gateway API")
+        if not usable:
+            annotations[EMPTY_ANNOTATION], result.expires_at = str(empty_since), empty_since + target.grace_s
+    kept = _write(name, _unobstructed(wanted, owned, find, result), annotations, owned, target.registry, result)
+    unwanted = (ref for ref in owned if ref not in kept and ref[0] not in target.unknown)
+    for ref in sorted(unwanted, key=lambda ref: (ref[0] not in CUSTOM_RESOURCES, ref)):  # routes, slices, Services
+        if not (metadata := owned[ref]["metadata"]).get("deletionTimestamp"):
+            preconditions = {key: metadata[key] for key in ("uid", "resourceVersion")}
+            result.writes.append(Write("delete", *ref, {"preconditions": preconditions}))
+    return result
+
+
+def _remembered(service: Body | None, now: float) -> tuple[list[Port], int]:
+    """Return the chosen ports of a Service, and since when it is empty. Damaged annotations are replaced."""
+    if service is None:
+        return [], int(now)
+    annotations = service["metadata"].get("annotations") or {}
+    ports = [Port(port.get("name", ""), port["protocol"], port["port"]) for port in service["spec"].get("ports", ())]
+    with contextlib.suppress(msgspec.DecodeError):
+        ports = [Port(*port) for port in _PORTS.decode(annotations.get(PORTS_ANNOTATION, ""))] or ports
+    since = int(now)
+    with contextlib.suppress(ValueError):
+        since = min(since, int(annotations.get(EMPTY_ANNOTATION, "")))
+    return [port for port in ports if model.is_label(port.name)], max(since, 0)
+
+
+def _unobstructed(
+    wanted: Sequence[Wanted], owned: Mapping[Ref, Body], find: Callable[[Ref], Body | None], result: Plan
+) -> Iterable[Wanted]:
+    """Yield the objects whose names are free or the export's, as are those of the Services that they refer to."""
+    taken = set()
+    for item in wanted:
+        if taken.intersection(item.services):
+            continue
+        if (item.resource, item.name) in owned or (other := find((item.resource, item.name))) is None:
+            yield item
+            continue
+        registry, service = owner(other)
+        holder = f"the service {service} of the registry {registry}" if registry else "somebody else"
+        result.problems.append(f"the {KINDS[item.resource][1]} {item.name} belongs to {holder}; delete or rename one")
+        if item is wanted[0]:
+            return
+        taken.add(item.name)
+
+
+def _write(
+    name: str, wanted: Iterable[Wanted], annotations: Body, owned: Mapping[Ref, Body], registry: str, result: Plan
+) -> set[Ref]:
+    """Add the creations and updates to a plan, and return the objects that must stay."""
+    kept, labels = set(), {"app.kubernetes.io/managed-by": "discovery", REGISTRY_LABEL: registry, SERVICE_LABEL: name}
+    for item in sorted(wanted, key=lambda item: (item.resource != "services", item.resource in CUSTOM_RESOURCES)):
+        kept.add(ref := (item.resource, item.name))
+        metadata: Body = {"name": item.name, "labels": labels}
+        if ref == ("services", name):
+            metadata["annotations"] = annotations
+        if item.resource == "endpointslices":
+            manager = "endpointslice.kubernetes.io/managed-by"
+            metadata["labels"] = {**labels, SERVICE_NAME_LABEL: item.services[0], manager: "discovery"}
+        is_ready = all(("services", service) in owned for service in item.services)
+        if item.services and is_ready:  # Kubernetes then deletes it with its Service, even while no export runs
+            parent = {"name": item.services[0], "uid": owned["services", item.services[0]]["metadata"]["uid"]}
+            metadata["ownerReferences"] = [{"apiVersion": "v1", "kind": "Service", **parent}]
+        version, kind = KINDS[item.resource]
+        stored = {**owned.get(ref, {}), "apiVersion": version, "kind": kind}
+        if (body := _merge(stored, {"metadata": metadata, **item.content})) != stored:
+            write = Write("update" if ref in owned else "create", *ref, body)
+            (result.writes if is_ready else result.deferred).append(write)
+    if any(write.resource in CUSTOM_RESOURCES for write in result.deferred):  # the old route may still use them
+        kept.update(owned)
+    return kept
+
+
+def _merge(stored: Body, patch: Body) -> Body:
+    """Apply a JSON merge patch (RFC 7396). It keeps what others have added, such as the cluster IP and annotations."""
+    merged = dict(stored)
+    for key, value in patch.items():
+        if value is None:
+            merged.pop(key, None)
+        else:
+            merged[key] = _merge(stored.get(key) or {}, value) if isinstance(value, dict) else value
+    return merged

@@ -1,0 +1,70 @@
+"""Show the export in ``discovery sync status`` and in the metrics, with the keys that every sync uses."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+from prometheus_client.core import GaugeMetricFamily, Metric
+
+from discovery.sync.engine.leases import Leases
+from discovery.sync.engine.model import Coverage, Owner, SourceHealth, printable
+from discovery.sync.engine.observer import Observer
+from discovery.sync.engine.registry import Registry
+from discovery.sync.engine.staleness import Staleness
+from discovery.sync.engine.tasks import TaskContext
+from discovery.sync.kubernetes.export.writer import Exporter
+
+INTERVAL_S: Final = 0.5
+
+
+class ExportStatus:
+    """The task that publishes the state of the exporters. It has its own thread, since a write may block theirs."""
+
+    name: Final = "the status of the export"
+
+    def __init__(self, owner: Owner, exporters: Sequence[Exporter]) -> None:
+        self._owner = owner
+        self._exporters = exporters
+        self._state: tuple[Observer, Leases, Staleness] | None = None
+
+    def run(self, context: TaskContext) -> None:
+        """Publish until ``context.stopped`` is set. Raises the errors of the registry."""
+        if self._state is None:
+            context.metrics.register(self)
+            registry, settings = Registry(context.client, self._owner), replace(context.settings, keep_stale_s=math.inf)
+            observer = Observer(registry)
+            leases = Leases(registry, observer, settings.ttl_s, time.monotonic, lambda lease: None)
+            self._state = observer, leases, Staleness(registry, observer, leases, settings, time.monotonic, time.time)
+        observer, leases, staleness = self._state
+        while not context.stopped.is_set():
+            observer.refresh_keys()
+            leases.adopt()
+            leases.renew_if_due()
+            leases.announce(Coverage(tuple(sorted(exporter.namespace for exporter in self._exporters))))
+            staleness.renew_if_due()
+            outage = next(filter(None, (exporter.outage for exporter in self._exporters)), "")
+            is_loaded = all(exporter.is_loaded for exporter in self._exporters)
+            staleness.update(SourceHealth(connected=is_loaded and not outage, outage=printable(outage)))
+            context.completed()
+            context.stopped.wait(INTERVAL_S)
+        staleness.disconnect()
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the metrics of each exported namespace."""
+        labels = ["namespace"]
+        families = (
+            GaugeMetricFamily("discovery_sync_export_up", "Whether changes are exported", labels=labels),
+            GaugeMetricFamily("discovery_sync_export_services", "Exported services", labels=labels),
+            GaugeMetricFamily("discovery_sync_export_instances", "Exported instances", labels=labels),
+            GaugeMetricFamily("discovery_sync_export_failing_services", "Services that fail to export", labels=labels),
+        )
+        for exporter in self._exporters:
+            counts = list(exporter.exported.values())
+            values = exporter.is_loaded and not exporter.outage, len(counts), sum(counts), len(exporter.problems)
+            for family, value in zip(families, values, strict=True):
+                family.add_metric([exporter.namespace], value)
+        yield from families

@@ -1,0 +1,273 @@
+"""Keep the services of one namespace of the registry in the Kubernetes namespace of the same name.
+
+A pass takes the objects of some services from the copy of Kubernetes. It then has the copy of the registry catch up
+with a strong read, and writes on the condition that the objects are unchanged. What it writes is therefore at least as
+new as what it overwrites. A replica that cannot read the registry writes nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import math
+import secrets
+import threading
+import time
+from collections.abc import Iterable
+from http import HTTPStatus
+from typing import Final, TypeVar
+
+from discovery import model
+from discovery.core import sync_keys
+from discovery.sync.cluster.follower import Follower
+from discovery.sync.cluster.remote import HISTORY, Remote
+from discovery.sync.engine.model import Body, Owner, SourceUnavailable, printable
+from discovery.sync.engine.registry import PermanentError, Registry
+from discovery.sync.engine.tasks import TaskContext, supervise
+from discovery.sync.engine.work_queue import WorkQueue
+from discovery.sync.kubernetes import client
+from discovery.sync.kubernetes.export.copies import Objects, Services, Stored
+from discovery.sync.kubernetes.export.plan import Plan, Ref, Target, Write, plan
+from discovery.sync.kubernetes.objects import CUSTOM_RESOURCES, KINDS, Resource
+from discovery.sync.kubernetes.reflector import Reflector
+from discovery.sync.kubernetes.transport import ApiConfig, ApiServerError
+
+logger: Final = logging.getLogger(__name__)
+
+TICK_S: Final = 0.1
+PASS_SERVICES_MAX: Final = 100
+PASS_S_MAX: Final = 0.5  # the services that are left then queue behind those that have changed
+ECHO_S_MAX: Final = 1.0  # how long a pass waits to see its writes, so that the next does not repeat them
+RETRY_S_MAX: Final = 10.0
+ATTEMPTS_MAX: Final = 5  # passes in which --once may write a service
+
+T = TypeVar("T")
+
+
+class Exporter:
+    """The task that exports one namespace.
+
+    Args:
+        remote: the registry. No other follower may use it.
+        grace_s: how long a Service outlives its last instance.
+
+    Attributes:
+        outage: why nothing can be exported, or empty.
+        problems: why each failing service is not exported.
+        is_loaded: both sides have been read, or have failed.
+        exported: the number of instances of each service that has objects.
+    """
+
+    def __init__(self, config: ApiConfig, remote: Remote, owner: Owner, namespace: str, grace_s: float) -> None:
+        self.name: Final = f"the export of {namespace}"
+        self.namespace: Final = namespace
+        self.outage = ""
+        self.is_loaded = False
+        self.problems: dict[str, list[str]] = {}
+        self.exported: dict[str, int] = {}
+        self._config, self._owner, self._grace_s = config, owner, grace_s
+        self._queue = WorkQueue()
+        self._services, self._objects = Services(remote, self._add), Objects(self._add)
+        self._follower = Follower(remote, namespace, Services.instance, Services.settings)
+        self._reflectors = {resource: self._reflector(resource) for resource in KINDS}
+        self._thread: threading.Thread | None = None
+        self._history = ""  # the one from which the ID in the target was read
+        self._target = Target("", None, (), grace_s, 0)
+        self._warnings: dict[str, list[str]] = {}
+        self._denials: dict[str, str] = {}  # the problems that need an administrator of the cluster, by service
+        self._attempts: dict[str, int] = {}
+        self._retry_at: dict[str, float] = {}
+
+    def _reflector(self, resource: Resource) -> Reflector:
+        report = functools.partial(logger.warning, "Kubernetes API server: %s")
+        convert = functools.partial(Stored.of, resource)
+        return Reflector(self._config, resource, self._objects, report, namespace=self.namespace, convert=convert)
+
+    def _add(self, names: Iterable[str], *, background: bool = False) -> None:
+        self._queue.add([(self.namespace, name) for name in names], background=background)
+
+    def run(self, context: TaskContext) -> None:
+        """Write until ``context.stopped`` is set. Raises the errors of the registry."""
+        self._start(context.stopped)
+        while not context.stopped.is_set():
+            try:
+                obstacle = self._obstacle()
+                is_settled = obstacle == "" and self._pass(context)
+            except (SourceUnavailable, PermanentError) as error:
+                self.outage = str(error)
+                raise
+            self.outage = obstacle or min(self._denials.values(), default="")
+            self.is_loaded = obstacle is not None
+            if not context.settings.once and self.is_loaded:  # one failing service does not make the sync unready
+                context.completed([self.outage] if self.outage else [])
+            elif obstacle or is_settled:
+                failures = [f"{name}: {text}" for name, texts in sorted(self.problems.items()) for text in texts]
+                context.completed([obstacle] if obstacle else failures)
+            if obstacle != "":
+                context.stopped.wait(TICK_S)
+
+    def _start(self, stopped: threading.Event) -> None:
+        if self._thread is None:
+            follow = functools.partial(self._follower.follow, self._services, stopped)
+            arguments = f"namespace {self.namespace} of the registry", follow, self._services.failed, stopped
+            self._thread = threading.Thread(target=supervise, args=arguments, name="registry", daemon=True)
+            for thread in (self._thread, *self._reflectors.values()):
+                thread.start()
+
+    def _obstacle(self) -> str | None:
+        """Return why nothing may be written, an empty string if all is well, or ``None`` while the copies load."""
+        if self._services.outage:
+            return f"cannot read the registry: {self._services.outage}"
+        if error := self._list_error("services") or self._list_error("endpointslices"):
+            return error
+        statuses = [reflector.status for reflector in self._reflectors.values()]
+        return "" if self._services.history and all(s.connected or s.missing or s.error for s in statuses) else None
+
+    def _list_error(self, resource: Resource) -> str:
+        status = self._reflectors[resource].status
+        if status.error and status.forbidden:
+            return self._permission("list and watch", resource)
+        return status.error and f"cannot watch {resource}: {status.error}"
+
+    def _permission(self, verb: str, resource: Resource) -> str:
+        return (
+            f"Kubernetes does not allow the sync to {verb} {resource} in the namespace {self.namespace}; "
+            "create it if it is missing, and bind the role in deploy/kubernetes/export.yaml there"
+        )
+
+    def _pass(self, context: TaskContext) -> bool:
+        """Reconcile the services that are queued, for a limited time. Return whether none is left to try."""
+        self._retarget(context)
+        self._add((name for name, due in self._retry_at.items() if due <= time.monotonic()), background=True)
+        owned: dict[str, dict[Ref, Body]] = {}
+        while len(owned) < PASS_SERVICES_MAX and (key := self._queue.pop(0 if owned else TICK_S)):
+            owned[key[1]] = self._objects.owned(self._target.registry, key[1])
+        if not owned:
+            return all(name in self.problems for name in self._attempts)
+        replaced: dict[Ref, Body | None] = {}
+        try:
+            if self._follower.catch_up():
+                deadline = time.monotonic() + PASS_S_MAX
+                while owned and time.monotonic() < deadline and not context.stopped.is_set():
+                    name = next(iter(owned))
+                    if not self._reconcile(name, owned[name], replaced, context):
+                        break
+                    del owned[name]
+            else:
+                context.stopped.wait(TICK_S)
+        finally:
+            self._add(owned, background=True)
+        self._objects.wait_until_replaced(replaced, ECHO_S_MAX)
+        return False
+
+    def _retarget(self, context: TaskContext) -> None:
+        """Queue every service if the registry was replaced, or if the cluster has gained or lost a kind of route."""
+        registry, history = self._target.registry, self._services.history
+        if history != self._history:
+            registry = read_registry_id(Registry(context.client, self._owner), history, context.settings.dry_run)
+        present = [resource for resource in CUSTOM_RESOURCES if not self._reflectors[resource].status.missing]
+        unknown = tuple(resource for resource in present if not self._reflectors[resource].status.connected)
+        routes = present[0] if present and present[0] not in unknown else None
+        target = Target(registry, routes, unknown if routes or not present else tuple(present), self._grace_s, 0)
+        if target != self._target:
+            self._add(sorted({*self._services.names(), *self._objects.names(registry)}), background=True)
+        self._target, self._history = target, history
+
+    def _reconcile(
+        self, name: str, owned: dict[Ref, Body], replaced: dict[Ref, Body | None], context: TaskContext
+    ) -> bool:
+        """Write one service, and add the previous state of each written object. Return false if it has to wait."""
+        settings, instances = self._services.get(name)
+        if self._services.history != self._history:
+            return False
+        if owned != self._objects.owned(self._target.registry, name):  # then it is queued again
+            return True
+        result = plan(name, settings, instances, owned, self._objects.find, self._target._replace(now=time.time()))
+        self._denials.pop(name, None)
+        if settings.split and instances and self._target.routes is None and self._target.unknown:
+            result.problems += filter(None, [self._list_error(next(iter(self._target.unknown)))])
+        has_failed = False
+        for write in [*result.writes, *(result.deferred if context.settings.dry_run else ())]:
+            if has_failed and write[:2] == ("delete", "services"):
+                break  # a route that could not be changed may still use it
+            if context.may_write(f"{write.verb}-{KINDS[write.resource][1].lower()}", f"{self.namespace}/{write.name}"):
+                try:
+                    self._send(write)
+                    replaced[write.resource, write.name] = owned.get((write.resource, write.name))
+                except ApiServerError as error:
+                    has_failed = True
+                    self._failed(name, write, error, result)
+                    if not error.status:  # the other writes would time out too
+                        break
+        self._record(name, result, context)
+        _assign(self.exported, name, sum(bool(i.addresses) for i in instances), ("services", name) in owned)
+        return True
+
+    def _send(self, write: Write) -> None:
+        """Send a write. Before an object is attached to a Service, check that the Service was not replaced."""
+        if write.verb == "create" and (parents := write.body["metadata"].get("ownerReferences")):
+            reader = client.ResourceClient(self._config, "services", self.namespace, "", page_s_max=client.WRITE_S_MAX)
+            with contextlib.closing(reader):
+                uids, _ = reader.list(lambda item: item["metadata"]["uid"], parents[0]["name"])
+            if uids != [parents[0]["uid"]]:
+                raise ApiServerError("its Service was replaced", HTTPStatus.CONFLICT)
+        method = {"create": "POST", "update": "PUT", "delete": "DELETE"}[write.verb]
+        client.write(self._config, method, write.resource, self.namespace, write.name, write.body)
+
+    def _failed(self, name: str, write: Write, error: ApiServerError, result: Plan) -> None:
+        if error.status == HTTPStatus.FORBIDDEN and f"cannot {write.verb} resource" in str(error):
+            problem = self._denials[name] = self._permission(write.verb, write.resource)
+        elif error.status == HTTPStatus.NOT_FOUND and write[:2] == ("create", "services"):
+            problem = f"Kubernetes has no namespace {self.namespace}; run `kubectl create namespace {self.namespace}`"
+            self._denials[name] = problem
+        elif error.status in (HTTPStatus.CONFLICT, HTTPStatus.NOT_FOUND):
+            return  # another writer was faster, and the watch will show what it wrote
+        else:
+            problem = f"cannot {write.verb} the {KINDS[write.resource][1]} {write.name}: {error}"
+        if problem not in result.problems:
+            result.problems.append(problem)
+
+    def _record(self, name: str, result: Plan, context: TaskContext) -> None:
+        """Log the new messages of a service, and decide when to look at it again."""
+        is_open = bool(result.problems or result.writes) and not context.settings.dry_run
+        _assign(self._attempts, name, attempts := self._attempts.get(name, 0) + 1, is_open)
+        if context.settings.once and is_open and attempts > ATTEMPTS_MAX and not result.problems:
+            result.problems.append("another writer keeps changing its objects")
+        delay_s = min(TICK_S * 2 ** min(attempts, 10), RETRY_S_MAX) if is_open else math.inf
+        due = time.monotonic() + min(delay_s, result.expires_at - time.time())
+        _assign(self._retry_at, name, due, due < math.inf and not context.settings.dry_run)
+        for text in set(result.problems).difference(self.problems.get(name, ()), self._denials.values()):
+            logger.warning("cannot export %s/%s: %s", self.namespace, name, printable(text))
+        for text in sorted(set(result.warnings).difference(self._warnings.get(name, ()))):
+            logger.warning("incomplete export of %s/%s: %s", self.namespace, name, printable(text))
+        _assign(self.problems, name, result.problems, bool(result.problems))
+        _assign(self._warnings, name, result.warnings, bool(result.warnings))
+
+
+def _assign(mapping: dict[str, T], name: str, value: T, is_present: bool) -> None:
+    if is_present:
+        mapping[name] = value
+    else:
+        mapping.pop(name, None)
+
+
+def read_registry_id(registry: Registry, history: str, dry_run: bool) -> str:
+    """Return the ID that marks the objects of a registry, and create it if necessary. Raises the registry's errors.
+
+    It is a key, so a restore keeps it. An empty registry at the same address has another, and so deletes nothing.
+    """
+    path, new = f"kv/{sync_keys.EXPORT_ID}", secrets.token_hex(8)
+    response = registry.request("GET", f"{path}?consistency=strong", allow=(403, 404))
+    if response.status == HTTPStatus.NOT_FOUND and not dry_run:
+        response = registry.request("PUT", f"{path}?if_revision=0", new.encode(), allow=(403, 412))
+        if response.status != HTTPStatus.FORBIDDEN:
+            response = registry.request("GET", f"{path}?consistency=strong")
+    if response.status == HTTPStatus.FORBIDDEN:
+        prefix = f"{sync_keys.ALL}{sync_keys.EXPORT}/"
+        raise PermanentError(f"the token may not use the key {sync_keys.EXPORT_ID}; allow register:key:{prefix}*")
+    if response.headers.get(HISTORY) != history:
+        raise SourceUnavailable("the registry was restored or replaced")
+    if not model.is_label(id := response.body.decode(errors="replace").strip() if response.ok else new):
+        raise PermanentError(f"the key {sync_keys.EXPORT_ID} is not a DNS label; correct or delete it")
+    return id

@@ -1,0 +1,294 @@
+"""The conversion and the plan of the export, against a model of the API server."""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import random
+import re
+from typing import Any
+
+import pytest
+
+from discovery.sync.kubernetes.export import convert
+from discovery.sync.kubernetes.export.convert import Settings, derived_name
+from discovery.sync.kubernetes.export.copies import Objects, Stored
+from discovery.sync.kubernetes.export.plan import Plan, Ref, Target, Write, owner, plan
+
+Json = dict[str, Any]
+SPLIT = Settings(split=(("v1", 9000), ("v2", 1000)))
+PLAIN = Settings()
+GRACE_S = 600
+
+
+def view(*addresses: str, ports: str = "http=8080", **fields: Any) -> Json:
+    """Return an instance as the API shows it. ``ports`` is like ``http=80 dns=53/udp =9000``."""
+    parsed = re.findall(r"(\S*)=(\d+)/?(\w*)", ports)
+    listed = [{"name": name or None, "port": int(port), "protocol": kind or "tcp"} for name, port, kind in parsed]
+    return {"addresses": addresses, "ports": listed, "status": "ready", "tags": [], "meta": {}, **fields}
+
+
+class Kubernetes:
+    """A namespace that checks preconditions, names and references."""
+
+    def __init__(self) -> None:
+        self.stored: dict[Ref, Json] = {}
+        self.cache = Objects(lambda names: None)
+        self.target = Target("ours", "httproutes", (), GRACE_S, 1000)
+        self.writes: list[Write] = []
+        self._numbers = map(str, itertools.count())
+
+    def put(self, ref: Ref, body: Json) -> None:
+        body = copy.deepcopy(body)
+        body["metadata"] = {"uid": next(self._numbers), **body.get("metadata", {})}
+        body["metadata"] |= {"name": ref[1], "resourceVersion": next(self._numbers)}
+        self.stored[ref] = body
+        self.cache.put(Stored.of(ref[0], copy.deepcopy(body)))
+
+    def delete(self, ref: Ref) -> None:
+        self.cache.delete(Stored(ref, self.stored.pop(ref)))
+
+    def apply(self, write: Write) -> None:
+        ref, registry = (write.resource, write.name), self.target.registry
+        assert (ref in self.stored) == (write.verb != "create")
+        if write.verb != "create":
+            stated, actual = write.body.get("preconditions") or write.body["metadata"], self.stored[ref]["metadata"]
+            assert (stated["uid"], stated["resourceVersion"]) == (actual["uid"], actual["resourceVersion"])
+            assert owner(self.stored[ref])[0] == registry
+        self.writes.append(write)
+        if write.verb == "delete":
+            return self.delete(ref)
+        if write.resource == "services":
+            ports = write.body["spec"]["ports"]
+            assert re.fullmatch("[a-z]([a-z0-9-]{0,61}[a-z0-9])?", write.name)
+            assert all(re.fullmatch("[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", port["name"]) for port in ports)
+            assert len({p["name"] for p in ports}) == len({(p["port"], p["protocol"]) for p in ports}) == len(ports) > 0
+        elif write.resource == "endpointslices":
+            parent = self.stored["services", write.body["metadata"]["labels"]["kubernetes.io/service-name"]]
+            assert owner(parent)[0] == registry
+            assert 0 < len(write.body["endpoints"]) <= 1000
+        else:
+            assert all(owner(self.stored["services", name])[0] == registry for name in backends(write.body))
+        return self.put(ref, write.body)
+
+    def plan(self, name: str, views: list[Json], settings: Settings = PLAIN) -> Plan:
+        instances = [instance for instance in map(convert.instance, views) if instance]
+        owned = self.cache.owned(self.target.registry, name)
+        return plan(name, settings, instances, owned, self.cache.find, self.target)
+
+    def export(self, name: str, views: list[Json], settings: Settings = PLAIN) -> Plan:
+        """Apply plans until one has no writes, and return that."""
+        self.writes = []
+        for _ in range(3):
+            if not (result := self.plan(name, views, settings)).writes:
+                return result
+            for write in result.writes:
+                self.apply(write)
+        raise AssertionError(f"no steady state: {self.writes}")
+
+    def of(self, resource: str) -> dict[str, Json]:
+        return {name: body for (kind, name), body in self.stored.items() if kind == resource}
+
+    def ports(self, name: str = "web") -> dict[str, int]:
+        return {port["name"]: port["port"] for port in self.stored["services", name]["spec"]["ports"]}
+
+    def endpoints(self, name: str = "web") -> list[tuple[str, bool]]:
+        slices = self.of("endpointslices").values()
+        own = [s for s in slices if s["metadata"].get("labels", {}).get("kubernetes.io/service-name") == name]
+        return sorted((e["addresses"][0], e["conditions"]["ready"]) for s in own for e in s["endpoints"])
+
+
+def backends(route: Json) -> dict[str, int]:
+    if route["kind"] == "TrafficSplit":
+        return {backend["service"]: backend["weight"] for backend in route["spec"]["backends"]}
+    return {backend["name"]: backend["weight"] for backend in route["spec"]["rules"][0]["backendRefs"]}
+
+
+@pytest.fixture
+def k8s() -> Kubernetes:
+    return Kubernetes()
+
+
+def test_statuses_become_conditions(k8s: Kubernetes) -> None:
+    statuses = ("ready", "draining", "not_ready", "maintenance")
+    k8s.export("web", [view(f"10.0.0.{n}", status=status) for n, status in enumerate(statuses, 1)])
+    [found] = k8s.of("endpointslices").values()
+    states = [{name for name, holds in e["conditions"].items() if holds} for e in found["endpoints"]]
+    assert states == [{"ready", "serving"}, {"serving", "terminating"}, set(), set()]
+
+
+@pytest.mark.parametrize(
+    "address", ["127.0.0.1", "::1", "169.254.1.1", "fe80::1", "224.0.0.1", "::", "::ffff:10.0.0.1", "db.example.com"]
+)
+def test_unusable_address_is_skipped_with_a_warning(k8s: Kubernetes, address: str) -> None:
+    [warning] = k8s.export("web", [view(address), view("10.0.0.1")]).warnings
+    assert (address in warning, k8s.endpoints()) == (True, [("10.0.0.1", True)])
+
+
+def test_instance_has_one_endpoint_per_family_preferably_without_a_network(k8s: Kubernetes) -> None:
+    k8s.export("web", [view("172.17.0.2", "10.0.0.1", "10.0.0.2", "fd00::1", networks=["docker", None, None, None])])
+    assert k8s.endpoints() == [("10.0.0.1", True), ("fd00::1", True)]
+    assert sorted(found["addressType"] for found in k8s.of("endpointslices").values()) == ["IPv4", "IPv6"]
+
+
+@pytest.mark.parametrize(
+    ("name", "views", "settings", "warning"),
+    [
+        ("my_db", [view("10.0.0.1")], PLAIN, "must start with a letter"),
+        ("1st", [view("10.0.0.1")], PLAIN, "must start with a letter"),
+        ("web", [view("10.0.0.1", ports="mesh-http=1 envoy-metrics=2")], PLAIN, "no port"),
+        ("web", [], Settings("external"), "external services"),
+        ("web", [], Settings("virtual"), "virtual services"),
+        ("web", [view("10.0.0.1", meta={"kubernetes-cluster": "blue"})], PLAIN, ""),
+    ],
+)
+def test_service_is_not_exported(
+    k8s: Kubernetes, name: str, views: list[Json], settings: Settings, warning: str
+) -> None:
+    result = k8s.export(name, views, settings)
+    assert (k8s.stored, result.problems) == ({}, [])
+    assert [warning in text for text in result.warnings] == [True] * bool(warning)
+
+
+def test_ports_get_unique_names_and_numbers(k8s: Kubernetes) -> None:
+    k8s.export("web", [view("10.0.0.1", ports="=80 =81 dns=53 dns=53/udp my_admin_=90 stats=90 mesh-http=9")])
+    assert k8s.ports() == {"default": 80, "port-81": 81, "dns": 53, "dns-udp": 53, "my-admin": 90, "stats": 91}
+
+
+def test_instances_on_one_address_get_a_slice_each_and_a_warning(k8s: Kubernetes) -> None:
+    views = [view("10.0.0.1", ports="=3001"), view("10.0.0.1", ports="=3002", status="draining")]
+    [warning] = k8s.export("web", [*views, view("10.0.0.1", ports="=3002")]).warnings
+    assert ("Istio" in warning, k8s.ports()) == (True, {"default": 3002})
+    assert k8s.endpoints() == [("10.0.0.1", True)] * 2
+
+
+def test_large_service_is_divided_without_a_gap_and_one_change_is_one_write(k8s: Kubernetes) -> None:
+    views = [view(f"10.0.{n // 250}.{n % 250 + 1}") for n in range(2500)]
+    k8s.export("web", views[:1000])
+    before = set(k8s.endpoints())
+    for write in k8s.plan("web", views).writes:
+        k8s.apply(write)
+        assert before <= set(k8s.endpoints())
+    assert len(k8s.endpoints()) == 2500
+    k8s.export("web", views[1:])
+    assert [write[:2] for write in k8s.writes] == [("update", "endpointslices")]
+
+
+def test_service_keeps_its_identity_and_ports_until_the_grace_ends(k8s: Kubernetes) -> None:
+    k8s.export("web", [view("10.0.0.1")])
+    uid = k8s.of("services")["web"]["metadata"]["uid"]
+    for views in ([], [view("10.0.0.2", ports="http=9999")], []):
+        k8s.target = k8s.target._replace(now=k8s.target.now + GRACE_S - 1)
+        result = k8s.export("web", views)
+        assert (k8s.ports(), k8s.of("services")["web"]["metadata"]["uid"]) == ({"http": 8080}, uid)
+        assert len(k8s.endpoints()) == len(views)
+    k8s.target = k8s.target._replace(now=result.expires_at - 1)
+    assert k8s.plan("web", []).writes == []
+    k8s.target = k8s.target._replace(now=result.expires_at)
+    k8s.export("web", [])
+    assert k8s.stored == {}
+
+
+def test_port_that_returns_has_its_old_number(k8s: Kubernetes) -> None:
+    for ports, expected in [("a=1 b=2", {"a": 1, "b": 2}), ("a=5", {"a": 1}), ("a=5 b=6", {"a": 1, "b": 2})]:
+        k8s.export("web", [view("10.0.0.1", ports=ports)])
+        assert k8s.ports() == expected
+
+
+def test_edit_is_repaired_and_additions_of_others_stay(k8s: Kubernetes) -> None:
+    k8s.export("web", views := [view("10.0.0.1")])
+    expected = k8s.stored["services", "web"]
+    expected["metadata"]["annotations"]["team"], expected["spec"]["clusterIP"] = "a", "10.96.0.9"
+    edits = {"type": "NodePort", "selector": {"app": "x"}, "ports": [{"name": "http", "port": 1, "protocol": "TCP"}]}
+    k8s.put(("services", "web"), {**expected, "spec": expected["spec"] | edits})
+    k8s.export("web", views)
+    repaired = k8s.stored["services", "web"]
+    assert (repaired["spec"], repaired["metadata"]["annotations"]["team"]) == (expected["spec"], "a")
+
+
+@pytest.mark.parametrize("routes", ["httproutes", "trafficsplits"])
+def test_route_has_only_the_tags_with_a_ready_instance(k8s: Kubernetes, routes: Any) -> None:
+    k8s.target = k8s.target._replace(routes=routes)
+    v1, v2 = derived_name("web", "v1"), derived_name("web", "v2")
+    for statuses, expected in [
+        (("ready", "ready"), [{v1: 9000, v2: 1000}]),
+        (("ready", "draining"), [{v1: 9000}]),
+        (("not_ready", "draining"), []),
+    ]:
+        k8s.export("web", [view(f"10.0.0.{n}", tags=[f"v{n}"], status=s) for n, s in enumerate(statuses, 1)], SPLIT)
+        assert list(map(backends, k8s.of(routes).values())) == expected
+        assert (set(k8s.of("services")), k8s.endpoints(v2)[0][0]) == ({"web", v1, v2}, "10.0.0.2")
+
+
+def test_split_that_cannot_be_routed_has_a_warning(k8s: Kubernetes) -> None:
+    views = [view("10.0.0.1", ports="sql=5432", tags=["v1"])]
+    assert "does not apply to the port sql" in k8s.export("db", views, SPLIT).warnings[0]
+    k8s.target = k8s.target._replace(routes=None)
+    assert "install the CRD" in k8s.export("db", views, SPLIT).warnings[0]
+
+
+def test_derived_names_do_not_collide() -> None:
+    pairs = [("web", "v2"), ("web", "V2"), ("a-b", "c"), ("a", "b-c"), ("x" * 63, "1"), ("x" * 63, "2"), ("web", "é=")]
+    names = {derived_name(*pair) for pair in pairs} - {"web-v2"}
+    assert (len(names), all(map(convert.is_valid_name, names))) == (len(pairs), True)
+
+
+@pytest.mark.parametrize("labels", [{}, {"discovery/registry": "theirs", "discovery/service": "web"}])
+def test_slices_leave_a_service_that_somebody_else_takes_over(k8s: Kubernetes, labels: Json) -> None:
+    k8s.export("web", views := [view("10.0.0.1", tags=["v1"])], SPLIT)
+    k8s.put(("services", "web"), {"metadata": {"labels": labels}})
+    [problem] = k8s.export("web", views, SPLIT).problems
+    assert ("Service web belongs to" in problem, list(k8s.stored)) == (True, [("services", "web")])
+
+
+def _random_service(rng: random.Random) -> tuple[list[Json], Settings]:
+    ports = ["http=80", "http=81 grpc=80", "=5", "http=80 dns=53 dns=53/udp", "mesh-http=1", "a_b=1 a-b=2"]
+    views = [
+        view(
+            rng.choice(["10.0.0.1", "10.0.0.2", "10.0.0.3", "fd00::1", "127.0.0.1"]),
+            ports=rng.choice(ports),
+            tags=rng.sample(["v1", "v2", "V 3"], rng.randrange(3)),
+            status=rng.choice(["ready", "ready", "draining"]),
+        )
+        for _ in range(rng.randrange(5))
+    ]
+    return views, rng.choice([PLAIN, SPLIT, Settings(split=(("V 3", 10000), ("v2", 0)))])
+
+
+def _disturb(k8s: Kubernetes, rng: random.Random) -> None:
+    ref = rng.choice(sorted(k8s.stored))
+    body, action = copy.deepcopy(k8s.stored[ref]), rng.randrange(4)
+    if action == 0:
+        return k8s.delete(ref)
+    if action == 1:
+        body["metadata"] = {}
+    elif action == 2:
+        body["metadata"]["annotations"] = {"discovery/ports": '[["", "TCP", 0]]', "discovery/empty-since": "soon"}
+    elif ref[0] == "endpointslices":
+        body["endpoints"] = [{"addresses": ["10.9.9.9"], "conditions": {"ready": True}}]
+    return k8s.put(ref, body)
+
+
+@pytest.mark.parametrize("seed", range(25))
+def test_two_registries_converge_and_touch_only_their_own_objects(k8s: Kubernetes, seed: int) -> None:
+    rng = random.Random(seed)
+    names = ["web", "web-v2", derived_name("web", "v2"), "x" * 63]
+    for _ in range(60):
+        if k8s.stored and rng.random() < 0.3:
+            _disturb(k8s, rng)
+        registry, routes = rng.choice(["ours", "ours", "theirs"]), rng.choice(["httproutes", "trafficsplits", None])
+        k8s.target = Target(registry, routes, (), GRACE_S, k8s.target.now + rng.randrange(300))  # type: ignore[arg-type]
+        name, (views, settings) = rng.choice(names), _random_service(rng)
+        others = {ref: body for ref, body in k8s.stored.items() if owner(body) != (registry, name)}
+        result = k8s.export(name, views, settings)
+        assert others.items() <= k8s.stored.items()
+        assert k8s.plan(name, rng.sample(views, len(views)), settings) == result  # replicas differ in their order
+        if not result.problems:
+            usable = [v for v in views if v["addresses"] != ("127.0.0.1",) and v["ports"][0]["name"] != "mesh-http"]
+            owned = [body for ref, body in k8s.cache.owned(registry, name).items() if ref[0] == "endpointslices"]
+            found = {e["addresses"][0] for body in owned for e in body["endpoints"] if e["conditions"]["ready"]}
+            assert found == {v["addresses"][0] for v in usable if v["status"] == "ready"}
+    for registry, name, _ in itertools.product(["ours", "theirs"], names, range(2)):
+        k8s.target = k8s.target._replace(registry=registry, now=k8s.target.now + GRACE_S)
+        k8s.export(name, [])
+    assert [ref for ref, body in k8s.stored.items() if owner(body)[0]] == []
