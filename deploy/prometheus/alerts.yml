@@ -284,7 +284,9 @@ groups:
           page: docs/guides/sync.md#stale-data
 
       - alert: DiscoverySyncIncomplete
-        expr: discovery_sync_failing_services > 0 or discovery_sync_registry_up == 0
+        expr: >-
+          discovery_sync_failing_services > 0 or discovery_sync_registry_up == 0
+          or discovery_sync_export_failing_services > 0 or discovery_sync_export_up == 0
         for: 10m
         labels: { severity: warning }
         annotations:

@@ -73,6 +73,7 @@ CASES: Final[dict[str, tuple[dict[str, Mapping[str, str]], set[str]]]] = {
     "healthy": ({}, set()),
     "stale sync": ({"n1": {"discovery_sync_stale": "1x30"}}, {"SyncStale"}),
     "sync is rejected": ({"n1": {"discovery_sync_failing_services": "2x30"}}, {"SyncIncomplete"}),
+    "export is down": ({"n1": {"discovery_sync_export_up": "0x30"}}, {"SyncIncomplete"}),
     "no leader": (on(NODES, {"discovery_raft_leader_known": "0x30"}), {"NoLeader"}),
     "backup fails": ({"n2": {"discovery_backup_failing": "1x30"}}, {"BackupFails"}),
     "backup hangs": ({"n2": {"discovery_backup_overdue_seconds": "600+60x30"}}, {"BackupFails"}),

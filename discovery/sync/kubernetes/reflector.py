@@ -231,7 +231,8 @@ def read_service(
             return None
 
         with contextlib.closing(ResourceClient(config, resource, namespace, labels, page_s_max=READ_S_MAX)) as client:
-            return client.list(decode, object_name)[0]
+            listed: tuple[list[Object], str] = client.list(decode, object_name)
+        return listed[0]
 
     objects = read("services", selector, name) + read("endpointslices", f"{SERVICE_NAME_LABEL}={name}")
     service = next((obj for obj in objects if isinstance(obj, Service)), None)

@@ -132,7 +132,7 @@ def _unobstructed(
     wanted: Sequence[Wanted], owned: Mapping[Ref, Body], find: Callable[[Ref], Body | None], result: Plan
 ) -> Iterable[Wanted]:
     """Yield the objects whose names are free or the export's, as are those of the Services that they refer to."""
-    taken = set()
+    taken: set[str] = set()
     for item in wanted:
         if taken.intersection(item.services):
             continue

@@ -238,7 +238,7 @@ class Exporter:
         due = time.monotonic() + min(delay_s, result.expires_at - time.time())
         _assign(self._retry_at, name, due, due < math.inf and not context.settings.dry_run)
         for text in set(result.problems).difference(self.problems.get(name, ()), self._denials.values()):
-            logger.warning("cannot export %s/%s: %s", self.namespace, name, printable(text))
+            logger.warning("cannot export service %s/%s: %s", self.namespace, name, printable(text))
         for text in sorted(set(result.warnings).difference(self._warnings.get(name, ()))):
             logger.warning("incomplete export of %s/%s: %s", self.namespace, name, printable(text))
         _assign(self.problems, name, result.problems, bool(result.problems))
