@@ -161,6 +161,16 @@ def test_edits_are_repaired_and_a_restart_removes_what_is_gone(export: Export) -
     assert (export.ready("old"), export.ready("web")) == ([], ["10.1.0.1"])
 
 
+def test_change_overtakes_the_first_export_of_many_services(export: Export) -> None:
+    for number in range(300):
+        export.register(f"s{number}", "10.1.0.1")
+    export.start()
+    export.wait_for("s0", "10.1.0.1")
+    export.register("urgent", "10.1.0.2")
+    export.wait_for("urgent", "10.1.0.2")
+    assert len(export.objects("services")) < 150
+
+
 def test_writes_with_outdated_preconditions_are_refused(export: Export) -> None:
     config = kubeconfig.find(None, account_kubeconfig(export.api), None, None)
     old = export.api.service("web", export.ns, ports=[{"port": 80}])
@@ -282,6 +292,7 @@ def test_cut_links_delete_nothing_and_a_cut_off_replica_undoes_nothing(export: E
         export.wait_for("new", "10.1.0.4")
         export.assert_quiet()
         assert {item["metadata"]["generation"] for item in export.objects("endpointslices").values()} == {1, 3}
+        assert "belongs to" not in sync.log.read_text() + replica.log.read_text()
         replica.kill()
         to_node.cut()
         sync.wait_for_log("cannot read the registry")

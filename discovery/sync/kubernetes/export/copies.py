@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple, Protocol
 
 from discovery.sync.cluster.changes import instance_path, settings_path
 from discovery.sync.cluster.remote import Remote, View
@@ -16,7 +16,12 @@ from discovery.sync.kubernetes.export.plan import Ref, owner
 from discovery.sync.kubernetes.objects import Resource
 
 Entry = tuple[str, Instance | Settings | None]
-OnChange = Callable[[Iterable[str]], None]
+
+
+class OnChange(Protocol):
+    """The receiver of the names of changed services. Changes overtake those in the ``background``."""
+
+    def __call__(self, names: Iterable[str], /, *, background: bool = False) -> None: ...
 
 
 class Services:
@@ -47,24 +52,31 @@ class Services:
     def replace(self, entries: Iterable[Entry]) -> None:
         """Start again from a complete listing."""
         with self._lock:
-            self._on_change(self._entries)
-            self._entries = {}
-            self.update(entries)
+            previous, self._entries = self._entries, {}
+            self._store(entries)
+            self._on_change(sorted({*previous, *self._entries}), background=True)
+            self.outage = ""
             self.history = self._remote.verified.history if self._remote.verified else ""
 
     def update(self, entries: Iterable[Entry] = (), deleted: Iterable[str] = ()) -> None:
         """Store and delete entries."""
         with self._lock:
-            for path, value in [*((path, None) for path in deleted), *entries]:
-                name, _, id = path.partition("/")
-                service = self._entries.pop(name, {})
-                if service.pop(id, None) != value:
-                    self._on_change([name])
-                if value is not None:
-                    service[id] = value
-                if service:
-                    self._entries[name] = service
+            self._on_change(self._store([*((path, None) for path in deleted), *entries]))
             self.outage = ""
+
+    def _store(self, entries: Iterable[Entry]) -> list[str]:
+        """Store entries, or delete those without a value. Return the services that have changed."""
+        changed = []
+        for path, value in entries:
+            name, _, id = path.partition("/")
+            service = self._entries.pop(name, {})
+            if service.pop(id, None) != value:
+                changed.append(name)
+            if value is not None:
+                service[id] = value
+            if service:
+                self._entries[name] = service
+        return changed
 
     def failed(self, reason: str) -> bool:
         """Record an outage, and return whether its reason is new."""

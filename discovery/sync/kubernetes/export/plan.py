@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, Final, Literal, NamedTuple
 
@@ -53,7 +53,7 @@ class Target(NamedTuple):
 
     registry: str
     routes: Resource | None
-    unknown: Collection[Resource]
+    unknown: tuple[Resource, ...]
     grace_s: float
     now: float
 

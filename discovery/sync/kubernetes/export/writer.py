@@ -1,8 +1,8 @@
 """Keep the services of one namespace of the registry in the Kubernetes namespace of the same name.
 
-A pass takes the objects of some services from the copy of Kubernetes. It then has the copy of the registry catch up
-with a strong read, and writes on the condition that the objects are unchanged. What it writes is therefore at least as
-new as what it overwrites. A replica that cannot read the registry writes nothing.
+A step takes the objects of one service from the copy of Kubernetes. Before a write, it has the copy of the registry
+catch up with a strong read. The write requires that the object is unchanged, so what it writes is at least as new as
+what it overwrites. A replica that cannot read the registry writes nothing.
 """
 
 from __future__ import annotations
@@ -36,11 +36,9 @@ from discovery.sync.kubernetes.transport import ApiConfig, ApiServerError
 logger: Final = logging.getLogger(__name__)
 
 TICK_S: Final = 0.1
-PASS_SERVICES_MAX: Final = 100
-PASS_S_MAX: Final = 0.5  # the services that are left then queue behind those that have changed
-ECHO_S_MAX: Final = 1.0  # how long a pass waits to see its writes, so that the next does not repeat them
+ECHO_S_MAX: Final = 1.0  # how long a step waits to see its writes, so that the next does not repeat them
 RETRY_S_MAX: Final = 10.0
-ATTEMPTS_MAX: Final = 5  # passes in which --once may write a service
+ATTEMPTS_MAX: Final = 5  # steps in which --once may write a service
 
 T = TypeVar("T")
 
@@ -66,7 +64,7 @@ class Exporter:
         self.is_loaded = False
         self.problems: dict[str, list[str]] = {}
         self.exported: dict[str, int] = {}
-        self._config, self._owner, self._grace_s = config, owner, grace_s
+        self._config, self._owner = config, owner
         self._queue = WorkQueue()
         self._services, self._objects = Services(remote, self._add), Objects(self._add)
         self._follower = Follower(remote, namespace, Services.instance, Services.settings)
@@ -93,7 +91,7 @@ class Exporter:
         while not context.stopped.is_set():
             try:
                 obstacle = self._obstacle()
-                is_settled = obstacle == "" and self._pass(context)
+                is_settled = obstacle == "" and self._step(context)
             except (SourceUnavailable, PermanentError) as error:
                 self.outage = str(error)
                 raise
@@ -136,29 +134,24 @@ class Exporter:
             "create it if it is missing, and bind the role in deploy/kubernetes/export.yaml there"
         )
 
-    def _pass(self, context: TaskContext) -> bool:
-        """Reconcile the services that are queued, for a limited time. Return whether none is left to try."""
+    def _step(self, context: TaskContext) -> bool:
+        """Reconcile the next service. Return whether none is left to try."""
         self._retarget(context)
         self._add((name for name, due in self._retry_at.items() if due <= time.monotonic()), background=True)
-        owned: dict[str, dict[Ref, Body]] = {}
-        while len(owned) < PASS_SERVICES_MAX and (key := self._queue.pop(0 if owned else TICK_S)):
-            owned[key[1]] = self._objects.owned(self._target.registry, key[1])
-        if not owned:
+        if (key := self._queue.pop(TICK_S)) is None:
             return all(name in self.problems for name in self._attempts)
-        replaced: dict[Ref, Body | None] = {}
-        try:
-            if self._follower.catch_up():
-                deadline = time.monotonic() + PASS_S_MAX
-                while owned and time.monotonic() < deadline and not context.stopped.is_set():
-                    name = next(iter(owned))
-                    if not self._reconcile(name, owned[name], replaced, context):
-                        break
-                    del owned[name]
-            else:
+        name = key[1]
+        owned = self._objects.owned(self._target.registry, name)
+        if (result := self._plan(name, owned)).writes:
+            is_current = self._follower.catch_up()
+            result = self._plan(name, owned)
+            if not is_current or self._services.history != self._history:
+                self._add([name], background=True)
                 context.stopped.wait(TICK_S)
-        finally:
-            self._add(owned, background=True)
-        self._objects.wait_until_replaced(replaced, ECHO_S_MAX)
+                return False
+        if owned == self._objects.owned(self._target.registry, name):  # otherwise that change has queued it again
+            self._apply(name, result, owned, context)
+            self._record(name, result, context)
         return False
 
     def _retarget(self, context: TaskContext) -> None:
@@ -169,24 +162,24 @@ class Exporter:
         present = [resource for resource in CUSTOM_RESOURCES if not self._reflectors[resource].status.missing]
         unknown = tuple(resource for resource in present if not self._reflectors[resource].status.connected)
         routes = present[0] if present and present[0] not in unknown else None
-        target = Target(registry, routes, unknown if routes or not present else tuple(present), self._grace_s, 0)
+        unknown = unknown if routes else tuple(present)
+        target = self._target._replace(registry=registry, routes=routes, unknown=unknown)
         if target != self._target:
             self._add(sorted({*self._services.names(), *self._objects.names(registry)}), background=True)
         self._target, self._history = target, history
 
-    def _reconcile(
-        self, name: str, owned: dict[Ref, Body], replaced: dict[Ref, Body | None], context: TaskContext
-    ) -> bool:
-        """Write one service, and add the previous state of each written object. Return false if it has to wait."""
+    def _plan(self, name: str, owned: dict[Ref, Body]) -> Plan:
         settings, instances = self._services.get(name)
-        if self._services.history != self._history:
-            return False
-        if owned != self._objects.owned(self._target.registry, name):  # then it is queued again
-            return True
         result = plan(name, settings, instances, owned, self._objects.find, self._target._replace(now=time.time()))
-        self._denials.pop(name, None)
         if settings.split and instances and self._target.routes is None and self._target.unknown:
-            result.problems += filter(None, [self._list_error(next(iter(self._target.unknown)))])
+            result.problems += filter(None, [self._list_error(self._target.unknown[0])])
+        _assign(self.exported, name, sum(bool(i.addresses) for i in instances), ("services", name) in owned)
+        return result
+
+    def _apply(self, name: str, result: Plan, owned: dict[Ref, Body], context: TaskContext) -> None:
+        """Send the writes of a plan, and add their failures to its problems."""
+        self._denials.pop(name, None)
+        replaced: dict[Ref, Body | None] = {}
         has_failed = False
         for write in [*result.writes, *(result.deferred if context.settings.dry_run else ())]:
             if has_failed and write[:2] == ("delete", "services"):
@@ -200,9 +193,7 @@ class Exporter:
                     self._failed(name, write, error, result)
                     if not error.status:  # the other writes would time out too
                         break
-        self._record(name, result, context)
-        _assign(self.exported, name, sum(bool(i.addresses) for i in instances), ("services", name) in owned)
-        return True
+        self._objects.wait_until_replaced(replaced, ECHO_S_MAX)
 
     def _send(self, write: Write) -> None:
         """Send a write. Before an object is attached to a Service, check that the Service was not replaced."""
