@@ -22,6 +22,7 @@ from discovery.security.identity import Issuer, sign
 from harness.cluster.mesh import APP, APP_PORTS, connect, descendants, get, inside, mesh_cluster
 from harness.cluster.mesh_calls import capture, echoes, greeting, is_closed, open_echo, steady_calls
 from harness.cluster.processes import alive
+from harness.cluster.requirements import require_client
 from harness.waiting import eventually, throughout
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
@@ -156,6 +157,20 @@ def test_empty_list_and_deleted_service_admit_no_certificate(mesh):
         assert [direct_greeting(web.host, api, run.identity_file) for run in (web, api)] == [b"", b""]
 
 
+def test_denial_that_cannot_be_written_stops_envoy(mesh):
+    api, web = pair(mesh)
+    mesh.allow("api", "web", "ops/*")
+    eventually(lambda: "ops/*" in (api.folder / "sidecar.json").read_text())
+    api.host.output(f"mount --bind -o ro {api.folder}/envoy {api.folder}/envoy")
+    with open_echo(web.host, 9192) as sock:
+        mesh.allow("api", "ops/*")
+        eventually(lambda: is_closed(sock))
+    assert greeting(web.host, 9192) == b""
+    api.host.output(f"umount --lazy {api.folder}/envoy")
+    mesh.allow("api", "web")
+    eventually(lambda: greeting(web.host, 9192))
+
+
 def test_identity_needs_a_valid_token_that_names_the_service(mesh):
     host, revoked = mesh.edges[0], mesh.token("register:default/web")
     mesh.nodes[0].output(f"discovery tokens revoke {revoked.stem}")
@@ -244,6 +259,30 @@ def test_split_and_locality_apply(mesh):
     eventually(lambda: answers(near, 50) == {"v1": 50})
     runs[0].stop()
     eventually(lambda: answers(near, 10) == {"v2": 10})
+
+
+GRPC = """
+import sys, grpc
+from concurrent.futures import ThreadPoolExecutor
+if sys.argv[1] == "serve":
+    server = grpc.server(ThreadPoolExecutor())
+    methods = {"Shout": grpc.unary_unary_rpc_method_handler(lambda request, _: request.upper())}
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("Test", methods)])
+    server.add_insecure_port("127.0.0.1:9000")
+    server.start()
+    server.wait_for_termination()
+print(grpc.insecure_channel("127.0.0.1:9191").unary_unary("/Test/Shout")(b"hello", timeout=30))
+"""
+
+
+def test_grpc_passes_through_both_sidecars(mesh, tmp_path):
+    (tmp_path / "program.py").write_text(GRPC)
+    program = f"{require_client()} {tmp_path}/program.py"
+    mesh.allow("api", "web")
+    mesh.run(mesh.edges[0], "api", "--port grpc=9000", f"{program} serve").wait_ready()
+    job = mesh.run(mesh.edges[1], "web", "--upstream api:grpc=9191", f"{program} call", reads=["api"])
+    assert job.process.wait(60) == 0
+    assert "b'HELLO'" in job.log
 
 
 def test_calls_work_over_ipv6(mesh):
@@ -373,6 +412,19 @@ def test_upstream_works_when_the_command_starts(mesh):
     job.process.wait(60)
 
 
+def test_silent_server_delays_neither_the_command_for_long_nor_the_end_of_pid_1(mesh):
+    host = mesh.edges[0]
+    with inside(host), socket.create_server(("127.0.0.1", 9300)) as silent:
+        command = f"discovery run web --mesh --mesh-dir {mesh.folder}/silent --server 127.0.0.1:9300 -- echo started"
+        process = host.start(f"exec unshare --pid --fork {command}", "silent.log")
+        silent.settimeout(60)
+        with silent.accept()[0]:
+            os.kill(descendants(process.pid, "started")[-1], signal.SIGTERM)
+            assert process.wait(60) == 143
+        assert "started" not in (host.folder / "silent.log").read_text()
+        assert host.output(command) == "started\n"
+
+
 def test_application_that_can_be_reached_around_its_proxy_gets_a_warning(mesh):
     api = mesh.run(mesh.edges[0], "api", "--port 8080", f"{APP} api 0.0.0.0").wait_ready()
     assert "warning: the command listens on 0.0.0.0:8080" in api.log
@@ -387,7 +439,7 @@ def test_long_names_and_a_long_folder_work(mesh):
     eventually(lambda: greeting(host, 9192) == b"hello from long\n")
     modes = {path.name: path.stat().st_mode & 0o777 for path in (folder, *folder.rglob("*"))}
     assert {"identity.pem", "admin.sock"} <= modes.keys()
-    assert {name for name, mode in modes.items() if mode & 0o077} == {"ca.pem"}
+    assert {name for name, mode in modes.items() if mode & 0o077} == {"ca.pem", "cert.pem"}
 
 
 def test_identity_alone_needs_no_envoy_and_no_home(mesh):
@@ -397,7 +449,7 @@ def test_identity_alone_needs_no_envoy_and_no_home(mesh):
     command = f"{environment} discovery run web --mesh --token-file {token}"
     output = host.output(f"{command} -- sh -c 'ls $DISCOVERY_MESH_DIR/tls/*'", as_user=True)
     folder = temporary / "discovery-mesh-1000/default/web/e1/tls"
-    assert output.split() == [f"{folder}/ca.pem", f"{folder}/identity.pem"]
+    assert output.split() == [f"{folder}/{name}.pem" for name in ("ca", "cert", "identity")]
     assert "there is no `envoy` on the PATH" in host.shell(f"{command} --port 8080 -- true").stderr
 
 

@@ -7,6 +7,7 @@ import functools
 import os
 import signal
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -55,16 +56,16 @@ class Sidecar:
     ) -> None:  # fmt: skip
         self._plan, self._connect, self._log = plan, connect, log
         self._renewed: Final = threading.Event()
+        self._mutex: Final = threading.Lock()  # for the admission
+        self._written: updates.Decision | None = None  # what Envoy's files have
+        self._at_close: updates.Decision | None = None  # what they had when the mesh ports were closed
+        self._is_held = False  # Envoy must not run
         program = proxy.find() if plan.needs_envoy else None
         try:
             self._folder = folder.Folder(path or folder.default_path(plan.service, instance, os.environ), plan.service)
             self._ports = ports.Ports(plan, self._folder.saved.ports)
             self._certificate = updates.Certificate(plan.service, self._folder, time.time, self._on_renewal)
             self._admission = updates.Admission(self._folder.saved.allowed)
-            self._mutex = threading.Lock()  # for the admission and its files
-            self._allowed_at_close: set[str] | None = None
-            self._written: object = None  # the decision that Envoy's files have
-            self._admits_callers = False
             self._write_first_files()
         except OSError as error:
             raise click.ClickException(
@@ -103,10 +104,14 @@ class Sidecar:
             self._start_threads()
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-        _wait(self._has_tried_all, REGISTRY_WAIT_S)
-        self._report_start()
-        if self._proxy is not None and self._certificate.expires is not None:
-            _wait(self._is_proxy_ready, ENVOY_WAIT_S)
+        handler = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # PID 1 would ignore it
+        try:
+            _wait(self._has_tried_all, REGISTRY_WAIT_S)
+            self._report_start()
+            if self._proxy is not None and self._certificate.expires is not None:
+                _wait(self._is_proxy_ready, ENVOY_WAIT_S)
+        finally:
+            signal.signal(signal.SIGTERM, handler)
         self._renewed.clear()
         os.environ[mesh.FOLDER_VARIABLE] = str(self._folder.path)
 
@@ -178,7 +183,7 @@ class Sidecar:
 
     def _on_renewal(self) -> None:
         self._renewed.set()
-        os.kill(os.getpid(), signal.SIGCHLD)  # wakes the main loop, and has no other effect
+        _wake_main_loop()
 
     def _on_settings(self, watch: CacheState) -> None:
         with self._mutex:  # a deleted service has the default settings, which deny everyone
@@ -191,20 +196,35 @@ class Sidecar:
         return EXPIRY_CHECK_S
 
     def _write_admission(self) -> None:
+        """Write the current decision for Envoy. If a denial cannot be written, have Envoy stopped. Raises OSError."""
         with self._mutex:
-            allowed, inbound = self._admission.allowed, self._ports.inbound
-            is_open = self._admission.is_open(self._certificate.expires, time.time())
-            # Envoy does not update a listener that it has closed, but it still removes one.
-            if self._allowed_at_close is not None and not self._allowed_at_close <= set(allowed or ()):
-                inbound = {}
-        if (allowed, inbound, is_open) == self._written:
+            decision = self._admission.decide(self._certificate.expires, time.time())
+        if decision == self._written and not self._is_held:
             return
-        listeners = envoy_config.listeners(inbound, allowed or (), self._ports.any_address)
+        try:
+            self._write_decision(decision)
+        except OSError:
+            self._hold(self._written is not None and not decision.includes(self._written))
+            raise
+        self._written = decision
+        self._hold(False)
+
+    def _write_decision(self, decision: updates.Decision) -> None:
+        # Envoy does not update a listener that it has closed, but it still removes one.
+        is_removed = self._at_close is not None and not decision.includes(self._at_close)
+        inbound = {} if is_removed else self._ports.inbound
+        listeners = envoy_config.listeners(inbound, decision.allowed or (), self._ports.any_address)
         self._folder.write_json(envoy_config.LISTENERS_FILE, listeners)
-        for name, document in envoy_config.secrets(admits_callers=is_open).items():
+        for name, document in envoy_config.secrets(admits_callers=decision.is_open).items():
             self._folder.write_json(name, document)
-        self._folder.save(allowed=allowed)
-        self._written, self._admits_callers = (allowed, inbound, is_open), is_open and allowed is not None
+        self._folder.save(allowed=decision.allowed)
+
+    def _hold(self, is_held: bool) -> None:
+        if is_held != self._is_held:
+            self._is_held = is_held
+            if is_held:
+                self._log("stopping Envoy until its files can be written, because they admit a caller that is denied")
+            _wake_main_loop()
 
     def _update_endpoints(self, service: targets.Service, watch: CacheState) -> Operation[float]:
         if not watch.loaded:
@@ -220,7 +240,7 @@ class Sidecar:
             return "there is no certificate yet"
         if expires <= time.time():
             return "the certificate has expired"
-        if self._plan.plain and not self._admits_callers:
+        if self._plan.plain and not (self._written and self._written.is_open and self._written.allowed is not None):
             return "the allowed callers are not known yet"
         if self._proxy is not None and not self._proxy.is_ready(timeout_s):
             return "Envoy is not running"
@@ -245,6 +265,9 @@ class Sidecar:
         """Start or restart Envoy if that is due. Return the seconds until the next call, unless SIGCHLD arrives."""
         if self._proxy is None or self._certificate.expires is None:
             return float("inf")
+        if self._is_held:
+            self._proxy.kill()
+            return float("inf")
         self._proxy.keep_running(time.monotonic())
         return float("inf") if self._proxy.is_running else 5 * POLL_S
 
@@ -266,9 +289,8 @@ class Sidecar:
         """
         if self._proxy is None or not self._plan.plain:
             return True
-        if self._allowed_at_close is None:
-            with self._mutex:
-                self._allowed_at_close = set(self._admission.allowed or ())
+        if self._at_close is None:
+            self._at_close = self._written
             self._proxy.refuse_callers()
             self._drain_until = time.monotonic() + DRAIN_S_MAX
         return time.monotonic() >= self._drain_until or self._proxy.is_zero(envoy_config.INBOUND_STATS)
@@ -278,6 +300,10 @@ class Sidecar:
         if (envoy := self._proxy) is not None and envoy.is_running:
             _wait(lambda: envoy.is_zero(envoy_config.OPEN_STATS), DRAIN_S_MAX)
             envoy.kill()
+
+
+def _wake_main_loop() -> None:
+    os.kill(os.getpid(), signal.SIGCHLD)  # it has no other effect
 
 
 def _wait(condition: Callable[[], bool], timeout_s: float) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from discovery.cli.common import targets
 from discovery.cli.mesh import envoy_config
@@ -147,8 +147,19 @@ class Certificate:
         self._renew_at, self._check_s = self._signed_at + renew_s, min(check_s, CHECK_S)
 
 
+class Decision(NamedTuple):
+    """The callers that a sidecar admits, or ``None`` if they are unknown, and whether it accepts new connections."""
+
+    allowed: tuple[str, ...] | None
+    is_open: bool
+
+    def includes(self, other: Decision) -> bool:
+        """Return whether this has every entry of ``other``, and is open if that is."""
+        return set(other.allowed or ()) <= set(self.allowed or ()) and self.is_open >= other.is_open
+
+
 class Admission:
-    """The decision which callers a sidecar admits.
+    """What a sidecar knows about its callers.
 
     The last known list applies during an outage, but only as long as the sidecar's own certificate is valid. Its expiry
     alone would not stop a caller that was denied meanwhile, because that caller need not verify it.
@@ -168,12 +179,12 @@ class Admission:
         if is_current:
             self._confirmed_at = max(now, self._lapsed_at)
 
-    def is_open(self, expires: float | None, now: float) -> bool:
-        """Return whether to accept new connections. After an expiry, that needs a certificate and a current list."""
+    def decide(self, expires: float | None, now: float) -> Decision:
+        """Return the decision. After an expiry, new connections need a new certificate and a current list."""
         if expires is not None and now >= expires:
             self._lapsed_at = expires
-            return False
-        return self._confirmed_at >= self._lapsed_at
+            return Decision(self.allowed, is_open=False)
+        return Decision(self.allowed, self._confirmed_at >= self._lapsed_at)
 
 
 def require_watch(watch: CacheState) -> None:

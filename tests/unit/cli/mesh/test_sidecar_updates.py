@@ -116,12 +116,12 @@ def test_server_without_a_leader_does_not_replace_a_known_list():
 def test_list_from_before_the_expiry_admits_nobody_until_it_is_confirmed():
     admission = updates.Admission(("a",))
     admission.report(("a",), 50, is_current=True)
-    assert admission.is_open(100, 99)
-    assert not admission.is_open(100, 100)
+    assert admission.decide(100, 99).is_open
+    assert not admission.decide(100, 100).is_open
     admission.report(("a",), 110, is_current=False)
-    assert not admission.is_open(200, 120)  # renewed
+    assert not admission.decide(200, 120).is_open  # renewed
     admission.report(("a",), 130, is_current=True)
-    assert admission.is_open(200, 130)
+    assert admission.decide(200, 130).is_open
 
 
 def test_task_backs_off_and_logs_each_kind_of_failure_once():
