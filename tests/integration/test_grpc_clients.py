@@ -1,42 +1,31 @@
-"""gRPC's clients in Java, Go, Node.js and Python at an edge, with the file that ``discovery xds bootstrap`` prints.
-
-The programs are in tests/drills/programs/grpc. Each reads lines of targets, and keeps one channel per target. It calls
-the targets in turn, and prints a line with the name of each instance that replied, or else the status code. A target
-with the prefix ``wait:`` is called with wait-for-ready.
-"""
+"""gRPC's clients in Java, Go, Node.js and Python at an edge, with the file that ``discovery xds bootstrap`` prints."""
 
 from __future__ import annotations
 
 import contextlib
 import itertools
-import os
 import select
 import subprocess
 from collections import Counter
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-import grpc
 import pytest
-from google.protobuf.wrappers_pb2 import StringValue
 
 from discovery.security.server_tls import TlsFiles
 from discovery.system.process import raise_file_limit
 from harness.bench.dns_load import rss_mib
 from harness.cluster.certificates import Authority
-from harness.cluster.cli import run_cli
 from harness.cluster.edges import Edge, running_edge
+from harness.cluster.grpc_clients import LANGUAGES, UNAVAILABLE, WAIT_S, Client, running_client, serve
 from harness.cluster.nodes import HOST, Node, free_port, running_node
-from harness.cluster.requirements import require_client, require_tool
+from harness.cluster.requirements import require_tool
 from harness.waiting import eventually, throughout
 
 pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(900)]
 
-UNAVAILABLE = "14"
 TARGETS = 2_000
-WAIT_S = 20.0
 
 
 @dataclass
@@ -62,43 +51,11 @@ class Site:
             self.register(service, id, how)
 
 
-@dataclass
-class Client:
-    """A running program, and the name of a service that no other test uses."""
-
-    process: subprocess.Popen[str]
-    service: str
-
-    def send(self, *targets: str) -> None:
-        print(*targets, file=self.process.stdin, flush=True)
-
-    def receive(self) -> Counter[str]:
-        line = self.process.stdout.readline()
-        assert line, "the client has exited"
-        return Counter(line.split())
-
-    def call(self, count: int = 40) -> Counter[str]:
-        self.send(*[f"xds:///{self.service}"] * count)
-        return self.receive()
-
-    def wait_for(self, *results: str) -> None:
-        eventually(lambda: set(self.call()) == set(results), WAIT_S, f"the results {results}")
-
-
-def serve(name: str) -> tuple[grpc.Server, int]:
-    server = grpc.server(ThreadPoolExecutor(2))
-    who = grpc.unary_unary_rpc_method_handler(lambda request, context: StringValue(value=name).SerializeToString())
-    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("example.Web", {"Who": who})])
-    port = server.add_insecure_port(f"{HOST}:{free_port()}")
-    server.start()
-    return server, port
-
-
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     raise_file_limit()
     folder, xds = tmp_path_factory.mktemp("grpc"), f"--xds={HOST}:{free_port()}"
-    servers = {name: serve(name) for name in "ab"}
+    servers = {name: serve(name, f"{HOST}:{free_port()}") for name in "ab"}
     with (
         running_node(folder, options=["--http-anonymous=read"]) as node,
         running_edge(folder, [node.url], options=[xds]) as edge,
@@ -108,35 +65,9 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         server.stop(None).wait()
 
 
-def command(language: str) -> list[str]:
-    if language == "java":
-        return [require_tool("java", "default-jre-headless"), "-jar", require_client("grpc-client.jar")]
-    if language == "python":
-        return [require_client(), str(Path(__file__).parents[1] / "drills/programs/grpc/client.py")]
-    return [require_client(f"grpc-{language}-client")]
-
-
-@pytest.fixture(params=["java", "go", "node", "python"])
+@pytest.fixture(params=LANGUAGES)
 def language(request: pytest.FixtureRequest) -> str:
     return request.param
-
-
-@contextlib.contextmanager
-def running_client(language: str, folder: Path, *options: str, **env: str) -> Iterator[Client]:
-    """Run a program with the bootstrap file for these options."""
-    folder.mkdir(exist_ok=True)
-    (folder / "xds.json").write_text(run_cli("xds", "bootstrap", "--grpc", *options).stdout)
-    env |= {"PATH": os.environ["PATH"], "GRPC_XDS_BOOTSTRAP": str(folder / "xds.json")}
-    with (
-        (folder / "client.log").open("w") as log,
-        subprocess.Popen(
-            command(language), stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, env=env, text=True
-        ) as process,
-    ):
-        try:
-            yield Client(process, f"rpc-{process.pid}")
-        finally:
-            process.kill()
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-// A gRPC client for test_grpc_clients.py, which describes its input and output.
+// A gRPC client for harness.cluster.grpc_clients, which describes its input and output.
 package main
 
 import (

@@ -1,5 +1,5 @@
 #!/usr/bin/env node
-// A gRPC client for test_grpc_clients.py, which describes its input and output.
+// A gRPC client for harness.cluster.grpc_clients, which describes its input and output.
 const readline = require("node:readline");
 const grpc = require("@grpc/grpc-js");
 const xds = require("@grpc/grpc-js-xds");

@@ -17,7 +17,7 @@ import java.util.HashMap;
 import java.util.Map;
 import java.util.concurrent.TimeUnit;
 
-/** A gRPC client for test_grpc_clients.py, which describes its input and output. */
+/** A gRPC client for harness.cluster.grpc_clients, which describes its input and output. */
 public class Client {
   private static final StringValue EMPTY = StringValue.getDefaultInstance();
   private static final MethodDescriptor<StringValue, StringValue> WHO =
@@ -39,7 +39,7 @@ public class Client {
       options = word.equals(target) ? options : options.withWaitForReady();
       return ClientCalls.blockingUnaryCall(channel, WHO, options, EMPTY).getValue();
     } catch (StatusRuntimeException error) {
-      System.err.println(target + " " + error.getMessage());
+      System.err.println(target + " " + error.getMessage() + " " + error.getCause());
       return String.valueOf(error.getStatus().getCode().value());
     }
   }
