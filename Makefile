@@ -28,7 +28,7 @@ install = PYTHONSAFEPATH= $(if $(HAVE_UV),uv pip install --python $(1)/bin/pytho
 
 SEEDS ?= 1..200
 PARTS ?= $(LONG_PARTS)
-BENCHMARKS ?= consul http xds slow_disk dns scale agents sync
+BENCHMARKS ?= consul http xds mesh slow_disk dns scale agents sync
 SOAK_MINUTES ?= 120
 PROCFILE ?= Procfile
 # pytest-xdist workers. Tests that start processes mostly wait, so they get more workers than there are cores.
@@ -120,7 +120,7 @@ simulate: $(STAMP)
 	$(BIN)/python -m harness.sim.runner --nodes 5 --seeds $(SEEDS)
 	$(BIN)/python -m harness.sim.agents --seeds $(SEEDS)
 
-bench: $(STAMP) $(CLIENTS)/bin/consul
+bench: $(STAMP) clients $(CLIENTS)/bin/consul
 	@tests/install-packages bench
 	for name in $(BENCHMARKS); do $(BIN)/python tests/bench/bench_$$name.py $(if $(PAGE),--page $(PAGE)) || exit; done
 
