@@ -3,7 +3,7 @@
 The caller and the application are on two hosts in network namespaces.
 docs/internals/benchmarks.md describes the method.
 
-    bench_mesh.py                              run everything (about a minute) and print the tables
+    bench_mesh.py                              run everything (under a minute) and print the tables
     bench_mesh.py TCP                          run only the rows with these prefixes
     bench_mesh.py --page docs/performance.md   also update the tables in that page
 """
@@ -24,6 +24,7 @@ from harness.bench.dns_load import on_cpu_s
 from harness.bench.report import Range, Report
 from harness.bench.runner import parse_options, program_version, progress, publishing
 from harness.cluster.mesh import APP, APP_PORTS, TIMEOUT_S, Mesh, Run, descendants, get, inside, mesh_cluster
+from harness.cluster.processes import children
 from harness.cluster.requirements import require_client
 from harness.waiting import eventually
 
@@ -103,15 +104,20 @@ def compare(report: Report, title: str, web: Run, api: Run) -> None:
     report.row(LATENCY, title, *cells)
 
 
+def own_mib(pid: int) -> float:
+    """Return the memory of a process without its children."""
+    return pss_mib(pid) - sum(map(pss_mib, children(pid)))
+
+
 def memory(report: Report, mesh: Mesh, web: Run, api: Run) -> None:
     """Report the memory of the sidecars, and of a ``discovery run`` without one."""
     plain = web.host.start(
         f"exec discovery run plain --token-file {mesh.token('register:default/plain')} -- sleep inf", "plain.log"
     )
     eventually(lambda: mesh.request("GET", "namespaces/default/services/plain", allow=404).get("ready"), TIMEOUT_S)
-    report.row(MEMORY, "without `--mesh`", f"{pss_mib(descendants(plain.pid, 'run', 'plain')[0]):.0f} MiB", "")
+    report.row(MEMORY, "without `--mesh`", f"{own_mib(descendants(plain.pid, 'run', 'plain')[0]):.0f} MiB", "")
     for title, run in (("the caller", web), ("the application", api)):
-        report.row(MEMORY, title, *(f"{pss_mib(pid):.0f} MiB" for pid in (run.pid, run.envoy_pid) if pid))
+        report.row(MEMORY, title, *(f"{own_mib(pid):.0f} MiB" for pid in (run.pid, run.envoy_pid) if pid))
 
 
 def main() -> None:
