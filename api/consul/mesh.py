@@ -28,6 +28,6 @@ async def config_entry(request: ConsulRequest) -> web.Response:
 async def refuse(request: ConsulRequest) -> web.Response:
     """Refuse a request that only a service mesh can serve. The status is not 5xx, on which clients would retry."""
     reject(
-        "This endpoint is not supported: service mesh, peering, namespaces and partitions are not implemented; "
-        "look services up through /v1/health/service/NAME or DNS"
+        "This endpoint is not supported: Consul's service mesh, peering, namespaces and partitions are not "
+        "implemented; look services up through /v1/health/service/NAME or DNS, or see docs/guides/mesh.md"
     )

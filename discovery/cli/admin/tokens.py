@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import json
 import os
-import stat
 import sys
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, Final, TextIO
+from typing import Any, Final
 
 import click
 from click.core import ParameterSource
@@ -214,7 +213,7 @@ def join(edge: bool, ttl: float | None, as_json: bool, **connection: Any) -> Non
     else:
         click.echo(command)
         click.echo(f"valid until {expires}; to end it sooner, run `discovery tokens revoke {token.name}`", err=True)
-    _warn_if_world_readable()
+    output.warn_if_token_is_public()
 
 
 @tokens.command()
@@ -324,20 +323,7 @@ def _print_token(response: Response, as_json: bool, cluster: join_token.JoinToke
     if cluster is not None:
         shown["command"] = join_tokens.login_command(cluster, body["token"], body["expires"])
     output.print_json(shown) if as_json else click.echo(shown.get("command", body["token"]))
-    _warn_if_world_readable()
-
-
-def _warn_if_world_readable() -> None:
-    if _is_world_readable(sys.stdout):
-        click.echo("warning: the token file is readable by all users of this host; run chmod 600 on it", err=True)
-
-
-def _is_world_readable(out: TextIO) -> bool:
-    try:
-        mode = os.fstat(out.fileno()).st_mode
-    except (OSError, ValueError):  # no file descriptor, or a closed one
-        return False
-    return stat.S_ISREG(mode) and bool(mode & stat.S_IROTH)
+    output.warn_if_token_is_public()
 
 
 @tokens.command("list")

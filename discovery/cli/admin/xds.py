@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
+from urllib.parse import urlsplit
 
 import click
 from click.core import ParameterSource
@@ -137,6 +138,8 @@ def bootstrap(
         _read_token(token_file) if token_file else "",
     )
     _warn_about_exposure(connection, listen, admin)
+    if connection.tls is None and (url := _https_url(connection.servers)):
+        output.warn(f"the agent at {url} uses TLS, also for xDS, and will refuse this client; pass --tls")
     if grpc and connection.tls is not None:
         output.note(
             "note: gRPC in Java needs the CA in the JVM's trust store. gRPC in Node.js has no TLS for xDS, so give it "
@@ -145,6 +148,8 @@ def bootstrap(
     folder = os.path.abspath(mesh_dir) if mesh_dir else ""
     document = xds_bootstrap.grpc(connection, folder) if grpc else xds_bootstrap.envoy(connection, listen, admin)
     click.echo(json.dumps(document, indent=2))
+    if connection.token:
+        output.warn_if_token_is_public()
 
 
 def _tls(
@@ -164,6 +169,16 @@ def _tls(
         raise click.UsageError("cannot find the system's CA certificates; pass --ca-file")
     paths = [os.path.abspath(path) if path else "" for path in (ca, cert_file, key_file or cert_file)]
     return Tls(paths[0], paths[1], paths[2], (server_name or "").lower())
+
+
+def _https_url(servers: Sequence[Address]) -> str | None:
+    """Return the HTTPS URL that this host's clients have for one of the servers' hosts, if any."""
+    try:
+        urls = profile.resolve().servers
+    except ValueError:
+        return None
+    hosts = {host for host, _ in servers}
+    return next((url for url in urls if url.startswith("https:") and urlsplit(url).hostname in hosts), None)
 
 
 def _read_token(file: Path) -> str:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
+import stat
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
@@ -104,6 +106,14 @@ def _token_note() -> str:
 def warn(message: str) -> None:
     """Print a warning on stderr."""
     note(f"warning: {message}")
+
+
+def warn_if_token_is_public() -> None:
+    """Warn if stdout, to which a token was printed, is a file that all users can read."""
+    with contextlib.suppress(OSError, ValueError):  # no file descriptor, or a closed one
+        mode = os.fstat(sys.stdout.fileno()).st_mode
+        if stat.S_ISREG(mode) and mode & stat.S_IROTH:
+            warn("the token file is readable by all users of this host; run chmod 600 on it")
 
 
 def print_notes(view: Mapping[str, Any]) -> None:

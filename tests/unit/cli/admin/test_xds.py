@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from pathlib import Path
 from typing import Any
@@ -89,6 +90,27 @@ def test_grpc_gets_the_identity_files(tmp_path: Path, arguments: str, environmen
     files = [provider["config"][f"{name}_file"] for name in ("certificate", "private_key", "ca_certificate")]
     assert files == [str(tmp_path / "web/tls" / name) for name in ("cert.pem", "identity.pem", "ca.pem")]
     assert document["node"]["metadata"] == {messages.IDENTITY_KEY: True}
+
+
+@pytest.mark.parametrize(
+    ("server", "arguments", "warns"),
+    [
+        ("https://127.0.0.1:8500", "--grpc", True),
+        ("https://127.0.0.1:8500", "--grpc --tls", False),
+        ("http://127.0.0.1:8500", "--grpc", False),
+        ("https://n1:8500", "--grpc", False),
+    ],
+)
+def test_plain_connection_to_an_agent_with_tls_gets_a_warning(server: str, arguments: str, warns: bool) -> None:
+    assert ("pass --tls" in run(arguments, DISCOVERY_SERVER=server).stderr) == warns
+
+
+@pytest.mark.parametrize(("mode", "warns"), [(0o644, True), (0o600, False)])
+def test_token_in_a_public_file_gets_a_warning(tmp_path: Path, capsys: Any, mode: int, warns: bool) -> None:
+    with (tmp_path / "xds.json").open("w") as file, contextlib.redirect_stdout(file):
+        (tmp_path / "xds.json").chmod(mode)
+        group.main(["xds", "bootstrap", "--grpc", "--token-file", "token"], standalone_mode=False)
+    assert ("readable by all users" in capsys.readouterr().err) == warns
 
 
 def test_envoy_ignores_the_identity_of_the_environment() -> None:
