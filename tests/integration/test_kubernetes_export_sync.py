@@ -147,10 +147,11 @@ def test_edits_are_repaired_and_a_restart_removes_what_is_gone(export: Export) -
     assert [metrics(address, f"export_{name}") for name in ("up", "services", "instances", "failing")] == [1, 2, 2, 0]
     assert request(f"http://{address}", "GET", "/readyz").status == 200
     spec = export.objects("services")["web"]["spec"]
-    for edit in ({"type": "LoadBalancer", "selector": {"a": "b"}}, {"ports": [{"name": "http", "port": 1}]}):
+    for edit in ({"type": "LoadBalancer"}, {"ports": [{"name": "http", "port": 1}]}):
         service = export.objects("services")["web"]
         assert api.request("PUT", resource_path("services", ns, "web"), {**service, "spec": spec | edit}).status == 200
         eventually(lambda: export.objects("services")["web"]["spec"] == spec, WAIT_S, f"the repair of {edit}")
+    sync.wait_for_log(f"reverted an edit of the Service {ns}/web")
     for resource in ("endpointslices", "services"):
         api.delete(resource, max(export.objects(resource)), ns)
         eventually(lambda resource=resource: len(export.objects(resource)) == 2, WAIT_S, f"the {resource}")
@@ -159,6 +160,26 @@ def test_edits_are_repaired_and_a_restart_removes_what_is_gone(export: Export) -
     export.start("--export-grace", "2s")
     eventually(lambda: list(export.objects("services")) == ["web"], WAIT_S, "the end of the grace period")
     assert (export.ready("old"), export.ready("web")) == ([], ["10.1.0.1"])
+
+
+def test_copied_and_taken_over_services_stay(export: Export) -> None:
+    api, ns = export.api, export.ns
+    export.register("web", "10.1.0.1")
+    sync = export.start("--export-grace", "0s")
+    export.wait_for("web", "10.1.0.1")
+    web = export.objects("services")["web"]
+    metadata = {"name": "copy", **{key: web["metadata"][key] for key in ("labels", "annotations")}}
+    copy = {"metadata": metadata, "spec": {"ports": [{"port": 80}]}}
+    assert api.request("POST", resource_path("services", ns), copy).status == 201
+    web["spec"]["selector"] = {"app": "web"}
+    assert api.request("PUT", resource_path("services", ns, "web"), web).status == 200
+    theirs = export.objects("services")
+    sync.wait_for_log("its Service has a selector")
+    sync.wait_for_log(f"deleted the EndpointSlice {ns}/web-")
+    assert export.once().returncode == 0
+    export.call("DELETE", "web/instances/10.1.0.1")
+    export.assert_quiet()
+    assert (export.objects("services"), export.objects("endpointslices")) == (theirs, {})
 
 
 def test_change_overtakes_the_first_export_of_many_services(export: Export) -> None:

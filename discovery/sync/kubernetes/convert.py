@@ -47,9 +47,9 @@ def desired_state(
     cluster: str, mode: AnswerMode, service: Service, slices: Iterable[EndpointSlice], long_port_names: bool = False
 ) -> DesiredState:
     """Return the desired state of ``service``. ``long_port_names`` needs a registry at feature level 9."""
-    if service.metadata.is_exported:  # it would return to the registry as a second copy
+    if service.is_exported:  # it would return to the registry as a second copy
         return DesiredState()
-    slices = [item for item in slices if not item.metadata.is_exported]
+    slices = [item for item in slices if not item.is_exported]
     spec = service.spec
     if spec.type == "ExternalName":
         return _external(spec.external_name or "")

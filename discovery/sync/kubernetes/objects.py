@@ -14,6 +14,8 @@ SERVICE_NAME_LABEL: Final = "kubernetes.io/service-name"
 """The label of an EndpointSlice that names its Service."""
 REGISTRY_LABEL: Final = "discovery/registry"
 """The label of every exported object. Its value is the ID of the registry that owns the object."""
+OBJECT_ANNOTATION: Final = "discovery/object"
+"""The annotation in which an exported object names itself. Users and Kubernetes copy labels to other objects."""
 
 Resource = Literal["services", "endpointslices", "httproutes", "trafficsplits"]
 KINDS: Final[dict[Resource, tuple[str, str]]] = {
@@ -27,8 +29,19 @@ CUSTOM_RESOURCES: Final[tuple[Resource, ...]] = ("httproutes", "trafficsplits")
 """The resources that a cluster has only if their CRD is installed."""
 
 
+def object_path(kind: str, namespace: str, name: str) -> str:
+    """Return the value of :data:`OBJECT_ANNOTATION`."""
+    return f"{kind}/{namespace}/{name}"
+
+
 class _Object(msgspec.Struct, frozen=True, rename="camel"):
     """Base class for Kubernetes objects, whose fields are camelCase and are omitted or null when empty."""
+
+
+class Annotations(_Object, frozen=True):
+    """The annotations of an object."""
+
+    path: str = msgspec.field(name=OBJECT_ANNOTATION, default="")
 
 
 class Metadata(_Object, frozen=True):
@@ -38,11 +51,12 @@ class Metadata(_Object, frozen=True):
     namespace: str = "default"
     resource_version: str = ""
     labels: dict[str, str] | None = None
+    annotations: Annotations | None = None
 
-    @property
-    def is_exported(self) -> bool:
-        """Whether the export of any registry wrote the object."""
-        return REGISTRY_LABEL in (self.labels or {})
+    def is_marked(self, kind: str) -> bool:
+        """Return whether the export of any registry has marked this very object."""
+        own = Annotations(object_path(kind, self.namespace, self.name))
+        return self.annotations == own and bool((self.labels or {}).get(REGISTRY_LABEL))
 
 
 class ServicePort(_Object, frozen=True):
@@ -62,6 +76,7 @@ class ServiceSpec(_Object, frozen=True):
     external_name: str | None = None
     ports: tuple[ServicePort, ...] | None = None
     publish_not_ready_addresses: bool | None = None
+    selector: dict[str, str] | None = None
 
 
 class Ingress(_Object, frozen=True):
@@ -89,6 +104,11 @@ class Service(_Object, frozen=True):
     metadata: Metadata
     spec: ServiceSpec = ServiceSpec()
     status: ServiceStatus | None = None
+
+    @property
+    def is_exported(self) -> bool:
+        """Whether it belongs to the export of any registry. With a selector, it is the user's."""
+        return self.metadata.is_marked("Service") and not self.spec.selector
 
     @property
     def key(self) -> tuple[str, str]:
@@ -138,6 +158,11 @@ class EndpointSlice(_Object, frozen=True):
     address_type: str = "IPv4"
     endpoints: tuple[Endpoint, ...] | None = None
     ports: tuple[EndpointPort, ...] | None = None
+
+    @property
+    def is_exported(self) -> bool:
+        """Whether it belongs to the export of any registry."""
+        return self.metadata.is_marked("EndpointSlice")
 
     @property
     def key(self) -> tuple[str, str]:

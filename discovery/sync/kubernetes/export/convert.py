@@ -194,7 +194,7 @@ def _service(name: str, instances: Sequence[Instance], ports: Sequence[Port]) ->
         "ports": [{**_port(port), "targetPort": port.number} for port in ports],
         "ipFamilyPolicy": "PreferDualStack",
         "internalTrafficPolicy": "Cluster",
-        **dict.fromkeys(("selector", "externalName", "externalIPs", "publishNotReadyAddresses")),
+        **dict.fromkeys(("externalName", "externalIPs", "publishNotReadyAddresses")),
     }
     yield Wanted("services", name, {"spec": spec})
     groups: dict[tuple[str, tuple[Port, ...]], dict[str, str]] = {}
@@ -225,8 +225,8 @@ def _port(port: Port) -> Body:
 
 
 def _endpoint(address: str, status: str) -> Body:
-    ready, draining = status == "ready", status == "draining"
-    conditions = {"ready": ready, "serving": ready or draining, "terminating": draining}
+    """Return an endpoint. A drain hides failing checks, so a draining one must not be kube-proxy's last resort."""
+    conditions = {"ready": status == "ready", "serving": status == "ready", "terminating": status == "draining"}
     return {"addresses": [address], "conditions": conditions}
 
 

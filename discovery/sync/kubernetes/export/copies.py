@@ -12,8 +12,8 @@ from discovery.sync.engine.model import Body
 from discovery.sync.kubernetes.client import Item
 from discovery.sync.kubernetes.export import convert
 from discovery.sync.kubernetes.export.convert import Instance, Settings
-from discovery.sync.kubernetes.export.plan import Ref, owner
-from discovery.sync.kubernetes.objects import Resource
+from discovery.sync.kubernetes.export.plan import Ref, names_itself, owner
+from discovery.sync.kubernetes.objects import KINDS, Resource
 
 Entry = tuple[str, Instance | Settings | None]
 
@@ -105,8 +105,8 @@ class Stored(NamedTuple):
     @classmethod
     def of(cls, resource: Resource, item: Item) -> Stored:
         """Convert an object. Of one that was not exported, only the name matters."""
-        name, body = item["metadata"]["name"], dict(item)
-        return cls((resource, name), body if owner(body)[0] else {"metadata": {"name": name}})
+        name, body = item["metadata"]["name"], {**item, "kind": KINDS[resource][1]}
+        return cls((resource, name), body if names_itself(body) else {"metadata": {"name": name}})
 
 
 class Objects:

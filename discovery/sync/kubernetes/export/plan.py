@@ -1,12 +1,14 @@
 """Plan the writes that make Kubernetes match one service of the registry. No I/O.
 
-An object belongs to the export if it has the ID of the registry as a label. No other is written or referred to. What
-must outlive the process is in annotations of the main Service, so any replica can continue after any other.
+An object belongs to the export if it has the ID of the registry as a label, names itself in an annotation, and has no
+selector. No other is written or referred to. What must outlive the process is in annotations, so any replica can
+continue after any other.
 """
 
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -18,12 +20,22 @@ from discovery import model
 from discovery.sync.engine.model import Body
 from discovery.sync.kubernetes.export import convert
 from discovery.sync.kubernetes.export.convert import Instance, Port, Settings, Wanted
-from discovery.sync.kubernetes.objects import CUSTOM_RESOURCES, KINDS, REGISTRY_LABEL, SERVICE_NAME_LABEL, Resource
+from discovery.sync.kubernetes.objects import (
+    CUSTOM_RESOURCES,
+    KINDS,
+    OBJECT_ANNOTATION,
+    REGISTRY_LABEL,
+    SERVICE_NAME_LABEL,
+    Resource,
+    object_path,
+)
 
 SERVICE_LABEL: Final = "discovery/service"
 """The label that names the service of the registry from which an object was made."""
 PORTS_ANNOTATION: Final = "discovery/ports"
 EMPTY_ANNOTATION: Final = "discovery/empty-since"
+DIGEST_ANNOTATION: Final = "discovery/digest"
+"""The annotation with a digest of what the export last wrote. It tells an edit from a change in the registry."""
 
 Ref = tuple[Resource, str]
 """The resource and the name of an object."""
@@ -38,12 +50,14 @@ class Write(NamedTuple):
     resource: Resource
     name: str
     body: Body
+    is_revert: bool = False
 
 
 class Target(NamedTuple):
     """The circumstances of a plan.
 
     Args:
+        namespace: the exported namespace.
         registry: the ID of the registry.
         routes: the resource for splits, if the cluster has one.
         unknown: the resources that cannot be listed now. Their objects are left alone.
@@ -51,6 +65,7 @@ class Target(NamedTuple):
         now: the Unix time.
     """
 
+    namespace: str
     registry: str
     routes: Resource | None
     unknown: tuple[Resource, ...]
@@ -66,6 +81,7 @@ class Plan:
         deferred: the creations that wait until a Service exists.
         problems: why objects cannot be written.
         warnings: what Kubernetes cannot represent.
+        notices: what is as intended, but may surprise.
         expires_at: the Unix time at which the Service is deleted, unless an instance returns.
     """
 
@@ -73,13 +89,30 @@ class Plan:
     deferred: list[Write] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+    notices: list[str] = field(default_factory=list)
     expires_at: float = math.inf
 
 
+def names_itself(obj: Body) -> bool:
+    """Return whether an export created this very object, rather than one that it was copied from."""
+    metadata = obj["metadata"]
+    path = object_path(obj.get("kind", ""), metadata.get("namespace", ""), metadata["name"])
+    return (metadata.get("annotations") or {}).get(OBJECT_ANNOTATION) == path
+
+
+def _handover(obj: Body) -> str:
+    """Return how a user has taken over an object that an export created, or an empty string."""
+    if obj["kind"] == "Service" and obj["spec"].get("selector"):
+        return "has a selector"
+    return "" if (obj["metadata"].get("labels") or {}).get(REGISTRY_LABEL) else f"has lost the label {REGISTRY_LABEL}"
+
+
 def owner(obj: Body) -> tuple[str, str]:
-    """Return the registry and the service that an object was exported from. The registry is empty if it was not."""
-    labels = obj["metadata"].get("labels") or {}
-    return labels.get(REGISTRY_LABEL, ""), labels.get(SERVICE_LABEL) or obj["metadata"]["name"]
+    """Return the registry and the service that own an object. The registry is empty if the object is a user's."""
+    if not names_itself(obj) or _handover(obj):
+        return "", obj["metadata"]["name"]
+    labels = obj["metadata"]["labels"]
+    return labels[REGISTRY_LABEL], labels.get(SERVICE_LABEL) or obj["metadata"]["name"]
 
 
 def plan(
@@ -98,14 +131,16 @@ def plan(
     ports, remembered = convert.choose_ports(usable, chosen)
     annotations = {PORTS_ANNOTATION: msgspec.json.encode(remembered).decode(), EMPTY_ANNOTATION: None}
     wanted: list[Wanted] = []
-    if usable or (ports and target.now < empty_since + target.grace_s):
+    if other and names_itself(other) and (handover := _handover(other)):
+        result.notices.append(f"its Service {handover}, so it is now the user's and gets no exported endpoints")
+    elif usable or (ports and target.now < empty_since + target.grace_s):
         wanted = list(convert.objects(name, settings, usable, ports, target.routes))
         result.warnings += convert.warnings(settings, usable, ports, target.routes)
         if settings.split and not (target.routes or target.unknown):
             result.warnings.append("its split has no route; install the CRD HTTPRoute of the Gateway API")
         if not usable:
             annotations[EMPTY_ANNOTATION], result.expires_at = str(empty_since), empty_since + target.grace_s
-    kept = _write(name, _unobstructed(wanted, owned, find, result), annotations, owned, target.registry, result)
+    kept = _write(name, _unobstructed(wanted, owned, find, result), annotations, owned, target, result)
     unwanted = (ref for ref in owned if ref not in kept and ref[0] not in target.unknown)
     for ref in sorted(unwanted, key=lambda ref: (ref[0] not in CUSTOM_RESOURCES, ref)):  # routes, slices, Services
         if not (metadata := owned[ref]["metadata"]).get("deletionTimestamp"):
@@ -148,15 +183,18 @@ def _unobstructed(
 
 
 def _write(
-    name: str, wanted: Iterable[Wanted], annotations: Body, owned: Mapping[Ref, Body], registry: str, result: Plan
+    name: str, wanted: Iterable[Wanted], annotations: Body, owned: Mapping[Ref, Body], target: Target, result: Plan
 ) -> set[Ref]:
     """Add the creations and updates to a plan, and return the objects that must stay."""
-    kept, labels = set(), {"app.kubernetes.io/managed-by": "discovery", REGISTRY_LABEL: registry, SERVICE_LABEL: name}
+    kept = set()
+    labels = {"app.kubernetes.io/managed-by": "discovery", REGISTRY_LABEL: target.registry, SERVICE_LABEL: name}
     for item in sorted(wanted, key=lambda item: (item.resource != "services", item.resource in CUSTOM_RESOURCES)):
         kept.add(ref := (item.resource, item.name))
-        metadata: Body = {"name": item.name, "labels": labels}
+        version, kind = KINDS[item.resource]
+        marks: Body = {OBJECT_ANNOTATION: object_path(kind, target.namespace, item.name)}
+        metadata: Body = {"name": item.name, "labels": labels, "annotations": marks}
         if ref == ("services", name):
-            metadata["annotations"] = annotations
+            marks |= annotations
         if item.resource == "endpointslices":
             manager = "endpointslice.kubernetes.io/managed-by"
             metadata["labels"] = {**labels, SERVICE_NAME_LABEL: item.services[0], manager: "discovery"}
@@ -164,10 +202,12 @@ def _write(
         if item.services and is_ready:  # Kubernetes then deletes it with its Service, even while no export runs
             parent = {"name": item.services[0], "uid": owned["services", item.services[0]]["metadata"]["uid"]}
             metadata["ownerReferences"] = [{"apiVersion": "v1", "kind": "Service", **parent}]
-        version, kind = KINDS[item.resource]
+        patch = {"metadata": metadata, **item.content}
+        digest = marks[DIGEST_ANNOTATION] = hashlib.sha256(msgspec.json.encode(patch)).hexdigest()[:16]
         stored = {**owned.get(ref, {}), "apiVersion": version, "kind": kind}
-        if (body := _merge(stored, {"metadata": metadata, **item.content})) != stored:
-            write = Write("update" if ref in owned else "create", *ref, body)
+        if (body := _merge(stored, patch)) != stored:
+            is_revert = ref in owned and stored["metadata"]["annotations"].get(DIGEST_ANNOTATION) == digest
+            write = Write("update" if ref in owned else "create", *ref, body, is_revert)
             (result.writes if is_ready else result.deferred).append(write)
     if any(write.resource in CUSTOM_RESOURCES for write in result.deferred):  # the old route may still use them
         kept.update(owned)

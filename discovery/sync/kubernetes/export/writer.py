@@ -71,8 +71,9 @@ class Exporter:
         self._reflectors = {resource: self._reflector(resource) for resource in KINDS}
         self._thread: threading.Thread | None = None
         self._history = ""  # the one from which the ID in the target was read
-        self._target = Target("", None, (), grace_s, 0)
+        self._target = Target(namespace, "", None, (), grace_s, 0)
         self._warnings: dict[str, list[str]] = {}
+        self._notices: dict[str, list[str]] = {}
         self._denials: dict[str, str] = {}  # the problems that need an administrator of the cluster, by service
         self._attempts: dict[str, int] = {}
         self._retry_at: dict[str, float] = {}
@@ -205,6 +206,10 @@ class Exporter:
                 raise ApiServerError("its Service was replaced", HTTPStatus.CONFLICT)
         method = {"create": "POST", "update": "PUT", "delete": "DELETE"}[write.verb]
         client.write(self._config, method, write.resource, self.namespace, write.name, write.body)
+        if write.verb == "delete":
+            logger.info("deleted the %s %s/%s", KINDS[write.resource][1], self.namespace, write.name)
+        elif write.is_revert:
+            logger.warning("reverted an edit of the %s %s/%s", KINDS[write.resource][1], self.namespace, write.name)
 
     def _failed(self, name: str, write: Write, error: ApiServerError, result: Plan) -> None:
         if error.status == HTTPStatus.FORBIDDEN and f"cannot {write.verb} resource" in str(error):
@@ -232,6 +237,9 @@ class Exporter:
             logger.warning("cannot export service %s/%s: %s", self.namespace, name, printable(text))
         for text in sorted(set(result.warnings).difference(self._warnings.get(name, ()))):
             logger.warning("incomplete export of %s/%s: %s", self.namespace, name, printable(text))
+        for text in sorted(set(result.notices).difference(self._notices.get(name, ()))):
+            logger.info("export of %s/%s: %s", self.namespace, name, printable(text))
+        _assign(self._notices, name, result.notices, bool(result.notices))
         _assign(self.problems, name, result.problems, bool(result.problems))
         _assign(self._warnings, name, result.warnings, bool(result.warnings))
 

@@ -234,7 +234,21 @@ def test_host_is_the_node_and_locality_needs_a_region(fields: Any, region: str, 
 
 @pytest.mark.parametrize("mode", ["endpoints", "cluster-ip", "load-balancer"])
 def test_exported_objects_are_not_imported(mode: AnswerMode) -> None:
-    metadata = {"name": "web", "labels": {"discovery/registry": "any"}}
-    exported = msgspec.convert({"metadata": metadata, "spec": {"clusterIP": "10.96.0.7"}}, Service)
+    exported = msgspec.convert(
+        {"metadata": _marked("Service/default/web"), "spec": {"clusterIP": "10.96.0.7"}}, Service
+    )
+    metadata = _marked("EndpointSlice/default/web")
     assert convert(exported, slice_of(pod("web-0", "10.0.0.7")), mode=mode) == DesiredState()
     assert convert(service(), slice_of(pod("web-0", "10.0.0.7"), metadata=metadata), mode=mode) == DesiredState()
+
+
+@pytest.mark.parametrize(("original", "selector"), [("web", {"app": "web"}), ("other", None)])
+def test_service_that_was_taken_over_or_copied_is_imported(original: str, selector: Any) -> None:
+    metadata = _marked(f"Service/default/{original}")
+    theirs = msgspec.convert({"metadata": metadata, "spec": {"selector": selector}}, Service)
+    pods = slice_of(pod("web-0", "10.0.0.7"), metadata={"name": "web-x7k2p", "labels": metadata["labels"]})
+    assert len(convert(theirs, pods).instances) == 1
+
+
+def _marked(path: str) -> dict[str, Any]:
+    return {"name": "web", "labels": {"discovery/registry": "any"}, "annotations": {"discovery/object": path}}

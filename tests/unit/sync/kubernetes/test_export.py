@@ -34,13 +34,13 @@ class Kubernetes:
     def __init__(self) -> None:
         self.stored: dict[Ref, Json] = {}
         self.cache = Objects(lambda names: None)
-        self.target = Target("ours", "httproutes", (), GRACE_S, 1000)
+        self.target = Target("shop", "ours", "httproutes", (), GRACE_S, 1000)
         self.writes: list[Write] = []
         self._numbers = map(str, itertools.count())
 
     def put(self, ref: Ref, body: Json) -> None:
         body = copy.deepcopy(body)
-        body["metadata"] = {"uid": next(self._numbers), **body.get("metadata", {})}
+        body["metadata"] = {"uid": next(self._numbers), "namespace": "shop", **body.get("metadata", {})}
         body["metadata"] |= {"name": ref[1], "resourceVersion": next(self._numbers)}
         self.stored[ref] = body
         self.cache.put(Stored.of(ref[0], copy.deepcopy(body)))
@@ -114,7 +114,7 @@ def test_statuses_become_conditions(k8s: Kubernetes) -> None:
     k8s.export("web", [view(f"10.0.0.{n}", status=status) for n, status in enumerate(statuses, 1)])
     [found] = k8s.of("endpointslices").values()
     states = [{name for name, holds in e["conditions"].items() if holds} for e in found["endpoints"]]
-    assert states == [{"ready", "serving"}, {"serving", "terminating"}, set(), set()]
+    assert states == [{"ready", "serving"}, {"terminating"}, set(), set()]
 
 
 @pytest.mark.parametrize(
@@ -199,11 +199,48 @@ def test_edit_is_repaired_and_additions_of_others_stay(k8s: Kubernetes) -> None:
     k8s.export("web", views := [view("10.0.0.1")])
     expected = k8s.stored["services", "web"]
     expected["metadata"]["annotations"]["team"], expected["spec"]["clusterIP"] = "a", "10.96.0.9"
-    edits = {"type": "NodePort", "selector": {"app": "x"}, "ports": [{"name": "http", "port": 1, "protocol": "TCP"}]}
+    edits = {"type": "NodePort", "ports": [{"name": "http", "port": 1, "protocol": "TCP"}]}
     k8s.put(("services", "web"), {**expected, "spec": expected["spec"] | edits})
     k8s.export("web", views)
     repaired = k8s.stored["services", "web"]
     assert (repaired["spec"], repaired["metadata"]["annotations"]["team"]) == (expected["spec"], "a")
+    assert [write.is_revert for write in k8s.writes] == [True]
+    k8s.export("web", [view("10.0.0.2", ports="http=8080 admin=81")])
+    assert {write.is_revert for write in k8s.writes} == {False}
+
+
+@pytest.mark.parametrize("routes", ["httproutes", "trafficsplits"])
+@pytest.mark.parametrize("origin", ["name", "namespace"])
+def test_copies_of_exported_objects_stay(k8s: Kubernetes, routes: Any, origin: str) -> None:
+    k8s.target = k8s.target._replace(routes=routes, grace_s=0)
+    k8s.export("web", [view("10.0.0.1", tags=["v1"])], SPLIT)
+    for (resource, name), body in list(k8s.stored.items()):
+        if origin == "name":
+            k8s.put((resource, f"my-{name}"), body)
+        else:
+            k8s.put((resource, name), {**body, "metadata": body["metadata"] | {"namespace": "staging"}})
+    copies = {ref: body for ref, body in k8s.stored.items() if origin != "name" or ref[1].startswith("my-")}
+    k8s.export("web", [])
+    assert (k8s.stored, len(copies)) == (copies, 6)
+
+
+@pytest.mark.parametrize("how", ["selector", "label"])
+def test_service_is_handed_over_to_the_user(k8s: Kubernetes, how: str) -> None:
+    k8s.export("web", views := [view("10.0.0.1", tags=["v1"])], SPLIT)
+    service = k8s.stored["services", "web"]
+    labels = dict(service["metadata"]["labels"])
+    if how == "selector":
+        service["spec"]["selector"] = {"app": "web"}
+    else:
+        del service["metadata"]["labels"]["discovery/registry"]
+    k8s.put(("services", "web"), service)
+    k8s.put(("endpointslices", "web-x7k2p"), {"metadata": {"labels": labels}})  # Kubernetes copies the labels
+    theirs = {ref: k8s.stored[ref] for ref in [("services", "web"), ("endpointslices", "web-x7k2p")]}
+    result = k8s.export("web", views, SPLIT)
+    assert (k8s.stored, result.problems, [how in text for text in result.notices]) == (theirs, [], [True])
+    k8s.target = k8s.target._replace(grace_s=0)
+    k8s.export("web", [])
+    assert k8s.stored == theirs
 
 
 @pytest.mark.parametrize("routes", ["httproutes", "trafficsplits"])
@@ -263,7 +300,9 @@ def _disturb(k8s: Kubernetes, rng: random.Random) -> None:
     if action == 1:
         body["metadata"] = {}
     elif action == 2:
-        body["metadata"]["annotations"] = {"discovery/ports": '[["", "TCP", 0]]', "discovery/empty-since": "soon"}
+        body["metadata"].setdefault("annotations", {}).update(
+            {"discovery/ports": '[["", "TCP", 0]]', "discovery/empty-since": "soon"}
+        )
     elif ref[0] == "endpointslices":
         body["endpoints"] = [{"addresses": ["10.9.9.9"], "conditions": {"ready": True}}]
     return k8s.put(ref, body)
@@ -277,7 +316,7 @@ def test_two_registries_converge_and_touch_only_their_own_objects(k8s: Kubernete
         if k8s.stored and rng.random() < 0.3:
             _disturb(k8s, rng)
         registry, routes = rng.choice(["ours", "ours", "theirs"]), rng.choice(["httproutes", "trafficsplits", None])
-        k8s.target = Target(registry, routes, (), GRACE_S, k8s.target.now + rng.randrange(300))  # type: ignore[arg-type]
+        k8s.target = k8s.target._replace(registry=registry, routes=routes, now=k8s.target.now + rng.randrange(300))
         name, (views, settings) = rng.choice(names), _random_service(rng)
         others = {ref: body for ref, body in k8s.stored.items() if owner(body) != (registry, name)}
         result = k8s.export(name, views, settings)
