@@ -20,10 +20,11 @@ from discovery.api.identity.audit import IdentityAudit
 from discovery.api.join.authority import Authority
 from discovery.api.request.context import JSON, VISIBLE, Call, Registry
 from discovery.api.request.router import Endpoint, Route
-from discovery.api.request.token_access import EdgeAccess
+from discovery.api.request.token_access import EdgeAccess, TokenAccess
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import TEXT, Body, Field
 from discovery.core import mesh, sites
+from discovery.core.acl import Access, AccessTarget, parse_rule
 from discovery.core.agents import PERMISSION_TARGET
 from discovery.errors import ClientError, Conflict, Forbidden, ServerError, Unauthorized
 from discovery.security import identity
@@ -136,9 +137,8 @@ async def _authorize(call: Call, namespace: str, service: str) -> Authority:
             "`discovery init`, or restart its nodes with `discovery serve --http-anonymous none`"
         )
     if fault := await _token_fault(call, app.authorizer, namespace, service):
-        command = f"discovery tokens create {service} --allow register:{namespace}/{service}"
         error = Forbidden if call.access.name else Unauthorized
-        raise error(f"{failure}: {fault}. Create a token with `{command}`, and pass it with --token-file")
+        raise error(f"{failure}: {fault}. Use a token with the rule register:{namespace}/{service}")
     if namespace == PERMISSION_TARGET.namespace or sites.is_mirror(namespace):
         owner = "another site" if sites.is_mirror(namespace) else "the cluster itself"
         raise Forbidden(f"{failure}: its namespace belongs to {owner}. Use `discovery run --namespace` with another")
@@ -163,7 +163,10 @@ async def _token_fault(call: Call, authorizer: Authorizer, namespace: str, servi
     # A rule for many services, such as that of a sync or a container agent, must not be able to impersonate them.
     if access.allows("operate") or any(rule.names(namespace, service) for rule in access.rules):
         return ""
-    return f"the token {access.name} has no rule to register exactly this service, and wildcards do not count"
+    own_rules = access.token.rules if isinstance(access, TokenAccess) else ()  # without those of anonymous clients
+    if Access(filter(None, map(parse_rule, own_rules))).allows("register", AccessTarget(namespace, service)):
+        return f"the token {access.name} has no rule to register exactly this service, and wildcards do not count"
+    return f"the token {access.name} may not register this service"
 
 
 def _refuse_name_of_node(call: Call, host: str, own_names: Iterable[str]) -> None:

@@ -103,7 +103,13 @@ async def test_only_a_rule_for_exactly_the_service_or_an_operator_gets_one(node,
         for method, body in (("POST", {"csr": CSR}), ("GET", None)):
             response = await node.request(method, WEB, body, headers)
             assert response.status == (200 if rule in allowed else 403), rule
-            assert rule in allowed or "discovery tokens create web --allow register:default/web" in str(response.body)
+            assert rule in allowed or "a token with the rule register:default/web" in str(response.body)
+
+
+@pytest.mark.parametrize(("rule", "is_wildcard"), [("register:default/*", True), ("register:default/api", False)])
+async def test_refusal_mentions_wildcards_only_if_one_covers_the_service(node, registry, rule, is_wildcard):
+    response = await node.request("POST", WEB, {"csr": CSR}, bearer(registry, rule))
+    assert ("wildcards do not count" in response.json["detail"]) == is_wildcard
 
 
 async def test_anonymous_and_revoked_clients_are_refused(node, registry):
@@ -111,7 +117,7 @@ async def test_anonymous_and_revoked_clients_are_refused(node, registry):
     registry.apply(DropToken("one"))
     for sent in ({}, headers):
         response = await node.request("POST", WEB, {"csr": CSR}, sent)
-        assert (response.status, "discovery tokens create web" in response.json["detail"]) == (401, True)
+        assert (response.status, "the rule register:default/web" in response.json["detail"]) == (401, True)
 
 
 @pytest.mark.parametrize("namespace", ["system", "SYSTEM", "default@east"])
