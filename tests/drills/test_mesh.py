@@ -122,6 +122,18 @@ def test_denial_closes_only_the_connections_of_that_caller(mesh):
             eventually(lambda: greeting(web.host, 9192) and get(web.host, 9191).who == "api")
 
 
+def test_caller_keeps_its_connections_while_a_wildcard_replaces_its_entry(mesh):
+    api, web = pair(mesh)
+    with open_echo(web.host, 9192) as sock:
+        for entry in ("default/*", "default/web", "default/*"):
+            mesh.allow("api", entry)
+            eventually(lambda: json.loads((api.folder / "sidecar.json").read_text())["allowed"] == [entry])  # noqa: B023
+            throughout(lambda: echoes(sock), 3, f"the connection under {entry}")
+        mesh.allow("api", "ops/*")
+        eventually(lambda: is_closed(sock))
+    assert greeting(web.host, 9192) == b""
+
+
 def test_handshake_refuses_every_certificate_but_that_of_an_allowed_caller(mesh, tmp_path):
     api, web = pair(mesh)
     others = [mesh.run(web.host, name).wait_ready() for name in ("web2", "ops2/web")]
@@ -184,13 +196,24 @@ def test_identity_needs_a_valid_token_that_names_the_service(mesh):
         assert run.process.wait(60) == 1
         assert f"({status} from" in run.log
         assert "started" not in run.log
+        assert run.log.count("tokens create") == 1
         assert not run.identity_file.exists()
     run = mesh.run(host, "web", UPSTREAMS, "echo started")
     assert run.process.wait(60) == 1
-    assert "discovery tokens create web --allow register:default/web --allow read:default/api" in run.log
+    assert "discovery tokens create NAME --allow register:default/web --allow read:default/api" in run.log
+    assert "Check the spelling of --upstream default/api" in run.log
 
 
 # Who is called
+
+
+def test_upstream_without_its_mesh_port_is_logged_once(mesh):
+    web = caller(mesh, mesh.edges[1], options="--upstream api:htp=9193").wait_ready()
+    eventually(lambda: "upstream default/api:http has no instance: " in web.log)
+    mesh.serve(mesh.edges[0], "api").wait_ready()
+    eventually(lambda: "upstream default/api:http has an instance now" in web.log)
+    eventually(lambda: "its mesh ports are echo, http" in web.log)
+    assert [web.log.count(f"upstream default/api:{port} ") for port in ("http", "htp")] == [2, 2]
 
 
 def test_instance_with_the_certificate_of_another_service_gets_no_request(mesh):

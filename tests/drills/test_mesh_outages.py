@@ -6,6 +6,7 @@ import contextlib
 import shutil
 import ssl
 import time
+from collections import Counter
 
 import pytest
 
@@ -177,6 +178,59 @@ def test_sidecars_start_and_restart_while_all_daemons_are_down(tmp_path):
             eventually(lambda: "started" in new.log and "there is no certificate yet" in new.log)
         wait_for_calls(new.wait_ready())
         mesh.stop_runs()
+
+
+def test_caller_without_a_leader_avoids_a_lost_host_and_nothing_else(tmp_path):
+    with mesh_cluster(tmp_path, nodes=1, edges=2) as mesh, contextlib.ExitStack() as stack:
+        mesh.allow("api", "web")
+        (node,), (client, lost) = mesh.nodes, mesh.edges
+        runs = [mesh.serve(host, "api", f"--ttl 600 --tag {host.name}", name=host.name) for host in (node, lost)]
+        web = mesh.run(client, "web", f"{UPSTREAMS} --port envoy-metrics=9102", reads=["api"])
+        node.output("discovery service split api n1=75 e2=25")
+        for run in (*runs, web):
+            run.wait_ready()
+
+        def answers(path="/"):
+            return Counter(get(client, 9191, path).who for _ in range(40))
+
+        def usable():
+            lines = get(client, 9102, "/metrics").text.splitlines()
+            return [
+                line[-1] for line in lines if line.startswith("envoy_cluster_membership_healthy{") and "_to_" in line
+            ]
+
+        eventually(lambda: usable() == ["2", "2"] and 8 <= answers()["e2"] <= 12)
+        assert 28 <= answers("/fail/n1")[""] <= 32
+        mesh.allow("api")
+        eventually(lambda: answers() == {"": 40})
+        throughout(lambda: answers() == {"": 40} and usable() == ["2", "2"], 5)
+        mesh.allow("api", "web")
+        eventually(lambda: 8 <= (counts := answers())["e2"] <= 12 and not counts[""])
+
+        held = {}
+        while len(held) < 2:
+            sock = stack.enter_context(connect(client, 9192))
+            held[sock.recv(100).split()[-1].decode()] = sock
+        mesh.stop_daemon(node)
+        mesh.network.isolate(lost.number)
+        began = time.monotonic()
+        assert answers()["n1"] >= 38  # each of Envoy's two workers may fail a request on a pooled connection
+        assert is_closed(held["e2"])
+        eventually(lambda: usable() == ["1", "1"])
+        print(f"the lost host was avoided after {time.monotonic() - began:.1f} s")
+        assert answers() == {"n1": 40}
+        assert {greeting(client, 9192) for _ in range(10)} == {b"hello from n1\n"}
+        assert echoes(held["n1"])
+
+        mesh.network.isolate(client.number)
+        eventually(lambda: usable() == ["0", "0"], TIMEOUT_S)
+        mesh.network.heal()
+        began = time.monotonic()
+        assert get(client, 9191).who  # instances are tried even if all seem lost
+        eventually(lambda: usable() == ["2", "2"])
+        print(f"both hosts were back after {time.monotonic() - began:.1f} s")
+        assert 8 <= answers()["e2"] <= 12
+        assert "envoy:" not in "".join(run.log for run in mesh.runs)
 
 
 def test_sidecar_that_misses_a_ca_rotation_works_until_the_old_ca_is_distrusted(tmp_path):

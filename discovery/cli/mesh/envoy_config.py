@@ -4,6 +4,10 @@ Each allowed caller has its own filter chain, which its sidecar selects by SNI a
 Envoy closes only the connections of a chain that is removed, so a change does not disturb other callers. The RBAC
 filter cannot do that, and lets a denied caller read the greeting of a server that speaks first.
 
+A caller finds lost hosts with probes that only open a TCP connection. Outlier detection would also eject an instance
+that denies the caller. Envoy closes the TCP connections to a lost host, but not its HTTP connections. Only those get
+``TCP_USER_TIMEOUT``, because it also ends a connection whose server stops reading.
+
 Paths are relative to the sidecar's folder, in which Envoy runs. The absolute path of a socket could be too long.
 """
 
@@ -43,7 +47,23 @@ _RETRIES: Final = {  # only of requests that no instance has received
     "host_selection_retry_max_attempts": 5,
     "retry_host_predicate": [extension("previous_hosts", "retry.host.previous_hosts.v3.PreviousHostsPredicate")],
 }
-_KEEP_ALIVE: Final = {"keepalive_time": 30, "keepalive_interval": 10, "keepalive_probes": 6}
+_KEEP_ALIVE: Final = {"keepalive_time": 5, "keepalive_interval": 5, "keepalive_probes": 6}
+_USER_TIMEOUT: Final = {"level": 6, "name": 18, "int_value": 10_000}  # TCP_USER_TIMEOUT, in milliseconds
+_HTTP_PORTS: Final = ("http", "grpc")
+_PROBE: Final = {
+    "tcp_health_check": {},
+    "interval": "2s",
+    "no_traffic_interval": "2s",
+    "timeout": "1.5s",  # enough for a second SYN
+    "unhealthy_threshold": 3,
+    "healthy_threshold": 1,
+    "transport_socket_match_criteria": {"probe": True},
+}
+_PROBE_SOCKET: Final = {  # without a handshake, a probe reaches neither the command nor the metrics of callers
+    "name": "probe",
+    "match": {"probe": True},
+    "transport_socket": extension("raw", "transport_sockets.raw_buffer.v3.RawBuffer"),
+}
 
 
 def bootstrap(plan: Plan, any_address: str) -> Document:
@@ -97,6 +117,29 @@ def secrets(*, admits_callers: bool) -> dict[str, Document]:
 def endpoints_file(upstream: Upstream) -> str:
     """Return the path of the file that has the endpoints of an upstream."""
     return f"envoy/{upstream.resource}.json"
+
+
+def endpoints(assignments: Iterable[Document]) -> Document:
+    """Return the content of :func:`endpoints_file` for the resources of a server.
+
+    It has only the endpoints that may get traffic, because Envoy tries all of them if none passes its probes. It has
+    no metadata, which could select the plain socket of the probes.
+    """
+
+    def usable(group: Document) -> Document:
+        ready = [each for each in group.get("lb_endpoints", ()) if each["health_status"] == "HEALTHY"]
+        return _without_metadata(group) | {"lb_endpoints": [*map(_without_metadata, ready)]}
+
+    policy = {"overprovisioning_factor": _UNLIMITED}  # use a fallback only if all endpoints before it are lost
+    return {
+        "resources": [
+            each | {"endpoints": [*map(usable, each.get("endpoints", ()))], "policy": policy} for each in assignments
+        ]
+    }
+
+
+def _without_metadata(document: Document) -> Document:
+    return {name: value for name, value in document.items() if name != "metadata"}
 
 
 def no_endpoints(upstream: Upstream) -> Document:
@@ -205,7 +248,7 @@ def _label(upstream: Upstream) -> str:
 
 
 def _outbound_listener(local: int, upstream: Upstream) -> Document:
-    if upstream.port in ("http", "grpc"):
+    if upstream.port in _HTTP_PORTS:
         route = {"cluster": upstream.resource, "timeout": "0s", "retry_policy": _RETRIES}
         proxy = _http_filter(_label(upstream), {"prefix": "/"}, route, stream_idle_timeout="0s")
     else:
@@ -221,9 +264,17 @@ def _upstream_cluster(plan: Plan, upstream: Upstream) -> Document:
         "type": "EDS",
         "eds_cluster_config": {"eds_config": _file(endpoints_file(upstream))},
         "connect_timeout": "2s",
-        "common_lb_config": {"healthy_panic_threshold": {}},  # never use an instance that is not ready
+        "common_lb_config": {
+            "healthy_panic_threshold": {"value": 1},  # percent: if all seem lost, try them anyway
+            "update_merge_window": "0s",  # apply the result of a probe at once
+        },
+        "health_checks": [_PROBE],
+        "transport_socket_matches": [_PROBE_SOCKET],
+        "close_connections_on_host_health_failure": True,
+        "ignore_health_on_host_removal": True,
         "circuit_breakers": _NO_BREAKERS,
         "upstream_connection_options": {"tcp_keepalive": _KEEP_ALIVE},
+        "upstream_bind_config": {"socket_options": [_USER_TIMEOUT] if upstream.port in _HTTP_PORTS else []},
         "typed_extension_protocol_options": http2_options() if upstream.port == "grpc" else {},
         "transport_socket": _tls("Upstream", upstream.port, "servers", [server], sni=name, max_session_keys=0),
     }

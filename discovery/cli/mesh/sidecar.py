@@ -74,6 +74,7 @@ class Sidecar:
             ) from error
         self._proxy = None if program is None else proxy.Proxy(program, self._folder, log)
         self._tasks: list[updates.Task] = []
+        self._presences = {upstream: updates.Presence(upstream, log) for upstream in plan.upstreams.values()}
         self._unchecked = dict(plan.plain)  # the ports that may yet turn out to be exposed
         self._drain_until = float("inf")
         self.registered_ports: Final = plan.registered(self._ports.inbound)
@@ -121,7 +122,7 @@ class Sidecar:
         if self._plan.plain:
             self._follow(own, f"follow the callers of {own}", self._update_callers, self._on_settings)
         for service in dict.fromkeys(upstream.service for upstream in self._plan.upstreams.values()):
-            self._follow(service, f"follow the upstream {service}", functools.partial(self._update_endpoints, service))
+            self._follow(service, _following(service), functools.partial(self._update_endpoints, service))
 
     def _start_task(self, what: str, step: updates.Step, runner: Runner) -> None:
         self._tasks.append(task := updates.Task(what, step, lambda _: None))
@@ -154,7 +155,7 @@ class Sidecar:
     def _report_start(self) -> None:
         for task in self._tasks:
             if isinstance(error := task.error, errors.RequestRejected):
-                raise click.ClickException(f"cannot {task.what}: {error}{self._remedy(error)}")
+                raise click.ClickException(f"cannot {task.what}: {error}{self._remedy(task.what, error)}")
         for task in self._tasks:
             task.log = self._log
             if task.error is not None or not task.has_run:
@@ -165,15 +166,18 @@ class Sidecar:
                 "mutual TLS and check its callers; allow_from does not apply to it"
             )
 
-    def _remedy(self, error: errors.RequestRejected) -> str:
+    def _remedy(self, what: str, error: errors.RequestRejected) -> str:
         if isinstance(error, errors.NotFound):
             return "\nThe mesh needs release 0.8.0 or newer on all nodes and on this host's edge."
         if not isinstance(error, errors.Unauthorized | errors.Forbidden):
             return ""
-        own, upstreams = self._plan.service, self._plan.upstreams.values()
-        rules = dict.fromkeys([f"register:{own}", *(f"read:{upstream.service}" for upstream in upstreams)])
-        command = f"discovery tokens create {own.name} --allow {' --allow '.join(rules)}"
-        return f"\nCreate a token with `{command} > FILE`, and pass --token-file FILE."
+        upstreams = {_following(upstream.service): upstream.service for upstream in self._plan.upstreams.values()}
+        rules = [f"register:{self._plan.service}", *(f"read:{service}" for service in upstreams.values())]
+        command = f"discovery tokens create NAME --allow {' --allow '.join(rules)}"
+        advice = f"a token under an unused NAME with `{command} > FILE`, and pass --token-file FILE."
+        if what in upstreams and isinstance(error, errors.Forbidden):
+            return f"\nCheck the spelling of --upstream {upstreams[what]}. If it is right, create {advice}"
+        return f"\nCreate {advice}"
 
     def _is_proxy_ready(self) -> bool:
         self.tend()
@@ -213,7 +217,7 @@ class Sidecar:
         # Envoy does not update a listener that it has closed, but it still removes one.
         is_removed = self._at_close is not None and not decision.includes(self._at_close)
         inbound = {} if is_removed else self._ports.inbound
-        listeners = envoy_config.listeners(inbound, decision.allowed or (), self._ports.any_address)
+        listeners = envoy_config.listeners(inbound, decision.entries, self._ports.any_address)
         self._folder.write_json(envoy_config.LISTENERS_FILE, listeners)
         for name, document in envoy_config.secrets(admits_callers=decision.is_open).items():
             self._folder.write_json(name, document)
@@ -229,8 +233,10 @@ class Sidecar:
     def _update_endpoints(self, service: targets.Service, watch: CacheState) -> Operation[float]:
         if not watch.loaded:
             updates.require_watch(watch)
-        for upstream in {upstream for upstream in self._plan.upstreams.values() if upstream.service == service}:
-            yield from updates.fetch_endpoints(upstream, self._folder)
+        for upstream, presence in self._presences.items():
+            if upstream.service == service:
+                yield from updates.fetch_endpoints(upstream, self._folder)
+                presence.report(watch.current.instances)
         updates.require_watch(watch)
         return 3 * updates.CHECK_S
 
@@ -300,6 +306,10 @@ class Sidecar:
         if (envoy := self._proxy) is not None and envoy.is_running:
             _wait(lambda: envoy.is_zero(envoy_config.OPEN_STATS), DRAIN_S_MAX)
             envoy.kill()
+
+
+def _following(upstream: targets.Service) -> str:
+    return f"follow the upstream {upstream}"
 
 
 def _wake_main_loop() -> None:

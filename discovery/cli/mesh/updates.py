@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 
 from discovery.cli.common import targets
@@ -16,6 +16,7 @@ from discovery.cli.mesh.folder import Folder
 from discovery.cli.mesh.plan import Upstream
 from discovery.client import errors
 from discovery.client.cache_state import CacheState
+from discovery.client.instance import Instance
 from discovery.client.operations import SERVER_TIMEOUT_S
 from discovery.client.protocol import Clock, Operation, Request, Response, Sleep, Unreachable
 from discovery.core import mesh
@@ -148,14 +149,25 @@ class Certificate:
 
 
 class Decision(NamedTuple):
-    """The callers that a sidecar admits, or ``None`` if they are unknown, and whether it accepts new connections."""
+    """The callers that a sidecar admits, or ``None`` if they are unknown, and whether it accepts new connections.
+
+    Attributes:
+        kept: former entries that a wildcard now covers. Removing their filter chains would close their connections.
+    """
 
     allowed: tuple[str, ...] | None
     is_open: bool
+    kept: tuple[str, ...] = ()
+
+    @property
+    def entries(self) -> tuple[str, ...]:
+        """The entries that have a filter chain."""
+        return (*(self.allowed or ()), *self.kept)
 
     def includes(self, other: Decision) -> bool:
-        """Return whether this has every entry of ``other``, and is open if that is."""
-        return set(other.allowed or ()) <= set(self.allowed or ()) and self.is_open >= other.is_open
+        """Return whether this admits every caller of ``other``, and is open if that is."""
+        admits_all = all(mesh.admitting_entry(self.allowed or (), entry) for entry in other.entries)
+        return admits_all and self.is_open >= other.is_open
 
 
 class Admission:
@@ -170,11 +182,14 @@ class Admission:
 
     def __init__(self, saved: tuple[str, ...] | None) -> None:
         self.allowed = saved
+        self._kept: tuple[str, ...] = ()
         self._confirmed_at = self._lapsed_at = -math.inf
 
     def report(self, allowed: tuple[str, ...], now: float, *, is_current: bool) -> None:
         """Note the list of a server. One without a leader may be behind the list that is already known."""
         if is_current or self.allowed is None:
+            former = {*(self.allowed or ()), *self._kept}.difference(allowed)
+            self._kept = tuple(sorted(entry for entry in former if mesh.admitting_entry(allowed, entry)))
             self.allowed = allowed
         if is_current:
             self._confirmed_at = max(now, self._lapsed_at)
@@ -183,8 +198,33 @@ class Admission:
         """Return the decision. After an expiry, new connections need a new certificate and a current list."""
         if expires is not None and now >= expires:
             self._lapsed_at = expires
-            return Decision(self.allowed, is_open=False)
-        return Decision(self.allowed, self._confirmed_at >= self._lapsed_at)
+            return Decision(self.allowed, is_open=False, kept=self._kept)
+        return Decision(self.allowed, self._confirmed_at >= self._lapsed_at, self._kept)
+
+
+class Presence:
+    """A log of whether an upstream has an instance with its mesh port. Envoy says only "no healthy upstream"."""
+
+    def __init__(self, upstream: Upstream, log: Callable[[str], None]) -> None:
+        self._upstream, self._log = upstream, log
+        self._fault = ""
+
+    def report(self, instances: Collection[Instance]) -> None:
+        """Note the instances of the service, and log if the port has gone or come, or is missing for a new reason."""
+        service, port = self._upstream
+        if (fault := self._find_fault(instances)) != self._fault:
+            state = f"has no instance: {fault}; see `discovery explain {service}`" if fault else "has an instance now"
+            self._log(f"the upstream {service}:{port} {state}")
+            self._fault = fault
+
+    def _find_fault(self, instances: Collection[Instance]) -> str:
+        names = {name for instance in instances for name in instance.ports}
+        ports = sorted(name.removeprefix(mesh.PORT_PREFIX) for name in names if name.startswith(mesh.PORT_PREFIX))
+        if not instances:
+            return "none of the service is registered, so check its name or start it"
+        if not ports:
+            return "the service has only plain ports, so run it with --mesh and a --port"
+        return "" if self._upstream.port in ports else f"its mesh ports are {', '.join(ports)}"
 
 
 def require_watch(watch: CacheState) -> None:
@@ -197,5 +237,5 @@ def fetch_endpoints(upstream: Upstream, folder: Folder) -> Operation[None]:
     """Store the endpoints of an upstream. The server has applied its split and the locality of this host."""
     response = yield from _call("POST", "/v3/discovery:endpoints", {"resource_names": [upstream.resource]})
     with errors.parsing(response):
-        resources = response.json()["resources"]
-    folder.write_json(envoy_config.endpoints_file(upstream), {"resources": resources})
+        document = envoy_config.endpoints(response.json()["resources"])
+    folder.write_json(envoy_config.endpoints_file(upstream), document)

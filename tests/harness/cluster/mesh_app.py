@@ -1,7 +1,7 @@
 """An application for tests of the mesh: ``python mesh_app.py NAME [HOST [DELAY_S]]``.
 
-Port 8080 speaks HTTP, and responds like a backend of :mod:`harness.cluster.traffic`. ``/slow`` takes a second. Port
-7000 sends ``hello from NAME`` first, and then echoes. Both open after the delay.
+Port 8080 speaks HTTP, and responds like a backend of :mod:`harness.cluster.traffic`. ``/slow`` takes a second, and
+``/fail/NAME`` gets status 500. Port 7000 sends ``hello from NAME`` first, and then echoes. Both open after the delay.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class _Http(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         time.sleep(1 if self.path == "/slow" else 0)
         body = json.dumps({"who": sys.argv[1], "at": time.monotonic(), "path": self.path}).encode()
-        self.send_response(200)
+        self.send_response(500 if self.path == f"/fail/{sys.argv[1]}" else 200)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)

@@ -10,7 +10,9 @@ import pytest
 from discovery.cli.common.targets import Service
 from discovery.cli.mesh import updates
 from discovery.cli.mesh.folder import Folder
+from discovery.cli.mesh.plan import Upstream
 from discovery.client import errors
+from discovery.client.instance import Instance
 from discovery.client.protocol import Response, Unreachable
 from discovery.client.runner import drive
 from discovery.core import mesh
@@ -122,6 +124,29 @@ def test_list_from_before_the_expiry_admits_nobody_until_it_is_confirmed():
     assert not admission.decide(200, 120).is_open  # renewed
     admission.report(("a",), 130, is_current=True)
     assert admission.decide(200, 130).is_open
+
+
+def test_entry_keeps_its_chain_only_while_the_list_admits_it():
+    admission = updates.Admission(("a/web", "b/db"))
+    for allowed, chains in (("a/*", "a/* a/web"), ("a/* c/x", "a/* a/web c/x"), ("c/y", "c/y"), ("a/*", "a/*")):
+        admission.report(tuple(allowed.split()), 0, is_current=True)
+        assert sorted(admission.decide(100, 0).entries) == chains.split()
+
+
+def test_wildcard_is_no_denial_of_the_entries_that_it_covers():
+    wide, narrow = updates.Decision(("a/*",), True), updates.Decision(("a/web",), True)
+    assert (wide.includes(narrow), narrow.includes(wide)) == (True, False)
+
+
+def test_missing_mesh_port_is_logged_at_each_change():
+    lines = []
+    presence = updates.Presence(Upstream(Service("default", "api"), "http"), lines.append)
+    for names in ("mesh-http", "", "", "http", "mesh-pg envoy-metrics", "mesh-http", "mesh-http"):
+        ports = dict.fromkeys(names.split(), 1)
+        presence.report([Instance("default", "api", "a", ("10.0.0.1",), ports=ports)] if ports else [])
+    reasons = ["check its name", "only plain ports", "its mesh ports are pg;", "has an instance now"]
+    assert [reason in line for reason, line in zip(reasons, lines, strict=True)] == [True] * 4
+    assert lines[0].endswith("see `discovery explain default/api`")
 
 
 def test_task_backs_off_and_logs_each_kind_of_failure_once():
