@@ -43,6 +43,7 @@ class CacheState:
         loaded: whether a complete state has arrived.
         connected: whether the cache follows a node that is in contact with the leader.
         error: the reason why it does not.
+        failed_at: the time of the last error.
     """
 
     def __init__(
@@ -54,6 +55,7 @@ class CacheState:
         self.loaded = False
         self.connected = False
         self.error: errors.DiscoveryError | None = None
+        self.failed_at = -math.inf
         self._operations = operations
         self._on_loaded = on_loaded
         self._on_change = on_change
@@ -102,7 +104,7 @@ class CacheState:
                 failures = 0
             else:
                 failures += 1
-                self.connected, self.error = False, error
+                self.connected, self.error, self.failed_at = False, error, self._operations.clock()
                 if isinstance(error, errors.RequestRejected) and not self.loaded:
                     self._on_loaded()
             yield Sleep(retry_delay_s(max(failures, 1)))

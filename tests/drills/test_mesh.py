@@ -183,6 +183,17 @@ def test_denial_that_cannot_be_written_stops_envoy(mesh):
     eventually(lambda: greeting(web.host, 9192))
 
 
+def test_sidecar_whose_token_is_revoked_denies_everyone(mesh):
+    api, web = pair(mesh, "--ttl 600")
+    with open_echo(web.host, 9192) as sock:
+        mesh.nodes[0].output(f"discovery tokens revoke {api.token_file.stem}")
+        eventually(lambda: is_closed(sock), 20)
+    assert direct_greeting(web.host, api, web.identity_file) == b""
+    assert api.log.count("denying all callers") == 1
+    os.replace(mesh.token("register:default/api"), api.token_file)
+    eventually(lambda: greeting(web.host, 9192))
+
+
 def test_identity_needs_a_valid_token_that_names_the_service(mesh):
     host, revoked = mesh.edges[0], mesh.token("register:default/web")
     mesh.nodes[0].output(f"discovery tokens revoke {revoked.stem}")
@@ -412,12 +423,13 @@ def test_envoy_dies_with_discovery_run(mesh):
     web.start().wait_ready()
 
 
-def test_instance_is_not_ready_while_only_envoy_listens(mesh):
+def test_instance_is_not_ready_and_its_mesh_port_is_closed_until_the_command_listens(mesh):
     gate = mesh.folder / "gate"
     command = f"sh -c 'until [ -e {gate} ]; do sleep 0.1; done; exec {APP} api'"
     api = mesh.run(mesh.edges[0], "api", f"{APP_PORTS} --check-http http/ --check-tcp echo", command)
     eventually(lambda: "the command does not listen on 127.0.0.1:8080" in api.log and api.instance())
-    connect(mesh.edges[1], api.port(), api.host.address).close()
+    with pytest.raises(ConnectionRefusedError):  # a caller that still has the endpoint then tries another
+        connect(mesh.edges[1], api.port(), api.host.address).close()
     throughout(lambda: api.instance()["status"] == "not_ready", 2)
     gate.touch()
     api.wait_ready()  # the checks reach the application on loopback

@@ -233,6 +233,25 @@ def test_caller_without_a_leader_avoids_a_lost_host_and_nothing_else(tmp_path):
         assert "envoy:" not in "".join(run.log for run in mesh.runs)
 
 
+def test_expiry_that_arrives_when_a_cut_heals_fails_no_request(tmp_path):
+    with mesh_cluster(tmp_path, nodes=1, edges=2) as mesh:
+        api, web = pair(mesh)
+        with (
+            steady_calls(web.host) as calls,
+            api.frozen(),
+        ):  # so that it registers again only after the caller has heard
+            mesh.network.isolate(mesh.nodes[0].number)
+            eventually(lambda: not is_registered(mesh), TIMEOUT_S, "the expiry")
+            mesh.network.heal()
+            eventually(lambda: "default/api:http has no instance" in web.log, TIMEOUT_S)
+            calls.wait(20)
+        mesh.stop_runs()
+
+
+def is_registered(mesh):
+    return '"e1"' in mesh.nodes[0].shell("discovery instances api --json").stdout
+
+
 def test_sidecar_that_misses_a_ca_rotation_works_until_the_old_ca_is_distrusted(tmp_path):
     with mesh_cluster(tmp_path, nodes=1, edges=2) as mesh:
         runs = api, web = pair(mesh, "--ttl 600")

@@ -59,6 +59,9 @@ class Sidecar:
         self._mutex: Final = threading.Lock()  # for the admission
         self._written: updates.Decision | None = None  # what Envoy's files have
         self._at_close: updates.Decision | None = None  # what they had when the mesh ports were closed
+        self._served: frozenset[str] = frozenset()  # the ports on which the command has begun to listen
+        self._opened = self._served  # those that Envoy's files have
+        self._wake_callers: Callable[[], object] = lambda: None
         self._is_held = False  # Envoy must not run
         program = proxy.find() if plan.needs_envoy else None
         try:
@@ -120,7 +123,8 @@ class Sidecar:
         own = self._plan.service
         self._start_task(f"get a certificate for {own}", self._certificate.step, Runner(self._connect()))
         if self._plan.plain:
-            self._follow(own, f"follow the callers of {own}", self._update_callers, self._on_settings)
+            runner = self._follow(own, f"follow the callers of {own}", self._update_callers, self._on_settings)
+            self._wake_callers = runner.wake
         for service in dict.fromkeys(upstream.service for upstream in self._plan.upstreams.values()):
             self._follow(service, _following(service), functools.partial(self._update_endpoints, service))
 
@@ -131,7 +135,7 @@ class Sidecar:
     def _follow(
         self, service: targets.Service, what: str, step: Callable[[CacheState], Operation[float]],
         on_change: Callable[[CacheState], None] = lambda _: None,
-    ) -> None:  # fmt: skip
+    ) -> Runner:  # fmt: skip
         """Watch a service, and run a step after each change. Its first run waits for the watch's first attempt."""
         client, runner = self._connect(), Runner(self._connect())
 
@@ -148,6 +152,7 @@ class Sidecar:
         watch = CacheState(operations, *service, on_loaded=runner.wake, on_change=changed)
         Runner(client).start(f"watch {service}", watch.follow())
         self._start_task(what, after_first_attempt, runner)
+        return runner
 
     def _has_tried_all(self) -> bool:
         return all(task.has_run for task in self._tasks)
@@ -194,6 +199,11 @@ class Sidecar:
             self._admission.report(watch.current.settings.allow_from, time.time(), is_current=watch.connected)
 
     def _update_callers(self, watch: CacheState) -> Operation[float]:
+        with self._mutex:
+            is_refused = isinstance(watch.error, errors.Unauthorized | errors.Forbidden)
+            is_denial = is_refused and self._admission.refuse(watch.failed_at)
+        if is_denial:
+            self._log(f"denying all callers until the token may read {self._plan.service} again")
         self._write_admission()
         updates.require_watch(watch)
         yield from ()
@@ -203,20 +213,22 @@ class Sidecar:
         """Write the current decision for Envoy. If a denial cannot be written, have Envoy stopped. Raises OSError."""
         with self._mutex:
             decision = self._admission.decide(self._certificate.expires, time.time())
-        if decision == self._written and not self._is_held:
+        served = self._served
+        if (decision, served) == (self._written, self._opened) and not self._is_held:
             return
         try:
-            self._write_decision(decision)
+            self._write_decision(decision, served)
         except OSError:
             self._hold(self._written is not None and not decision.includes(self._written))
             raise
-        self._written = decision
+        self._written, self._opened = decision, served
         self._hold(False)
 
-    def _write_decision(self, decision: updates.Decision) -> None:
+    def _write_decision(self, decision: updates.Decision, served: frozenset[str]) -> None:
         # Envoy does not update a listener that it has closed, but it still removes one.
         is_removed = self._at_close is not None and not decision.includes(self._at_close)
-        inbound = {} if is_removed else self._ports.inbound
+        # A caller without a leader still has the endpoint of the last run. It tries another only if it is refused.
+        inbound = {name: port for name, port in self._ports.inbound.items() if name in served and not is_removed}
         listeners = envoy_config.listeners(inbound, decision.entries, self._ports.any_address)
         self._folder.write_json(envoy_config.LISTENERS_FILE, listeners)
         for name, document in envoy_config.secrets(admits_callers=decision.is_open).items():
@@ -233,12 +245,14 @@ class Sidecar:
     def _update_endpoints(self, service: targets.Service, watch: CacheState) -> Operation[float]:
         if not watch.loaded:
             updates.require_watch(watch)
+        is_stored = True
         for upstream, presence in self._presences.items():
             if upstream.service == service:
-                yield from updates.fetch_endpoints(upstream, self._folder)
+                since_outage_s = time.monotonic() - watch.failed_at
+                is_stored &= yield from updates.fetch_endpoints(upstream, self._folder, since_outage_s)
                 presence.report(watch.current.instances)
         updates.require_watch(watch)
-        return 3 * updates.CHECK_S
+        return 3 * updates.CHECK_S if is_stored else EXPIRY_CHECK_S
 
     def probe(self, timeout_s: float) -> str | None:
         """Return why the instance cannot take calls, or ``None``."""
@@ -251,10 +265,15 @@ class Sidecar:
         if self._proxy is not None and not self._proxy.is_ready(timeout_s):
             return "Envoy is not running"
         for name, port in self._plan.plain.items():  # Envoy accepts connections even if the command does not
-            if not _accepts(self._ports.inbound[name], timeout_s):
-                return f"Envoy does not listen on port {self._ports.inbound[name]}"
             if not _accepts(port, timeout_s):
                 return f"the command does not listen on {LOOPBACK}:{port}"
+            is_open = functools.partial(_accepts, self._ports.inbound[name], timeout_s)
+            if name not in self._served:
+                self._served |= {name}
+                self._wake_callers()
+                _wait(is_open, timeout_s / 2)
+            if not is_open():
+                return f"Envoy does not listen on port {self._ports.inbound[name]}"
             self._warn_if_exposed(name)
         return None
 

@@ -27,6 +27,8 @@ from discovery.system import user_files
 
 CHECK_S: Final = 10.0  # the longest pause. Pauses do not count the time for which the host is suspended
 RETRY_S_MAX: Final = 3.0
+REFUSAL_S: Final = 2.0  # for a new token to reach a server, or its file to be replaced
+RETURN_S: Final = 10.0  # for instances that expired during an outage to register again
 _SIGN_TIMEOUT_S: Final = 10.0
 
 Step = Callable[[], Operation[float]]
@@ -174,7 +176,8 @@ class Admission:
     """What a sidecar knows about its callers.
 
     The last known list applies during an outage, but only as long as the sidecar's own certificate is valid. Its expiry
-    alone would not stop a caller that was denied meanwhile, because that caller need not verify it.
+    alone would not stop a caller that was denied meanwhile, because that caller need not verify it. A refused token is
+    no outage: the list may have changed together with the token, so everyone is denied.
 
     Attributes:
         allowed: the list, or ``None`` if it is unknown, which denies everyone.
@@ -184,6 +187,7 @@ class Admission:
         self.allowed = saved
         self._kept: tuple[str, ...] = ()
         self._confirmed_at = self._lapsed_at = -math.inf
+        self._refused_at: float | None = None
 
     def report(self, allowed: tuple[str, ...], now: float, *, is_current: bool) -> None:
         """Note the list of a server. One without a leader may be behind the list that is already known."""
@@ -192,7 +196,14 @@ class Admission:
             self._kept = tuple(sorted(entry for entry in former if mesh.admitting_entry(allowed, entry)))
             self.allowed = allowed
         if is_current:
-            self._confirmed_at = max(now, self._lapsed_at)
+            self._confirmed_at, self._refused_at = max(now, self._lapsed_at), None
+
+    def refuse(self, at: float) -> bool:
+        """Note when a server last refused the token, on a monotonic clock. Return whether that empties the list."""
+        self._refused_at = at if self._refused_at is None else self._refused_at
+        if is_denial := bool(self.allowed) and at - self._refused_at >= REFUSAL_S:
+            self.allowed, self._kept = (), ()
+        return is_denial
 
     def decide(self, expires: float | None, now: float) -> Decision:
         """Return the decision. After an expiry, new connections need a new certificate and a current list."""
@@ -233,9 +244,16 @@ def require_watch(watch: CacheState) -> None:
         raise error.with_traceback(None)
 
 
-def fetch_endpoints(upstream: Upstream, folder: Folder) -> Operation[None]:
-    """Store the endpoints of an upstream. The server has applied its split and the locality of this host."""
+def fetch_endpoints(upstream: Upstream, folder: Folder, since_outage_s: float) -> Operation[bool]:
+    """Store the endpoints of an upstream. The server has applied its split and the locality of this host.
+
+    Return false if the last ones were kept, because there are none just after an outage. Its instances have then
+    probably only expired, and are about to register again.
+    """
     response = yield from _call("POST", "/v3/discovery:endpoints", {"resource_names": [upstream.resource]})
     with errors.parsing(response):
         document = envoy_config.endpoints(response.json()["resources"])
-    folder.write_json(envoy_config.endpoints_file(upstream), document)
+    groups = (group for resource in document["resources"] for group in resource["endpoints"])
+    if is_stored := since_outage_s >= RETURN_S or any(group["lb_endpoints"] for group in groups):
+        folder.write_json(envoy_config.endpoints_file(upstream), document)
+    return is_stored

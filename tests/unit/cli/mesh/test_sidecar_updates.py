@@ -8,7 +8,7 @@ import json
 import pytest
 
 from discovery.cli.common.targets import Service
-from discovery.cli.mesh import updates
+from discovery.cli.mesh import envoy_config, updates
 from discovery.cli.mesh.folder import Folder
 from discovery.cli.mesh.plan import Upstream
 from discovery.client import errors
@@ -131,6 +131,29 @@ def test_entry_keeps_its_chain_only_while_the_list_admits_it():
     for allowed, chains in (("a/*", "a/* a/web"), ("a/* c/x", "a/* a/web c/x"), ("c/y", "c/y"), ("a/*", "a/*")):
         admission.report(tuple(allowed.split()), 0, is_current=True)
         assert sorted(admission.decide(100, 0).entries) == chains.split()
+
+
+def test_only_a_lasting_refusal_of_the_token_denies_everyone_until_a_leader_confirms_the_list():
+    admission = updates.Admission(("a/web",))
+    assert not admission.refuse(0)
+    admission.report(("a/*",), 1, is_current=True)
+    assert [admission.refuse(at) for at in (10, 11, 12, 13)] == [False, False, True, False]
+    admission.report(("a/*",), 14, is_current=False)
+    assert admission.decide(100, 14).entries == ()
+    admission.report(("a/*",), 15, is_current=True)
+    assert admission.decide(100, 15).entries == ("a/*",)
+
+
+@pytest.mark.parametrize(
+    ("health", "since_outage_s", "stored"), [("HEALTHY", 0, 1), ("DRAINING", 0, None), ("DRAINING", 10, 0)]
+)
+def test_only_ready_endpoints_are_stored_and_the_last_outlast_an_outage(host, health, since_outage_s, stored):
+    upstream = Upstream(WEB, "http")
+    body = {"resources": [{"endpoints": [{"lb_endpoints": [{"health_status": health, "metadata": {}}]}]}]}
+    response = Response(200, {}, json.dumps(body).encode(), "server")
+    drive(updates.fetch_endpoints(upstream, host.folder, since_outage_s), lambda _: response)
+    text = host.folder.read(envoy_config.endpoints_file(upstream))
+    assert (text.count(b"health_status") if text else None, b"metadata" in text) == (stored, False)
 
 
 def test_wildcard_is_no_denial_of_the_entries_that_it_covers():
