@@ -18,7 +18,7 @@ from discovery.store import Store
 
 
 class SyncView(TypedDict):
-    """A sync. ``connected`` counts the replicas that follow the source. ``reason`` is the error that made it stale."""
+    """A sync. ``connected`` counts replicas that follow the source. ``reason`` is why it is stale or incomplete."""
 
     sync: str
     kind: str
@@ -76,16 +76,18 @@ def _view(call: Call, store: Store, kind: str, name: str) -> SyncView | None:
     mark = sync_keys.decode_stale(record.value) if record else None
     others = (record, store.key(f"{prefix}{sync_keys.SOURCE}"))
     keys = len(leases) + sum(key is not None and key.lease in leases for key in others)
+    problems = [text for text in map(sync_keys.connected_problem, followers.values()) if text is not None]
+    reason = mark.reason if mark else max(problems, default="")
     return {
         "sync": sync,
         "kind": kind,
         "name": name,
         "replicas": len(replicas),
-        "connected": sum(not parts for parts in followers.values()),
+        "connected": len(problems),
         "instances": sum(map(store.lease_weight, leases)) - keys,
         "stale": record is not None,
         "stale_since": views.timestamp(round(mark.since * 1000)) if mark else None,
-        "reason": mark.reason if mark and may_read_keys else "",
+        "reason": reason if may_read_keys else "",
     }
 
 

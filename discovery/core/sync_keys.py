@@ -5,7 +5,8 @@ An *owner* is the name that the replicas of one sync share. Its keys are below `
 ==========================  ==========================================================================
 ``lease/SHARD``             the ID of a lease that holds instances; attached to that lease
 ``replica/LEASE``           the namespaces that one replica mirrors; attached to that replica's lease
-``connected/LEASE``         empty while a replica follows the source, or the parts that it follows; short lease
+``connected/LEASE``         empty while a replica follows the source, or the parts that it follows; short lease.
+                            A JSON string says what a replica that follows all of it cannot write
 ``stale``                   a :class:`Stale`, while no replica does; attached to a lease of the instances
 ``source``                  the identity of the source, if it has one; attached to a lease of the instances
 ``takeover/NS/SERVICE/ID``  what became of the registration that replaced a mirrored instance; no lease
@@ -104,6 +105,14 @@ def decode_stale(value: bytes) -> Stale | None:
     """Return the value of a stale key, or ``None`` if no sync wrote it."""
     try:
         return msgspec.json.decode(value, type=Stale)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return None
+
+
+def connected_problem(value: bytes) -> str | None:
+    """Return the problem in a ``connected`` key, which may be empty, or ``None`` if the replica follows only parts."""
+    try:
+        return msgspec.json.decode(value, type=str) if value else ""
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None
 

@@ -182,6 +182,31 @@ def test_copied_and_taken_over_services_stay(export: Export) -> None:
     assert (export.objects("services"), export.objects("endpointslices")) == (theirs, {})
 
 
+def test_status_names_a_service_that_cannot_be_exported(export: Export) -> None:
+    def status() -> str:
+        command = [str(PROGRAM), "sync", "status", "--server", export.node.url]
+        return subprocess.check_output(command, text=True, env=isolated_environment(export.folder), timeout=WAIT_S)
+
+    for name in ("a", "b"):
+        export.api.service(name, export.ns, ports=[{"port": 80}])
+        export.register(name, "10.1.0.1")
+    export.start()
+    for name in ("a", "b"):
+        export.wait_for_status(lambda view, name=name: f"the Service {name} belongs to" in view["reason"])
+        assert " incomplete " in status()
+        export.api.delete("services", name, export.ns)
+    export.wait_for_status(lambda view: view["connected"] and not view["reason"])
+    assert " current " in status()
+
+
+def test_namespace_without_services_is_reported(export: Export) -> None:
+    result = export.once("--export", f"{export.ns},shpo", "--kubeconfig", str(export.api.kubeconfig()))
+    assert (result.returncode, "has the namespace shpo; check" in result.stderr) == (1, True), result.stderr
+    assert f"exporting the namespaces {export.ns}, shpo" in result.stderr
+    result = export.once()
+    assert (result.returncode, f"{export.ns} of the registry has no services" in result.stderr) == (0, True)
+
+
 def test_change_overtakes_the_first_export_of_many_services(export: Export) -> None:
     for number in range(300):
         export.register(f"s{number}", "10.1.0.1")
@@ -321,6 +346,7 @@ def test_cut_links_delete_nothing_and_a_cut_off_replica_undoes_nothing(export: E
         export.assert_quiet()
         to_node.heal()
         export.wait_for("web", "10.1.0.2", "10.1.0.3")
+        sync.wait_for_log("has resumed")
 
 
 def test_empty_registry_at_the_same_address_deletes_nothing(export: Export, tmp_path: Path) -> None:
@@ -337,6 +363,22 @@ def test_empty_registry_at_the_same_address_deletes_nothing(export: Export, tmp_
         assert export.ready("web") == ["10.1.0.1"]
 
 
+def test_restore_of_a_backup_from_before_the_first_export_keeps_the_objects(export: Export) -> None:
+    def snapshot(*arguments: str) -> None:
+        command = [str(PROGRAM), "snapshot", *arguments, str(export.folder / "backup"), "--server", export.node.url]
+        subprocess.run(command, env=isolated_environment(export.folder), timeout=WAIT_S, check=True)
+
+    with running_node(export.folder / "other") as export.node:
+        snapshot("save")
+        export.register("web", "10.1.0.1")
+        export.start()
+        export.wait_for("web", "10.1.0.1")
+        snapshot("restore", "--force")
+        export.register("web", "10.1.0.2")
+        export.wait_for("web", "10.1.0.2")
+        assert export.once().returncode == 0
+
+
 def test_export_at_an_edge_follows_consul_services_and_survives_its_token(export: Export, tmp_path: Path) -> None:
     with contextlib.ExitStack() as stack:
         site = Deployment(tmp_path / "site", ROOT, stack)
@@ -349,7 +391,7 @@ def test_export_at_an_edge_follows_consul_services_and_survives_its_token(export
             file.write_text(response.json()["token"])
 
         def register(name: str, address: str) -> None:
-            body = {"Name": name, "ID": address, "Address": address, "Port": 80}
+            body = {"Name": name, "ID": address, "Address": address, "Port": 80, "Meta": {"protocol": "http"}}
             assert site.edge.request("PUT", "/v1/agent/service/register", body).status == 200
 
         options = ("--token-file", str(file), "--ca-file", str(site.nodes[0].home / "ca.pem"), "--export-grace", "0s")
@@ -361,6 +403,10 @@ def test_export_at_an_edge_follows_consul_services_and_survives_its_token(export
         sync = export.start(*options)
         export.wait_for("billing", "10.1.0.1")
         export.wait_for("web", "10.1.0.2")
+        register("my_db", "10.1.0.4")
+        sync.wait_for_log("default/my-db-e0a37f2f: the Consul service my_db")
+        export.wait_for("my-db-e0a37f2f", "10.1.0.4")
+        assert export.objects("services")["web"]["spec"]["ports"][0]["appProtocol"] == "http"
         export.wait_for_status(lambda view: view["connected"])
         use_token("narrow", "read:default/web", KEYS)
         assert site.nodes[0].request("DELETE", "tokens/export").status < 300

@@ -156,6 +156,7 @@ def _export_tasks(
     from discovery.sync.kubernetes.export.status import ExportStatus
     from discovery.sync.kubernetes.export.writer import Exporter
 
+    logger.info("exporting the namespace%s %s", "s" if len(namespaces) > 1 else "", ", ".join(namespaces))
     owner = Owner(cluster, kind=sync_keys.EXPORT)
     with common.connect() as client:
         access = client.server_list, client.token, client.token_file

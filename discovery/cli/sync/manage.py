@@ -37,7 +37,9 @@ def status(as_json: bool, **connection: Any) -> None:
 
 
 def _state(view: dict[str, Any]) -> str:
-    return "stale" if view["stale"] else "current" if view["connected"] else "disconnected"
+    if view["stale"]:
+        return "stale"
+    return "disconnected" if not view["connected"] else "incomplete" if view["reason"] else "current"
 
 
 def _parse_sync(ctx: click.Context, param: click.Parameter, value: str) -> tuple[str, str]:

@@ -86,6 +86,7 @@ class SourceHealth(msgspec.Struct, frozen=True):
         outage: why a part of the source cannot be followed, or empty.
         loaded: the number of an adapter's scopes that have been listed.
         followed, failing: the names of the parts in each state. A part that is still loading is in neither.
+        problem: what a connected replica cannot write, or empty.
     """
 
     connected: bool = False
@@ -93,6 +94,7 @@ class SourceHealth(msgspec.Struct, frozen=True):
     loaded: int = 0
     followed: frozenset[str] = frozenset()
     failing: frozenset[str] = frozenset()
+    problem: str = ""
 
 
 class DesiredState(msgspec.Struct, frozen=True):

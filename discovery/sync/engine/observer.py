@@ -47,6 +47,7 @@ class Observer:
         replicas: the coverage of each of the owner's replicas, by its lease.
         claimants: the revision of each owner's claim, by service.
         connected: the leases of the replicas that follow the source.
+        problems: what each of those cannot write, or empty, by its lease.
         partial: the parts of the source that each partly connected replica follows, by its lease.
         stale: the value of the stale key, if it exists.
         source, source_revision: the stored identity of the source, and the revision of its key or 0.
@@ -59,6 +60,7 @@ class Observer:
         self.replicas: dict[str, Coverage] = {}
         self.claimants: dict[Key, dict[str, int]] = {}
         self.connected: set[str] = set()
+        self.problems: dict[str, str] = {}
         self.partial: dict[str, frozenset[str]] = {}
         self.stale: sync_keys.Stale | None = None
         self.source: SourceIdentity | None = None
@@ -170,6 +172,7 @@ class Observer:
 
     def _set_state(self) -> None:
         self.leases, self.connected, self.partial, self.stale = {}, set(), {}, None
+        self.problems = {}
         self.source, self.source_revision = None, 0
         for key, item in self._state_keys.items():
             _, kind, name = sync_keys.split(key)
@@ -190,8 +193,9 @@ class Observer:
             self.source = msgspec.json.decode(value, type=SourceIdentity)
 
     def _add_follower(self, lease: str, parts: bytes) -> None:
-        if not parts:
+        if (problem := sync_keys.connected_problem(parts)) is not None:
             self.connected.add(lease)
+            self.problems[lease] = problem
             return
         with contextlib.suppress(ValueError, msgspec.DecodeError):  # not written by a sync
             self.partial[lease] = msgspec.json.decode(parts, type=frozenset[str])

@@ -69,7 +69,7 @@ class Staleness:
         others = self._observer.connected - {self._lease}
         self.standing_by = bool(health.outage and others)
         if health.connected:
-            self._connect()
+            self._connect(problem=health.problem)
             self._unmark()
         elif health.outage and health.followed:
             self._connect(health.followed)
@@ -116,10 +116,13 @@ class Staleness:
             self._observer.partial.pop(self._lease, None)
             self._renewal.lose()
 
-    def _connect(self, parts: frozenset[str] | None = None) -> None:
+    def _connect(self, parts: frozenset[str] | None = None, problem: str = "") -> None:
         """Store the ``connected`` key, with the followed parts unless they are the whole source."""
         observer = self._observer
-        is_stored = self._lease in observer.connected if parts is None else observer.partial.get(self._lease) == parts
+        if parts is None:
+            is_stored = self._lease in observer.connected and observer.problems.get(self._lease, "") == problem
+        else:
+            is_stored = observer.partial.get(self._lease) == parts
         if is_stored or self._clock() < self._retry_at:
             return
         with self._tolerating_rejection():
@@ -127,7 +130,7 @@ class Staleness:
                 response = self._registry.request("POST", "leases", {"ttl": self._renewal.ttl_s})
                 self._renewal.hold(response.json(), self._clock())
             path = f"kv/{self._registry.owner.prefix}{sync_keys.CONNECTED}/{self._lease}?lease={self._lease}"
-            value = b"" if parts is None else msgspec.json.encode(sorted(parts))
+            value = b"" if parts is None and not problem else msgspec.json.encode(problem or sorted(parts or ()))
             if not self._registry.request("PUT", path, value, allow=(404,)).ok:
                 self._renewal.lose()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
+from http import HTTPStatus
 from typing import Any, Final, TypeVar
 
 import httpx2
@@ -88,6 +89,17 @@ def write(config: ApiConfig, method: str, resource: Resource, namespace: str, na
     with _translated_errors():
         request = httpx2.Request(method, url if method == "POST" else f"{url}/{name}", json=body)
         Transport(config, params, WRITE_S_MAX).handle_request(request)
+
+
+def lacks_namespace(config: ApiConfig, namespace: str) -> bool:
+    """Return whether the API server says that a namespace does not exist. It may refuse to tell."""
+    try:
+        with _translated_errors():
+            request = httpx2.Request("GET", f"{config.url.rstrip('/')}/api/v1/namespaces/{namespace}")
+            Transport(config, {}, WRITE_S_MAX).handle_request(request)
+    except ApiServerError as error:
+        return error.status == HTTPStatus.NOT_FOUND
+    return False
 
 
 @contextlib.contextmanager

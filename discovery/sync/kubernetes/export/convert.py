@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from discovery import limits, model
-from discovery.core import mesh
+from discovery.core import consul_names, mesh
 from discovery.sync.engine.model import CLUSTER_META_KEY, Body
 from discovery.sync.kubernetes.objects import Resource
 
@@ -22,6 +22,7 @@ _NAME_CHARS_MAX: Final = 63
 _DIGEST_CHARS: Final = 8
 _PORT_MAX: Final = 65535
 _HTTP_PROTOCOLS: Final = ("http", "http2", "grpc")
+_PROTOCOL_META: Final = "protocol"
 _STATUS_ORDER: Final = ("ready", "draining", "not_ready", "maintenance")
 
 
@@ -40,13 +41,17 @@ class Port(NamedTuple):
 
 
 class Instance(NamedTuple):
-    """The exportable part of an instance: at most one address per family. ``notes`` say what was left out."""
+    """The exportable part of an instance: at most one address per family. ``notes`` say what was left out.
+
+    ``spelling`` is the name of its service in the Consul API, if that is known.
+    """
 
     addresses: tuple[str, ...]
     ports: tuple[Port, ...]
     status: str
     tags: frozenset[str] = frozenset()
     notes: tuple[str, ...] = ()
+    spelling: str = ""
 
 
 class Settings(NamedTuple):
@@ -82,11 +87,21 @@ def instance(view: Mapping[str, Any]) -> Instance | None:
             notes.append(f"skipping the address {address}, which is {reason}; register one that pods can reach")
         else:
             addresses.setdefault(":" in address, address)
-    ports = _ports(view["ports"], notes)
+    ports = _ports(_with_protocol(view["ports"], view["meta"].get(_PROTOCOL_META, "").lower()), notes)
     if not ports:
         notes.append("skipping instances that have no port, or only those of a sidecar")
     usable = tuple(addresses.values()) if ports else ()
-    return Instance(usable, ports, view["status"], frozenset(view["tags"]), tuple(notes))
+    origin = view.get("mirror") or view.get("consul") or {}
+    spelling = origin.get("name") or view["meta"].get(consul_names.SPELLING_META, "")
+    return Instance(usable, ports, view["status"], frozenset(view["tags"]), tuple(notes), spelling)
+
+
+def _with_protocol(ports: Sequence[Mapping[str, Any]], protocol: str) -> Sequence[Mapping[str, Any]]:
+    """Name the first unnamed TCP port after an HTTP protocol. The ``Port`` of a Consul service has no name."""
+    if protocol not in _HTTP_PROTOCOLS or any(port["name"] == protocol for port in ports):
+        return ports
+    first = next((port for port in ports if not port["name"] and port["protocol"] == "tcp"), None)
+    return [{**port, "name": protocol} if port is first else port for port in ports]
 
 
 def _rejection(text: str) -> str:
@@ -241,4 +256,7 @@ def warnings(
         yield f"only {len(ports)} of its ports fit a Service"
     plain = [port.name for port in ports if port.application not in _HTTP_PROTOCOLS]
     if settings.split and routes == "httproutes" and plain:
-        yield f"its split does not apply to the port {plain[0]}; an HTTPRoute needs a port named http, http2 or grpc"
+        yield (
+            f"its split does not apply to the port {plain[0]}; an HTTPRoute needs a port named http, http2 or grpc, "
+            f"or an unnamed one and the metadata {_PROTOCOL_META}=http"
+        )

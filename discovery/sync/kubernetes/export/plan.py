@@ -17,6 +17,7 @@ from typing import Annotated, Final, Literal, NamedTuple
 import msgspec
 
 from discovery import model
+from discovery.core import sync_keys
 from discovery.sync.engine.model import Body
 from discovery.sync.kubernetes.export import convert
 from discovery.sync.kubernetes.export.convert import Instance, Port, Settings, Wanted
@@ -135,12 +136,14 @@ def plan(
         result.notices.append(f"its Service {handover}, so it is now the user's and gets no exported endpoints")
     elif usable or (ports and target.now < empty_since + target.grace_s):
         wanted = list(convert.objects(name, settings, usable, ports, target.routes))
+        for spelling in sorted({i.spelling for i in usable if i.spelling.lower() not in ("", name)}):
+            result.notices.append(f"the Consul service {spelling} has this name in the registry and in Kubernetes")
         result.warnings += convert.warnings(settings, usable, ports, target.routes)
         if settings.split and not (target.routes or target.unknown):
             result.warnings.append("its split has no route; install the CRD HTTPRoute of the Gateway API")
         if not usable:
             annotations[EMPTY_ANNOTATION], result.expires_at = str(empty_since), empty_since + target.grace_s
-    kept = _write(name, _unobstructed(wanted, owned, find, result), annotations, owned, target, result)
+    kept = _write(name, _unobstructed(wanted, owned, find, target.registry, result), annotations, owned, target, result)
     unwanted = (ref for ref in owned if ref not in kept and ref[0] not in target.unknown)
     for ref in sorted(unwanted, key=lambda ref: (ref[0] not in CUSTOM_RESOURCES, ref)):  # routes, slices, Services
         if not (metadata := owned[ref]["metadata"]).get("deletionTimestamp"):
@@ -164,7 +167,7 @@ def _remembered(service: Body | None, now: float) -> tuple[list[Port], int]:
 
 
 def _unobstructed(
-    wanted: Sequence[Wanted], owned: Mapping[Ref, Body], find: Callable[[Ref], Body | None], result: Plan
+    wanted: Sequence[Wanted], owned: Mapping[Ref, Body], find: Callable[[Ref], Body | None], own: str, result: Plan
 ) -> Iterable[Wanted]:
     """Yield the objects whose names are free or the export's, as are those of the Services that they refer to."""
     taken: set[str] = set()
@@ -176,7 +179,13 @@ def _unobstructed(
             continue
         registry, service = owner(other)
         holder = f"the service {service} of the registry {registry}" if registry else "somebody else"
-        result.problems.append(f"the {KINDS[item.resource][1]} {item.name} belongs to {holder}; delete or rename one")
+        remedy = "delete or rename one"
+        if registry != own and model.is_label(registry):
+            remedy = (
+                f"if this registry replaces that one, run `discovery kv put {sync_keys.EXPORT_ID} {registry}` "
+                f"and restart the sync; otherwise {remedy}"
+            )
+        result.problems.append(f"the {KINDS[item.resource][1]} {item.name} belongs to {holder}; {remedy}")
         if item is wanted[0]:
             return
         taken.add(item.name)

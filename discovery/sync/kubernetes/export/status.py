@@ -48,10 +48,20 @@ class ExportStatus:
             staleness.renew_if_due()
             outage = next(filter(None, (exporter.outage for exporter in self._exporters)), "")
             is_loaded = all(exporter.is_loaded for exporter in self._exporters)
-            staleness.update(SourceHealth(connected=is_loaded and not outage, outage=printable(outage)))
+            staleness.update(SourceHealth(is_loaded and not outage, printable(outage), problem=self._problem()))
             context.completed()
             context.stopped.wait(INTERVAL_S)
         staleness.disconnect()
+
+    def _problem(self) -> str:
+        """Return why the first failing service is not exported, and how many others fail."""
+        failures = sorted(
+            f"{exporter.namespace}/{name}: {texts[0]}"
+            for exporter in self._exporters
+            for name, texts in exporter.problems.copy().items()
+        )
+        more = f" (and {len(failures) - 1} more)" if len(failures) > 1 else ""
+        return f"cannot export {printable(failures[0])}{more}" if failures else ""
 
     def collect(self) -> Iterator[Metric]:
         """Yield the metrics of each exported namespace."""

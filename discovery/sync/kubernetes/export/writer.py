@@ -20,6 +20,7 @@ from typing import Final, TypeVar
 
 from discovery import model
 from discovery.core import sync_keys
+from discovery.core.server_list import RESTORED_REVISION
 from discovery.sync.cluster.follower import Follower
 from discovery.sync.cluster.remote import HISTORY, Remote
 from discovery.sync.engine.model import Body, Owner, SourceUnavailable, printable
@@ -91,12 +92,15 @@ class Exporter:
         self._start(context.stopped)
         while not context.stopped.is_set():
             try:
-                obstacle = self._obstacle()
+                if (obstacle := self._obstacle()) == "" and not self._history:
+                    obstacle = self._check_name(context)
                 is_settled = obstacle == "" and self._step(context)
             except (SourceUnavailable, PermanentError) as error:
                 self.outage = str(error)
                 raise
-            self.outage = obstacle or min(self._denials.values(), default="")
+            previous, self.outage = self.outage, obstacle or min(self._denials.values(), default="")
+            if previous and not self.outage and obstacle == "":
+                logger.info("%s has resumed", self.name)
             self.is_loaded = obstacle is not None
             if not context.settings.once and self.is_loaded:  # one failing service does not make the sync unready
                 context.completed([self.outage] if self.outage else [])
@@ -122,6 +126,19 @@ class Exporter:
             return error
         statuses = [reflector.status for reflector in self._reflectors.values()]
         return "" if self._services.history and all(s.connected or s.missing or s.error for s in statuses) else None
+
+    def _check_name(self, context: TaskContext) -> str:
+        """Warn about a namespace without services, which may be misspelled. Return an obstacle for ``--once``."""
+        if self._services.names():
+            return ""
+        if not client.lacks_namespace(self._config, self.namespace):
+            logger.warning("the namespace %s of the registry has no services to export yet", self.namespace)
+            return ""
+        problem = f"neither the registry nor Kubernetes has the namespace {self.namespace}; check --export"
+        if context.settings.once:
+            return problem
+        logger.warning("nothing to export: %s", problem)
+        return ""
 
     def _list_error(self, resource: Resource) -> str:
         status = self._reflectors[resource].status
@@ -159,7 +176,8 @@ class Exporter:
         """Queue every service if the registry was replaced, or if the cluster has gained or lost a kind of route."""
         registry, history = self._target.registry, self._services.history
         if history != self._history:
-            registry = read_registry_id(Registry(context.client, self._owner), history, context.settings.dry_run)
+            api = Registry(context.client, self._owner)
+            registry = read_registry_id(api, history, registry, context.settings.dry_run)
         present = [resource for resource in CUSTOM_RESOURCES if not self._reflectors[resource].status.missing]
         unknown = tuple(resource for resource in present if not self._reflectors[resource].status.connected)
         routes = present[0] if present and present[0] not in unknown else None
@@ -251,13 +269,16 @@ def _assign(mapping: dict[str, T], name: str, value: T, is_present: bool) -> Non
         mapping.pop(name, None)
 
 
-def read_registry_id(registry: Registry, history: str, dry_run: bool) -> str:
+def read_registry_id(registry: Registry, history: str, known: str, dry_run: bool) -> str:
     """Return the ID that marks the objects of a registry, and create it if necessary. Raises the registry's errors.
 
-    It is a key, so a restore keeps it. An empty registry at the same address has another, and so deletes nothing.
+    It is a key, so a restore keeps it. If the backup is older than the key, the ``known`` ID is put back. An empty
+    registry at the same address gets another, and so deletes nothing.
     """
     path, new = f"kv/{sync_keys.EXPORT_ID}", secrets.token_hex(8)
     response = registry.request("GET", f"{path}?consistency=strong", allow=(403, 404))
+    if known and int(response.headers.get("x-registry-revision", 0)) >= RESTORED_REVISION:
+        new = known
     if response.status == HTTPStatus.NOT_FOUND and not dry_run:
         response = registry.request("PUT", f"{path}?if_revision=0", new.encode(), allow=(403, 412))
         if response.status != HTTPStatus.FORBIDDEN:

@@ -150,6 +150,31 @@ def test_service_is_not_exported(
     assert [warning in text for text in result.warnings] == [True] * bool(warning)
 
 
+@pytest.mark.parametrize(
+    "origin",
+    [{"consul": {"name": "my_db"}}, {"mirror": {"name": "my_db"}}, {"meta": {"container.service": "my_db"}}],
+)
+def test_consul_name_that_the_registry_has_changed_has_a_notice(k8s: Kubernetes, origin: Json) -> None:
+    [notice] = k8s.export("my-db-e0a37f2f", [view("10.0.0.1", **origin)]).notices
+    assert ("my_db" in notice, list(k8s.of("services"))) == (True, ["my-db-e0a37f2f"])
+    assert k8s.export("web", [view("10.0.0.1", consul={"name": "Web"})]).notices == []
+
+
+@pytest.mark.parametrize(
+    ("ports", "protocol", "expected"),
+    [
+        ("=80", "http", {"http": 80}),
+        ("=80 =81", "GRPC", {"grpc": 80, "default": 81}),
+        ("=80 http=81", "http", {"default": 80, "http": 81}),
+        ("=80", "postgres", {"default": 80}),
+        ("=80/udp", "http", {"default-udp": 80}),
+    ],
+)
+def test_meta_protocol_names_an_unnamed_port(k8s: Kubernetes, ports: str, protocol: str, expected: Json) -> None:
+    k8s.export("web", [view("10.0.0.1", ports=ports, tags=["v1"], meta={"protocol": protocol})], SPLIT)
+    assert (k8s.ports(), len(k8s.of("httproutes"))) == (expected, len(expected.keys() & {"http", "grpc"}))
+
+
 def test_ports_get_unique_names_and_numbers(k8s: Kubernetes) -> None:
     k8s.export("web", [view("10.0.0.1", ports="=80 =81 dns=53 dns=53/udp my_admin_=90 stats=90 mesh-http=9")])
     assert k8s.ports() == {"default": 80, "port-81": 81, "dns": 53, "dns-udp": 53, "my-admin": 90, "stats": 91}
@@ -276,6 +301,13 @@ def test_slices_leave_a_service_that_somebody_else_takes_over(k8s: Kubernetes, l
     k8s.put(("services", "web"), {"metadata": {"labels": labels}})
     [problem] = k8s.export("web", views, SPLIT).problems
     assert ("Service web belongs to" in problem, list(k8s.stored)) == (True, [("services", "web")])
+
+
+def test_conflict_with_another_registry_names_the_adoption(k8s: Kubernetes) -> None:
+    k8s.export("web", views := [view("10.0.0.1")])
+    k8s.target = k8s.target._replace(registry="rebuilt")
+    [problem] = k8s.export("web", views).problems
+    assert ("discovery kv put sync/kubernetes-export/id ours`" in problem, k8s.writes) == (True, [])
 
 
 def _random_service(rng: random.Random) -> tuple[list[Json], Settings]:
