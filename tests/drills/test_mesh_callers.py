@@ -92,7 +92,7 @@ def test_grpc_calls_only_when_allowed_and_only_the_named_service(mesh: Mesh, lan
 def test_proxy_follows_renewals_and_a_new_ca(mesh: Mesh, require_tool, file: str, package: str, port: int) -> None:
     require_tool(package.partition("-")[0], package)
     [node], [edge], example = mesh.nodes, mesh.edges, EXAMPLES / file
-    options, command = re.findall(r"discovery run web --mesh (?:--mesh-dir DIR )?(.*) -- (.*)", example.read_text())[0]
+    options, command = re.findall(r"web.token --mesh (?:--mesh-dir DIR )?(.*) -- (.*)", example.read_text())[0]
     command = command.replace("DIR", ".")
     script = f"mkdir -p /var/lib/nginx && cd ${FOLDER_VARIABLE} && cp {example} . && exec {command}"
     api = mesh.serve(node, "api", "--port mesh-http=8443").wait_ready()
