@@ -10,7 +10,7 @@ import hashlib
 import ipaddress
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from discovery import limits, model
@@ -116,15 +116,18 @@ def _rejection(text: str) -> str:
     return "unspecified" if address.is_unspecified else next((kind for kind, holds in kinds.items() if holds), "")
 
 
-def _ports(views: Iterable[Mapping[str, Any]], notes: list[str]) -> tuple[Port, ...]:
+def _ports(views: Sequence[Mapping[str, Any]], notes: list[str]) -> tuple[Port, ...]:
     """Name the ports. Kubernetes demands DNS labels that are unique across protocols."""
     ports: dict[str, Port] = {}
+    named = {(view["protocol"], view["port"]) for view in views if view["name"]}
+    views = [view for view in views if view["name"] or (view["protocol"], view["port"]) not in named]
+    unnamed = Counter(view["protocol"] for view in views if not view["name"])
     for view in views:
         given, protocol, number = view["name"] or "", view["protocol"], view["port"]
         if given.startswith(mesh.PORT_PREFIX) or given == mesh.METRICS_PORT:
             continue
         suffix = "" if protocol == "tcp" or given.endswith(protocol) else f"-{protocol}"
-        stem = given or (f"port-{number}" if f"default{suffix}" in ports else "default")
+        stem = given or ("default" if unnamed[protocol] == 1 else f"port-{number}")
         name = _label(stem, _NAME_CHARS_MAX - len(suffix)) + suffix
         if ports.setdefault(name, port := Port(name, protocol.upper(), number)) != port:
             notes.append(f"skipping the port {stem}/{protocol}, because another is also exported as {name}; rename it")
@@ -148,6 +151,21 @@ def derived_name(service: str, part: str) -> str:
     """Return the name for a tag or port of a service. It is valid whatever they are, and no other pair has it."""
     stem = _label(f"{service}-{part}", _NAME_CHARS_MAX - _DIGEST_CHARS - 1)
     return f"{stem}-{_digest(service, part)[:_DIGEST_CHARS]}"
+
+
+def defer_renames(instances: Sequence[Instance], chosen: Sequence[Port]) -> list[Instance]:
+    """Keep the old name of a port for as long as an instance has it. The new name would need another number."""
+    in_use, known = {port.name for instance in instances for port in instance.ports}, {port.name for port in chosen}
+    if in_use <= known:
+        return list(instances)
+
+    def with_old_names(instance: Instance) -> Instance:
+        lacking = in_use - {port.name for port in instance.ports}
+        old = {port[1:]: port for port in chosen if port.name in lacking}
+        ports = [port if port.name in known else old.pop(port[1:], port) for port in instance.ports]
+        return instance._replace(ports=tuple(sorted(ports)))
+
+    return list(map(with_old_names, instances))
 
 
 def choose_ports(instances: Sequence[Instance], chosen: Sequence[Port]) -> tuple[list[Port], list[Port]]:

@@ -129,6 +129,7 @@ def plan(
         result.warnings.append(f"the addresses of {settings.type} services are not exported, only instances")
     usable = [instance for instance in instances if instance.addresses and convert.is_valid_name(name)]
     chosen, empty_since = _remembered(main, target.now)
+    usable = convert.defer_renames(usable, chosen)
     ports, remembered = convert.choose_ports(usable, chosen)
     annotations = {PORTS_ANNOTATION: msgspec.json.encode(remembered).decode(), EMPTY_ANNOTATION: None}
     wanted: list[Wanted] = []

@@ -177,7 +177,7 @@ def test_meta_protocol_names_an_unnamed_port(k8s: Kubernetes, ports: str, protoc
 
 def test_ports_get_unique_names_and_numbers(k8s: Kubernetes) -> None:
     k8s.export("web", [view("10.0.0.1", ports="=80 =81 dns=53 dns=53/udp my_admin_=90 stats=90 mesh-http=9")])
-    assert k8s.ports() == {"default": 80, "port-81": 81, "dns": 53, "dns-udp": 53, "my-admin": 90, "stats": 91}
+    assert k8s.ports() == {"port-80": 80, "port-81": 81, "dns": 53, "dns-udp": 53, "my-admin": 90, "stats": 91}
 
 
 def test_instances_on_one_address_get_a_slice_each_and_a_warning(k8s: Kubernetes) -> None:
@@ -212,6 +212,24 @@ def test_service_keeps_its_identity_and_ports_until_the_grace_ends(k8s: Kubernet
     k8s.target = k8s.target._replace(now=result.expires_at)
     k8s.export("web", [])
     assert k8s.stored == {}
+
+
+@pytest.mark.parametrize("is_rolling", [True, False])
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [("=80", "http=80"), ("web=80", "http=80"), ("=80", "=81 =80"), ("=81 =80", "=80"), ("=80", "=80 grpc=80 http=81")],
+)
+def test_port_that_is_renamed_keeps_its_number(k8s: Kubernetes, old: str, new: str, is_rolling: bool) -> None:
+    before, after = view("10.0.0.1", ports=old), view("10.0.0.2", ports=new)
+    for views in ([before], [before, after], [after]) if is_rolling else ([before], [after]):
+        k8s.export("web", views)
+        reached = {
+            (k8s.ports()[port["name"]], endpoint["addresses"][0], port["port"])
+            for body in k8s.of("endpointslices").values()
+            for port in body["ports"]
+            for endpoint in body["endpoints"]
+        }
+        assert reached == {(port["port"], v["addresses"][0], port["port"]) for v in views for port in v["ports"]}
 
 
 def test_port_that_returns_has_its_old_number(k8s: Kubernetes) -> None:
