@@ -56,6 +56,7 @@ SETUP = [
 REQUESTS = [
     *SETUP,
     ("DELETE", SERVICE, None),
+    ("POST", f"{SERVICE}/identity", {"csr": "not a request"}),
     ("DELETE", f"{INSTANCE}?lease=$lease", None),
     ("PUT", f"{INSTANCE}/heartbeat?lease=$lease", None),
     ("PUT", f"{INSTANCE}/status?visible=cluster", {"status": "draining"}),
