@@ -25,7 +25,7 @@ ERRORS: Final[Mapping[str, tuple[int, ...]]] = {
     "read": (*_COMMON_ERRORS, 410),
     "stream": (*_COMMON_ERRORS, 410),
     "write": (*_COMMON_ERRORS, 409, 412, 413, 417, 422, 504),
-    "plain": _COMMON_ERRORS,
+    "plain": (*_COMMON_ERRORS, 409),
 }
 """The error statuses of each kind of endpoint."""
 QUERY_BY_KIND: Final[Mapping[str, tuple[str, ...]]] = {
