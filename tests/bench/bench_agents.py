@@ -5,7 +5,7 @@ Each simulated edge has three services with checks, sends real heartbeats and ho
 
     bench_agents.py                              print the tables
     bench_agents.py changes tls                  measure only these rows
-    bench_agents.py --page docs/performance.md   also update the tables in that page
+    bench_agents.py --page docs/performance.md   also put the headline rows on that page
     BENCH_EDGES=50 bench_agents.py               use another number of edges
 """
 
@@ -51,6 +51,10 @@ CHANGES_TABLE = f"From a write to its arrival at an edge, at {CHANGES_PER_S} cha
 RETURN_TABLE = f"Simultaneous return of failed edges, {BESIDE}"
 
 
+def headline(report: Report, measurement: str, result: str) -> None:
+    report.headline({f"With {EDGES:,} edges": measurement, "Result": result})
+
+
 def usage(cluster: Cluster) -> tuple[Range, Range]:
     """Return the CPU usage of the leader and of the busier follower."""
     leader, followers = cluster.leader(), cluster.followers()
@@ -81,6 +85,7 @@ def measure_idle(cluster: Cluster, fleet: Fleet, report: Report) -> None:
     after = cluster.leader().request("GET", "/api/v1/settings").headers["x-registry-revision"]
     assert (after, fleet.process.poll()) == (revision, None), "an edge failed during the measurement"
     report.row(TABLE, f"{EDGES:,}", str(leader), str(follower), f"{listing_ms(cluster):.0f} ms")
+    headline(report, "CPU of the leader while they are idle", f"{leader.median:.1f} % of a core")
     report.check_goal(f"leader with {EDGES:,} idle edges, % of a core", leader, LEADER_PERCENT_MAX)
 
 
@@ -91,6 +96,8 @@ def report_changes(cluster: Cluster, fleet: Fleet, edge: Node, report: Report, t
     times = (f"{ms:,.0f} ms" for ms in (result.p50_ms, result.p99_ms, result.max_ms, result.own_write_ms))
     cpu = " / ".join(f"{percent:.0f}" for percent in (result.leader, result.follower, result.generator))
     report.row(CHANGES_TABLE, f"{EDGES:,}", transport, *times, cpu, str(result.elections), str(result.evictions))
+    delay = f"{result.p50_ms:,.0f} ms (p99: {result.p99_ms:,.0f} ms)"
+    headline(report, f"Delay at {CHANGES_PER_S} changes/s, {transport}", delay)
     case = f"{EDGES:,} edges under changes, {transport}"
     report.check_goal(f"p99 of the delay, {case}", Range.of([result.p99_ms]), DELAY_MS_MAX, " ms")
     report.check_goal(f"elections and false evictions, {case}", Range.of([result.elections + result.evictions]), 0)
@@ -111,6 +118,7 @@ def measure_return(cluster: Cluster, fleet: Fleet, report: Report) -> None:
     elections = term(cluster) - first_term
     counts = (f"{EDGES:,}", f"{EDGES * SERVICES_PER_EDGE:,}")
     report.row(RETURN_TABLE, *counts, f"{return_s:.1f} s", *map(str, (elections, len(evicted), failed_again)))
+    headline(report, "All services ready after a simultaneous return", f"{return_s:.1f} s")
     report.check_goal(f"elections when {EDGES:,} edges return", Range.of([elections]), 0)
     report.check_goal(f"false evictions when {EDGES:,} edges return", Range.of([len(evicted) + failed_again]), 0)
 

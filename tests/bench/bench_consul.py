@@ -4,7 +4,7 @@ Both receive the same requests. docs/internals/benchmarks.md describes the metho
 
     bench_consul.py                              run everything (about three minutes) and print the tables
     bench_consul.py health wake                  run only the rows with these prefixes
-    bench_consul.py --page docs/performance.md   also update the tables in that page
+    bench_consul.py --page docs/performance.md   also put the headline rows on that page
 """
 
 from __future__ import annotations
@@ -60,6 +60,13 @@ AGENTS = "Memory of a host's agent (PSS of all its processes)"
 RATES = "Maximum throughput, at the leader unless stated"
 OTHER = "Latency and memory"
 LARGE = f"CPU time of one change and the next health list, in a service of {MANY:,} instances"
+HEADLINES = (  # published even if discovery is better
+    "health list, 64 clients",
+    "stale health list at a follower, 64 clients",
+    "TTL check update, 64 clients",
+    "KV put, 64 clients",
+    "catalog registration, 64 clients",
+)
 
 Registration = Callable[[str, int], Request]
 Lookup = Callable[[int, str, int], bool]
@@ -78,8 +85,8 @@ class Bench:
         for cluster in self.all:
             fill(cluster, agent_registration, "known", KNOWN)
 
-    def _publish(self, name: str, advantage: Range, goal: float | None) -> None:
-        self.report.compare(name, "Consul", advantage)
+    def _publish(self, name: str, figures: Sequence[str], advantage: Range, goal: float | None) -> None:
+        self.report.compare(name, "Consul", figures, advantage, headline=name in HEADLINES)
         progress(name, str(advantage))
         if goal is not None:
             self.report.check_goal(name, advantage, goal, at_least=True)
@@ -97,18 +104,20 @@ class Bench:
         ours, theirs = results = measure_throughput(self.all, make_requests, clients, once=once, port=port)
         for cluster, result in zip(self.all, results, strict=True):
             self.report.row(RATES, name, cluster.name, *result.cells())
-        self._publish(name, ours.relative_to(theirs)[0], goal)
+        self._publish(name, (ours.rate(), theirs.rate()), ours.relative_to(theirs)[0], goal)
 
     def _latency(self, name: str, measure_s: Callable[[Members], float], goal: float) -> None:
         rounds = [[measure_s(cluster) for cluster in self.all] for _ in range(ROUNDS + 1)]
         ours, theirs = zip(*rounds[1:], strict=True)
-        self.report.row(OTHER, name, *(f"{1000 * statistics.median(values):.2f} ms" for values in (ours, theirs)))
-        self._publish(name, Range.of_ratios(theirs, ours), goal)
+        figures = [f"{1000 * statistics.median(values):.2f} ms" for values in (ours, theirs)]
+        self.report.row(OTHER, name, *figures)
+        self._publish(name, figures, Range.of_ratios(theirs, ours), goal)
 
     def _memory(self, name: str) -> None:
         ours, theirs = (max(map(pss_mib, cluster.pids())) for cluster in self.all)
-        self.report.row(OTHER, name, f"{ours:.0f} MiB", f"{theirs:.0f} MiB")
-        self._publish(name, Range.of([theirs / ours]), None)
+        figures = f"{ours:.0f} MiB", f"{theirs:.0f} MiB"
+        self.report.row(OTHER, name, *figures)
+        self._publish(name, figures, Range.of([theirs / ours]), None)
 
     def health(self) -> None:
         """List healthy instances: of unchanged services, also at a follower, and of one service that keeps changing."""
@@ -308,8 +317,9 @@ def idle_agents(report: Report) -> None:
         alone = pss_mib(edge.supervisor), pss_mib(client.supervisor)
     report.table(AGENTS, "measurement", "edge", "Consul client agent")
     for title, (ours, theirs) in (("idle agent beside a server", beside), ("idle agent alone on its host", alone)):
-        report.row(AGENTS, title, f"{ours:.0f} MiB", f"{theirs:.0f} MiB")
-        report.compare(f"memory, {title}", "Consul", Range.of([theirs / ours]))
+        figures = f"{ours:.0f} MiB", f"{theirs:.0f} MiB"
+        report.row(AGENTS, title, *figures)
+        report.compare(f"memory, {title}", "Consul", figures, Range.of([theirs / ours]))
         report.check_goal(f"memory of an {title}, relative to Consul", Range.of([ours / theirs]), 2.0)
 
 
@@ -324,8 +334,9 @@ ROWS: dict[str, Callable[[Bench], None]] = {
 
 
 def main() -> None:
-    options, report = parse_options("The Consul API benchmark.", [*ROWS, "large", "edge"]), Report()
-    with publishing("consul", report, options.page, program_version(CONSUL, "version"), program_version("wrk", "-v")):
+    options = parse_options("The Consul API benchmark.", [*ROWS, "large", "edge"])
+    report = Report([program_version(CONSUL, "version"), program_version("wrk", "-v")])
+    with publishing("consul", report, options.page):
         if rows := [row for title, row in ROWS.items() if options.selects(title)]:
             with ExitStack() as stack:
                 bench = Bench(stack, report)

@@ -6,7 +6,7 @@ is skipped. Forwarded queries go to a loopback server in this process.
 
     bench_dns.py                              run everything (about eight minutes) and print the tables
     bench_dns.py A changes                    run only the rows with these prefixes
-    bench_dns.py --page docs/performance.md   also update the tables in that page
+    bench_dns.py --page docs/performance.md   also put the headline rows on that page
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ GOALS = {  # row: (label, the highest acceptable ratio of CPU time to that of ea
     "random case": ("A, random letter case", {"NSD": 1.0}),
     "NXDOMAIN flood": ("NXDOMAIN, random names", {"NSD": 1.0}),
 }
-HEADLINES = {"A": "DNS: A, 5 records", "NXDOMAIN flood": "DNS: NXDOMAIN flood"}  # the rows of the plot
+COMPARED = {"A": "A query", "NXDOMAIN flood": "NXDOMAIN flood"}  # row: its name in the table of comparisons
 WORKERS_MAX, CHANGES_MAX, HTTP_MAX, TCP_MAX = 1.1, 1.3, 2.0, 3.0
 MEMORY_MAX_MIB, WARM_MEMORY_MAX_MIB = 60, 110
 PLAIN_HIT_MAX = 2.0  # the cost of a forwarded name or a cookie, relative to a plain cache hit
@@ -86,6 +86,7 @@ NEW_COOKIES = 20  # per name; in total more than a worker remembers
 PLAIN, FORWARDED = "cached A", "cached forwarded A"
 CLIENT_COOKIE, SERVER_COOKIE = "A with a client cookie", "A with a valid server cookie"
 NEW_COOKIE = "A with a new client cookie in each query"
+CONTAINER_MIX = f"container mix, {MANY_SERVICES:,} services"
 
 BackgroundTask = Callable[[], None]
 
@@ -228,14 +229,18 @@ class Bench:
         if self.minimal.name in results:
             self._row(f"{label}, {self.minimal.name}", results[self.minimal.name], results)
         dropped = _dropped(self.feed)
-        if title in HEADLINES and not dropped:
+        if title in COMPARED and not dropped:
             for peer in self.peers:
-                self.report.compare(HEADLINES[title], peer.name, results[peer.name].relative_to(ours))
+                self._compare_cpu(COMPARED[title], peer.name, ours, results[peer.name], headline=title == "A")
         for peer, goal in goals.items():
             if peer in results:
                 self.report.check_goal(
                     f"CPU time relative to {peer}: {label}", ours.relative_to(results[peer]), goal, invalid=dropped
                 )
+
+    def _compare_cpu(self, name: str, peer: str, ours: Result, theirs: Result, *, headline: bool) -> None:
+        figures = f"{ours.median_us:.1f} us", f"{theirs.median_us:.1f} us"
+        self.report.compare(name, peer, figures, theirs.relative_to(ours), headline=headline)
 
     def _row(self, label: str, ours: Result, results: dict[str, Result]) -> None:
         cells = []
@@ -267,8 +272,8 @@ class Bench:
         cells = [str(ratios.get(peer.name, NONE)) for peer in RESOLVERS]
         relative = NONE if plain is None else str(ours.relative_to(plain))
         self.report.row(RESOLVING, label, f"{ours.median_us:.2f} us", relative, *cells)
-        for name, ratio in ratios.items():
-            self.report.compare(f"DNS: {label}", name, ratio.inverse())
+        for name, result in others.items():
+            self._compare_cpu(label, name, ours, result, headline=label == CONTAINER_MIX)
 
     def forwarded_and_cookies(self, title: str) -> None:
         """Compare cached forwarded names and cookies with a plain cache hit, and with the resolvers."""
@@ -301,7 +306,7 @@ class Bench:
 
     def containers(self, title: str) -> None:
         """Compare with the resolvers on the traffic of containers, after each server has seen every query."""
-        mix, label = dns_containers.container_mix(MANY_SERVICES), "container mix, 20,000 services"
+        mix, label = dns_containers.container_mix(MANY_SERVICES), CONTAINER_MIX
         with (
             running_workers(self.folder, forwarding(self.upstream), MANY_SERVICES) as (ours, _),
             self._resolvers(MANY_SERVICES) as peers,
@@ -328,17 +333,21 @@ class Bench:
         if not dns_coredns.is_installed():
             progress(title, "CoreDNS or etcd is not installed, skipping them (make packages programs)")
             return
+        memory_mib, delay_ms = {}, {}
         for name in dns_coredns.REGISTRIES:  # one at a time, so that they share no pages
             with self._registry(name) as registry:
                 delays_ms = [1000 * delay for delay in dns_coredns.change_delays_s(registry)]
                 measure(Contender(name, registry.server), self.loads["A"], Result(), 2 * WARM_S, PATIENT)
-                mib = sum(map(pss_mib, registry.server.pids))
-            cells = f"{mib:.0f} MiB", f"{statistics.median(delays_ms):,.1f} ms", f"{delays_ms[-1]:,.1f} ms"
+                memory_mib[name] = sum(map(pss_mib, registry.server.pids))
+            delay_ms[name] = statistics.median(delays_ms)
+            cells = f"{memory_mib[name]:.0f} MiB", f"{delay_ms[name]:,.1f} ms", f"{delays_ms[-1]:,.1f} ms"
             self.report.row(REGISTRY_COSTS, name, *cells)
             progress(title, f"{name}: {', '.join(cells)}")
+        self._compare_costs("delay of a change", delay_ms, "{:,.1f} ms", headline=True)
+        self._compare_costs("memory, 5,000 instances", memory_mib, "{:.0f} MiB")
         with ExitStack() as stack:
             servers = [stack.enter_context(self._registry(name)).server for name in dns_coredns.REGISTRIES]
-            for load in HEADLINES:
+            for load in COMPARED:
                 self._registry_rows(title, load, servers)
 
     @contextmanager
@@ -371,12 +380,21 @@ class Bench:
                 REGISTRY_CPU, GOALS[load][0], name, *cells, NONE if name == dns_coredns.OURS else str(ratio)
             )
             if name != dns_coredns.OURS:
-                self.report.compare(HEADLINES[load], name, ratio)
+                self._compare_cpu(COMPARED[load], name, results[dns_coredns.OURS], result, headline=load == "A")
+
+    def _compare_costs(self, name: str, costs: dict[str, float], form: str, *, headline: bool = False) -> None:
+        """Compare our cost with that of each other server. ``form`` formats a cost."""
+        ours = costs["discovery"]
+        for peer, cost in costs.items():
+            if peer != "discovery":
+                figures = form.format(ours), form.format(cost)
+                self.report.compare(name, peer, figures, Range.of([cost / ours]), headline=headline)
 
     def _memory_rows(self, title: str, state: str, memory_mib: dict[str, float], goal_mib: int) -> None:
         for name, mib in memory_mib.items():
             self.report.row(MEMORY, f"{name}, {state}", f"{mib:.0f}")
         progress(title, " | ".join(f"{name} {mib:.0f} MiB" for name, mib in memory_mib.items()))
+        self._compare_costs(f"memory {state}", memory_mib, "{:.0f} MiB")
         label = f"worker memory with 100,000 instances, {state}"
         self.report.check_goal(label, Range.of([memory_mib["discovery"]]), goal_mib, " MiB")
 
@@ -440,7 +458,9 @@ class Bench:
         measure(self.all[0], self.loads["mixed"], result, 1.0)
         rate = min(HALF_LOAD_MAX_PER_S, int(result.rates[0] / 2))
         cases = [Case(contender.name, contender.server.port) for contender in self.all]
-        self._latencies(f"{title}, {rate / 1000:.0f}k/s", cases, self.loads["mixed"], rate)
+        rounds_us = self._latencies(f"{title}, {rate / 1000:.0f}k/s", cases, self.loads["mixed"], rate)
+        p99_us = {case.name: statistics.median(us) for case, us in zip(cases, rounds_us, strict=True)}
+        self._compare_costs("p99 latency at half load", p99_us, "{:,.0f} us")
 
     def tcp(self, title: str) -> None:
         """Compare UDP latency with and without many idle and slow TCP connections."""
@@ -576,11 +596,11 @@ ROWS: dict[str, Callable[[Bench, str], None]] = {
 
 
 def main() -> None:
-    options, report = parse_options("The DNS benchmark.", ROWS), Report()
+    options = parse_options("The DNS benchmark.", ROWS)
     os.sched_setaffinity(0, {GENERATOR_CPU})
-    programs = [peer.version() for peer in (*REFERENCE_SERVERS, *RESOLVERS)] + dns_coredns.versions()
+    report = Report([peer.version() for peer in (*REFERENCE_SERVERS, *RESOLVERS)] + dns_coredns.versions())
     with (
-        publishing("dns", report, options.page, *programs),
+        publishing("dns", report, options.page),
         tempfile.TemporaryDirectory() as folder,
         ExitStack() as stack,
     ):

@@ -5,7 +5,7 @@ describes the method. Needs the Debian packages etcd-server and wrk.
 
     bench_http.py                              run everything (about five minutes) and print the tables
     bench_http.py registrations lists          run only the rows with these prefixes
-    bench_http.py --page docs/performance.md   also update the tables in that page
+    bench_http.py --page docs/performance.md   also put the headline rows on that page
 """
 
 from __future__ import annotations
@@ -159,12 +159,25 @@ class Bench:
         report.table(TIMES, "measurement", "server", "p50", "p99", "max", "samples")
         report.table(MEMORY, "state", "server", "MiB")
         report.table(LIVE, "measurement", "value")
-        for cluster in self.all:
-            report.row(MEMORY, "empty", cluster.name, f"{cluster.memory_mib():.0f}")
+        empty_mib = [cluster.memory_mib() for cluster in self.all]
+        for cluster, mib in zip(self.all, empty_mib, strict=True):
+            report.row(MEMORY, "empty", cluster.name, f"{mib:.0f}")
+        if self.others:
+            self._compare_costs("memory, empty", *empty_mib, "{:.0f} MiB")
         for cluster in self.all:
             uvloop.run(fill(cluster, range(KNOWN)))
 
+    def _compare_costs(self, name: str, ours: float, etcd: float, form: str) -> None:
+        figures = form.format(ours), form.format(etcd)
+        self.report.compare(name, "etcd", figures, Range.of([etcd / ours]), headline=True)
+
     # Throughput
+
+    def _compare_rates(
+        self, name: str, peer: str, ours: Throughput, etcd: Throughput | None = None, *, headline: bool = False
+    ) -> None:
+        if etcd:
+            self.report.compare(name, peer, (ours.rate(), etcd.rate()), ours.relative_to(etcd)[0], headline=headline)
 
     def _rows(self, title: str, ours: Throughput, etcd: Throughput | None = None) -> tuple[Range, Range]:
         """Report our result, beside etcd's if there is one. Return the ratios of rate and of CPU time."""
@@ -177,11 +190,19 @@ class Bench:
         return ratios
 
     def _compare(
-        self, title: str, clients: int, requests: Callable[[ClusterUnderTest], Sequence[Request]], *, once: bool = False
+        self,
+        title: str,
+        clients: int,
+        requests: Callable[[ClusterUnderTest], Sequence[Request]],
+        *,
+        once: bool = False,
+        headline: bool = False,
     ) -> Range:
         """Send the same kind of request to each cluster, and return the ratio of our rate to etcd's."""
         workloads = [Workload(cluster, partial(requests, cluster)) for cluster in self.all]
-        return self._rows(f"{title}, {count_clients(clients)}", *measure(workloads, clients, once=once))[0]
+        name, results = f"{title}, {count_clients(clients)}", measure(workloads, clients, once=once)
+        self._compare_rates(name, "etcd", *results, headline=headline)
+        return self._rows(name, *results)[0]
 
     def _check_ratio(self, label: str, ratio: Range, goal: float) -> None:
         invalid = "" if self.others else "no etcd"
@@ -194,12 +215,13 @@ class Bench:
             workloads += [Workload(etcd, partial(self._leased, etcd, clients), each=2) for etcd in self.others]
             ours, *etcd = measure(workloads, clients, once=True)
             suffix = count_clients(clients)
-            put = self._rows(f"registration vs. put, {suffix}", ours, *etcd[:1])[0]
+            self._rows(f"registration vs. put, {suffix}", ours, *etcd[:1])
             leased = self._rows(f"registration vs. lease + put, {suffix}", ours, *etcd[1:])[0]
             self._check_ratio(f"registration vs. lease + put, {suffix}", leased, goal)
             if clients != 16:
-                self.report.compare(f"registration, {suffix}", "etcd lease + put", leased)
-                self.report.compare(f"registration, {suffix}", "etcd put", put)
+                name = f"registration, {suffix}"
+                self._compare_rates(name, "etcd, lease + put", ours, *etcd[1:], headline=clients == 64)
+                self._compare_rates(name, "etcd, put", ours, *etcd[:1], headline=clients == 64)
 
     def bulk(self) -> None:
         """Register new instances in bulk, and compare the CPU time per instance with an etcd put from 64 clients."""
@@ -217,13 +239,13 @@ class Bench:
         cpu = self._rows(title, ours, *etcd)[1]
         label, invalid = "bulk registration, CPU per instance", "" if etcd else "no etcd"
         self.report.check_goal(f"{label} relative to an etcd put", cpu, BULK_CPU_MAX, invalid=invalid)
-        self.report.compare(label, "etcd put", cpu.inverse())
+        for put in etcd:
+            self.report.compare(label, "etcd, put", (ours.cpu(), put.cpu()), cpu.inverse())
 
     def keys(self) -> None:
         """Write new keys of 128 bytes."""
         for clients in (1, 64):
-            ratio = self._compare("key write", clients, partial(self._keys, clients), once=True)
-            self.report.compare(f"key write, {count_clients(clients)}", "etcd", ratio)
+            self._compare("key write", clients, partial(self._keys, clients), once=True, headline=clients == 64)
 
     def _numbers(self, count: int) -> list[int]:
         return list(itertools.islice(self.numbers, count))
@@ -244,9 +266,10 @@ class Bench:
 
     def heartbeats(self) -> None:
         """Send single heartbeats, then batches."""
-        ratio = self._compare("heartbeat", 64, lambda cluster: [cluster.heartbeat(number) for number in range(KNOWN)])
+        ratio = self._compare(
+            "heartbeat", 64, lambda cluster: [cluster.heartbeat(number) for number in range(KNOWN)], headline=True
+        )
         self._check_ratio("heartbeat, 64 clients", ratio, HEARTBEAT_MIN)
-        self.report.compare("heartbeat, 64 clients", "etcd", ratio)
         batches = [self.ours.heartbeats(range(start, start + BATCH)) for start in range(0, KNOWN, BATCH)]
         [result] = measure([Workload(self.ours, lambda: batches)], 16)
         self._rows(f"batch of {BATCH} heartbeats, 16 clients", result)
@@ -257,15 +280,16 @@ class Bench:
         """List services of five instances."""
         for kind, goal in (("local", LOCAL_MIN), ("strong", STRONG_MIN)):
             title = f"list 5 instances, {kind} read"
-            ratio = self._compare(title, 64, partial(list_requests, strong=kind == "strong"))
+            ratio = self._compare(title, 64, partial(list_requests, strong=kind == "strong"), headline=kind == "strong")
             self._check_ratio(title, ratio, goal)
-            self.report.compare(title, "etcd", ratio)
 
     def follower_lists(self) -> None:
         """List the same services at a follower, and measure how much that depends on the leader."""
         title, requests = "list 5 instances, local read at a follower", partial(list_requests, strong=False)
         workloads = [Workload(each, partial(requests, each), port=followers(each)[0]) for each in self.all]
-        self.report.compare(title, "etcd", self._rows(f"{title}, 64 clients", *measure(workloads, 64))[0])
+        results = measure(workloads, 64)
+        self._rows(f"{title}, 64 clients", *results)
+        self._compare_rates(f"{title}, 64 clients", "etcd", *results)
         for clients in (1, 64):
             reads = f"{KNOWN // PER_SERVICE} services, {count_clients(clients)}"
             share = Range.of([leader_share(self.ours, requests(self.ours), clients) for _ in range(3)])
@@ -299,7 +323,7 @@ class Bench:
             for name, (requests, once) in kinds.items():
                 new, old = measure_throughput(nodes, lambda _: requests(), 64, once=once)  # noqa: B023 -- called at once
                 ratio = new.relative_to(old)[1]
-                self.report.row(RELEASE, name, new.cells()[1], old.cells()[1], str(ratio))
+                self.report.row(RELEASE, name, new.cpu(), old.cpu(), str(ratio))
                 self.report.check_goal(f"{name}: CPU relative to 0.1.0", ratio, RELEASE_CPU_MAX)
                 progress(name, f"CPU relative to 0.1.0: {ratio}")
 
@@ -312,14 +336,13 @@ class Bench:
             for cluster in self.all:
                 times[cluster.name] += watch_latencies(cluster, turn, WATCHED_TURN)
         self._times("write at one follower to watch event at the other", times)
-        if "etcd" in times:
-            ratio = statistics.median(times["etcd"]) / statistics.median(times["discovery"])
-            self.report.compare("watch latency", "etcd", Range.of([ratio]))
+        self._compare_times("watch latency", times)
 
     def expiry(self) -> None:
         """Measure how long after its TTL an instance is removed at a follower. An earlier removal is an error."""
         times = {cluster.name: expiry_delays(cluster) for cluster in self.all}
         self._times(f"end of a {EXPIRING_TTL_S} s TTL to removal at a follower", times)
+        self._compare_times("removal after the TTL", times)
 
     def gap(self) -> None:
         """Measure the time from killing the leader until a write sent after the kill is acknowledged."""
@@ -328,6 +351,12 @@ class Bench:
             for cluster in self.all:
                 times[cluster.name].append(asyncio.run(write_gap(cluster, self.numbers)))
         self._times("kill -9 of the leader to next acknowledged write", times)
+        self._compare_times("write outage after killing the leader", times)
+
+    def _compare_times(self, name: str, times: dict[str, list[float]]) -> None:
+        if self.others:
+            ours, etcd = (1000 * statistics.median(samples) for samples in times.values())
+            self._compare_costs(name, ours, etcd, "{:,.1f} ms")
 
     def _times(self, title: str, times: dict[str, list[float]]) -> None:
         for name, samples in times.items():
@@ -352,7 +381,7 @@ class Bench:
             uvloop.run(self._keep_alive(cluster))
             mib = self._record_memory(cluster)
         self.report.check_goal(f"node memory, {MANY:,} instances", Range.of([mib]), MEMORY_MAX_MIB, " MiB")
-        self.report.compare(f"memory, {MANY:,} leases", "etcd", Range.of([etcd_mib / mib]))
+        self._compare_costs(f"memory, {MANY:,} leases", mib, etcd_mib, "{:.0f} MiB")
 
     def _record_memory(self, cluster: ClusterUnderTest) -> float:
         mib = cluster.memory_mib()
@@ -583,12 +612,9 @@ ROWS: dict[str, Callable[[Bench], None]] = {
 
 
 def main() -> None:
-    options, report = parse_options("The HTTP benchmark.", ROWS), Report()
-    versions = program_version("etcd", "--version"), program_version("wrk", "-v")
-    with (
-        publishing("http", report, options.page, *versions),
-        ExitStack() as stack,
-    ):
+    options = parse_options("The HTTP benchmark.", ROWS)
+    report = Report([program_version("etcd", "--version"), program_version("wrk", "-v")])
+    with publishing("http", report, options.page), ExitStack() as stack:
         bench = Bench(stack, report)
         for title, row in ROWS.items():
             if options.selects(title):

@@ -5,7 +5,7 @@ docs/internals/benchmarks.md describes the method.
 
     bench_mesh.py                              run everything (under a minute) and print the tables
     bench_mesh.py TCP                          run only the rows with these prefixes
-    bench_mesh.py --page docs/performance.md   also update the tables in that page
+    bench_mesh.py --page docs/performance.md   also put the headline rows on that page
 """
 
 from __future__ import annotations
@@ -102,6 +102,8 @@ def compare(report: Report, title: str, web: Run, api: Run) -> None:
     cells = [*medians, f"{added.median:,.0f} us", str(Range.of_ratios(meshed, direct)), f"{cpu_us:,.0f} us"]
     progress(title, " | ".join(cells))
     report.row(LATENCY, title, *cells)
+    plain, through = (f"{statistics.median(path):,.0f} us" for path in (direct, meshed))
+    report.headline({"Call": title, "Direct": plain, f"Through sidecars ({report.programs[0]})": through})
 
 
 def own_mib(pid: int) -> float:
@@ -117,17 +119,20 @@ def memory(report: Report, mesh: Mesh, web: Run, api: Run) -> None:
     eventually(lambda: mesh.request("GET", "namespaces/default/services/plain", allow=404).get("ready"), TIMEOUT_S)
     report.row(MEMORY, "without `--mesh`", f"{own_mib(descendants(plain.pid, 'run', 'plain')[0]):.0f} MiB", "")
     for title, run in (("the caller", web), ("the application", api)):
-        report.row(MEMORY, title, *(f"{own_mib(pid):.0f} MiB" for pid in (run.pid, run.envoy_pid) if pid))
+        cells = [f"{own_mib(pid):.0f} MiB" for pid in (run.pid, run.envoy_pid) if pid]
+        report.row(MEMORY, title, *cells)
+        report.headline(dict(zip(("Sidecar of", "`discovery run`", "Envoy"), (title, *cells), strict=False)))
 
 
 def main() -> None:
-    options, report = parse_options("The mesh benchmark.", ROWS), Report()
+    options = parse_options("The mesh benchmark.", ROWS)
+    report = Report([program_version(require_client("envoy"), "--version")])
     report.table(
         LATENCY, "call", "direct, p50 / p99", "through the sidecars", "added", "ratio (range)", "CPU of both Envoys"
     )
     report.table(MEMORY, "instance", "`discovery run`", "Envoy")
     with (
-        publishing("mesh", report, options.page, program_version(require_client("envoy"), "--version")),
+        publishing("mesh", report, options.page),
         tempfile.TemporaryDirectory() as folder,
         mesh_cluster(Path(folder), edges=1) as mesh,
     ):

@@ -4,7 +4,7 @@ docs/internals/benchmarks.md describes the method.
 
     bench_scale.py                              run everything (about six minutes, 8 GiB) and print the tables
     bench_scale.py "1000 " edges                run only the rows with these prefixes
-    bench_scale.py --page docs/performance.md   also update the tables in that page
+    bench_scale.py --page docs/performance.md   also put the headline rows on that page
 """
 
 from __future__ import annotations
@@ -260,6 +260,18 @@ def measure_instances(report: Report, costs: dict[int, Costs], count: int) -> No
     core_usage = f"{100 * count / 10 * heartbeat_us / 1e6:,.1f} %"
     cpu_cells = [f"{heartbeat_us:.0f} us", core_usage, f"{change_us:.0f} us", f"{worker_us:.0f} us"]
     report.row(COSTS, f"{count:,}", *cpu_cells, f"{backup_s:.1f} s", f"{longest_ms:.0f} ms")
+    report.headline(
+        {
+            "Instances": f"{count:,}",
+            "Memory": cells[0],
+            "With warm caches": cells[1],
+            "Disk": cells[2],
+            "Restart": f"{stop.elapsed_s:.1f} s",
+            "After a crash": f"{crash.elapsed_s:.1f} s",
+            "CPU per heartbeat": cpu_cells[0],
+            "Snapshot pause": f"{longest_ms:.0f} ms",
+        }
+    )
     progress(f"{count:,}: {cells} {stop}, {crash}; {cpu_cells}; {backup_s:.1f} s, {longest_ms:.0f} ms")
     costs[count] = Costs(
         {"memory after start": stop.memory_mib, "warm memory": warm_mib, "restart CPU": stop.cpu_s, "backup": backup_s},
@@ -294,9 +306,6 @@ def check_node_goals(
     report.check_goal(f"{size}: warm memory", Range.of([warm_mib]), WARM_MIB_MAX, " MiB")
     restart = Range.of_ratios([start.elapsed_s for start in stops], [start.elapsed_s for start in baseline])
     report.check_goal(f"{size}: restart after a stop vs. 0.1.0", restart, RESTART_RATIO_MAX)
-    report.compare(f"restart, {size}", "release 0.1.0", restart.inverse())
-    memory = Range.of_ratios([start.memory_mib for start in baseline], [start.memory_mib for start in stops])
-    report.compare(f"memory, {size}", "release 0.1.0", memory)
     report.row(SIZES, f"{GOAL_COUNT:,}, release 0.1.0", *baseline_cells(Start.median(baseline)))
 
 

@@ -4,7 +4,7 @@ It needs strace, which delays every fdatasync of a node process, and permission 
 write, and sends heartbeats one after another until the write returns.
 
     bench_slow_disk.py                              print the table
-    bench_slow_disk.py --page docs/performance.md   also update the table in that page
+    bench_slow_disk.py --page docs/performance.md   also put the headline rows on that page
 """
 
 from __future__ import annotations
@@ -56,8 +56,12 @@ def measure(cluster: Cluster, strace: str, report: Report) -> None:
                 for target in (leader, followers[0])
             )
             report.row(TABLE, disks, str(at_leader), str(at_follower))
+            slowest = max(at_leader, at_follower)
+            report.headline(
+                {"Slow disk on": disks, f"Slowest heartbeat during a {SYNC_S} s sync": f"{slowest.median:.0f} ms"}
+            )
             name = f"slowest heartbeat during a {SYNC_S} s sync on {disks}"
-            report.check_goal(name, max(at_leader, at_follower), HEARTBEAT_MS_MAX, " ms")
+            report.check_goal(name, slowest, HEARTBEAT_MS_MAX, " ms")
     assert cluster.leader() is leader, "the leader changed during the measurement"
 
 

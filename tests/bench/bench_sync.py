@@ -4,7 +4,7 @@ docs/internals/benchmarks.md describes the method.
 
     bench_sync.py                              run everything (about eight minutes) and print the tables
     bench_sync.py "10000 "                     run only the rows with these prefixes
-    bench_sync.py --page docs/performance.md   also update the tables in that page
+    bench_sync.py --page docs/performance.md   also put the headline rows on that page
 """
 
 from __future__ import annotations
@@ -193,6 +193,11 @@ def divided(usage: Usage, divisor: float) -> Usage:
     return Usage(*(value / divisor for value in usage))
 
 
+def headline(report: Report, measurement: str, result: str) -> None:
+    """Add a row to the performance page."""
+    report.headline({"Measurement": measurement, "Result": result})
+
+
 def measure_latency(report: Report, sites: Sites, case: str, instances: list[tuple[str, int]], per_s: int) -> None:
     """Add a row of latencies."""
     delays = sites.latencies_ms(instances, per_s)
@@ -200,6 +205,7 @@ def measure_latency(report: Report, sites: Sites, case: str, instances: list[tup
     report.table(LATENCY, "mirrored instances", "changes", "p50", "p99", "max")
     figures = (f"{value:,.0f} ms" for value in (quantile(delays, 0.5), p99, delays[-1]))
     report.row(LATENCY, case, f"{len(delays):,} at {per_s}/s", *figures)
+    headline(report, f"Delay of a change, {case}", f"{quantile(delays, 0.5):,.0f} ms (p99: {p99:,.0f} ms)")
     report.check_goal(f"p99, {case}", Range.of([p99]), P99_MS_MAX, " ms")
 
 
@@ -216,7 +222,7 @@ def measure_running(report: Report, sites: Sites, baseline: Usage) -> tuple[Usag
     sites.add_service(size)
     sites.settle()
     changed = [("large", number) for number in range(LARGE_CHANGES)]
-    measure_latency(report, sites, f"and {size:,} in one service", changed, LARGE_CHANGES_PER_S)
+    measure_latency(report, sites, f"{size:,} in one service", changed, LARGE_CHANGES_PER_S)
     return minus(idle, baseline), divided(minus(used, divided(idle, 1 / elapsed_s)), CHANGES)
 
 
@@ -237,6 +243,7 @@ def report_first_syncs(report: Report, runs: list[FirstSync]) -> None:
             *(f"{ratio:.2f}" for ratio in ratios),
             f"{added * 1e6:,.0f} us" if added else "",
         )
+    headline(report, f"First sync of {runs[-1].instances:,} instances", f"{runs[-1].elapsed_s:.1f} s")
     report.check_goal("growth of the time per instance", Range.of([ratios[0]]), GROWTH_MAX)
 
 
@@ -250,6 +257,8 @@ def report_costs(report: Report, small: FirstSync, large: FirstSync, idle: Usage
     for name, usage in (("first sync, per instance", first), ("one change", change)):
         report.row(COSTS, name, *(f"{value * 1e6:,.0f} us" for value in usage[:-1]), f"{usage.link:,.0f} bytes")
     report.row(COSTS, "idle, of a core", *(f"{value * 100:.2f} %" for value in idle[:-1]), f"{idle.link:,.0f} bytes/s")
+    headline(report, "Memory of the sync per instance", f"{memory.sync:,.0f} bytes")
+    headline(report, "Traffic per change", f"{change.link:,.0f} bytes")
     size = large.catalog_bytes / large.instances
     add_estimate(report, Costs(memory, sync_base, first, change, idle, large.instances, size, PER_SERVICE))
 

@@ -6,7 +6,7 @@ docs/internals/benchmarks.md describes the method.
 
     bench_xds.py                              run everything (under half a minute) and print the tables
     bench_xds.py grpc                         run only the rows with these prefixes
-    bench_xds.py --page docs/performance.md   also update the tables in that page
+    bench_xds.py --page docs/performance.md   also put the headline rows on that page
 """
 
 from __future__ import annotations
@@ -128,19 +128,18 @@ def compare(report: Report, servers: list[Server], row: str) -> None:
                 own.append(server.change_ms(writer, client, turn))
     plain, previous, policy = costs
     _report_ratio(report, POLICY_TABLE, title, policy, plain, "under a policy, relative to none", POLICY_COST_MAX)
-    ratio = _report_ratio(report, TABLE, title, plain, previous, f"relative to {PREVIOUS}", COST_MAX)
-    report.compare(f"{title}, CPU per change", PREVIOUS, ratio.inverse())
+    _report_ratio(report, TABLE, title, plain, previous, f"relative to {PREVIOUS}", COST_MAX)
+    report.headline({"Protocol": title, TABLE: f"{Range.of(plain).median:.1f} ms"})
 
 
 def _report_ratio(
     report: Report, table: str, title: str, costs: list[float], baseline: list[float], goal: str, limit: float
-) -> Range:
+) -> None:
     ratio = Range.of_ratios(costs, baseline)
     cells = [*(f"{Range.of(own).median:.1f} ms" for own in (costs, baseline)), str(ratio)]
     progress(f"{title}, {goal}", " ".join(cells))
     report.row(table, title, *cells)
     report.check_goal(f"{title}, one change: CPU {goal}", ratio, limit)
-    return ratio
 
 
 def main() -> None:

@@ -11,10 +11,10 @@ from collections.abc import Iterator, Sequence
 from html import escape
 from typing import Final, NamedTuple
 
-from harness.bench.report import COMPARISONS, EN_DASH, Range
+from harness.bench.report import COMPARISON_COLUMNS, COMPARISONS, EN_DASH, Range
 
 PLOT: Final = "pictures/performance.svg"  # relative to the page
-_ROW: Final = re.compile(rf"\| (.+) \| (.+) \| ([\d.]+) \(([\d.]+){EN_DASH}([\d.]+)\) \|")
+_ROW: Final = re.compile(rf"\| (.+) \| .+ \| (.+): .+ \| ([\d.]+)(?: \(([\d.]+){EN_DASH}([\d.]+)\))? \|")
 _WIDTH: Final = 900
 _LABELS_END: Final = 400
 _EQUAL_X: Final = 630
@@ -37,9 +37,12 @@ class Comparison(NamedTuple):
 
 def read_comparisons(page: str) -> list[Comparison]:
     """Return the rows of all tables of comparisons on a page."""
-    tables = [rest.partition("\n\n")[0] for rest in page.split(f"**{COMPARISONS}**\n\n")[1:]]
-    rows = (row for table in tables for row in _ROW.findall(table))
-    return [Comparison(name, other, Range(*map(float, figures))) for name, other, *figures in rows]
+    tables = [rest.partition("\n\n")[0] for rest in page.split(f"| {' | '.join(COMPARISON_COLUMNS)} |\n")[1:]]
+    return [
+        Comparison(name, other, Range(float(median), float(minimum or median), float(maximum or median)))
+        for table in tables
+        for name, other, median, minimum, maximum in _ROW.findall(table)
+    ]
 
 
 def to_svg(comparisons: Sequence[Comparison]) -> str:

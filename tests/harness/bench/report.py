@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import math
+import re
 import statistics
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 EN_DASH: Final = "\u2013"
 GOAL_COLUMNS: Final = ("measurement", "goal", "result", "range", "met")
 COMPARISONS: Final = "Comparison (above 1, discovery is better)"
+COMPARISON_COLUMNS: Final = ("Measurement", "discovery", "Peer", "Ratio")
 
 
 class Range(NamedTuple):
@@ -36,13 +38,20 @@ class Range(NamedTuple):
         return Range(1 / self.median, 1 / self.maximum, 1 / self.minimum)
 
     def __str__(self) -> str:
-        return f"{self.median:.2f} ({self.minimum:.2f}{EN_DASH}{self.maximum:.2f})"
+        spread = "" if self.minimum == self.maximum else f" ({self.minimum:.2f}{EN_DASH}{self.maximum:.2f})"
+        return f"{self.median:.2f}{spread}"
 
 
 class Report:
-    """A set of result tables, printed in the order in which they were added."""
+    """The results of one benchmark: full tables for the terminal, and a few headline rows for the performance page.
 
-    def __init__(self) -> None:
+    Args:
+        programs: the name and version of each other program that takes part, such as ``etcd 3.4.23``.
+    """
+
+    def __init__(self, programs: Iterable[str] = ()) -> None:
+        self.programs = tuple(programs)
+        self._headlines: dict[tuple[str, ...], list[tuple[str, ...]]] = {}  # the rows, by their columns
         self._tables: dict[str, list[tuple[str, ...]]] = {}
         self._notes: list[str] = []
         self._goals: list[tuple[str, ...]] = [GOAL_COLUMNS]
@@ -59,16 +68,34 @@ class Report:
         """Add a row to an existing table."""
         self._tables[title].append(cells)
 
-    def compare(self, name: str, other: str, advantage: Range) -> None:
-        """Add a row to the table of comparisons, from which the plot on the performance page is drawn.
+    def headline(self, cells: Mapping[str, str]) -> None:
+        """Add a row to the performance page, as cells by column. Rows with the same columns form one table."""
+        self._headlines.setdefault(tuple(cells), []).append(tuple(cells.values()))
+
+    def compare(
+        self, name: str, peer: str, figures: Sequence[str], advantage: Range, *, headline: bool = False
+    ) -> None:
+        """Add a row to the table of comparisons. It is also a headline if discovery is worse than the peer.
 
         Args:
-            other: the name of the other server.
+            peer: the other server. Each of :attr:`programs` that it names gets its version.
+            figures: our result and the peer's.
             advantage: our rate divided by its rate, or its cost divided by our cost. NaN adds no row.
+            headline: publish the row even if discovery is better.
         """
-        if not math.isnan(advantage.median):
-            self.table(COMPARISONS, "measurement", "against", "ratio (range)")
-            self.row(COMPARISONS, name, other, str(advantage))
+        if math.isnan(advantage.median):
+            return
+        ours, theirs = figures
+        cells = name, ours, f"{self._with_versions(peer)}: {theirs}", str(advantage)
+        self.table(COMPARISONS, *COMPARISON_COLUMNS)
+        self.row(COMPARISONS, *cells)
+        if headline or advantage.median < 1:
+            self.headline(dict(zip(COMPARISON_COLUMNS, cells, strict=True)))
+
+    def _with_versions(self, peer: str) -> str:
+        for name, version in (program.split(" ", 1) for program in self.programs):
+            peer = re.sub(rf"\b{name}\b", rf"\g<0> {version}", peer, flags=re.IGNORECASE)
+        return peer
 
     def check_goal(
         self, name: str, result: Range, goal: float, unit: str = "", *, invalid: str = "", at_least: bool = False
@@ -89,13 +116,17 @@ class Report:
         self._goals.append((name, goal_text, median + unit, f"{lowest}{EN_DASH}{highest}", status))
         return met
 
-    def text(self, *, goals: bool = True) -> str:
-        """Return the notes, the table of goals unless ``goals`` is false, and the other tables."""
+    def text(self) -> str:
+        """Return the notes, the table of goals, and the full tables in the order in which they were added."""
         parts = list(self._notes)
-        if goals and len(self._goals) > 1:
+        if len(self._goals) > 1:
             parts.append(_markdown(self._goals))
         parts += [f"**{title}**\n\n{_markdown(rows)}" for title, rows in self._tables.items() if len(rows) > 1]
         return "\n\n".join(parts) + "\n"
+
+    def headlines(self) -> str:
+        """Return the tables for the performance page."""
+        return "\n\n".join(_markdown([columns, *rows]) for columns, rows in self._headlines.items())
 
 
 def _markdown(rows: Sequence[Sequence[str]]) -> str:

@@ -17,9 +17,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from discovery import __version__
-from harness.bench import report as reports
 from harness.bench.plot import PLOT, read_comparisons, to_svg
-from harness.bench.report import Report
+from harness.bench.report import Report, insert_results
 
 
 class Options(NamedTuple):
@@ -43,15 +42,22 @@ def parse_options(description: str, rows: Iterable[str]) -> Options:
 
 
 @contextmanager
-def publishing(benchmark: str, report: Report, page: Path | None, *programs: str) -> Iterator[None]:
-    """Let the block fill the report. Then add the date and hardware, print it, and update the page and its plot."""
-    load_before, started = os.getloadavg()[0], time.monotonic()
+def publishing(benchmark: str, report: Report, page: Path | None) -> Iterator[None]:
+    """Let the block fill the report. Then print all of it, and put its headlines on the page and in the page's plot.
+
+    Raises:
+        ValueError: the page has no markers for this benchmark. The block has not run.
+    """
+    if page:
+        insert_results(page.read_text(), benchmark, "")
+    run, load_before, started = _describe_run(), os.getloadavg()[0], time.monotonic()
     yield
+    system = ", ".join([f"Linux {'.'.join(platform.release().split('.')[:2])}", *report.programs])
     load = f"Load average {load_before:.1f} before, {os.getloadavg()[0]:.1f} after"
-    report.note(f"{_describe_environment(programs)} {load}; {time.monotonic() - started:.0f} s.")
+    report.note(f"{run}; {system}. {load}; {time.monotonic() - started:.0f} s.")
     print(report.text(), flush=True)
     if page:
-        text = reports.insert_results(page.read_text(), benchmark, report.text(goals=False))
+        text = insert_results(page.read_text(), benchmark, f"{report.headlines()}\n\n{run}; load {load_before:.1f}.")
         page.write_text(text)
         (page.parent / PLOT).parent.mkdir(exist_ok=True)
         (page.parent / PLOT).write_text(to_svg(read_comparisons(text)))
@@ -72,13 +78,20 @@ def program_version(program: str | Path, *flags: str) -> str:
     return f"{name} {match.group() if match else '(unknown version)'}"
 
 
-def _describe_environment(programs: Iterable[str]) -> str:
+def describe_commit(tree: Path) -> str:
+    """Return the commit of a work tree, marked if the code was edited. Publishing edits ``docs``, which is no code."""
+
+    def git(*arguments: str) -> str:
+        command = ["git", "-C", str(tree), *arguments]
+        return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()  # noqa: S603
+
+    edited = git("status", "--porcelain", "--untracked-files=no", "--", ":/", ":!/docs")
+    return (git("rev-parse", "--short", "HEAD") or "unknown commit") + ("-dirty" if edited else "")
+
+
+def _describe_run() -> str:
     cpuinfo = Path("/proc/cpuinfo").read_text()
     model = next((line.partition(":")[2].strip() for line in cpuinfo.splitlines() if "model name" in line), "CPU")
-    kernel = ".".join(platform.release().split(".")[:2])
-    versions = ", ".join([f"CPython {platform.python_version()}", *programs])
-    git = ["git", "describe", "--always", "--dirty"]
-    commit = subprocess.run(git, cwd=Path(__file__).parent, capture_output=True, text=True, check=False).stdout  # noqa: S603
-    build = f"discovery {__version__} ({commit.strip() or 'unknown commit'})"
+    build = f"discovery {__version__} ({describe_commit(Path(__file__).parent)})"
     today = datetime.datetime.now(datetime.UTC).date()
-    return f"{today}; {build}; {os.cpu_count()} x {model}; Linux {kernel}; {versions}."
+    return f"{today}; {build}; CPython {platform.python_version()}; {os.cpu_count()} x {model}"

@@ -41,10 +41,18 @@ class Throughput:
         """Return the ratios of rate and of CPU time in adjacent rounds."""
         return Range.of_ratios(self.rates, other.rates), Range.of_ratios(self.cpu_us, other.cpu_us)
 
+    def rate(self) -> str:
+        """Return the median rate as a table cell."""
+        return f"{statistics.median(self.rates):,.0f}/s"
+
+    def cpu(self) -> str:
+        """Return the median CPU time as a table cell."""
+        return f"{statistics.median(self.cpu_us):.0f} us"
+
     def cells(self) -> list[str]:
         """Return the median rate, CPU time, p50 and p99 as table cells."""
-        rate, us, p50, p99 = map(statistics.median, (self.rates, self.cpu_us, self.p50_ms, self.p99_ms))
-        return [f"{rate:,.0f}/s", f"{us:.0f} us", f"{p50:.2f} ms", f"{p99:.1f} ms"]
+        p50, p99 = map(statistics.median, (self.p50_ms, self.p99_ms))
+        return [self.rate(), self.cpu(), f"{p50:.2f} ms", f"{p99:.1f} ms"]
 
 
 def measure_throughput(

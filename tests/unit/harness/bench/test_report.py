@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 import math
+import re
+import subprocess
 from pathlib import Path
 
 import pytest
 
+from harness.bench.plot import PLOT
 from harness.bench.report import Range, Report, insert_results
+from harness.bench.runner import describe_commit, publishing
+from harness.dev.tree import ROOT
+
+PAGE = ROOT / "docs/performance.md"
 
 
 def test_goal_is_met_up_to_its_limit() -> None:
@@ -44,11 +51,51 @@ def test_tables_keep_their_order_and_empty_ones_are_omitted() -> None:
     assert report.text() == "Where.\n\n**Second**\n\n| a | b |\n| --- | --- |\n| 1 | 2 |\n"
 
 
-def test_goals_can_be_omitted() -> None:
-    report = Report()
-    report.note("Where.")
-    report.check_goal("even", Range(1.1, 1.0, 1.4), 1.1)
-    assert report.text(goals=False) == "Where.\n"
+def test_comparison_is_a_headline_if_chosen_or_if_discovery_is_worse() -> None:
+    report = Report(["consul 1.7.3", "CoreDNS 1.8.4", "etcd 3.4.23"])
+    report.compare("chosen", "Consul", ("2/s", "1/s"), Range.of([2.0]), headline=True)
+    report.compare("better", "Consul", ("3/s", "1/s"), Range.of([3.0]))
+    report.compare("worse", "CoreDNS + etcd, cached", ("1/s", "2/s"), Range.of([0.5]))
+    assert report.headlines().splitlines()[2:] == [
+        "| chosen | 2/s | Consul 1.7.3: 1/s | 2.00 |",
+        "| worse | 1/s | CoreDNS 1.8.4 + etcd 3.4.23, cached: 2/s | 0.50 |",
+    ]
+    assert "| better | 3/s |" in report.text()
+
+
+def test_page_gets_the_headlines_and_the_terminal_the_full_tables(tmp_path: Path, capsys) -> None:
+    page, report = tmp_path / "performance.md", Report(["etcd 3.4.23"])
+    page.write_text(PAGE.read_text())
+    with publishing("http", report, page):
+        report.table("Raw table", "a")
+        report.row("Raw table", "raw figure")
+        report.check_goal("a goal", Range.of([1.0]), 1.1)
+        report.compare("new row", "etcd", ("1/s", "2/s"), Range(0.5, 0.4, 0.6))
+    printed, published = capsys.readouterr().out, page.read_text()
+    assert [(text in printed, text in published) for text in ("raw figure", "a goal")] == [(True, False)] * 2
+    assert "| new row | 1/s | etcd 3.4.23: 2/s |" in published
+    assert "new row" in (tmp_path / PLOT).read_text()
+
+
+def test_page_without_markers_is_refused_before_the_measurement(tmp_path: Path) -> None:
+    (page := tmp_path / "performance.md").touch()
+    with pytest.raises(ValueError, match="needs the markers"), publishing("dns", Report(), page):
+        pytest.fail("the benchmark ran")
+
+
+def test_only_edited_code_marks_the_commit_as_dirty(tmp_path: Path) -> None:
+    page, code = tmp_path / "docs/page.md", tmp_path / "tests/code.py"
+    for path in (page, code):
+        path.parent.mkdir()
+        path.touch()
+    git = ["git", "-c", "user.name=test", "-c", "user.email=test@example.com"]
+    for arguments in (["init", "-q"], ["add", "."], ["commit", "-qm", "test"]):
+        subprocess.run([*git, *arguments], cwd=tmp_path, check=True)
+    commit = describe_commit(code.parent)
+    page.write_text("results")
+    assert describe_commit(code.parent) == commit
+    code.write_text("edited")
+    assert describe_commit(code.parent) == f"{commit}-dirty"
 
 
 def test_results_replace_only_those_of_the_same_benchmark() -> None:
@@ -61,7 +108,8 @@ def test_results_replace_only_those_of_the_same_benchmark() -> None:
         insert_results(other, "dns", "new")
 
 
-@pytest.mark.parametrize("benchmark", ["consul", "http", "slow disk", "xds", "dns", "scale", "agents"])
-def test_performance_page_has_markers_for(benchmark: str) -> None:
-    page = (Path(__file__).parents[4] / "docs/performance.md").read_text()
-    assert "new results" in insert_results(page, benchmark, "new results")
+def test_performance_page_has_the_markers_of_every_benchmark() -> None:
+    scripts = (ROOT / "tests/bench").glob("bench_*.py")
+    benchmarks = [re.findall(r'publishing\("([^"]+)"', script.read_text())[0] for script in scripts]
+    assert sorted(re.findall(r"<!-- (.+) results begin -->", PAGE.read_text())) == sorted(benchmarks)
+    assert all("new results" in insert_results(PAGE.read_text(), name, "new results") for name in benchmarks)
