@@ -20,10 +20,10 @@ from aiohttp import EMPTY_PAYLOAD, HttpVersion10, HttpVersion11, hdrs, web
 from multidict import istr
 
 from discovery import limits
+from discovery.access import acl
 from discovery.api import caller as callers
 from discovery.api.auth import Authorizer, audited, make_authorizer
 from discovery.api.consul import routes as consul
-from discovery.api.consul.backend.catalog_index import CatalogIndex
 from discovery.api.consul.protocol import paths, unsupported
 from discovery.api.consul.protocol.request import TEXT, problem_text
 from discovery.api.consul_origin import consul_view
@@ -56,10 +56,10 @@ from discovery.api.schema.codec import parse_query, reject
 from discovery.api.schema.views import ConsulView
 from discovery.api.startup import require_state
 from discovery.api.watch.manager import WatchManager
+from discovery.catalog.catalog_index import CatalogIndex
 from discovery.checks.allowlist import Allowlist
-from discovery.core import acl
-from discovery.core.agents import AgentInfo, Caller
 from discovery.errors import Forbidden, MethodNotAllowed, NotApplied, NotFound, RegistryError, Unauthorized, Unavailable
+from discovery.keys.agents import AgentInfo, Caller
 from discovery.model import Instance, Token
 from discovery.registry import forwarded
 from discovery.registry.metrics import Exposition, HttpCounters, ReadCounts, XdsStats

@@ -19,18 +19,19 @@ from msgspec import structs
 from multidict import istr
 
 from discovery import limits
-from discovery.api.consul.protocol import names
-from discovery.api.consul.protocol.request import ConsulError, ConsulRequest
+from discovery.access import acl, token_lifecycle
+from discovery.access.acl import EVERYTHING, Access, AccessTarget, permission_error
+from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.api.handlers import kv
 from discovery.api.http.problem import BadRequest
-from discovery.api.request.context import Call, Registry, permission_error
+from discovery.api.request.context import Call, Registry
 from discovery.api.request.router import Endpoint, Route, Scope
 from discovery.api.request.token_access import EdgeAccess, TokenAccess, access_of
 from discovery.api.request.token_index import TokenIndex
 from discovery.api.schema import codec
-from discovery.core import acl, edge_keys, token_lifecycle
-from discovery.core.acl import EVERYTHING, Access, AccessTarget
+from discovery.catalog.fields import ConsulError
 from discovery.errors import HostRemoved, RegistryError, Unauthorized, Unavailable
+from discovery.keys import edge_keys, names
 from discovery.model import Token
 from discovery.registry import host_removal
 

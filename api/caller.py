@@ -14,14 +14,14 @@ from typing import Final, cast, get_args
 from multidict import istr
 
 from discovery.api.auth import Authorizer
-from discovery.api.consul.protocol import names, records
 from discovery.api.http.problem import BadRequest
 from discovery.api.http.server import Connection
 from discovery.api.request.context import CLIENT, Call
 from discovery.api.request.locality import HostNetworks
 from discovery.api.request.token_access import AGENT_RULE, speaks_for
-from discovery.core.agents import AgentInfo, Caller, Locality
 from discovery.errors import Forbidden, NotApplied, Unauthorized
+from discovery.keys import names, records
+from discovery.keys.agents import AgentInfo, Caller, Locality
 from discovery.model import is_label
 from discovery.system import netlink
 

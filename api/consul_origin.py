@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from discovery.api.consul.protocol import names
-from discovery.api.consul.protocol.records import node_named, service_at
 from discovery.api.schema.views import ConsulView
+from discovery.keys import names
+from discovery.keys.records import node_named, service_at
 from discovery.model import Instance
 from discovery.store import Store
 

@@ -16,20 +16,21 @@ from aiohttp import web
 from msgspec import structs
 
 from discovery import limits
+from discovery.access.acl import AccessTarget
 from discovery.api.agents.entries import Location, Name
 from discovery.api.auth import request_token
 from discovery.api.consul.agent import report_of
-from discovery.api.consul.protocol import names
-from discovery.api.consul.protocol.request import ConsulError, ConsulRequest, decode_object, string_field
+from discovery.api.consul.protocol.request import ConsulRequest, decode_object
 from discovery.api.handlers import instances, registrations
 from discovery.api.http.body import read_body
 from discovery.api.http.server import Connection
 from discovery.api.request.context import CLIENT, Call
 from discovery.api.request.router import Route
 from discovery.api.schema import codec
-from discovery.core.acl import AccessTarget
-from discovery.core.health import CheckStatus
+from discovery.catalog.fields import ConsulError, string_field
 from discovery.errors import InvalidInput, NotApplied, NotFound, ServerError
+from discovery.keys import names
+from discovery.traffic.health import CheckStatus
 
 Handler = Callable[[Call], Awaitable[web.StreamResponse]]
 

@@ -16,8 +16,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from discovery import limits
-from discovery.core import feature_levels, sites, validation
+from discovery import feature_levels, limits, validation
 from discovery.model import (
     Instance,
     InstanceRecord,
@@ -28,6 +27,7 @@ from discovery.model import (
     Token,
     Verdict,
 )
+from discovery.naming import sites
 
 COMMAND_VERSION: Final = 1
 

@@ -154,7 +154,7 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The specification of one instance of a service, as registered, without lease and revisions.
 
     A host name as the address, and the fields from ``node`` on, need feature level 8. Those from ``host`` on need 10.
-    ``mirror`` and a mirror namespace (:mod:`discovery.core.sites`) need 11.
+    ``mirror`` and a mirror namespace (:mod:`discovery.naming.sites`) need 11.
 
     Args:
         addresses: IPv4 and IPv6 literals in canonical form (:mod:`ipaddress`), in the client's order, or exactly one
@@ -219,7 +219,7 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
     @property
     def is_mirrored(self) -> bool:
         """Whether it is a copy of an instance in another system: it has ``mirror`` or is in a mirror namespace."""
-        return self.mirror is not None or "@" in self.namespace  # see discovery.core.sites
+        return self.mirror is not None or "@" in self.namespace  # see discovery.naming.sites
 
 
 _BASIC_CHECK_FIELDS: Final = Check.__struct_fields__.index("method")
@@ -259,7 +259,7 @@ class InstanceRecord(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Policy(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The rules that select among the ready instances of a service (:mod:`discovery.core.selection`).
+    """The rules that select among the ready instances of a service (:mod:`discovery.traffic.selection`).
 
     Args:
         prefer: some of ``host``, ``zone`` and ``region``, in that order.
@@ -377,11 +377,11 @@ class Token(msgspec.Struct, frozen=True, gc=False, array_like=True):
     Args:
         name: a label. Clients send ``NAME.SECRET``, or ``NAME~SERIAL.SECRET`` after a rotation.
         digest: SHA-256 of the secret. The secret has 256 random bits, so a salt or a slow hash would add nothing.
-        rules: its permissions, in the syntax of :func:`discovery.core.acl.parse_rule`.
+        rules: its permissions, in the syntax of :func:`discovery.access.acl.parse_rule`.
         created_ms: Unix ms; 0 in the command that creates it.
         expires_ms: Unix ms, or 0 if it never expires.
         creator: the name of the token that created it, or else the client's address.
-        serial: the number of its rotations (:mod:`discovery.core.token_lifecycle`).
+        serial: the number of its rotations (:mod:`discovery.access.token_lifecycle`).
         renewed_ms: when a rotation or an extension last set ``expires_ms``, or 0.
         voucher_key: signs the vouchers with which edges restore its clients' services; empty until one needs it.
     """

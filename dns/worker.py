@@ -33,7 +33,6 @@ if __name__ == "__main__":
 import msgspec
 
 import discovery
-from discovery.core.private_names import SHARED_RANGE
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.server.deferred import DeferredHandler, DeferringServer, IndexWaiter, handle_stream_message
@@ -49,6 +48,7 @@ from discovery.dns.zone.catalog import Origin, Zone
 from discovery.dns.zone.settings import FORWARD_CLIENTS, Settings
 from discovery.errors import ConfigError
 from discovery.feed import frames
+from discovery.naming.private_names import SHARED_RANGE
 from discovery.system import liveness, process, shared_range, syscalls
 from discovery.system import log as logs
 from discovery.system.socket_keeper import Depositor

@@ -11,9 +11,9 @@ from collections.abc import AsyncIterator
 from typing import Literal
 
 from discovery import limits
-from discovery.api.consul.backend.write_locks import WriteLocks, least_contended
 from discovery.api.http.server import Connection
 from discovery.api.request.context import Call
+from discovery.catalog.write_locks import WriteLocks, least_contended
 from discovery.errors import NotApplied
 
 Kind = Literal["registration", "correction", "results"]

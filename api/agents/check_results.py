@@ -10,16 +10,16 @@ from aiohttp import web
 
 from discovery import limits
 from discovery.api.agents.admission import admitted
-from discovery.api.consul.backend import active_checks, catalog_writer
-from discovery.api.consul.protocol.records import check_at
 from discovery.api.request.context import JSON, VISIBLE, Call
 from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import Body, Field, Kind, list_of
+from discovery.catalog import active_checks, catalog_writer
 from discovery.checks import live_nodes
 from discovery.checks.results import OUTPUT_CHARS_MAX, SCRIPT_OUTPUT_BYTES_MAX, ConsulResult, Renewal, Report
 from discovery.command import ReportChecks
 from discovery.errors import NotFound
+from discovery.keys.records import check_at
 from discovery.lease.heartbeats import HeartbeatResult
 from discovery.model import Checks, Verdict
 from discovery.store import Store

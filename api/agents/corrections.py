@@ -12,27 +12,29 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
+from discovery import feature_levels
+from discovery.access import acl
+from discovery.access.acl import permission_error
 from discovery.api.agents import entries, vouchers
 from discovery.api.agents.admission import admitted
 from discovery.api.agents.entries import Correction, Entry, Outcome
-from discovery.api.consul.backend.catalog_plan import CatalogPlan
-from discovery.api.consul.backend.catalog_writer import CatalogWriter, Registry
-from discovery.api.consul.protocol import names, records
-from discovery.api.consul.protocol.mirrored import NODE_MAINTENANCE
-from discovery.api.consul.protocol.parsing import ServiceRegistration
-from discovery.api.consul.protocol.records import MAINTENANCE, CheckRecord, ServiceRecord
-from discovery.api.consul.protocol.request import ConsulError
-from discovery.api.request import check_targets
-from discovery.api.request.context import JSON, VISIBLE, Call, permission_error
+from discovery.api.request.context import JSON, VISIBLE, Call
 from discovery.api.schema import codec
 from discovery.api.schema.types import ANYTHING, TEXT, Body, Field, choice
+from discovery.catalog import check_targets
+from discovery.catalog.catalog_plan import CatalogPlan
+from discovery.catalog.catalog_writer import CatalogWriter, Registry
+from discovery.catalog.fields import ConsulError
+from discovery.catalog.parsing import ServiceRegistration
 from discovery.command import Deregister, Register
-from discovery.core import acl, feature_levels
-from discovery.core.agents import Caller
-from discovery.core.health import Hold, hold_of
 from discovery.errors import Conflict, Overloaded, PreconditionFailed
+from discovery.keys import names, records
+from discovery.keys.agents import Caller
+from discovery.keys.mirrored import NODE_MAINTENANCE
+from discovery.keys.records import MAINTENANCE, CheckRecord, ServiceRecord
 from discovery.lease.leadership import require_level
 from discovery.model import Instance, InstanceRecord
+from discovery.traffic.health import Hold, hold_of
 
 _DETAIL: Final = "its host no longer has it"
 _decode: Final = msgspec.json.Decoder(Correction).decode

@@ -11,9 +11,9 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from discovery.api.consul.protocol import names, records
-from discovery.api.consul.protocol.records import LIVENESS, MAINTENANCE, CheckRecord, ServiceRecord
-from discovery.core.agents import is_loopback
+from discovery.keys import names, records
+from discovery.keys.agents import is_loopback
+from discovery.keys.records import LIVENESS, MAINTENANCE, CheckRecord, ServiceRecord
 from discovery.model import OWN_SERVICE, Instance, InstanceRecord
 from discovery.store import Store
 

@@ -12,13 +12,13 @@ from typing import Final, Literal
 import msgspec
 from aiohttp import web
 
-from discovery.api.consul.backend.catalog_reader import CatalogReader
-from discovery.api.consul.protocol import names, records
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, Page, names_after, page_of, take_page
 from discovery.api.schema import requests, views
+from discovery.catalog.catalog_reader import CatalogReader
 from discovery.checks import outputs, runner
-from discovery.core.agents import LIVENESS_CHECK
+from discovery.keys import names, records
+from discovery.keys.agents import LIVENESS_CHECK
 from discovery.model import Event, Instance, InstanceRecord
 from discovery.registry import topics
 

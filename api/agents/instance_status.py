@@ -14,17 +14,18 @@ from typing import Final
 from aiohttp import web
 from msgspec.structs import replace
 
-from discovery.api.consul.backend.catalog_plan import CatalogPlan
-from discovery.api.consul.backend.catalog_reader import CatalogReader
-from discovery.api.consul.backend.catalog_writer import CatalogWriter
-from discovery.api.consul.protocol import names
-from discovery.api.consul.protocol.records import ServiceRecord
+from discovery import feature_levels
 from discovery.api.handlers import instances
 from discovery.api.request.context import Call
 from discovery.api.schema import codec, requests
+from discovery.catalog.catalog_plan import CatalogPlan
+from discovery.catalog.catalog_reader import CatalogReader
+from discovery.catalog.catalog_writer import CatalogWriter
 from discovery.command import Batch, Guards, SetStatus, Written
-from discovery.core import feature_levels, health
 from discovery.errors import NotFound, Overloaded, PreconditionFailed, RegistryError
+from discovery.keys import names
+from discovery.keys.records import ServiceRecord
+from discovery.traffic import health
 
 VERDICT_WAIT_S: Final = 1.0
 VERDICT_POLL_S: Final = 0.02

@@ -8,22 +8,23 @@ from typing import Final, Literal, Protocol, cast, runtime_checkable
 import msgspec
 from aiohttp import web
 
-from discovery import limits
+from discovery import limits, validation
+from discovery.access import trust
 from discovery.api.agents.admission import admitted
-from discovery.api.consul.backend import agent_membership
-from discovery.api.consul.protocol import names
-from discovery.api.consul.protocol.records import NodeRecord
 from discovery.api.request.context import JSON, VISIBLE, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import TEXT, Body, Field, Kind, choice, integer_range, map_of
-from discovery.core import placement, trust, validation
-from discovery.core.agents import LOCALITY_RULE, PERMISSION_TARGET, AgentInfo, Registration, is_locality, learns_members
+from discovery.catalog import agent_membership
 from discovery.errors import Conflict, NotFound
+from discovery.keys import names
+from discovery.keys.agents import LOCALITY_RULE, PERMISSION_TARGET, AgentInfo, Registration, is_locality, learns_members
+from discovery.keys.records import NodeRecord
 from discovery.registry import host_removal
 from discovery.registry.agent_contacts import AgentContacts, Lag
 from discovery.store import Store
+from discovery.traffic import placement
 
 TEXT_CHARS_MAX: Final = 512
 _VISIBLE: Final[dict[str, str]] = {VISIBLE: "true"}

@@ -7,7 +7,7 @@ from typing import Final
 from discovery import limits
 from discovery.api.agents import check_results, corrections, membership, settings, vouchers
 from discovery.api.request.router import Endpoint, Route
-from discovery.core.agents import ClusterSettings, Registration
+from discovery.keys.agents import ClusterSettings, Registration
 from discovery.registry import topics
 
 ROUTES: Final = (

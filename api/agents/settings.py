@@ -8,13 +8,13 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from discovery.api.consul.backend import agent_membership
+from discovery import feature_levels
 from discovery.api.request.context import Call
 from discovery.api.schema.types import FLAG, Body, Field, choice
+from discovery.catalog import agent_membership
 from discovery.command import Put
-from discovery.core import feature_levels
-from discovery.core.agents import SETTINGS_KEY, ClusterSettings, read_settings
 from discovery.errors import Conflict, NotApplied, PreconditionFailed
+from discovery.keys.agents import SETTINGS_KEY, ClusterSettings, read_settings
 from discovery.lease.leadership import require_level
 from discovery.registry import topics
 from discovery.registry.topics import Topic

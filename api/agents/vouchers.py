@@ -14,13 +14,13 @@ import msgspec
 from aiohttp import hdrs, web
 from msgspec.structs import replace
 
+from discovery.access import acl, token_lifecycle
 from discovery.api.handlers import tokens
 from discovery.api.request.context import JSON, VISIBLE, Call
 from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
-from discovery.core import acl, token_lifecycle
-from discovery.core.agents import FILE_CLIENT, Caller
 from discovery.errors import Forbidden, Unauthorized
+from discovery.keys.agents import FILE_CLIENT, Caller
 from discovery.model import Token
 from discovery.security.tokens import new_key
 

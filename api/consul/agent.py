@@ -14,29 +14,30 @@ from typing import Any, Final, NoReturn
 from aiohttp import web
 from msgspec.structs import replace
 
+from discovery import feature_levels, validation
 from discovery.api.consul.agent_scope import AgentScope
-from discovery.api.consul.backend import takeover
-from discovery.api.consul.backend.catalog_index import ALL_CHECKS, ALL_SERVICES
 from discovery.api.consul.backend.catalog_nodes import mirror_refusal
-from discovery.api.consul.backend.catalog_plan import CatalogPlan
-from discovery.api.consul.backend.catalog_reader import (
-    CatalogReader,
-    ServiceEntry,
-    check_json,
-    service_json,
-    service_topics,
-    stored_label,
-)
-from discovery.api.consul.backend.catalog_writer import CatalogWriter
-from discovery.api.consul.backend.owner_index import Kind
-from discovery.api.consul.backend.ownership import Action
-from discovery.api.consul.backend.plan import Plan
-from discovery.api.consul.protocol import check_definition, known_fields, names, parsing
+from discovery.api.consul.backend.catalog_reads import reader_for, service_topics
 from discovery.api.consul.protocol.fence import OUTDATED_STATUS, Fence
 from discovery.api.consul.protocol.filter import parse
 from discovery.api.consul.protocol.filter_fields import CHECK, SERVICE
-from discovery.api.consul.protocol.mirrored import NODE_MAINTENANCE, SERVICE_MAINTENANCE
-from discovery.api.consul.protocol.records import (
+from discovery.api.consul.protocol.request import TEXT, ConsulRequest, decode_object
+from discovery.api.request.pagination import in_slices
+from discovery.catalog import check_definition, known_fields, parsing, takeover
+from discovery.catalog.catalog_index import ALL_CHECKS, ALL_SERVICES
+from discovery.catalog.catalog_plan import CatalogPlan
+from discovery.catalog.catalog_reader import CatalogReader, ServiceEntry, check_json, service_json, stored_label
+from discovery.catalog.catalog_writer import CatalogWriter
+from discovery.catalog.fields import reject, string_field
+from discovery.catalog.owner_index import Kind
+from discovery.catalog.ownership import Action
+from discovery.catalog.plan import Plan
+from discovery.command import Register
+from discovery.errors import PreconditionFailed
+from discovery.keys import names
+from discovery.keys.agents import LIVENESS_CHECK
+from discovery.keys.mirrored import NODE_MAINTENANCE, SERVICE_MAINTENANCE
+from discovery.keys.records import (
     MAINTENANCE,
     CheckRecord,
     NodeRecord,
@@ -46,21 +47,9 @@ from discovery.api.consul.protocol.records import (
     instance_of,
     key_of,
 )
-from discovery.api.consul.protocol.request import (
-    TEXT,
-    ConsulRequest,
-    decode_object,
-    reject,
-    string_field,
-)
-from discovery.api.request.context import new_lease_id
-from discovery.api.request.pagination import in_slices
-from discovery.command import Register
-from discovery.core import feature_levels, validation
-from discovery.core.agents import LIVENESS_CHECK
-from discovery.core.health import worst
-from discovery.errors import PreconditionFailed
+from discovery.lease.ids import new_lease_id
 from discovery.model import Instance, Mirror
+from discovery.traffic.health import worst
 
 OUTPUT_CHARS_MAX: Final = 4096  # same limit as Consul
 _REPORTED: Final[dict[str, Status]] = {"pass": "passing", "warn": "warning", "fail": "critical"}
@@ -108,7 +97,7 @@ def _check(request: ConsulRequest, catalog: CatalogPlan, id: str, action: Action
 def _reject_unknown(request: ConsulRequest, kind: Kind, id: str) -> NoReturn:
     """Reject an unknown ID with 404. If another node has it and the client may read that entry, name the node."""
     text = f'Unknown {kind} ID "{id}". Ensure that the {kind} ID is passed, not the {kind} name.'
-    reader = CatalogReader.for_request(request)
+    reader = reader_for(request)
     find = reader.find if kind == "service" else reader.check
     others = AgentScope.of(request).other_nodes(Plan(request.call.store), kind, id)
     others.sort(key=lambda node: node != request.call.caller.agent)
@@ -133,7 +122,7 @@ async def services(request: ConsulRequest) -> web.Response:
     predicate = parse(request.param("filter"), SERVICE)
     items = (
         (entry.id, fields) if entry and predicate(fields := _agent_service_json(entry, request.datacenter)) else None
-        for entry in _agent_entries(request, CatalogReader.for_request(request))
+        for entry in _agent_entries(request, reader_for(request))
     )
     return await request.respond_map(items, ALL_SERVICES)
 
@@ -155,7 +144,7 @@ async def service(request: ConsulRequest) -> web.Response:
 
 def _service_in_path(request: ConsulRequest) -> ServiceEntry:
     """Return the service whose ID is in the path, or reject the request with 404."""
-    reader, id = CatalogReader.for_request(request), request.call.parameters["id"]
+    reader, id = reader_for(request), request.call.parameters["id"]
     record = reader.find(AgentScope.of(request).find_service(Plan(request.call.store), id), id)
     entry = None if record is None else reader.entry(record)
     return entry or _reject_unknown(request, "service", id)
@@ -278,7 +267,7 @@ async def checks(request: ConsulRequest) -> web.Response:
 
 
 def _checks(request: ConsulRequest) -> Iterator[dict[str, Any] | None]:
-    reader = CatalogReader.for_request(request)
+    reader = reader_for(request)
     for node in filter(None, map(reader.node, AgentScope.of(request).nodes)):
         yield from (check_json(check) for check in reader.checks_of_node(node) if check.id != LIVENESS_CHECK)
     for entry in _agent_entries(request, reader):
@@ -412,7 +401,7 @@ def _predates_switch(request: ConsulRequest, entry: ServiceEntry) -> bool:
 async def health_by_id(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/agent/health/service/id/{id}``. With ``?format=text`` the body is only the status."""
     await request.admit()
-    reader, id = CatalogReader.for_request(request), request.call.parameters["id"]
+    reader, id = reader_for(request), request.call.parameters["id"]
     records = (reader.find(node, id) for node in reversed(AgentScope.of(request).nodes))
     entry = next((reader.entry(record) for record in records if record is not None), None)
     if entry is None and (record := reader.find(names.CLUSTER_NODE, id)) and (earlier := reader.entry(record)):
@@ -431,7 +420,7 @@ async def health_by_id(request: ConsulRequest) -> web.Response:
 async def health_by_name(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/agent/health/service/name/{name}``. The HTTP status is that of the worst instance."""
     await request.admit()
-    reader, nodes = CatalogReader.for_request(request), AgentScope.of(request).nodes
+    reader, nodes = reader_for(request), AgentScope.of(request).nodes
     name = request.call.parameters["name"]
     index, label = request.index(*service_topics(request, name)), stored_label(request.call.store, name)
     entries = reader.entries(name) if names.CLUSTER_NODE in nodes else reader.node_entries(nodes[0])

@@ -11,14 +11,18 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.api.consul.backend import ownership
-from discovery.api.consul.backend.catalog_plan import CatalogPlan
-from discovery.api.consul.backend.owner_index import Kind, OwnerIndex
-from discovery.api.consul.backend.ownership import Action, Client, Owner
-from discovery.api.consul.backend.plan import Plan
-from discovery.api.consul.protocol import names
-from discovery.api.consul.protocol.parsing import ServiceRegistration
-from discovery.api.consul.protocol.records import (
+from discovery import feature_levels
+from discovery.api.consul.protocol.request import ConsulRequest
+from discovery.catalog import ownership
+from discovery.catalog.catalog_plan import CatalogPlan
+from discovery.catalog.fields import reject
+from discovery.catalog.owner_index import Kind, OwnerIndex
+from discovery.catalog.ownership import Action, Client, Owner
+from discovery.catalog.parsing import ServiceRegistration
+from discovery.catalog.plan import Plan
+from discovery.keys import names
+from discovery.keys.agents import FILE_CLIENT, AgentInfo, Caller
+from discovery.keys.records import (
     CheckRecord,
     NodeRecord,
     ServiceRecord,
@@ -28,11 +32,9 @@ from discovery.api.consul.protocol.records import (
     service_at,
     service_by_id,
 )
-from discovery.api.consul.protocol.request import ConsulRequest, reject
-from discovery.core import feature_levels, placement
-from discovery.core.agents import FILE_CLIENT, AgentInfo, Caller
 from discovery.model import Instance
 from discovery.store import Store
+from discovery.traffic import placement
 
 CLUSTER: Final = names.CLUSTER_NODE
 NOWHERE: Final = ""

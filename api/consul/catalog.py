@@ -21,31 +21,32 @@ from aiohttp import web
 
 from discovery.api.consul.agent import catalog_writer
 from discovery.api.consul.backend import nearness
-from discovery.api.consul.backend.catalog_cache import ListedInstance, ShortResponse
-from discovery.api.consul.backend.catalog_index import ALL_NODES, ALL_SERVICES, node_topics
 from discovery.api.consul.backend.catalog_lists import CatalogLists, Format, cache_response, cached_response, listed
 from discovery.api.consul.backend.catalog_nodes import CatalogNodes, reject_if_mirrored
-from discovery.api.consul.backend.catalog_plan import CatalogPlan
-from discovery.api.consul.backend.catalog_reader import (
+from discovery.api.consul.backend.catalog_reads import list_topics, reader_for, service_topics
+from discovery.api.consul.protocol.filter import Fields, parse
+from discovery.api.consul.protocol.filter_fields import CATALOG, NODE, SERVICE
+from discovery.api.consul.protocol.request import ConsulRequest, filter_items
+from discovery.api.http import read_budget
+from discovery.api.request.pagination import SCAN_STEP, in_slices
+from discovery.catalog import known_fields, parsing
+from discovery.catalog.catalog_cache import ListedInstance, ShortResponse
+from discovery.catalog.catalog_index import ALL_NODES, ALL_SERVICES, node_topics
+from discovery.catalog.catalog_plan import CatalogPlan
+from discovery.catalog.catalog_reader import (
     SERVER_PORT,
     SERVER_SERVICE,
     CatalogReader,
     ServiceEntry,
     catalog_json,
-    list_topics,
     node_json,
     service_json,
-    service_topics,
     stored_label,
 )
-from discovery.api.consul.protocol import known_fields, names, parsing
-from discovery.api.consul.protocol.filter import Fields, parse
-from discovery.api.consul.protocol.filter_fields import CATALOG, NODE, SERVICE
-from discovery.api.consul.protocol.records import ServiceRecord, node_named
-from discovery.api.consul.protocol.request import ConsulRequest, filter_items, reject, string_field
-from discovery.api.http import read_budget
-from discovery.api.request.pagination import SCAN_STEP, in_slices
-from discovery.core.consul_names import labels
+from discovery.catalog.fields import reject, string_field
+from discovery.keys import names
+from discovery.keys.consul_names import labels
+from discovery.keys.records import ServiceRecord, node_named
 from discovery.model import Instance, InstanceRecord, Port
 from discovery.registry.topics import Topic
 
@@ -113,7 +114,7 @@ async def _all_tags(request: ConsulRequest) -> Mapping[str, Sequence[str]]:
 
 async def _filtered_tags(request: ConsulRequest) -> Mapping[str, Sequence[str]]:
     predicate = parse(request.param("filter"), CATALOG)
-    reader = CatalogReader.for_request(request)
+    reader = reader_for(request)
     tags: dict[str, set[str]] = {}
     async for entry in in_slices(itertools.chain(server_entries(reader), reader.all_entries())):
         if node_matches(request, entry.node.meta) and (
@@ -163,7 +164,7 @@ async def _instances(request: ConsulRequest, lists: CatalogLists, label: str, fo
     """Return at least the matching instances of a service. The ``consul`` service also includes the cluster members."""
     servers = []
     if request.call.parameters["name"] == SERVER_SERVICE:
-        reader = CatalogReader.for_request(request)
+        reader = reader_for(request)
         servers = [listed(reader, entry, format) for entry in server_entries(reader)]
     return servers + await lists.instances(label, format, lambda entry: _matches(request, entry.tags, entry.node.meta))
 

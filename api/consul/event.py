@@ -14,15 +14,16 @@ from typing import Any, Final
 from aiohttp import web
 
 from discovery import limits
-from discovery.api.consul.protocol import names
-from discovery.api.consul.protocol.records import EventRecord, ServiceRecord, decode, encode
-from discovery.api.consul.protocol.request import ConsulRequest, reject
+from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.api.request.pagination import in_slices
+from discovery.catalog.fields import reject
 from discovery.command import Compare, Delete, Put, Txn, TxnDone
-from discovery.core.regexp import Regexp, RegexpError
+from discovery.keys import names
+from discovery.keys.records import EventRecord, ServiceRecord, decode, encode
 from discovery.registry import topics
 from discovery.registry.topics import Topic
 from discovery.store import Store
+from discovery.syntax.regexp import Regexp, RegexpError
 
 RETAINED_EVENTS: Final = 256
 ATTEMPTS_MAX: Final = 64

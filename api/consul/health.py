@@ -12,23 +12,17 @@ from typing import Any, Final
 from aiohttp import web
 
 from discovery.api.consul.backend import nearness
-from discovery.api.consul.backend.catalog_index import ALL_CHECKS, node_topics
 from discovery.api.consul.backend.catalog_nodes import CatalogNodes
-from discovery.api.consul.backend.catalog_reader import (
-    CatalogReader,
-    ServiceEntry,
-    check_json,
-    list_topics,
-    node_json,
-    service_json,
-    service_topics,
-)
+from discovery.api.consul.backend.catalog_reads import list_topics, reader_for, service_topics
 from discovery.api.consul.catalog import list_service, node_matches, service_entries, wait_for_index
 from discovery.api.consul.protocol.filter import parse
 from discovery.api.consul.protocol.filter_fields import CHECK, HEALTH
-from discovery.api.consul.protocol.records import STATUSES, CheckRecord, NodeRecord
-from discovery.api.consul.protocol.request import ConsulRequest, filter_items, reject
-from discovery.core.selection import Position
+from discovery.api.consul.protocol.request import ConsulRequest, filter_items
+from discovery.catalog.catalog_index import ALL_CHECKS, node_topics
+from discovery.catalog.catalog_reader import CatalogReader, ServiceEntry, check_json, node_json, service_json
+from discovery.catalog.fields import reject
+from discovery.keys.records import STATUSES, CheckRecord, NodeRecord
+from discovery.traffic.selection import Position
 
 ANY: Final = "any"
 
@@ -54,7 +48,7 @@ async def checks(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/health/checks/{name}``: the checks of a service."""
     name = request.call.parameters["name"]
     index = await wait_for_index(request, *service_topics(request, name))
-    reader = CatalogReader.for_request(request)
+    reader = reader_for(request)
     items = (
         check_json(check, entry.tags) if check and check.service_id and node_matches(request, entry.node.meta) else None
         for entry in service_entries(reader, name)

@@ -13,19 +13,20 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from discovery import limits
+from discovery import feature_levels, limits, validation
+from discovery.access.acl import AccessTarget
 from discovery.api.consul.backend.txn_executor import execute_txn
 from discovery.api.consul.backend.txn_plan import Op, Verb
-from discovery.api.consul.protocol import kv_entry, names, paths
-from discovery.api.consul.protocol.kv_entry import KVEntry
-from discovery.api.consul.protocol.request import TEXT, ConsulRequest, reject
+from discovery.api.consul.protocol import paths
+from discovery.api.consul.protocol.request import TEXT, ConsulRequest
 from discovery.api.request.context import BYTES
 from discovery.api.request.pagination import in_slices, one_key_per_folder
 from discovery.api.schema import codec
+from discovery.catalog.fields import reject
 from discovery.command import Command, Delete, Txn
-from discovery.core import feature_levels, validation
-from discovery.core.acl import AccessTarget
 from discovery.errors import TooLarge
+from discovery.keys import kv_entry, names
+from discovery.keys.kv_entry import KVEntry
 from discovery.model import KeyRecord
 from discovery.registry import topics
 from discovery.registry.topics import Topic

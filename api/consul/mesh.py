@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from aiohttp import web
 
-from discovery.api.consul.protocol.request import ConsulRequest, reject
+from discovery.api.consul.protocol.request import ConsulRequest
+from discovery.catalog.fields import reject
 from discovery.registry import topics
 
 

@@ -11,12 +11,13 @@ from typing import Any, Final
 from aiohttp import web
 from prometheus_client.parser import text_string_to_metric_families
 
-from discovery.api.consul.backend import agent_membership
-from discovery.api.consul.protocol.names import node_id
-from discovery.api.consul.protocol.request import ConsulRequest, reject
+from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.api.consul.status import VERSION
 from discovery.api.http import read_budget
+from discovery.catalog import agent_membership
+from discovery.catalog.fields import reject
 from discovery.errors import NotFound
+from discovery.keys.names import node_id
 from discovery.raft.protocol.types import MemberStatus, RaftStatus
 
 PROMETHEUS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"

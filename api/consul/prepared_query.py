@@ -16,30 +16,28 @@ from typing import Any, Final
 from aiohttp import web
 from msgspec.structs import replace
 
-from discovery import limits
+from discovery import feature_levels, limits
+from discovery.access.acl import AccessTarget
 from discovery.api.consul.backend import nearness
-from discovery.api.consul.backend.catalog_reader import (
-    SERVER_SERVICE,
-    CatalogReader,
-    ServiceEntry,
-    service_topics,
-)
-from discovery.api.consul.backend.key_commit import commit_keys
-from discovery.api.consul.backend.plan import Plan
+from discovery.api.consul.backend.catalog_reads import reader_for, service_topics
 from discovery.api.consul.catalog import server_entries
 from discovery.api.consul.health import health_json
-from discovery.api.consul.protocol import known_fields, names, parsing
-from discovery.api.consul.protocol.records import LockRecord, QueryRecord, decode, encode, state_of
-from discovery.api.consul.protocol.request import ConsulRequest, duration_ms, reject, string_field
+from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.api.request.pagination import in_slices
+from discovery.catalog import known_fields, parsing
+from discovery.catalog.catalog_reader import SERVER_SERVICE, CatalogReader, ServiceEntry
+from discovery.catalog.fields import duration_ms, reject, string_field
+from discovery.catalog.key_commit import commit_keys
+from discovery.catalog.plan import Plan
 from discovery.command import Delete
-from discovery.core import consul_names, feature_levels, health
-from discovery.core.acl import AccessTarget
-from discovery.core.regexp import Regexp, RegexpError
-from discovery.core.selection import Position
+from discovery.keys import consul_names, names
+from discovery.keys.records import LockRecord, QueryRecord, decode, encode, state_of
 from discovery.registry import topics
 from discovery.registry.topics import Topic
 from discovery.store import Store
+from discovery.syntax.regexp import Regexp, RegexpError
+from discovery.traffic import health
+from discovery.traffic.selection import Position
 
 ATTEMPTS_MAX: Final = 16
 _TOPIC: Final[Topic] = topics.prefix(names.QUERIES)
@@ -351,7 +349,7 @@ def _results(
 
     Those nearest to ``origin`` come first. Among equally near ones, a limit selects at random.
     """
-    store, reader = request.call.store, CatalogReader.for_request(request)
+    store, reader = request.call.store, reader_for(request)
     label = _label(store, request.namespace, query.service)
     publish_not_ready = _publishes_not_ready(store, request.namespace, label)
     servers = server_entries(reader) if query.service == SERVER_SERVICE else ()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from discovery.access.acl import Permission
 from discovery.api.consul import (
     agent,
     catalog,
@@ -21,7 +22,6 @@ from discovery.api.consul import (
 from discovery.api.consul.protocol import paths
 from discovery.api.consul.protocol.request import Handler, with_plain_errors
 from discovery.api.request.router import Endpoint, Route, Scope
-from discovery.core.acl import Permission
 
 PREFIX: Final = paths.PREFIX
 

@@ -14,23 +14,24 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.api.consul.agent_scope import AgentScope
-from discovery.api.consul.backend import agent_membership
-from discovery.api.consul.backend.catalog_reader import CatalogReader
-from discovery.api.consul.backend.key_commit import commit_keys
-from discovery.api.consul.backend.plan import Plan
-from discovery.api.consul.backend.session_invalidation import SessionInvalidator
+from discovery.api.consul.backend.catalog_reads import reader_for
 from discovery.api.consul.backend.txn_executor import ATTEMPTS_MAX
 from discovery.api.consul.kv import wait_consistent
-from discovery.api.consul.protocol import known_fields, names, parsing
-from discovery.api.consul.protocol.records import LOCK_DELAY_MS_MAX, SessionRecord, encode, session_at
-from discovery.api.consul.protocol.request import ConsulRequest, duration_ms, fold, reject, string_field
-from discovery.api.request.context import new_lease_id
+from discovery.api.consul.protocol.request import ConsulRequest, fold
+from discovery.catalog import agent_membership, known_fields, parsing
+from discovery.catalog.catalog_reader import CatalogReader
+from discovery.catalog.fields import duration_ms, reject, string_field
+from discovery.catalog.key_commit import commit_keys
+from discovery.catalog.plan import Plan
+from discovery.catalog.session_invalidation import SessionInvalidator
 from discovery.command import Command
-from discovery.core import feature_levels
-from discovery.core.agents import LIVENESS_CHECK
 from discovery.errors import DiskFull, NotFound, Overloaded
+from discovery.keys import names
+from discovery.keys.agents import LIVENESS_CHECK
+from discovery.keys.records import LOCK_DELAY_MS_MAX, SessionRecord, encode, session_at
+from discovery.lease.ids import new_lease_id
 from discovery.model import KeyRecord
 from discovery.registry import topics
 from discovery.registry.topics import Topic
@@ -182,7 +183,7 @@ def _watched_keys(request: ConsulRequest, session: SessionRecord, *, is_node_nam
     Raises:
         ConsulError: if one of them is missing or critical.
     """
-    reader = CatalogReader.for_request(request)
+    reader = reader_for(request)
     yield from _node_keys(request, reader, session)
     for id in (*session.node_checks, *session.service_checks):
         if id == LIVENESS_CHECK and id in session.node_checks:

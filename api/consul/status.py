@@ -12,15 +12,16 @@ from typing import Any, Final
 from aiohttp import web
 
 import discovery
-from discovery.api.consul.backend import agent_membership
-from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.filter import parse
 from discovery.api.consul.protocol.filter_fields import MEMBER
-from discovery.api.consul.protocol.names import node_id
-from discovery.api.consul.protocol.records import NodeRecord
-from discovery.api.consul.protocol.request import ConsulRequest, local_address, reject
+from discovery.api.consul.protocol.request import ConsulRequest, local_address
 from discovery.api.request.pagination import in_slices
+from discovery.catalog import agent_membership
+from discovery.catalog.fields import reject
 from discovery.config.addresses import is_loopback, split_address
+from discovery.keys import names
+from discovery.keys.names import node_id
+from discovery.keys.records import NodeRecord
 from discovery.raft.protocol.types import MemberStatus
 from discovery.registry import topics
 

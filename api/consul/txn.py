@@ -11,6 +11,7 @@ import msgspec
 from aiohttp import web
 
 from discovery import limits
+from discovery.access.acl import AccessTarget
 from discovery.api.consul.backend import txn_catalog
 from discovery.api.consul.backend.txn_batch import execute_batch, needs_batch
 from discovery.api.consul.backend.txn_catalog import CatalogOp
@@ -18,12 +19,13 @@ from discovery.api.consul.backend.txn_executor import execute_txn
 from discovery.api.consul.backend.txn_plan import READ_VERBS, VERBS, Op, OpError, OpResult, TxnPlan, Verb
 from discovery.api.consul.catalog import require_removable_node, require_writable_node
 from discovery.api.consul.kv import check_key, check_level, check_value, key_json, sort_by_name
-from discovery.api.consul.protocol import known_fields, kv_entry, names, parsing
-from discovery.api.consul.protocol.kv_entry import KVEntry
-from discovery.api.consul.protocol.request import ConsulRequest, decode_folded, reject, string_field
+from discovery.api.consul.protocol.request import ConsulRequest, decode_folded
 from discovery.api.http import read_budget
 from discovery.api.request.pagination import in_slices
-from discovery.core.acl import AccessTarget
+from discovery.catalog import known_fields, parsing
+from discovery.catalog.fields import reject, string_field
+from discovery.keys import kv_entry, names
+from discovery.keys.kv_entry import KVEntry
 
 _TREE_VERBS: Final = ("get-tree", "delete-tree")
 _U64: Final = 2**64

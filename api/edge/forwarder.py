@@ -13,7 +13,8 @@ import aiohttp
 import msgspec
 from aiohttp import hdrs, web
 
-from discovery import limits
+from discovery import feature_levels, limits
+from discovery.access import acl
 from discovery.api.auth import CONSUL_PREFIX, Authorizer, EdgeRegistry, request_token
 from discovery.api.caller import ANONYMOUS
 from discovery.api.consul.protocol.fence import Fence
@@ -39,7 +40,6 @@ from discovery.api.http.server import Connection
 from discovery.api.request.context import REVISION, VISIBLE, Call, Registry
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec
-from discovery.core import acl, feature_levels
 from discovery.errors import Forbidden, NotApplied, Overloaded, ServerError, Unavailable
 from discovery.model import Token, lease_text
 from discovery.registry.topics import ANYTHING

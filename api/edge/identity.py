@@ -12,12 +12,13 @@ from typing import Final
 
 from aiohttp import hdrs
 
+from discovery import feature_levels
+from discovery.access import acl
 from discovery.api import caller as callers
 from discovery.api.auth import Authorizer, request_token
 from discovery.api.caller import AGENT, AGENT_TOKEN, ANONYMOUS, HOPS
 from discovery.api.http.problem import BadRequest
 from discovery.api.request.context import CLIENT, IDEMPOTENCY_KEY, LEVEL, Call
-from discovery.core import acl, feature_levels
 from discovery.errors import NotApplied
 from discovery.model import Token, is_host_name
 from discovery.security import tokens

@@ -11,7 +11,7 @@ from msgspec import structs
 from discovery.api.edge.routes import Gateway
 from discovery.api.request.context import Call, Registry
 from discovery.api.request.router import Endpoint, Route
-from discovery.core import edge_keys
+from discovery.keys import edge_keys
 from discovery.model import Group
 
 

@@ -19,9 +19,9 @@ from aiohttp import hdrs
 from yarl import URL
 
 from discovery import limits
-from discovery.core.server_list import InvalidServer, ServerList, redirect_origin, retry_delay_s
 from discovery.errors import BY_CODE, NotApplied, OutcomeUnknown, Overloaded, RegistryError
 from discovery.registry import forwarded
+from discovery.retry.server_list import InvalidServer, ServerList, redirect_origin, retry_delay_s
 from discovery.security import client_tls
 
 HISTORY: Final = "X-Registry-History"

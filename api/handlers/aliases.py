@@ -6,7 +6,8 @@ aliases which it could not add itself. ``apply`` decides the conflicts between s
 
 from __future__ import annotations
 
-from discovery.api.request.context import Call, permission_error
+from discovery.access.acl import permission_error
+from discovery.api.request.context import Call
 from discovery.api.schema import codec
 from discovery.errors import Conflict, InvalidInput, RegistryError
 from discovery.model import Service

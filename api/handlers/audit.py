@@ -10,13 +10,15 @@ from urllib.parse import unquote
 import msgspec
 from aiohttp import web
 
+from discovery import feature_levels
+from discovery.access import actors
 from discovery.api.handlers import topics
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, in_slices, page_of, take_page
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, views
 from discovery.command import AuditKind
-from discovery.core import actors, consul_names, feature_levels
+from discovery.keys import consul_names
 from discovery.store.tables.audit import KINDS, AuditRecord, AuditTrail, by_id, capacity, size_of
 
 QUERY: Final = PAGE_QUERY | {"kind", "actor", "name", "from", "to"}

@@ -19,6 +19,7 @@ import msgspec
 from aiohttp import web
 
 from discovery import limits
+from discovery.access.acl import AccessTarget
 from discovery.api.handlers.envoy_assignment import EncodedAssignment, cache_of
 from discovery.api.handlers.envoy_endpoints import TYPE, ResourceName, parse
 from discovery.api.handlers.envoy_groups import Chunks, Encoding, digest
@@ -28,11 +29,10 @@ from discovery.api.request.context import JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema import codec
 from discovery.api.schema.types import Body
-from discovery.core import inputs
-from discovery.core.acl import AccessTarget
-from discovery.core.selection import Position
 from discovery.errors import TooLarge, Unavailable
 from discovery.store import Store
+from discovery.syntax import inputs
+from discovery.traffic.selection import Position
 
 
 class _Request(msgspec.Struct):

@@ -28,11 +28,12 @@ from discovery.api.handlers.envoy_policy import PolicyLayout
 from discovery.api.handlers.envoy_priorities import PriorityLayout
 from discovery.api.http import read_budget
 from discovery.api.request.pagination import in_slices
-from discovery.core import selection, sites
-from discovery.core.selection import Position
-from discovery.core.sized_cache import SizedCache
 from discovery.model import InstanceRecord, Service
+from discovery.naming import sites
+from discovery.registry.sized_cache import SizedCache
 from discovery.store import Store
+from discovery.traffic import selection
+from discovery.traffic.selection import Position
 
 CACHED_INSTANCES_MIN: Final = 32  # a smaller service is encoded in less time than a request takes
 _COMPARE_STEP: Final = 10_000  # instances that take about a millisecond to compare

@@ -24,9 +24,9 @@ from discovery.api.handlers.envoy_groups import Chunks, Encoding, SortedParts, d
 from discovery.api.handlers.envoy_plan import Kind, Role, plan
 from discovery.api.http import read_budget
 from discovery.api.request.pagination import in_slices
-from discovery.core import selection
-from discovery.core.selection import Position, Profile
 from discovery.model import InstanceRecord, Policy
+from discovery.traffic import selection
+from discovery.traffic.selection import Position, Profile
 
 INLINE_KINDS_MAX: Final = 500  # a plan for more takes several milliseconds, and is made in a thread
 _KIND_BYTES: Final = 2_500

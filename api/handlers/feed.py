@@ -10,6 +10,7 @@ from typing import Final
 
 from aiohttp import HttpVersion11, hdrs, web
 
+from discovery import feature_levels
 from discovery.api.handlers import watch
 from discovery.api.http import read_budget
 from discovery.api.request.context import REVISION, Call
@@ -17,9 +18,9 @@ from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec
 from discovery.api.watch.edge_feed import OLD_EDGE
 from discovery.api.watch.encoding import Format
-from discovery.core import edge_keys, feature_levels
 from discovery.errors import Conflict, Unavailable
 from discovery.feed import edge_frames
+from discovery.keys import edge_keys
 from discovery.registry import topics
 
 QUERY: Final = frozenset({"since", "history"})

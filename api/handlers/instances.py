@@ -10,21 +10,23 @@ from typing import Annotated, Final, get_args
 import msgspec
 from aiohttp import web
 
-from discovery import limits
+from discovery import limits, validation
+from discovery.access import acl
+from discovery.access.acl import AccessTarget
 from discovery.api.handlers.placement import place
 from discovery.api.http import read_budget
-from discovery.api.request import check_targets
-from discovery.api.request.context import JSON, Call, new_lease_id
+from discovery.api.request.context import JSON, Call
 from discovery.api.request.list_cache import CachedList, build_list, list_body
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, SLICE, in_slices, names_after, page_of, take_page
 from discovery.api.schema import checks, codec, requests, resubmission, views
 from discovery.api.schema.responses import Heartbeats
 from discovery.api.schema.types import Body, Field, Kind, list_of
+from discovery.catalog import check_targets
 from discovery.command import Deregister, DeregisterReason, Register, Written
-from discovery.core import acl, sync_keys, validation
-from discovery.core.acl import AccessTarget
 from discovery.errors import FieldError, HolderConflict, NotFound
+from discovery.keys import sync_keys
 from discovery.lease.heartbeats import Beat, Records
+from discovery.lease.ids import new_lease_id
 from discovery.model import Instance, InstanceRecord, Lease
 from discovery.store import Store
 from discovery.store.tables.catalog import mirror_size

@@ -7,7 +7,8 @@ from typing import Any, Final, cast
 
 from aiohttp import web
 
-from discovery import limits
+from discovery import limits, validation
+from discovery.access.acl import EVERYTHING, AccessTarget, Permission
 from discovery.api.request.context import BYTES, Call
 from discovery.api.request.pagination import folder_of, in_slices, one_key_per_folder, page_of, take_page
 from discovery.api.schema import codec, views
@@ -27,9 +28,8 @@ from discovery.api.schema.types import (
 )
 from discovery.checks import redaction
 from discovery.command import Compare, Delete, Get, Put, Txn, TxnOp
-from discovery.core import sync_keys, validation
-from discovery.core.acl import EVERYTHING, AccessTarget, Permission
 from discovery.errors import NotFound, TooLarge
+from discovery.keys import sync_keys
 from discovery.model import KeyRecord, lease_text
 from discovery.store.tables.agent_records import hides_own_records
 

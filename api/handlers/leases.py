@@ -8,13 +8,14 @@ from typing import Final
 from aiohttp import web
 
 from discovery import limits
-from discovery.api.request.context import Call, new_lease_id
+from discovery.access.acl import AccessTarget
+from discovery.api.request.context import Call
 from discovery.api.schema import codec, requests, views
 from discovery.api.schema.responses import Granted, LeaseState, Remaining
 from discovery.api.schema.types import LEASE_TTL, Body, Field
 from discovery.command import Grant, Revoke
-from discovery.core.acl import AccessTarget
 from discovery.errors import NotFound
+from discovery.lease.ids import new_lease_id
 from discovery.model import InstanceRecord, lease_text
 
 REMAINING_QUERY: Final = frozenset({"instances"})

@@ -8,13 +8,14 @@ from urllib.parse import urlsplit
 
 from aiohttp import web
 
+from discovery.access import host_tokens
 from discovery.api.handlers import operator
 from discovery.api.request.context import JSON, VISIBLE, Call
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import TEXT, Body, Field, Kind, described
 from discovery.config.addresses import HOST_NAME, PEER_RULE, WILDCARDS, listen_address, split_address
-from discovery.core import consul_names, host_tokens
 from discovery.errors import NotApplied, NotFound
+from discovery.keys import consul_names
 from discovery.registry import host_removal
 from discovery.store.tables import agent_records
 

@@ -10,7 +10,8 @@ from typing import Final
 
 from aiohttp import web
 
-from discovery import limits
+from discovery import limits, validation
+from discovery.access.acl import EVERYTHING, AccessTarget
 from discovery.api.handlers import topics
 from discovery.api.http import read_budget
 from discovery.api.request import blocking
@@ -19,10 +20,9 @@ from discovery.api.request.pagination import SLICE
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, requests, views
 from discovery.api.schema.responses import Cluster, Health, Member, Quota, Role
-from discovery.core import sites, validation
-from discovery.core.acl import EVERYTHING, AccessTarget
 from discovery.errors import FieldError, Unavailable
 from discovery.model import Event
+from discovery.naming import sites
 from discovery.raft.protocol.types import MemberStatus
 from discovery.registry.topics import index_of
 

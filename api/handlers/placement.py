@@ -1,12 +1,13 @@
-"""Give a registration the host and locality of its client (:mod:`discovery.core.placement`)."""
+"""Give a registration the host and locality of its client (:mod:`discovery.traffic.placement`)."""
 
 from __future__ import annotations
 
+from discovery import feature_levels
 from discovery.api.request.context import Call
 from discovery.api.schema.requests import Registration
-from discovery.core import feature_levels, placement
 from discovery.model import Instance
 from discovery.registry.agent_directory import AgentDirectory
+from discovery.traffic import placement
 
 
 def place(call: Call, spec: Instance, registration: Registration, *, is_resubmission: bool) -> Instance:

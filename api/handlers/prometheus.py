@@ -20,9 +20,9 @@ from discovery.api.request.context import JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import choice
-from discovery.core import sites
 from discovery.errors import Unavailable
 from discovery.model import STATUSES, InstanceRecord, Port
+from discovery.naming import sites
 from discovery.registry.topics import Topic, index_of
 from discovery.store import Store
 

@@ -8,12 +8,11 @@ from typing import Final, cast
 import msgspec
 from aiohttp import web
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.api.request.context import JSON, VISIBLE, Call
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec
 from discovery.api.schema.types import FLAG, TEXT, Body, Field, choice
-from discovery.core import feature_levels
 from discovery.errors import Unavailable
 from discovery.lease.leadership import require_level
 from discovery.security.rotation import STEP_RPC, Credential, Progress, StepRequest

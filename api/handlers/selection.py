@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 import msgspec
 from aiohttp import web
 
+from discovery import validation
 from discovery.api.handlers import instances, topics
 from discovery.api.http import read_budget
 from discovery.api.request import candidate_cache
@@ -20,16 +21,17 @@ from discovery.api.request.context import Call
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, SLICE, Page, in_slices, page_of, take_page
 from discovery.api.schema import codec, requests
 from discovery.api.schema.responses import Selection, SelectionGroup, SelectionOutcome
-from discovery.core import selection, sites, validation
-from discovery.core.agents import LOCALITY_RULE, is_locality
-from discovery.core.health import is_published
-from discovery.core.selection import Decision, Group, Position, Profile, Step
-from discovery.core.selection_outcome import outcomes
 from discovery.errors import Compacted
+from discovery.keys.agents import LOCALITY_RULE, is_locality
 from discovery.model import InstanceRecord, Policy, Service
+from discovery.naming import sites
 from discovery.registry.topics import Topic, index_of, service_sites
 from discovery.registry.topics import service as service_topic
 from discovery.store import Store
+from discovery.traffic import selection
+from discovery.traffic.health import is_published
+from discovery.traffic.selection import Decision, Group, Position, Profile, Step
+from discovery.traffic.selection_outcome import outcomes
 
 QUERY: Final = PAGE_QUERY | {"tag", "meta", "port", "host", "locality", "id", "site"}
 _INLINE_PROFILES_MAX: Final = 500  # a decision among this many takes about a millisecond

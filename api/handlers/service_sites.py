@@ -8,7 +8,7 @@ from aiohttp import web
 
 from discovery.api.request.context import Call
 from discovery.api.schema import codec, requests
-from discovery.core import sites
+from discovery.naming import sites
 from discovery.registry import topics
 from discovery.registry.topics import Topic, index_of
 

@@ -21,10 +21,11 @@ import discovery
 from discovery import limits
 from discovery.api.http.body import stream_body
 from discovery.api.http.problem import RequestTimeout
-from discovery.api.request.context import BYTES, REVISION, Call, new_lease_id
+from discovery.api.request.context import BYTES, REVISION, Call
 from discovery.api.schema import codec
 from discovery.command import Command, Idempotency, Stage, Switch, Unstage, Written
 from discovery.errors import Conflict, CorruptData, InvalidInput, NotApplied, OutcomeUnknown, Overloaded, RegistryError
+from discovery.lease.ids import new_lease_id
 from discovery.store import Snapshot
 from discovery.store.snapshot import backup
 

@@ -1,4 +1,4 @@
-"""``GET /api/v1/syncs``: the state of each sync, from its keys (:mod:`discovery.core.sync_keys`)."""
+"""``GET /api/v1/syncs``: the state of each sync, from its keys (:mod:`discovery.keys.sync_keys`)."""
 
 from __future__ import annotations
 
@@ -8,12 +8,13 @@ from typing import Final, TypedDict
 from aiohttp import web
 
 from discovery import limits, model
+from discovery.access.acl import AccessTarget
 from discovery.api.http import read_budget
 from discovery.api.request.context import JSON, Call
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, views
-from discovery.core import sites, sync_keys
-from discovery.core.acl import AccessTarget
+from discovery.keys import sync_keys
+from discovery.naming import sites
 from discovery.store import Store
 
 

@@ -9,7 +9,8 @@ from typing import Any, Final
 from aiohttp import web
 from msgspec.structs import replace
 
-from discovery import limits
+from discovery import feature_levels, limits, validation
+from discovery.access import acl, token_lifecycle
 from discovery.api.handlers import topics
 from discovery.api.request.context import IDEMPOTENCY_KEY, Call
 from discovery.api.request.pagination import PAGE_QUERY, names_after, page_of, take_page
@@ -19,7 +20,6 @@ from discovery.api.schema.requests import LABEL
 from discovery.api.schema.responses import NewToken, OldSecretView, RotatedToken, Tokens, TokenView
 from discovery.api.schema.types import DURATION, Body, Field, Kind, described, list_of, nullable
 from discovery.command import DropToken, PutToken, ReplaceToken, Written
-from discovery.core import acl, feature_levels, token_lifecycle, validation
 from discovery.errors import Conflict, NotApplied, NotFound, PreconditionFailed
 from discovery.lease.leadership import require_level
 from discovery.model import Token

@@ -13,6 +13,8 @@ import msgspec
 from aiohttp import hdrs, web
 
 from discovery import limits
+from discovery.access import mesh
+from discovery.access.acl import Access, AccessTarget, parse_rule
 from discovery.api.auth import Authorizer, log, request_token
 from discovery.api.caller import AGENT_TOKEN
 from discovery.api.http.request_guard import RateLimiter
@@ -23,10 +25,9 @@ from discovery.api.request.router import Endpoint, Route
 from discovery.api.request.token_access import EdgeAccess, TokenAccess
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import TEXT, Body, Field
-from discovery.core import mesh, sites
-from discovery.core.acl import Access, AccessTarget, parse_rule
-from discovery.core.agents import PERMISSION_TARGET
 from discovery.errors import ClientError, Conflict, Forbidden, ServerError, Unauthorized
+from discovery.keys.agents import PERMISSION_TARGET
+from discovery.naming import sites
 from discovery.security import identity
 
 REQUEST: Final = Body({"csr": Field(TEXT, "A certificate request in PEM. Only its P-256 key is used", required=True)})

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from discovery import limits
+from discovery.access.host_tokens import EDGE_RULES
 from discovery.config.addresses import is_loopback
-from discovery.core.host_tokens import EDGE_RULES
 from discovery.errors import Conflict
 from discovery.model import Token
 from discovery.raft.protocol.addresses import same_address

@@ -8,7 +8,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from discovery.core import trust
+from discovery.access import trust
 from discovery.errors import Conflict, Unavailable
 from discovery.security import identity
 from discovery.security.renewer import Renewer

@@ -12,7 +12,7 @@ import msgspec
 from aiohttp import hdrs, web
 
 from discovery import limits
-from discovery.api.consul.backend import agent_membership
+from discovery.access import host_tokens, trust
 from discovery.api.handlers import members
 from discovery.api.join import access, admission
 from discovery.api.join.authority import Certificates
@@ -20,9 +20,9 @@ from discovery.api.request.context import JSON, VISIBLE, Call
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import Body, Field
+from discovery.catalog import agent_membership
 from discovery.command import DropToken, PutToken
 from discovery.config.addresses import split_address
-from discovery.core import host_tokens, trust
 from discovery.errors import Conflict, NotFound, Unavailable
 from discovery.raft.protocol.addresses import same_address
 from discovery.raft.protocol.status import MemberStatus

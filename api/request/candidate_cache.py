@@ -9,9 +9,9 @@ from typing import Final
 
 import msgspec
 
-from discovery.core.selection import Profile
-from discovery.core.sized_cache import SizedCache
 from discovery.model import InstanceRecord
+from discovery.registry.sized_cache import SizedCache
+from discovery.traffic.selection import Profile
 
 INSTANCES_MIN: Final = 1_000  # a smaller service is scanned in a few milliseconds
 LIFETIME_S: Final = 60.0  # an entry keeps replaced records in memory

@@ -7,10 +7,8 @@ It never imports the Raft engine or the DNS server.
 from __future__ import annotations
 
 import hashlib
-import os
 import re
-import struct
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Final, Protocol
 
@@ -18,7 +16,9 @@ import msgspec
 from aiohttp import hdrs, web
 from multidict import istr
 
-from discovery import limits
+from discovery import feature_levels, limits
+from discovery.access import acl, actors
+from discovery.access.acl import Access, AccessTarget, Permission, permission_error
 from discovery.api.http.body import Uploads
 from discovery.api.request.candidate_cache import CandidateCache
 from discovery.api.request.coalescing import Coalescer
@@ -42,13 +42,13 @@ from discovery.command import (
     TxnDone,
     Written,
 )
-from discovery.core import acl, actors, consul_names, feature_levels, sites
-from discovery.core.acl import Access, AccessTarget, Permission
-from discovery.core.agents import AgentInfo, Caller, is_loopback, read_settings
-from discovery.errors import Forbidden, RegistryError, Unauthorized
+from discovery.errors import RegistryError
+from discovery.keys import consul_names
+from discovery.keys.agents import AgentInfo, Caller, is_loopback, read_settings
 from discovery.lease.heartbeats import Beat, HeartbeatResult, Records
 from discovery.lease.leadership import Consensus
 from discovery.model import Instance, Lease
+from discovery.naming import sites
 from discovery.registry.metrics import NodeStats
 from discovery.registry.readiness import Problem
 from discovery.registry.waiters import ChangeNotifier
@@ -510,28 +510,3 @@ def _conditional(command: Command, headers: Mapping[str, str]) -> Command:
 
 
 _CONDITIONAL_COMMANDS: Final = (Register, Deregister, SetService, DeleteService, Put, Delete)
-
-
-def permission_error(access: Access, permission: Permission, resource: str) -> RegistryError:
-    """Return the error for a missing permission. It never reveals whether the resource exists."""
-    if not access.name:
-        return Unauthorized(
-            f"a token with permission to {permission} {resource} is required: "
-            "send the header Authorization: Bearer TOKEN (CLI: --token-file)"
-        )
-    return Forbidden(f"this token does not have permission to {permission} {resource}")
-
-
-def new_lease_id() -> int:
-    """Return a random, nonzero 63-bit lease ID."""
-    return next(_lease_ids)
-
-
-def _random_ids() -> Iterator[int]:
-    """Yield random IDs, read in batches: a system call per ID would slow down registrations."""
-    while True:
-        yield from (number >> 1 or 1 for number in _RANDOM.unpack(os.urandom(_RANDOM.size)))
-
-
-_RANDOM: Final = struct.Struct("256Q")
-_lease_ids: Final = _random_ids()

@@ -1,6 +1,6 @@
 """Tell clients the members' URLs when the list that they know is outdated.
 
-See :mod:`discovery.core.server_list` for the client's side. Any client that may make a request may learn the members.
+See :mod:`discovery.retry.server_list` for the client's side. Any client that may make a request may learn the members.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from aiohttp import web
 from multidict import istr
 
 from discovery.api.http.raw_response import RawResponse
-from discovery.core import server_list
 from discovery.model import Token
+from discovery.retry import server_list
 
 if TYPE_CHECKING:
     from discovery.api.request.context import Call, Registry

@@ -12,9 +12,9 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from discovery.access.acl import Permission
 from discovery.api.schema.codec import percent_decode
 from discovery.api.schema.types import Body
-from discovery.core.acl import Permission
 
 Kind = Literal["read", "write", "stream", "plain"]
 Scope = Literal["path", "query", "each", "exact", "all", "default", "consul key", "consul keys"]

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from discovery.access import acl, host_tokens, token_lifecycle
+from discovery.access.acl import EVERYTHING, Access, AccessTarget, Permission
 from discovery.api.request.context import Call
-from discovery.core import acl, edge_keys, host_tokens, token_lifecycle
-from discovery.core.acl import EVERYTHING, Access, AccessTarget, Permission
-from discovery.core.agents import PERMISSION_TARGET
 from discovery.errors import Forbidden
+from discovery.keys import edge_keys
+from discovery.keys.agents import PERMISSION_TARGET
 from discovery.model import Token
 
 AGENT_RULE: Final = f"register:{PERMISSION_TARGET.namespace}/{PERMISSION_TARGET.service}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
-from discovery.core import token_lifecycle
+from discovery.access import token_lifecycle
 from discovery.feed.frames import Sample
 from discovery.model import Token
 from discovery.security import tokens
@@ -16,7 +16,7 @@ _DUMMY: Final = Token("", bytes(32), ())
 
 
 class TokenIndex:
-    """The secrets of all tokens, in the form of :func:`discovery.core.token_lifecycle.secrets_of`.
+    """The secrets of all tokens, in the form of :func:`discovery.access.token_lifecycle.secrets_of`.
 
     Args:
         table: returns the stored tokens. Every change replaces the mapping.

@@ -1,4 +1,4 @@
-"""Convert health checks between JSON and the data model. No I/O. :mod:`discovery.core.validation` checks values."""
+"""Convert health checks between JSON and the data model. No I/O. :mod:`discovery.validation` checks values."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from discovery import limits
+from discovery import feature_levels, limits, validation
 from discovery.api.schema.codec import ascii_lower, parse, reject, reject_all, seconds, text
 from discovery.api.schema.types import (
     DURATION,
@@ -27,10 +27,10 @@ from discovery.api.schema.types import (
 )
 from discovery.checks.allowlist import Allowlist, Privileges
 from discovery.checks.redaction import HIDDEN
-from discovery.core import feature_levels, inputs, validation
-from discovery.core.agents import Caller
 from discovery.errors import FieldError
+from discovery.keys.agents import Caller
 from discovery.model import CHECK_TYPES, ON_FAILURE, Check, Checks, Instance, Port, is_host_name
+from discovery.syntax import inputs
 
 _HTTP_TYPES: Final = ("http", "https")
 _HOST: Final = Kind(lambda field, value: validation.canonical_host(text(field, value)), {"type": "string"})

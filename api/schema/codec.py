@@ -1,7 +1,7 @@
 """Parsers for JSON, durations, numbers and percent-encoding. No I/O.
 
 Every parser raises :class:`discovery.errors.InvalidInput`, whose ``errors`` give the field, rule and value. Values
-follow :mod:`discovery.core.inputs`. Unknown names are errors, because ignored input cannot be given a meaning later.
+follow :mod:`discovery.syntax.inputs`. Unknown names are errors, because ignored input cannot be given a meaning later.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from typing import Any, Final, NoReturn, TypeVar
 import msgspec
 
 from discovery import limits
-from discovery.core import inputs
-from discovery.core.failure_text import reword
 from discovery.errors import FieldError, InvalidInput
+from discovery.store.failure_text import reword
+from discovery.syntax import inputs
 
 EXCERPT_CHARS_MAX: Final = 100
 INTEGER_MAX: Final = 2**63 - 1
@@ -74,7 +74,7 @@ def reject_all(errors: Iterable[FieldError]) -> None:
 
 
 def parse(field: str, parser: Callable[[Any], Parsed], value: object) -> Parsed:
-    """Apply a parser of :mod:`discovery.core.inputs`, and report its error for ``field``."""
+    """Apply a parser of :mod:`discovery.syntax.inputs`, and report its error for ``field``."""
     try:
         return parser(value)
     except inputs.InvalidValue as error:

@@ -1,6 +1,6 @@
 """Parse registrations and service settings into the data model. No I/O.
 
-:mod:`discovery.core.validation` has the rules for the values.
+:mod:`discovery.validation` has the rules for the values.
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ from typing import Annotated, Any, Final, TypedDict, cast
 
 import msgspec
 
-from discovery import limits
+from discovery import limits, validation
+from discovery.access import mesh
 from discovery.api.schema import codec, views
 from discovery.api.schema.checks import CHECK, has_hidden_values, parse_checks
 from discovery.api.schema.codec import reject, reject_all, text
@@ -37,10 +38,8 @@ from discovery.api.schema.types import (
     object_or,
 )
 from discovery.checks.redaction import HIDDEN
-from discovery.core import inputs, mesh, validation
-from discovery.core.agents import Caller
-from discovery.core.selection import TIERS
 from discovery.errors import FieldError
+from discovery.keys.agents import Caller
 from discovery.model import (
     PROTOCOLS,
     STATUSES,
@@ -53,6 +52,8 @@ from discovery.model import (
     ServiceType,
     Status,
 )
+from discovery.syntax import inputs
+from discovery.traffic.selection import TIERS
 
 
 def _lower(field: str, value: object) -> str:
@@ -290,7 +291,7 @@ _Small = Annotated[int, msgspec.Meta(ge=0, le=limits.LEASE_TTL_MS_MAX // 1000)]
 
 
 class _FastFields(TypedDict, total=False):
-    """The fields of a registration that need only the checks in :mod:`discovery.core.validation`."""
+    """The fields of a registration that need only the checks in :mod:`discovery.validation`."""
 
     address: str
     ports: dict[str, _Small]

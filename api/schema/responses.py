@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Any, Literal, NotRequired, TypedDict
 
 from discovery.api.schema.views import EventView, InstanceView, KeyView, SettingsView
-from discovery.core.selection import RuleName
+from discovery.traffic.selection import RuleName
 
 
 class Namespaces(TypedDict):

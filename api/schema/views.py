@@ -19,7 +19,6 @@ from discovery.api.schema.checks import CheckView, check_views
 from discovery.api.schema.codec import encode_base64, seconds
 from discovery.checks.redaction import public_value
 from discovery.command import OpResult
-from discovery.core import sites
 from discovery.model import (
     Event,
     EventKind,
@@ -37,6 +36,7 @@ from discovery.model import (
     is_label,
     lease_text,
 )
+from discovery.naming import sites
 
 
 def host_label(spec: Instance) -> str:

@@ -12,16 +12,16 @@ from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Mapping
 from typing import Final, Protocol
 
 from discovery import limits
+from discovery.access.token_lifecycle import secrets_of
 from discovery.api.watch import encoding
 from discovery.api.watch.encoding import Chunk, Format
 from discovery.checks.redaction import public_value
-from discovery.core import edge_keys
-from discovery.core.sized_cache import SizedCache
-from discovery.core.token_lifecycle import secrets_of
 from discovery.errors import Compacted, Overloaded
 from discovery.feed import edge_compat, edge_frames, frames
+from discovery.keys import edge_keys
 from discovery.model import Group, Token
 from discovery.raft.protocol.types import RaftStatus
+from discovery.registry.sized_cache import SizedCache
 from discovery.store import Store
 from discovery.store.snapshot.writer import Converter
 

@@ -11,7 +11,8 @@ from typing import Final
 
 from discovery.api.watch import encoding
 from discovery.api.watch.encoding import ChangeEncoder, Chunk, Entry, Format
-from discovery.core import sites, sync_keys
+from discovery.keys import sync_keys
+from discovery.naming import sites
 from discovery.registry.topics import Topic
 from discovery.store import Store
 

@@ -23,13 +23,13 @@ from discovery.api.xds.host_names import Service
 from discovery.api.xds.messages import EncodedResource
 from discovery.api.xds.route_cache import RouteCache, all_services, has_cluster, has_failover
 from discovery.api.xds.routes import RouteTable, grpc_cluster_name
-from discovery.core import sites
-from discovery.core.selection import Position
-from discovery.core.sync_keys import stale_site
 from discovery.errors import Overloaded
+from discovery.keys.sync_keys import stale_site
 from discovery.model import Group
+from discovery.naming import sites
 from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
+from discovery.traffic.selection import Position
 
 SERVICES_PER_TURN: Final = 200  # services invalidated per event loop iteration
 

@@ -8,9 +8,10 @@ from typing import Final
 from discovery.api.request.pagination import in_slices
 from discovery.api.xds.host_names import Service
 from discovery.api.xds.routes import Destination, RouteTable, has_grpc_port
-from discovery.core import selection, sites
 from discovery.model import OWN_SERVICE, Group, InstanceRecord
+from discovery.naming import sites
 from discovery.store import Store
+from discovery.traffic import selection
 
 
 def service_exists(store: Store, service: Service) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from typing import Final
 
+from discovery.access.acl import Access
 from discovery.api.request.pagination import in_slices
 from discovery.api.xds.host_names import match_alias
 from discovery.api.xds.listeners import Target, encode_listener, parse_target
@@ -12,7 +13,6 @@ from discovery.api.xds.resource_cache import Resource, ResourceCache
 from discovery.api.xds.route_cache import service_exists
 from discovery.api.xds.routes import ROUTES_NAME, encode_routes
 from discovery.api.xds.subscription import WILDCARD, FullStateSubscription, Update, Waker, check_capacity, combine
-from discovery.core.acl import Access
 from discovery.errors import InvalidInput
 
 

@@ -18,19 +18,18 @@ from typing import Final, Protocol
 from h2.exceptions import H2Error
 
 from discovery import limits
+from discovery.access import acl
+from discovery.access.acl import Access, permission_error
 from discovery.api.auth import Authorizer
 from discovery.api.http.server import ACCEPTS_PER_ITERATION, BACKLOG
-from discovery.api.request.context import permission_error
 from discovery.api.xds import grpc
 from discovery.api.xds.connection import Connection, GrpcCall
 from discovery.api.xds.grpc import Code, GrpcError
 from discovery.api.xds.messages import CLUSTER, ENDPOINTS, LISTENER, ROUTES
 from discovery.api.xds.resource_cache import CatalogSource, ResourceCache
 from discovery.api.xds.stream import Stream
-from discovery.core import acl
-from discovery.core.acl import Access
-from discovery.core.selection import Position
 from discovery.errors import Forbidden, Overloaded, RegistryError, Unauthorized
+from discovery.traffic.selection import Position
 
 log: Final = logging.getLogger(__name__)
 logging.getLogger("hpack").setLevel(logging.INFO)  # at DEBUG it logs several lines per header

@@ -12,6 +12,7 @@ import logging
 from typing import TYPE_CHECKING, Final
 
 from discovery import limits
+from discovery.access.acl import Access
 from discovery.api.auth import bearer_token
 from discovery.api.schema.codec import excerpt
 from discovery.api.xds import messages
@@ -26,7 +27,6 @@ from discovery.api.xds.subscription import (
     EndpointSubscription,
     Subscription,
 )
-from discovery.core.acl import Access
 
 if TYPE_CHECKING:
     from discovery.api.xds.connection import GrpcCall

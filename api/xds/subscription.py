@@ -17,6 +17,8 @@ from typing import Final, Protocol
 import msgspec
 
 from discovery import limits
+from discovery.access import mesh
+from discovery.access.acl import Access, AccessTarget
 from discovery.api.handlers.envoy_assignment import EncodedAssignment
 from discovery.api.handlers.envoy_endpoints import ResourceName
 from discovery.api.handlers.envoy_groups import digest
@@ -26,8 +28,6 @@ from discovery.api.xds.clusters import ClusterOptions, encode_cluster
 from discovery.api.xds.host_names import Service
 from discovery.api.xds.messages import ENCODING, EncodedResource
 from discovery.api.xds.resource_cache import Resource, ResourceCache
-from discovery.core import mesh
-from discovery.core.acl import Access, AccessTarget
 from discovery.errors import InvalidInput, Overloaded
 
 log: Final = logging.getLogger(__name__)

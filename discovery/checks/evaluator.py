@@ -12,7 +12,7 @@ from discovery.checks.results import Outcome
 from discovery.checks.scheduler import Probe
 from discovery.checks.scripts import Scripts
 from discovery.checks.subjects import CheckedConsul
-from discovery.core.agents import stored_settings
+from discovery.keys.agents import stored_settings
 from discovery.model import Checks, is_host_name
 from discovery.store import Store
 

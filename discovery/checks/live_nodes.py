@@ -14,7 +14,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from discovery.core import agents, consul_names
+from discovery.keys import agents, consul_names
 from discovery.lease.leadership import Consensus, Leadership
 from discovery.raft.protocol.types import RaftStatus
 from discovery.store import Store

@@ -15,13 +15,12 @@ from functools import partial
 from ipaddress import ip_address
 from typing import Any, Final, TypeVar
 
-from discovery import __version__
+from discovery import __version__, validation
 from discovery.checks import grpc_health, urls
 from discovery.checks.allowlist import NO_PRIVILEGES, Allowlist, Privileges
 from discovery.checks.http_probe import HttpProbe, encode_request
 from discovery.checks.resolver import Resolver
 from discovery.checks.results import ProbeResult
-from discovery.core import validation
 from discovery.model import Check
 
 REFUSED: Final = "connection refused"

@@ -6,7 +6,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from discovery.core.agents import Locality
+from discovery.keys.agents import Locality
 from discovery.model import Check, Verdict
 
 Status = Literal["passing", "warning", "critical"]

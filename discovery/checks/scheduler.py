@@ -19,8 +19,8 @@ from discovery.checks.assignment import assigned_node, first_probe_s, next_probe
 from discovery.checks.concurrency import ProbeLimiter
 from discovery.checks.results import OUTPUT_CHARS_MAX, ConsulCheck, ConsulResult, Outcome, Renewal, Report, Status
 from discovery.checks.subjects import CheckedConsul, CheckedInstance, Key, Subject, consul_key
-from discovery.core.health import hold_of
 from discovery.model import Check, InstanceRecord, Verdict
+from discovery.traffic.health import hold_of
 
 # obsolete queue entries tolerated before the queue is compacted
 _STALE_ENTRIES_MAX: Final = 1024

@@ -12,9 +12,9 @@ import msgspec
 
 from discovery.checks.assignment import FIRST_PROBE_S_MAX, instance_hash
 from discovery.checks.results import ConsulCheck, ConsulResult, Outcome, Status
-from discovery.core import consul_names
-from discovery.core.health import worst
+from discovery.keys import consul_names
 from discovery.model import Check, InstanceRecord, Verdict
+from discovery.traffic.health import worst
 
 Key = tuple[str, str, str]
 """The namespace, service and ID of an instance, or two empty strings and the key of a Consul check."""

@@ -8,8 +8,8 @@ from urllib.parse import quote, urljoin, urlsplit
 
 from msgspec.structs import replace
 
+from discovery import validation
 from discovery.config.addresses import join_address
-from discovery.core import validation
 from discovery.model import Check, CheckType, is_host_name
 
 _PORTS: Final[dict[str, int]] = {"http": 80, "https": 443}

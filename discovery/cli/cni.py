@@ -19,7 +19,7 @@ from typing import Any
 from discovery import limits
 from discovery.containers.hooks import cni_protocol, log
 from discovery.containers.hooks.cni_protocol import PROGRAM, CniError
-from discovery.core import inputs
+from discovery.syntax import inputs
 
 
 def dispatch(command: str, environment: Mapping[str, str], data: bytes) -> tuple[int, Any]:

@@ -26,7 +26,7 @@ from discovery.client.protocol import Request, Stream
 from discovery.client.protocol import Unreachable as Unreachable
 from discovery.client.protocol import instance_path as instance_path
 from discovery.client.servers import to_list
-from discovery.core.server_list import InvalidServer, ServerList, redirect_origin
+from discovery.retry.server_list import InvalidServer, ServerList, redirect_origin
 from discovery.security import client_tls
 
 CONNECT_TIMEOUT_S: Final = 1.0

@@ -29,8 +29,8 @@ from discovery.client.servers import split_servers, to_list
 from discovery.client.service_state import Selection, ServiceState
 from discovery.client.worker_file import WorkerFile
 from discovery.client.worker_state import WorkerState
-from discovery.core import inputs
 from discovery.security import client_tls
+from discovery.syntax import inputs
 from discovery.system import host, user_files
 
 logger: Final = logging.getLogger("discovery.client")

@@ -24,8 +24,9 @@ from discovery.client.operations import SERVER_TIMEOUT_S, Operations
 from discovery.client.protocol import Operation, Response, Sleep, Stream, Unreachable, retry_delay_s
 from discovery.client.service_state import ServiceState, Settings, Sites, parse_position
 from discovery.client.watch_cursor import Group, WatchCursor
-from discovery.core import server_list, sites
-from discovery.core.selection import Position
+from discovery.naming import sites
+from discovery.retry import server_list
+from discovery.traffic.selection import Position
 
 QUIET_S: Final = 10.0
 _MESH_LEVEL: Final = 12  # feature_levels.MESH; that module would load the errors of the server

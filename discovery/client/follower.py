@@ -15,10 +15,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, Protocol
 
+from discovery.access import trust
 from discovery.client import known_cluster, profile
 from discovery.client.http import API, Client, Unreachable
 from discovery.client.servers import learned_members
-from discovery.core import trust
 from discovery.security import client_tls
 
 logger: Final = logging.getLogger("discovery.client")

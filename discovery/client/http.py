@@ -31,7 +31,7 @@ from discovery.client.protocol import with_query as with_query
 from discovery.client.servers import DEFAULT_SERVER as DEFAULT_SERVER
 from discovery.client.servers import InvalidServer as InvalidServer
 from discovery.client.servers import to_list
-from discovery.core.server_list import ServerList, redirect_origin, server_url
+from discovery.retry.server_list import ServerList, redirect_origin, server_url
 from discovery.security import client_tls
 
 CONNECT_TIMEOUT_S: Final = 2.0

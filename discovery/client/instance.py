@@ -11,7 +11,7 @@ from typing import Any, Literal, Self, TypeAlias
 
 from discovery import limits
 from discovery.client.errors import InvalidArgument
-from discovery.core import sites
+from discovery.naming import sites
 
 Status: TypeAlias = Literal["ready", "not_ready", "draining", "maintenance"]
 

@@ -15,7 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from discovery.core import server_list, trust
+from discovery.access import trust
+from discovery.retry import server_list
 from discovery.system import user_files
 
 DEPARTED_MAX: Final = 256

@@ -25,8 +25,9 @@ from discovery.client.protocol import (
     with_query,
 )
 from discovery.client.service_state import ServiceState, Settings, Sites, parse_position
-from discovery.core import selection, sites
-from discovery.core.server_list import ServerList
+from discovery.naming import sites
+from discovery.retry.server_list import ServerList
+from discovery.traffic import selection
 
 SERVER_TIMEOUT_S: Final = 3.0  # with several servers, the next one is tried after this time
 RETRY_S_MAX: Final = 0.5  # a caller is waiting, and an election takes less than a second

@@ -30,7 +30,7 @@ from discovery.client.protocol import (
     with_query,
 )
 from discovery.client.renewal import ChosenAddresses, Renewal
-from discovery.core.health import WAS_FAILING
+from discovery.traffic.health import WAS_FAILING
 
 Phase: TypeAlias = Literal["registering", "registered", "retrying", "superseded", "closed"]
 

@@ -1,6 +1,6 @@
 """A service as a client sees it, and the choice of an instance under its policy. Free of I/O.
 
-The rules are those of :mod:`discovery.core.selection`, which the servers apply too.
+The rules are those of :mod:`discovery.traffic.selection`, which the servers apply too.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from typing import Any, Final, NamedTuple, Self
 from discovery import limits
 from discovery.client.errors import NoInstances
 from discovery.client.instance import Instance, select, tag_set
-from discovery.core import selection
-from discovery.core.health import is_published
-from discovery.core.selection import Position, Step
+from discovery.traffic import selection
+from discovery.traffic.health import is_published
+from discovery.traffic.selection import Position, Step
 
 FILTERS_MAX: Final = 32  # combinations of tags and metadata whose result a state remembers
 _Filter = tuple[frozenset[str], frozenset[tuple[str, str]]]
@@ -58,7 +58,7 @@ class Selection:
 
 
 class Policy(NamedTuple):
-    """The rules of a service, as in :class:`discovery.core.selection.Rules`."""
+    """The rules of a service, as in :class:`discovery.traffic.selection.Rules`."""
 
     prefer: tuple[str, ...] = ()
     prefer_min: int = 1

@@ -7,8 +7,8 @@ import os
 from pathlib import Path
 from typing import Final
 
-from discovery.core import inputs
 from discovery.security.rotation import identify
+from discovery.syntax import inputs
 from discovery.system import user_files
 
 BYTES_MIN: Final = 16  # a shorter secret could be brute-forced from one recorded handshake

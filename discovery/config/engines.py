@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from discovery.core import inputs
+from discovery.syntax import inputs
 
 
 def is_engine_url(url: str) -> bool:

@@ -18,8 +18,8 @@ import msgspec
 
 from discovery.config import spelling, validation
 from discovery.config.schema import BY_KEY, OPTIONS, SECTIONS, Config, Option, RawConfig, config_error
-from discovery.core.inputs import InvalidValue
 from discovery.errors import ConfigError
+from discovery.syntax.inputs import InvalidValue
 from discovery.system import cpus, own_address, user_files
 
 __all__ = ["BY_KEY", "OPTIONS", "Config", "Option", "load"]

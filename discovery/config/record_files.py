@@ -16,8 +16,8 @@ from typing import Final, NamedTuple
 from discovery import limits
 from discovery.config import record_data
 from discovery.config.record_data import InvalidRecord, quoted
-from discovery.core import name_text
-from discovery.core.static_records import AAAA, PTR, SOA, A
+from discovery.naming import name_text
+from discovery.naming.static_records import AAAA, PTR, SOA, A
 from discovery.system.user_files import InvalidFile
 
 _HOST_LINE: Final = re.compile(r"^[^\S\n]*+([^\s#][^#\n]*+)", re.MULTILINE)

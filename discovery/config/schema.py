@@ -13,9 +13,9 @@ from typing import Any, Final, Literal, NoReturn
 import msgspec
 
 from discovery import limits
-from discovery.core import inputs
-from discovery.core.zones import CONSUL_ZONE
 from discovery.errors import ConfigError, FieldError
+from discovery.naming.zones import CONSUL_ZONE
+from discovery.syntax import inputs
 
 Kind = Literal["text", "integer", "boolean", "list", "table", "lists"]
 

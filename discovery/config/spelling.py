@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from discovery.config import upstreams
 from discovery.config.schema import BY_KEY, Option, RawConfig
-from discovery.core import inputs
+from discovery.syntax import inputs
 from discovery.system import user_files
 
 _DEFAULT_PORTS: Final = {

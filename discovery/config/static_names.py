@@ -26,9 +26,10 @@ from discovery.config import record_files, valid_changes
 from discovery.config.record_data import KEY_TYPES, quoted
 from discovery.config.record_files import Host, Record, Text
 from discovery.config.schema import Config
-from discovery.core import inputs, static_records
-from discovery.core.static_records import AAAA, CNAME, NS, PTR, SOA, A, RecordSet
-from discovery.core.zones import Zones, ancestors, forward_zones, is_reverse, is_within
+from discovery.naming import static_records
+from discovery.naming.static_records import AAAA, CNAME, NS, PTR, SOA, A, RecordSet
+from discovery.naming.zones import Zones, ancestors, forward_zones, is_reverse, is_within
+from discovery.syntax import inputs
 from discovery.system import file_changes, user_files
 from discovery.system.file_changes import Version, Versions
 from discovery.system.user_files import InvalidFile
@@ -49,7 +50,7 @@ class FileError(NamedTuple):
 
 
 class Loaded(NamedTuple):
-    """The snapshot of all records (:mod:`discovery.core.static_records`), and the problems with the files.
+    """The snapshot of all records (:mod:`discovery.naming.static_records`), and the problems with the files.
 
     Attributes:
         versions: of every path that was tried, from just before it was read.

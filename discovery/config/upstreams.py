@@ -13,7 +13,8 @@ from typing import Final
 import msgspec
 
 from discovery import limits
-from discovery.core import inputs, private_names
+from discovery.naming import private_names
+from discovery.syntax import inputs
 from discovery.system import user_files
 from discovery.system.host import has_address
 

@@ -20,6 +20,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from discovery import limits, model
+from discovery.access.acl import INHERIT
 from discovery.config import cluster_secret, static_names, upstreams
 from discovery.config.addresses import (
     HOST_NAME,
@@ -35,15 +36,14 @@ from discovery.config.addresses import (
 )
 from discovery.config.engines import is_engine_url
 from discovery.config.schema import AUTO, OPTIONS, Config, RawConfig, value_of, with_value
-from discovery.core import inputs
-from discovery.core.acl import INHERIT
-from discovery.core.agents import LOCALITY_RULE, is_locality
-from discovery.core.validation import canonical_host, host_rule
-from discovery.core.zones import is_reverse, is_within
 from discovery.errors import ConfigError
+from discovery.keys.agents import LOCALITY_RULE, is_locality
+from discovery.naming.zones import is_reverse, is_within
 from discovery.security import client_tls, server_tls, tsig_keyfile
+from discovery.syntax import inputs
 from discovery.system import user_files
 from discovery.system.host import label as host_label
+from discovery.validation import canonical_host, host_rule
 
 CERT_LIFETIME_S_MIN: Final = 5
 CERT_LIFETIME_S_MAX: Final = 3650 * 86400

@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
 from discovery.config.schema import Config
-from discovery.core import inputs
 from discovery.definitions.model import File
+from discovery.syntax import inputs
 
 _WILDCARDS: Final = ("0.0.0.0", "::", "[::]")  # noqa: S104
 

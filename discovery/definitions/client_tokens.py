@@ -11,10 +11,10 @@ import time
 from collections.abc import Awaitable, Callable, Container, Mapping
 from typing import Final, NamedTuple
 
+from discovery.access import token_lifecycle
 from discovery.api.agents import vouchers
 from discovery.api.agents.entries import Name
 from discovery.api.request.token_index import TokenIndex
-from discovery.core import token_lifecycle
 from discovery.errors import ClientError
 from discovery.model import Token
 from discovery.store import Store

@@ -7,11 +7,12 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from discovery.api.agents.entries import Kind, Name
-from discovery.api.consul.protocol import check_definition, known_fields, names, parsing
-from discovery.api.consul.protocol.fields import ConsulError, fold_keys, reject, string_field
+from discovery.catalog import check_definition, known_fields, parsing
+from discovery.catalog.fields import ConsulError, fold_keys, reject, string_field
 from discovery.checks.results import Script
-from discovery.core.agents import LIVENESS_CHECK
 from discovery.definitions.model import DEFINITIONS_MAX, Definition, File, InvalidFile
+from discovery.keys import names
+from discovery.keys.agents import LIVENESS_CHECK
 
 _KINDS: Final[dict[str, Kind]] = {"service": "service", "services": "service", "check": "check", "checks": "check"}
 _OBJECTS: Final = ("meta", "weights", "header", "taggedaddresses", "locality")

@@ -12,19 +12,18 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.api.agents.entries import Correction, Location, Name, Outcome
 from discovery.checks.subjects import Key
-from discovery.core import feature_levels
-from discovery.core.agents import AgentInfo
-from discovery.core.health import CheckStatus
 from discovery.definitions.client_tokens import ClientTokens
 from discovery.definitions.record import HostRecord
 from discovery.definitions.record_file import RecordFile
 from discovery.errors import NotApplied, RegistryError
+from discovery.keys.agents import AgentInfo
 from discovery.model import Group, InstanceRecord, Lease
 from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
+from discovery.traffic.health import CheckStatus
 
 log: Final = logging.getLogger(__name__)
 

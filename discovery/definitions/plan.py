@@ -13,10 +13,9 @@ import msgspec
 
 from discovery.api.agents import entries
 from discovery.api.agents.entries import Correction, Entry, Location, Name
-from discovery.api.consul.protocol import names, records
-from discovery.api.consul.protocol.records import CheckRecord, ServiceRecord
-from discovery.core import agents, consul_names
 from discovery.definitions.model import Definition, Directory
+from discovery.keys import agents, consul_names, names, records
+from discovery.keys.records import CheckRecord, ServiceRecord
 from discovery.model import KeyRecord
 from discovery.store import Store
 

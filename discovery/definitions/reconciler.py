@@ -12,9 +12,8 @@ from typing import Final, Protocol, TypeVar
 from msgspec.structs import replace
 
 from discovery.api.agents.entries import Correction, Name, Outcome
-from discovery.api.consul.protocol.request import ConsulError
+from discovery.catalog.fields import ConsulError
 from discovery.checks.scripts import Scripts
-from discovery.core.agents import AgentInfo
 from discovery.definitions import plan
 from discovery.definitions.client_tokens import Credentials
 from discovery.definitions.host import Host
@@ -28,6 +27,7 @@ from discovery.errors import (
     RegistryError,
     Unauthorized,
 )
+from discovery.keys.agents import AgentInfo
 from discovery.store import Store
 
 log: Final = logging.getLogger(__name__)

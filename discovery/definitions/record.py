@@ -19,14 +19,14 @@ from msgspec.structs import replace
 from discovery import limits
 from discovery.api.agents import entries
 from discovery.api.agents.entries import Correction, Entry, Location, Name, Outcome
-from discovery.api.consul.protocol import names, records
-from discovery.api.consul.protocol.records import EXPIRED, LIVENESS, UNPROVEN, CheckRecord
 from discovery.checks.subjects import Key, consul_key
-from discovery.core import agents, health
-from discovery.core.health import CheckStatus
+from discovery.keys import agents, names, records
+from discovery.keys.records import EXPIRED, LIVENESS, UNPROVEN, CheckRecord
 from discovery.model import Change, Group, InstanceRecord
 from discovery.store import Store
 from discovery.store.tables.departures import INVOLUNTARY
+from discovery.traffic import health
+from discovery.traffic.health import CheckStatus
 
 ABSENCE_S: Final = agents.TTL_MS / 1000 - agents.HEARTBEAT_S  # the shortest one after which an agent can have failed
 """The results from before a longer pause or stop no longer count."""
@@ -105,7 +105,7 @@ class HostRecord:
     """The entries of one agent's host.
 
     Args:
-        id, boot: as in :class:`discovery.core.agents.AgentInfo`.
+        id, boot: as in :class:`discovery.keys.agents.AgentInfo`.
         absent_s: how long ago the previous process stopped; infinite after a reboot.
 
     Attributes:

@@ -6,12 +6,13 @@ import difflib
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from discovery.api.consul.protocol.names import NAMESPACE
-from discovery.core import inputs, placement
-from discovery.core.agents import LOCALITY_RULE, is_locality
-from discovery.core.default_port import PREFERRED_NAME
 from discovery.definitions.model import DEFINITIONS_MAX, InvalidFile
+from discovery.keys.agents import LOCALITY_RULE, is_locality
+from discovery.keys.names import NAMESPACE
+from discovery.syntax import inputs
 from discovery.system import user_files
+from discovery.traffic import placement
+from discovery.traffic.default_port import PREFERRED_NAME
 
 INTERVAL_DEFAULT: Final = "10s"
 _SECTIONS: Final = ("services", "service", "checks", "check")

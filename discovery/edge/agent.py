@@ -19,14 +19,15 @@ from urllib.parse import urlsplit
 import msgspec
 from aiohttp import hdrs
 
-from discovery.api.consul.protocol import names, records
+from discovery import feature_levels
+from discovery.access import trust
 from discovery.api.edge.upstream import Reply, Request, Upstream
-from discovery.core import feature_levels, trust
-from discovery.core.agents import AgentInfo, Registration
-from discovery.core.server_list import ServerList
 from discovery.edge.replica import Replica
 from discovery.errors import NotApplied, RegistryError
+from discovery.keys import names, records
+from discovery.keys.agents import AgentInfo, Registration
 from discovery.model import is_host_name
+from discovery.retry.server_list import ServerList
 from discovery.security import client_tls
 from discovery.system import host
 

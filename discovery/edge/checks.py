@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 import msgspec
 
 from discovery.api.agents import check_results
-from discovery.api.consul.backend.active_checks import StoredChecks
+from discovery.catalog.active_checks import StoredChecks
 from discovery.checks.allowlist import Allowlist
 from discovery.checks.runner import Backend, Runner, State
 from discovery.config.schema import Config

@@ -20,14 +20,13 @@ from typing import Final, NoReturn
 
 import aiohttp
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.api.edge.upstream import new_socket
 from discovery.client.async_http import describe_error
-from discovery.core import feature_levels
-from discovery.core.server_list import ServerList, retry_delay_s
 from discovery.edge.replica import Replica
 from discovery.errors import ConfigError, CorruptData, NotApplied, Unavailable
 from discovery.feed import edge_frames, frames
+from discovery.retry.server_list import ServerList, retry_delay_s
 from discovery.security import client_tls
 from discovery.store.apply import restore
 from discovery.system import user_files

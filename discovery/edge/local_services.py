@@ -15,13 +15,13 @@ from discovery.api.agents.corrections import Receipt
 from discovery.api.agents.entries import Correction, Name, Outcome
 from discovery.api.agents.vouchers import Issued
 from discovery.api.caller import AGENT, AGENT_TOKEN, HOPS
-from discovery.api.consul.protocol.request import ConsulError
 from discovery.api.edge.upstream import HISTORY, Reply, Request, Upstream
 from discovery.api.request.context import CLIENT, REVISION
-from discovery.core.agents import FILE_CLIENT, AgentInfo
+from discovery.catalog.fields import ConsulError
 from discovery.definitions.model import Definition
 from discovery.edge.replica import Replica
 from discovery.errors import NotApplied
+from discovery.keys.agents import FILE_CLIENT, AgentInfo
 from discovery.node.agent_loop import AgentLoop
 from discovery.store import Store
 

@@ -28,13 +28,10 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 import uvloop
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.api.edge.forwarder import Link
 from discovery.api.edge.upstream import Upstream
 from discovery.config.schema import Config
-from discovery.core import edge_keys, feature_levels
-from discovery.core.agents import AgentInfo
-from discovery.core.server_list import Known, ServerList
 from discovery.definitions import record_file
 from discovery.definitions.host import Host
 from discovery.definitions.service import LocalServices
@@ -47,12 +44,15 @@ from discovery.errors import ConfigError, CorruptData, NotApplied
 from discovery.feed import edge_frames
 from discovery.feed.frames import Sample
 from discovery.feed.server import FeedHub
+from discovery.keys import edge_keys
+from discovery.keys.agents import AgentInfo
 from discovery.lease.leadership import BackgroundTasks
 from discovery.node.agent_loop import AgentLoop
 from discovery.node.client_files import ClientFiles, find_ca_file
 from discovery.node.control import Control
 from discovery.node.frontend import Frontend, report_liveness
 from discovery.raft.storage.data_dir import DataDirectory, DirectoryInUse
+from discovery.retry.server_list import Known, ServerList
 from discovery.security import client_tls
 from discovery.store import Store
 from discovery.supervisor.launch import NodeSettings

@@ -17,11 +17,11 @@ from typing import Final, NoReturn
 
 from discovery import limits
 from discovery.command import Command, Idempotency, TxnDone, Written
-from discovery.core import edge_keys
 from discovery.errors import CorruptData, NotApplied, Unavailable
 from discovery.feed import edge_frames
 from discovery.feed.frames import Sample
 from discovery.feed.server import FeedHub
+from discovery.keys import edge_keys
 from discovery.lease.heartbeats import Beat, HeartbeatResult, Records
 from discovery.lease.leadership import Consensus, Leadership
 from discovery.model import Lease

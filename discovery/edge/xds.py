@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
+from discovery.access import acl
+from discovery.access.acl import Access
 from discovery.api import auth
 from discovery.api.xds.server import Server
 from discovery.config.schema import Config
-from discovery.core import acl
-from discovery.core.acl import Access
 from discovery.edge.replica import Replica
 from discovery.node.frontend import Frontend
 

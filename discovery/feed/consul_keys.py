@@ -10,12 +10,12 @@ from typing import Final
 
 import msgspec
 
-from discovery import model
-from discovery.core import consul_names, sync_keys, validation
-from discovery.core.agents import read_settings
-from discovery.core.consul_names import NODES, QUERIES, SETTINGS
-from discovery.core.sync_keys import SITE_ROOT
-from discovery.core.zones import CONSUL_ZONE
+from discovery import model, validation
+from discovery.keys import consul_names, sync_keys
+from discovery.keys.agents import read_settings
+from discovery.keys.consul_names import NODES, QUERIES, SETTINGS
+from discovery.keys.sync_keys import SITE_ROOT
+from discovery.naming.zones import CONSUL_ZONE
 
 DNS_LOCATIONS: Final = {
     NODES: ("", "node"),

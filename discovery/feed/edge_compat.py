@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from discovery.core import sites
 from discovery.model import Checks, Instance, InstanceRecord, host_name
+from discovery.naming import sites
 
 _PLACEHOLDER_LABEL = "unsupported"
 _PLACEHOLDER_ADDRESSES = ("192.0.2.1",)  # reserved by RFC 5737; a real one could match a local host

@@ -20,7 +20,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.core import feature_levels
+from discovery import feature_levels
 from discovery.errors import CorruptData
 from discovery.feed import frames
 from discovery.model import Group, Token

@@ -50,9 +50,10 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery import limits
-from discovery.core import consul_names, sites
 from discovery.feed import consul_keys
+from discovery.keys import consul_names
 from discovery.model import Change, Group, Instance, InstanceRecord, KeyRecord, ServiceRecord, host_name
+from discovery.naming import sites
 
 PROTOCOL: Final = 1
 FORMAT: Final = 3

@@ -25,9 +25,8 @@ from typing import Annotated, Final
 
 import msgspec
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.command import LeaseEffect
-from discovery.core import feature_levels
 from discovery.errors import InvalidInput, NotApplied, RegistryError
 from discovery.lease.evictions import Evictor
 from discovery.lease.leadership import BackgroundTasks, Consensus, Leadership

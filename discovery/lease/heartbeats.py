@@ -20,8 +20,7 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery import limits
-from discovery.core import feature_levels
+from discovery import feature_levels, limits
 from discovery.errors import InvalidInput, NotApplied, OutcomeUnknown, Overloaded, RegistryError
 from discovery.lease.batcher import Batcher
 from discovery.lease.checkpoints import Checkpointer

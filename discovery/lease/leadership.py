@@ -7,8 +7,8 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from discovery import feature_levels
 from discovery.command import Command, level_of
-from discovery.core import feature_levels
 from discovery.errors import Conflict
 from discovery.lease.lessor import LeaseClock, Lessor
 from discovery.raft.protocol.types import RaftStatus

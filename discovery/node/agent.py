@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from discovery.api.consul.backend import agent_membership
-from discovery.core import feature_levels
-from discovery.core.agents import AgentInfo
+from discovery import feature_levels
+from discovery.catalog import agent_membership
 from discovery.errors import Conflict, NotApplied
+from discovery.keys.agents import AgentInfo
 from discovery.lease.leadership import BackgroundTasks
 from discovery.model import Group
 from discovery.node.agent_loop import AgentLoop, Host

@@ -13,7 +13,6 @@ from typing import Final, Protocol
 
 import msgspec
 
-from discovery.core.agents import HEARTBEAT_S, PERMISSION_TARGET, AgentInfo
 from discovery.errors import (
     ClientError,
     Forbidden,
@@ -25,6 +24,7 @@ from discovery.errors import (
     RegistryError,
     Unauthorized,
 )
+from discovery.keys.agents import HEARTBEAT_S, PERMISSION_TARGET, AgentInfo
 
 logger: Final = logging.getLogger(__name__)
 
@@ -41,7 +41,7 @@ class Transport(Protocol):
     """The connection to the cluster. Both methods raise RegistryError, and must give up within a few seconds."""
 
     async def register(self, agent: AgentInfo) -> str:
-        """Register the agent and renew its lease. Return :attr:`discovery.core.agents.Registration.registration`."""
+        """Register the agent and renew its lease. Return :attr:`discovery.keys.agents.Registration.registration`."""
 
     async def renew(self, name: str, registration: str) -> None:
         """Renew the lease. Raises NotFound if the agent must register again."""

@@ -24,10 +24,12 @@ from typing import Final
 
 import msgspec
 
+from discovery import feature_levels
+from discovery.access import host_tokens, join_token
 from discovery.command import Command, DropToken, Failure, Meta, Put, Stage, Switch, encode
-from discovery.core import consul_names, feature_levels, host_tokens, join_token
-from discovery.core.agents import NEW_CLUSTER, SETTINGS_KEY, liveness_key
 from discovery.errors import ConfigError, CorruptData, NotApplied, NotFound, Overloaded, RegistryError, ServerError
+from discovery.keys import consul_names
+from discovery.keys.agents import NEW_CLUSTER, SETTINGS_KEY, liveness_key
 from discovery.node.agent import supports_agents
 from discovery.raft.node import Raft
 from discovery.registry import host_removal

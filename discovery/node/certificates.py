@@ -8,9 +8,9 @@ import time
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
+from discovery.access import trust
 from discovery.api.join.authority import Authority
 from discovery.config.schema import Config
-from discovery.core import trust
 from discovery.errors import ConfigError, Unavailable
 from discovery.feed.frames import Sample
 from discovery.lease.leadership import Leadership

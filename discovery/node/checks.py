@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from discovery.api.agents import check_results
-from discovery.api.consul.backend.active_checks import StoredChecks
+from discovery.catalog.active_checks import StoredChecks
 from discovery.checks.allowlist import Allowlist
 from discovery.checks.runner import Backend, Runner
 from discovery.config.addresses import is_loopback

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from discovery.access import trust
 from discovery.client import known_cluster
 from discovery.config.schema import Config
-from discovery.core import trust
-from discovery.core.agents import AgentInfo
+from discovery.keys.agents import AgentInfo
 from discovery.security import client_tls
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ class ClientFiles:
         ca_file: from :func:`find_ca_file`.
 
     Attributes:
-        acknowledged: the digest of the CAs in the file, :data:`discovery.core.trust.UNWRITABLE`, or empty if unknown.
+        acknowledged: the digest of the CAs in the file, :data:`discovery.access.trust.UNWRITABLE`, or empty if unknown.
             The agent registers it, and a rotation waits for it.
     """
 

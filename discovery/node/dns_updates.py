@@ -14,9 +14,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.command import Command, Guarded, Idempotency, Register, Txn, Written
-from discovery.core import feature_levels, placement
 from discovery.dns.primary import records, update
 from discovery.dns.protocol import codes
 from discovery.dns.zone.settings import Settings
@@ -25,6 +24,7 @@ from discovery.feed import frames
 from discovery.feed.connection import WorkerConnection
 from discovery.registry.agent_directory import AgentDirectory
 from discovery.registry.service import Registry
+from discovery.traffic import placement
 
 logger: Final = logging.getLogger(__name__)
 

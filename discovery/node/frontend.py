@@ -28,11 +28,10 @@ from discovery.api.request.context import Registry
 from discovery.checks.allowlist import Allowlist
 from discovery.config.addresses import WILDCARDS, advertised_host, is_wildcard, split_address
 from discovery.config.schema import Config
-from discovery.core.agents import AgentInfo
-from discovery.core.validation import canonical_host, host_rule
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.zone import static_file
 from discovery.dns.zone.settings import Settings as DnsSettings
+from discovery.keys.agents import AgentInfo
 from discovery.model import Token
 from discovery.node.self_registration import own_names
 from discovery.raft.protocol.status import CertificateStatus
@@ -44,6 +43,7 @@ from discovery.security.server_tls import TlsFiles, load_https
 from discovery.store import Store
 from discovery.supervisor.launch import NodeSettings
 from discovery.system import host, liveness, log
+from discovery.validation import canonical_host, host_rule
 
 logger: Final = logging.getLogger(__name__)
 

@@ -18,9 +18,9 @@ from typing import ClassVar, Final
 import msgspec
 from msgspec.structs import replace
 
+from discovery.access import trust
 from discovery.config import cluster_secret
 from discovery.config.schema import Config
-from discovery.core import trust
 from discovery.errors import ConfigError, Unavailable
 from discovery.security import server_tls
 from discovery.security.identity import FormerCa, read_former

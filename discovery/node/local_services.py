@@ -6,21 +6,22 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
+from discovery import feature_levels
+from discovery.access import acl
 from discovery.api import auth
 from discovery.api.agents import corrections
 from discovery.api.agents.entries import Correction, Name, Outcome
 from discovery.api.consul.agent_scope import AgentScope
-from discovery.api.consul.backend.catalog_plan import CatalogPlan
-from discovery.api.consul.backend.catalog_writer import CatalogWriter
-from discovery.api.consul.protocol import check_definition, parsing
-from discovery.api.consul.protocol.records import CheckRecord
-from discovery.api.consul.protocol.request import reject
+from discovery.catalog import check_definition, parsing
+from discovery.catalog.catalog_plan import CatalogPlan
+from discovery.catalog.catalog_writer import CatalogWriter
+from discovery.catalog.fields import reject
 from discovery.checks.allowlist import Allowlist
-from discovery.core import acl, feature_levels
-from discovery.core.agents import AgentInfo, Caller
 from discovery.definitions.model import Definition
 from discovery.definitions.plan import View
 from discovery.errors import NotApplied
+from discovery.keys.agents import AgentInfo, Caller
+from discovery.keys.records import CheckRecord
 from discovery.node.frontend import LOOPBACK
 from discovery.registry.service import Registry
 from discovery.store import Store

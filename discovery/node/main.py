@@ -26,16 +26,16 @@ import msgspec
 import uvloop
 
 import discovery
+from discovery.access import trust
 from discovery.api import auth
-from discovery.api.consul.backend.check_reaper import CheckReaper
+from discovery.catalog.check_reaper import CheckReaper
 from discovery.config.schema import Config
-from discovery.core import trust
-from discovery.core.feature_levels import UnsupportedFeatureLevel, supported
 from discovery.definitions import record_file
 from discovery.definitions.host import Host
 from discovery.definitions.service import LocalServices
 from discovery.dns.zone.settings import Settings as DnsSettings
 from discovery.errors import ConfigError, CorruptData, DiskFull, RegistryError
+from discovery.feature_levels import UnsupportedFeatureLevel, supported
 from discovery.feed.connection import reject_update
 from discovery.feed.server import FeedHub
 from discovery.lease.leadership import BackgroundTasks

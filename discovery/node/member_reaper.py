@@ -11,11 +11,11 @@ import contextlib
 import logging
 from typing import Final
 
-from discovery.api.consul.backend import agent_membership
-from discovery.api.consul.backend.catalog_plan import CatalogPlan
-from discovery.api.consul.backend.catalog_writer import CatalogWriter
+from discovery.access import host_tokens
+from discovery.catalog import agent_membership
+from discovery.catalog.catalog_plan import CatalogPlan
+from discovery.catalog.catalog_writer import CatalogWriter
 from discovery.command import Deregister
-from discovery.core import host_tokens
 from discovery.errors import NotFound, RegistryError
 from discovery.model import OWN_SERVICE
 from discovery.registry import host_removal

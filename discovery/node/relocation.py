@@ -1,4 +1,4 @@
-"""Keep the inherited hosts and localities of instances up to date (:func:`discovery.core.placement.follow`).
+"""Keep the inherited hosts and localities of instances up to date (:func:`discovery.traffic.placement.follow`).
 
 Only the leader acts. It scans all instances when it takes office and when an agent changes, and otherwise examines the
 instances that are written. The latter covers registrations that a lagging node completed with an outdated locality.
@@ -13,14 +13,15 @@ from collections.abc import Iterable, Iterator
 from itertools import filterfalse
 from typing import Final
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.command import Relocate, Relocation
-from discovery.core import feature_levels, placement, sites
 from discovery.errors import RegistryError
 from discovery.model import Group, InstanceRecord
+from discovery.naming import sites
 from discovery.registry.agent_directory import AgentDirectory
 from discovery.registry.service import Registry
 from discovery.store import Store
+from discovery.traffic import placement
 
 logger: Final = logging.getLogger(__name__)
 

@@ -19,9 +19,10 @@ from typing import Any, Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from discovery.api.consul.backend import agent_membership
+from discovery import feature_levels
+from discovery.access import join_token, trust
+from discovery.catalog import agent_membership
 from discovery.command import DropToken
-from discovery.core import feature_levels, join_token, trust
 from discovery.errors import Conflict, InvalidInput, NotApplied, NotFound, OutcomeUnknown, RegistryError, Unavailable
 from discovery.feed.frames import Sample
 from discovery.lease.leadership import require_level

@@ -16,12 +16,13 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
+from discovery import feature_levels
 from discovery.command import Deregister, Register, Written
 from discovery.config.addresses import split_address
-from discovery.core import feature_levels, placement
 from discovery.errors import RegistryError
 from discovery.model import OWN_SERVICE, Instance, Port
 from discovery.registry.agent_directory import AgentDirectory
+from discovery.traffic import placement
 
 if TYPE_CHECKING:  # an edge uses this module too, and has no registry
     from discovery.registry.service import Registry

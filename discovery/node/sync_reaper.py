@@ -2,7 +2,7 @@
 
 A replica that is dead or frozen cannot mark its site, so the leader does. The next connected replica removes the mark.
 
-Settings cannot have a lease, so a sync *claims* them with a key (:mod:`discovery.core.sync_keys`). Once it has no
+Settings cannot have a lease, so a sync *claims* them with a key (:mod:`discovery.keys.sync_keys`). Once it has no
 leased key left, the leader deletes its claims and sets each service to what the remaining claims want. It leaves alone
 settings that an operator has changed, and those of earlier versions of the sync, which may hold no lease while running.
 """
@@ -18,10 +18,10 @@ from typing import Final
 
 import msgspec
 
-from discovery import errors, model
+from discovery import errors, feature_levels, model
 from discovery.command import Delete, DeleteService, Put, SetService, Written
-from discovery.core import feature_levels, sync_keys
-from discovery.core.sync_keys import Settings
+from discovery.keys import sync_keys
+from discovery.keys.sync_keys import Settings
 from discovery.registry.service import Registry
 from discovery.store import Store
 

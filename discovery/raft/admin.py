@@ -14,8 +14,7 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
-from discovery import limits
-from discovery.core import feature_levels
+from discovery import feature_levels, limits
 from discovery.errors import Conflict, InvalidInput, NotApplied, NotFound, OutcomeUnknown, RegistryError, Unavailable
 from discovery.raft.protocol.addresses import same_address
 from discovery.raft.protocol.bootstrap import MEMBERS_BYTES_MAX, members_bytes

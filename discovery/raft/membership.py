@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.core import feature_levels
+from discovery import feature_levels
 from discovery.errors import ConfigError
 from discovery.raft.protocol.addresses import is_mismatch, same_address
 from discovery.raft.protocol.bootstrap import (

@@ -22,8 +22,7 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery import limits
-from discovery.core import feature_levels
+from discovery import feature_levels, limits
 from discovery.errors import REPLACE_MEMBER, ConfigError, CorruptData, NotApplied, OutcomeUnknown, Unavailable
 from discovery.raft import status_report
 from discovery.raft.admin import Admin

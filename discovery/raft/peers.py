@@ -13,8 +13,8 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from discovery.core.feature_levels import UnsupportedFeatureLevel
 from discovery.errors import CorruptData, DiskFull, NotFound, RegistryError
+from discovery.feature_levels import UnsupportedFeatureLevel
 from discovery.raft.core.engine import Engine
 from discovery.raft.driver import Driver
 from discovery.raft.membership import Membership

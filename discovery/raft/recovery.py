@@ -18,7 +18,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.core import feature_levels
+from discovery import feature_levels
 from discovery.errors import ConfigError, CorruptData
 from discovery.raft.core.install_snapshot import reconcile
 from discovery.raft.protocol import entries

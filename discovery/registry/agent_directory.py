@@ -6,12 +6,12 @@ from typing import Final, Protocol
 
 import msgspec
 
-from discovery.core import placement
-from discovery.core.agents import LIVENESS_CHECK, liveness_key
-from discovery.core.consul_names import ALIVE, NODES
+from discovery.keys.agents import LIVENESS_CHECK, liveness_key
+from discovery.keys.consul_names import ALIVE, NODES
 from discovery.model import Group, Instance, KeyRecord, is_label
 from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
+from discovery.traffic import placement
 
 _AGENT_ALIVE: Final = f"{ALIVE}//"
 
@@ -41,7 +41,7 @@ _decode: Final = msgspec.json.Decoder(_Node).decode
 
 
 class AgentDirectory:
-    """The :class:`discovery.core.placement.Agents` of one node. Get it with :meth:`of`.
+    """The :class:`discovery.traffic.placement.Agents` of one node. Get it with :meth:`of`.
 
     It indexes the agents, and the other Consul nodes that have a locality.
 

@@ -1,4 +1,4 @@
-"""Revoke the token of a host that is removed. See :mod:`discovery.core.host_tokens`."""
+"""Revoke the token of a host that is removed. See :mod:`discovery.access.host_tokens`."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import time
 from typing import Final, Protocol
 
 from discovery import limits
+from discovery.access import host_tokens
 from discovery.command import Command, Delete, DropToken, Put, TxnDone, Written
-from discovery.core import host_tokens
 from discovery.errors import ClientError, Overloaded
 from discovery.raft.protocol.types import RaftStatus
 from discovery.store import Store

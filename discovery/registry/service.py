@@ -18,7 +18,7 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.command import (
     Command,
     Failure,
@@ -31,12 +31,10 @@ from discovery.command import (
     encode,
     format_level,
 )
-from discovery.core import feature_levels
-from discovery.core.consul_names import NODES
-from discovery.core.failure_text import to_exception
 from discovery.errors import InvalidInput, NotApplied, NotFound, OutcomeUnknown, RegistryError, TooLarge
 from discovery.feed.frames import Sample
 from discovery.feed.server import FeedHub
+from discovery.keys.consul_names import NODES
 from discovery.lease.carryover import Carryover
 from discovery.lease.checkpoints import Checkpointer
 from discovery.lease.evictions import Evictor
@@ -51,6 +49,7 @@ from discovery.registry.disk_health import DiskHealth
 from discovery.registry.readiness import REMOVED, Freshness, Problem, problems
 from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Outcome, Store
+from discovery.store.failure_text import to_exception
 
 logger: Final = logging.getLogger(__name__)
 

@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Generic, TypeVar
 
-from discovery.core import sites
-from discovery.core.sync_keys import stale_site
+from discovery.keys.sync_keys import stale_site
 from discovery.model import Change
+from discovery.naming import sites
 from discovery.store import Store
 
 Topic = tuple[str, ...]

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from discovery.core import trust
+from discovery.access import trust
 from discovery.errors import InvalidInput, Unavailable
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from discovery.core import trust
+from discovery.access import trust
 from discovery.errors import InvalidInput
 from discovery.security import ca
 from discovery.security.renewal import Managed, Report, Request, renewal_time

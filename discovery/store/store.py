@@ -5,7 +5,7 @@ returns a result for any input. It uses no clock or randomness; commands carry b
 
 A *group* is all changes of one revision. An *edge* is a read-only replica. The eviction *brake* keeps expired leases
 while their service would fall below ``min_healthy``. Failure texts are replicated state and must not change;
-:mod:`discovery.core.failure_text` rewords them for users.
+:mod:`.failure_text` rewords them for users.
 """
 
 from __future__ import annotations
@@ -19,12 +19,11 @@ from typing import Any, Final
 import msgspec
 
 from discovery import command as commands
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.command import Command, Failure, Idempotency, LeaseEffect, Meta, Result
-from discovery.core import feature_levels
-from discovery.core.sites import is_mirror
-from discovery.core.zones import AliasIndex
 from discovery.model import Event, Group, Instance, InstanceRecord, KeyRecord, Lease, ServiceRecord, Token
+from discovery.naming.sites import is_mirror
+from discovery.naming.zones import AliasIndex
 from discovery.store import replica
 from discovery.store.apply import audit, catalog, check_results, kv, leases, quotas, relocation, restore, tokens
 from discovery.store.apply import batch as batches

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from ipaddress import ip_address, ip_interface
 from typing import Final, NamedTuple
 
-from discovery.core.inputs import InvalidValue
+from discovery.syntax.inputs import InvalidValue
 from discovery.system import netlink
 
 PREFIX: Final = "interface:"

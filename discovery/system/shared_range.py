@@ -7,7 +7,7 @@ import time
 from ipaddress import ip_address
 from typing import Final
 
-from discovery.core.private_names import SHARED_RANGE
+from discovery.naming.private_names import SHARED_RANGE
 from discovery.system import netlink
 
 _CACHE_S: Final = 5

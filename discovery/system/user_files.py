@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from discovery import limits
-from discovery.core import inputs
+from discovery.syntax import inputs
 
 STDIN: Final = "-"
 PUBLIC: Final = 0o644

@@ -21,7 +21,6 @@ from pathlib import Path
 from typing import Final
 
 from discovery.config.upstreams import InvalidTarget, parse_excluding_self, read_resolv_conf, resolv_conf, split
-from discovery.core import private_names
 from discovery.dns.forward import policy
 from discovery.dns.forward.cache import CacheKey, ForwardCache
 from discovery.dns.forward.forwarder import Forwarder
@@ -42,6 +41,7 @@ from discovery.dns.transport.mmsg import SLOTS
 from discovery.dns.zone import reverse
 from discovery.dns.zone.catalog import Origin
 from discovery.feed import frames
+from discovery.naming import private_names
 from discovery.system import file_changes
 
 log: Final = logging.getLogger(__name__)

@@ -2,7 +2,7 @@
 
 A *forward zone* is a domain with its own upstreams (``ZONE=ADDRESS``). Names in the local zone are never forwarded.
 Special-use names (RFC 6761, 6762, 7686, 9462, 9476, 8375) and reverse names of private addresses (RFC 6303, 7793) need
-a forward zone, except that *site names* (:mod:`discovery.core.private_names`) go to the private default upstreams.
+a forward zone, except that *site names* (:mod:`discovery.naming.private_names`) go to the private default upstreams.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery import limits
-from discovery.core import private_names
 from discovery.dns.lookup.answer import is_in_zone
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Labels
@@ -22,6 +21,7 @@ from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.zone import reverse
 from discovery.dns.zone.catalog import Origin, key_of
 from discovery.dns.zone.instance import address_rdata
+from discovery.naming import private_names
 
 LOCALHOST: Final = (b"localhost",)
 LOCALHOST_TTL_S: Final = 86400

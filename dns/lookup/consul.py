@@ -18,8 +18,6 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
-from discovery.core import consul_names
-from discovery.core.default_port import consul_port
 from discovery.dns.lookup import cname_chain, failover, prepared_query, selected
 from discovery.dns.lookup.records import NODATA, NXDOMAIN, LookupResult, address_records, external_cname, host_records
 from discovery.dns.protocol import codes, name
@@ -32,7 +30,9 @@ from discovery.dns.zone.selector import Pool
 from discovery.dns.zone.service import ServiceView
 from discovery.dns.zone.tag_index import PASSING, PASSING_TAG, Criteria, InstanceGroup, lower_tags
 from discovery.feed import consul_keys
+from discovery.keys import consul_names
 from discovery.model import OWN_SERVICE, Instance
+from discovery.traffic.default_port import consul_port
 
 _NAMESPACE: Final = consul_names.NAMESPACE.encode()
 # Catalog keys (namespace, service). The cluster's own nodes are a built-in service, which Consul clients know as

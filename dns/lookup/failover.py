@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from discovery.core import selection
 from discovery.dns.lookup.records import NODATA, NXDOMAIN, LookupResult
 from discovery.dns.zone.catalog import Catalog
 from discovery.dns.zone.service import ServiceView
+from discovery.traffic import selection
 
 
 def find(catalog: Catalog, local: ServiceView, lookup: Callable[[ServiceView], LookupResult]) -> LookupResult:

@@ -10,14 +10,14 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
-from discovery.core.static_records import RecordSet
-from discovery.core.zones import RESERVED_LABELS, ancestors, forward_zones, is_within
 from discovery.dns.lookup.records import NODATA, NXDOMAIN, LookupResult
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.name import Kind, Labels, ParsedName, to_wire
 from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.zone.aliases import ServiceKey
 from discovery.dns.zone.catalog import Catalog, Origin, key_of
+from discovery.naming.static_records import RecordSet
+from discovery.naming.zones import RESERVED_LABELS, ancestors, forward_zones, is_within
 
 _PROTOCOLS: Final = frozenset({b"_tcp", b"_udp", b"_sctp"})
 _RESERVED: Final = frozenset(label.encode() for label in RESERVED_LABELS)

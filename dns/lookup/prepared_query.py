@@ -9,12 +9,12 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from discovery.core import consul_names
-from discovery.core.regexp import Regexp, RegexpError
 from discovery.dns.zone.service import ServiceView
 from discovery.dns.zone.tag_index import PASSING, Criteria
 from discovery.feed import consul_keys
+from discovery.keys import consul_names
 from discovery.model import Instance
+from discovery.syntax.regexp import Regexp, RegexpError
 
 _Pairs = Sequence[tuple[str, str]]
 _KINDS: Final = frozenset({"tag", "meta", "node_meta", "passing"})

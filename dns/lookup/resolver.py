@@ -17,9 +17,6 @@ from typing import Any, Final, Protocol
 from msgspec.structs import replace
 
 from discovery import limits
-from discovery.core import sites, static_records, sync_keys
-from discovery.core.static_records import StaticRecords
-from discovery.core.zones import AliasIndex, is_within
 from discovery.dns.lookup import free_names
 from discovery.dns.lookup.answer import resolve
 from discovery.dns.protocol import codes, presentation
@@ -35,7 +32,11 @@ from discovery.dns.zone.service import ServiceType, ServiceView, is_published
 from discovery.dns.zone.settings import Settings
 from discovery.errors import FieldError, InvalidInput
 from discovery.feed import consul_keys
+from discovery.keys import sync_keys
 from discovery.model import Instance, InstanceRecord, KeyRecord, Mirror, Service, ServiceRecord, host_name
+from discovery.naming import sites, static_records
+from discovery.naming.static_records import StaticRecords
+from discovery.naming.zones import AliasIndex, is_within
 
 _UNSUPPORTED_TYPES: Final = frozenset({codes.OPT, codes.TSIG, codes.IXFR, codes.AXFR})
 

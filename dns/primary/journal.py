@@ -16,12 +16,12 @@ from itertools import chain
 import msgspec
 
 from discovery import limits
-from discovery.core import sites
 from discovery.dns.zone import packing
 from discovery.dns.zone.catalog import Origin, Zone
 from discovery.dns.zone.instance import PublishedInstance
 from discovery.dns.zone.service import ServiceType, ServiceView, is_published
 from discovery.model import Instance, Service
+from discovery.naming import sites
 
 ServiceKey = tuple[str, str]
 """Namespace and name of a service."""

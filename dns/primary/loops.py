@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Generator, Iterable, Mapping
 from typing import Final, NamedTuple
 
-from discovery.core.zones import AliasIndex, ancestors, is_within
 from discovery.dns.lookup import cname_chain
 from discovery.dns.primary import records
 from discovery.dns.primary.journal import ServiceKey, ServiceState
@@ -19,6 +18,7 @@ from discovery.dns.protocol import name
 from discovery.dns.zone.catalog import Origin, key_of
 from discovery.dns.zone.instance import NO_ADDRESSES, Addresses, PublishedInstance
 from discovery.model import host_name
+from discovery.naming.zones import AliasIndex, ancestors, is_within
 
 _STEP_INSTANCES: Final = 256
 

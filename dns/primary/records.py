@@ -16,8 +16,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.core import selection
-from discovery.core.zones import is_within
 from discovery.dns.lookup import dnssd, svcb
 from discovery.dns.lookup.answer import resolve
 from discovery.dns.lookup.records import additional_addresses
@@ -29,6 +27,8 @@ from discovery.dns.zone.instance import Addresses, HostGroup, PublishedInstance,
 from discovery.dns.zone.service import DNSSD_PROTOCOLS, ServiceType, ServiceView
 from discovery.dns.zone.settings import Settings
 from discovery.model import Service
+from discovery.naming.zones import is_within
+from discovery.traffic import selection
 
 CHUNK_RECORDS: Final = 32  # records per yielded RRset; 32 of the largest (SVCB, 1.5 KB) still fit in one message
 _STEP_INSTANCES: Final = 256

@@ -26,7 +26,6 @@ from msgspec.structs import replace
 
 from discovery import limits
 from discovery.command import Deregister, Register
-from discovery.core import sites
 from discovery.dns.lookup import consul, free_names
 from discovery.dns.lookup.answer import resolve
 from discovery.dns.lookup.resolver import Source, StoreCatalog
@@ -35,6 +34,7 @@ from discovery.dns.protocol.name import Kind, Labels, ParsedName
 from discovery.dns.zone.catalog import Origin
 from discovery.dns.zone.instance import packed
 from discovery.model import OWN_SERVICE, Instance, InstanceRecord, Port, Protocol, host_name, is_host_name
+from discovery.naming import sites
 
 SERVICE_INSTANCE_ID: Final = "dns"
 _ADDRESS_SIZES: Final = {codes.A: 4, codes.AAAA: 16}

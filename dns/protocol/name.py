@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from discovery import model
-from discovery.core import name_text
+from discovery.naming import name_text
 
 Labels = tuple[bytes, ...]
 TagReadings = frozenset[frozenset[bytes]]

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Container, Iterable
 from typing import Final, Protocol
 
-from discovery.core import name_text
-from discovery.core.zones import AliasIndex, Zones, ancestors, is_within
+from discovery.naming import name_text
+from discovery.naming.zones import AliasIndex, Zones, ancestors, is_within
 
 ServiceKey = tuple[str, str]
 
 
 class Aliases(Protocol):
-    """The aliases that lookups read. Names are text, as in :mod:`discovery.core.zones`."""
+    """The aliases that lookups read. Names are text, as in :mod:`discovery.naming.zones`."""
 
     @property
     def top_labels(self) -> Container[bytes]:

@@ -20,10 +20,6 @@ from typing import Final, Protocol
 from msgspec.structs import replace
 
 from discovery import limits
-from discovery.core import consul_names, name_text, sites, static_records, sync_keys
-from discovery.core.selection import Position
-from discovery.core.static_records import StaticRecords
-from discovery.core.zones import CONSUL_ZONE, Zones, ancestors, forward_zones, is_reverse, is_within
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Labels
 from discovery.dns.zone import reverse
@@ -38,7 +34,12 @@ from discovery.dns.zone.service import ServiceType, ServiceView, is_published, p
 from discovery.dns.zone.settings import Settings
 from discovery.feed import consul_keys
 from discovery.feed.frames import InstanceKey
+from discovery.keys import consul_names, sync_keys
 from discovery.model import Instance, Service
+from discovery.naming import name_text, sites, static_records
+from discovery.naming.static_records import StaticRecords
+from discovery.naming.zones import CONSUL_ZONE, Zones, ancestors, forward_zones, is_reverse, is_within
+from discovery.traffic.selection import Position
 
 InstanceFilter = Callable[[Instance], bool]
 _SOA_TIMES: Final = struct.Struct("!IIIII")

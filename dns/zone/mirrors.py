@@ -16,12 +16,13 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
-from discovery.core import consul_names, sites
 from discovery.dns.protocol.name import NAME_BYTES_MAX, SITE_LABEL
 from discovery.dns.zone.budget import IndexBudget
 from discovery.dns.zone.instance import PublishedInstance
 from discovery.dns.zone.service import ServiceView
+from discovery.keys import consul_names
 from discovery.model import Instance, Mirror, Service
+from discovery.naming import sites
 
 _NO_VIEWS: Final[Mapping[str, SiteView]] = MappingProxyType({})
 

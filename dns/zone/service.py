@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from discovery.core import health
 from discovery.dns.zone import build, packing
 from discovery.dns.zone.budget import IndexBudget
 from discovery.dns.zone.instance import (
@@ -39,6 +38,7 @@ from discovery.dns.zone.priority import PriorityRoundRobin
 from discovery.dns.zone.selector import Selector
 from discovery.dns.zone.tag_index import TagIndex
 from discovery.model import Instance, Policy, Port, Service, host_name, is_host_name
+from discovery.traffic import health
 
 if TYPE_CHECKING:
     from discovery.dns.zone.catalog import Origin

@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from discovery import limits
-from discovery.core import consul_names
+from discovery.keys import consul_names
 
 REVERSE_ZONES: Final = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")
 FORWARD_CLIENTS: Final = (
@@ -38,7 +38,7 @@ class Settings(msgspec.Struct, frozen=True):
         only_passing: whether the services of the Consul zone leave out instances with a warning.
         datacenter: the datacenter's label in the Consul zone.
         extra_zones: the zones for aliases and static records, besides those that zone files define.
-        static_file: the snapshot of the static records (:mod:`discovery.core.static_records`), or empty.
+        static_file: the snapshot of the static records (:mod:`discovery.naming.static_records`), or empty.
         tsig_keys: TSIG key files by key name. Any of these keys permits zone transfers.
         update_keys: names of the keys that permit dynamic updates.
         notify: secondaries that get NOTIFY, see :class:`discovery.dns.primary.notify.Notifier`.

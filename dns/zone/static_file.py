@@ -7,9 +7,9 @@ from typing import Final
 
 import msgspec
 
-from discovery.core import static_records
-from discovery.core.static_records import StaticRecords
 from discovery.dns.zone.settings import Settings
+from discovery.naming import static_records
+from discovery.naming.static_records import StaticRecords
 
 log: Final = logging.getLogger(__name__)
 

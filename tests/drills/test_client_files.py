@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from discovery.access import trust
 from discovery.client import known_cluster
-from discovery.core import trust
 from harness.cluster.releases import source_of
 from harness.cluster.setup_hosts import Machine, join_commands, machines
 from harness.cluster.systemd import running_systemd

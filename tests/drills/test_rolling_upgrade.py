@@ -19,7 +19,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from discovery import __version__
-from discovery.core.feature_levels import EXACT, LEVEL, SITES
+from discovery.feature_levels import EXACT, LEVEL, SITES
 from harness.cluster.installations import Deployment, EdgeHost, Host
 from harness.cluster.nodes import HOST, free_port
 from harness.cluster.releases import RELEASES, source_of

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from discovery.access import trust
 from discovery.client.http import API, Client
-from discovery.core import trust
 from discovery.security import client_tls
 from harness.cluster.hosts import in_namespace
 from harness.cluster.processes import children

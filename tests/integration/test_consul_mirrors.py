@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.core.consul_names import mirror_id
+from discovery.keys.consul_names import mirror_id
 from harness.cluster.edges import Edge, running_edge
 from harness.cluster.nodes import Node
 from harness.cluster.requirements import require_client

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from discovery.core import join_token
+from discovery.access import join_token
 from discovery.security import ca, client_tls
 from harness.cluster.edges import Edge
 from harness.cluster.nodes import Node, free_port

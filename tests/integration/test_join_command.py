@@ -18,10 +18,10 @@ import msgspec
 import pytest
 from click.testing import Result
 
+from discovery.access import join_token, trust
 from discovery.cli.setup import runners
 from discovery.cli.setup.layout import Layout
 from discovery.client import known_cluster, profile
-from discovery.core import join_token, trust
 from discovery.security import ca
 from harness.cluster.cli import run_cli
 from harness.cluster.nodes import free_port

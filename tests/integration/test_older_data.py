@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from discovery.core.feature_levels import BASE, LEVEL
+from discovery.feature_levels import BASE, LEVEL
 from harness.cluster.nodes import Node
 from harness.waiting import eventually
 

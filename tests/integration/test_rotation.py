@@ -15,10 +15,11 @@ from unittest import mock
 import msgspec
 import pytest
 
+from discovery import feature_levels
+from discovery.access import join_token, trust
 from discovery.command import PutToken
 from discovery.config import cluster_secret
 from discovery.config.schema import Config, with_value
-from discovery.core import feature_levels, join_token, trust
 from discovery.errors import Conflict, NotApplied, RegistryError, Unavailable
 from discovery.feed.server import FeedHub
 from discovery.node import keyrings

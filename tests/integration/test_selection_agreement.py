@@ -23,9 +23,11 @@ from msgspec.structs import replace
 
 from discovery.api.handlers.envoy_assignment import CACHED_INSTANCES_MIN
 from discovery.client import Client
-from discovery.core import selection, sites, sync_keys
-from discovery.core.selection import TIERS, Position
+from discovery.keys import sync_keys
 from discovery.model import Instance, Policy, Port
+from discovery.naming import sites
+from discovery.traffic import selection
+from discovery.traffic.selection import TIERS, Position
 from harness.checkers import assignments
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import HOST, Node, free_port, running_node

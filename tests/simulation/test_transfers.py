@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from discovery import feature_levels
 from discovery.command import Grant, Revoke, encode
-from discovery.core import feature_levels
 from discovery.lease import carryover
 from discovery.raft.protocol import messages
 from harness.scale import scaled

@@ -1,1 +1,1 @@
-"""State changes behind the Consul API: plans, writers, and the reapers of checks and sessions."""
+"""The lists and transactions of the Consul API, on top of :mod:`discovery.catalog`."""

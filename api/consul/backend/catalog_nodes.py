@@ -1,4 +1,4 @@
-"""The nodes that catalog and health reads list: those of :mod:`.catalog_reader`, and those of mirrored instances.
+"""The nodes that catalog and health reads list: those of the catalog, and those of mirrored instances.
 
 A name that is in both is one node. It has the local record, and the services and checks of both. Agents and
 sessions use only the reader, so they never depend on a node that is merely mirrored.
@@ -11,14 +11,16 @@ import itertools
 from collections.abc import Iterator
 from typing import Final
 
-from discovery.api.consul.backend.catalog_index import CatalogIndex
-from discovery.api.consul.backend.catalog_reader import CatalogReader, ServiceEntry
-from discovery.api.consul.backend.mirror_index import MirrorIndex
-from discovery.api.consul.backend.owner_index import Kind
-from discovery.api.consul.protocol import mirrored, names
-from discovery.api.consul.protocol.records import CheckRecord, NodeRecord
-from discovery.api.consul.protocol.request import ConsulRequest, reject
+from discovery.api.consul.backend.catalog_reads import reader_for
+from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.api.request.pagination import in_slices
+from discovery.catalog.catalog_index import CatalogIndex
+from discovery.catalog.catalog_reader import CatalogReader, ServiceEntry
+from discovery.catalog.fields import reject
+from discovery.catalog.mirror_index import MirrorIndex
+from discovery.catalog.owner_index import Kind
+from discovery.keys import mirrored, names
+from discovery.keys.records import CheckRecord, NodeRecord
 from discovery.model import Instance
 
 _REFUSAL_SCAN_MAX: Final = 10_000  # the scan cannot pause; an ID that it misses is treated as unknown
@@ -44,7 +46,7 @@ class CatalogNodes:
                 if (record := store.instance(namespace, *location)) is not None:
                     mirrors.update(location, record.spec)
             mirrors.is_loaded = True
-        return cls(CatalogReader.for_request(request), mirrors)
+        return cls(reader_for(request), mirrors)
 
     def node(self, name: str) -> NodeRecord | None:
         """Find a node by name."""

@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final, TypeVar
 
 from discovery.api.consul.backend.catalog_nodes import CatalogNodes
-from discovery.api.consul.protocol.records import NodeRecord
 from discovery.api.consul.protocol.request import ConsulRequest
-from discovery.core import placement
-from discovery.core.selection import TIERS, Position, distance
+from discovery.keys.records import NodeRecord
+from discovery.traffic import placement
+from discovery.traffic.selection import TIERS, Position, distance
 
 _CLIENT: Final = ("_agent", "_ip")
 T = TypeVar("T")

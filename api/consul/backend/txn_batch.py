@@ -11,15 +11,15 @@ from typing import Any
 
 import msgspec
 
-from discovery import limits
-from discovery.api.consul.backend import lock_delay
-from discovery.api.consul.backend.catalog_plan import CatalogPlan
-from discovery.api.consul.backend.catalog_writer import CatalogWriter
+from discovery import feature_levels, limits
 from discovery.api.consul.backend.txn_catalog import CatalogOp, CatalogTxn, Result
 from discovery.api.consul.backend.txn_executor import with_revision
 from discovery.api.consul.backend.txn_plan import READ_VERBS, Op, OpError, OpResult, TxnPlan
-from discovery.api.consul.protocol.request import ConsulError, ConsulRequest, reject
-from discovery.core import feature_levels
+from discovery.api.consul.protocol.request import ConsulRequest
+from discovery.catalog import lock_delay
+from discovery.catalog.catalog_plan import CatalogPlan
+from discovery.catalog.catalog_writer import CatalogWriter
+from discovery.catalog.fields import ConsulError, reject
 from discovery.errors import RegistryError, TooLarge
 from discovery.model import KeyRecord
 

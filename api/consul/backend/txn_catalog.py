@@ -11,15 +11,16 @@ from typing import Any, Final, Literal, get_args
 import msgspec
 from msgspec.structs import replace
 
-from discovery.api.consul.backend import owner_index
 from discovery.api.consul.backend.catalog_nodes import reject_if_mirrored
-from discovery.api.consul.backend.catalog_plan import CatalogPlan
-from discovery.api.consul.backend.catalog_reader import ServiceEntry, check_json, node_json, service_json
-from discovery.api.consul.protocol import names
-from discovery.api.consul.protocol.parsing import ServiceRegistration
-from discovery.api.consul.protocol.records import CheckRecord, NodeRecord, ServiceRecord, instance_of, key_of
-from discovery.api.consul.protocol.request import ConsulRequest, reject
+from discovery.api.consul.protocol.request import ConsulRequest
+from discovery.catalog import owner_index
+from discovery.catalog.catalog_plan import CatalogPlan
+from discovery.catalog.catalog_reader import ServiceEntry, check_json, node_json, service_json
+from discovery.catalog.fields import reject
+from discovery.catalog.parsing import ServiceRegistration
 from discovery.command import Register, SetStatus
+from discovery.keys import names
+from discovery.keys.records import CheckRecord, NodeRecord, ServiceRecord, instance_of, key_of
 from discovery.model import Instance, InstanceRecord, Port
 from discovery.store.apply.batch import target
 

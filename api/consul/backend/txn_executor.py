@@ -13,10 +13,11 @@ from typing import Final
 
 import msgspec
 
-from discovery.api.consul.backend import lock_delay
 from discovery.api.consul.backend.txn_plan import Op, OpError, OpResult, RecordedView, TxnPlan
-from discovery.api.consul.backend.write_locks import WriteLocks
-from discovery.api.consul.protocol.request import ConsulRequest, reject
+from discovery.api.consul.protocol.request import ConsulRequest
+from discovery.catalog import lock_delay
+from discovery.catalog.fields import reject
+from discovery.catalog.write_locks import WriteLocks
 from discovery.command import Command, TxnDone, Written
 from discovery.errors import PreconditionFailed
 from discovery.store import Store

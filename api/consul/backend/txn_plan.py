@@ -13,12 +13,12 @@ from typing import Final, Literal, Protocol, get_args
 import msgspec
 
 from discovery import limits
-from discovery.api.consul.backend.plan import Plan
-from discovery.api.consul.protocol import kv_entry, names
-from discovery.api.consul.protocol.kv_entry import KVEntry
-from discovery.api.consul.protocol.records import LockRecord, SessionRecord, encode, session_at
-from discovery.api.consul.protocol.request import reject
+from discovery.catalog.fields import reject
+from discovery.catalog.plan import Plan
 from discovery.command import Compare, Delete, Get, Put, Txn, TxnOp
+from discovery.keys import kv_entry, names
+from discovery.keys.kv_entry import KVEntry
+from discovery.keys.records import LockRecord, SessionRecord, encode, session_at
 from discovery.model import KeyRecord
 
 Verb = Literal[

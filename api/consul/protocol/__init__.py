@@ -1,1 +1,1 @@
-"""Consul's wire format: request parsing, filters, names, and the records stored for Consul clients."""
+"""Consul's wire format: requests, blocking queries, filters and snapshot archives."""

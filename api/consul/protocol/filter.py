@@ -26,8 +26,8 @@ from typing import Any, Final, NoReturn
 import msgspec
 
 from discovery import limits
-from discovery.api.consul.protocol.request import reject
-from discovery.core.regexp import Regexp, RegexpError
+from discovery.catalog.fields import reject
+from discovery.syntax.regexp import Regexp, RegexpError
 
 Predicate = Callable[[Mapping[str, Any]], bool]
 Fields = Mapping[str, Any]

@@ -2,7 +2,7 @@
 
 This follows Consul's API documentation ("Blocking queries", "Consistency modes") and what its clients send. JSON is
 accepted with any Content-Type. Field names are *folded*: case and underscores are ignored. Query flags may omit their
-value. Booleans and durations follow :mod:`discovery.core.inputs`. Authorization happens before these handlers.
+value. Booleans and durations follow :mod:`discovery.syntax.inputs`. Authorization happens before these handlers.
 
 A *topic* is a part of the state that a blocking query waits on, such as a service or a key prefix. The *read budget*
 limits the time that reads take per event loop iteration. The *coalescer* lets identical requests share one response.
@@ -23,14 +23,6 @@ from aiohttp import hdrs, web
 
 from discovery import limits
 from discovery.api.consul.protocol.blocking import catch_up, wait_for_change
-from discovery.api.consul.protocol.fields import DATA_FIELDS as DATA_FIELDS
-from discovery.api.consul.protocol.fields import ConsulError as ConsulError
-from discovery.api.consul.protocol.fields import duration_ms as duration_ms
-from discovery.api.consul.protocol.fields import fold_keys as fold_keys
-from discovery.api.consul.protocol.fields import reject as reject
-from discovery.api.consul.protocol.fields import string_field as string_field
-from discovery.api.consul.protocol.known_fields import KnownFields
-from discovery.api.consul.protocol.known_fields import fold as fold
 from discovery.api.http import problem, read_budget
 from discovery.api.http.body import read_body
 from discovery.api.http.chunked import SINGLE_WRITE_BYTES
@@ -41,10 +33,20 @@ from discovery.api.request.coalescing import Flight, Key, ResponseReady
 from discovery.api.request.context import JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema.codec import has_too_many_values
+from discovery.catalog.fields import DATA_FIELDS as DATA_FIELDS
+from discovery.catalog.fields import ConsulError as ConsulError
+from discovery.catalog.fields import duration_ms as duration_ms
+from discovery.catalog.fields import fold_keys as fold_keys
+from discovery.catalog.fields import reject as reject
+from discovery.catalog.fields import string_field as string_field
+from discovery.catalog.known_fields import KnownFields
+from discovery.catalog.known_fields import fold as fold
 from discovery.command import Command, Written
-from discovery.core import consul_names, inputs, sites, sync_keys
 from discovery.errors import RegistryError, TooLarge
+from discovery.keys import consul_names, sync_keys
+from discovery.naming import sites
 from discovery.registry.topics import Topic
+from discovery.syntax import inputs
 
 TEXT: Final = "text/plain; charset=utf-8"
 WAIT_MS_DEFAULT: Final = 300_000

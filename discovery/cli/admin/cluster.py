@@ -10,12 +10,12 @@ from typing import Any, Final
 
 import click
 
+from discovery.access import host_tokens
 from discovery.cli.common import agents, options, output
 from discovery.cli.common.command import Command, Group
 from discovery.cli.common.progress import Progress
 from discovery.client.http import API, Client, path
 from discovery.client.problem import printable
-from discovery.core import host_tokens
 
 PATH: Final = API + "cluster"
 POLL_INTERVAL_S: Final = 0.2

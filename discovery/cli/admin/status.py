@@ -15,11 +15,11 @@ import click
 import msgspec
 
 from discovery import limits
+from discovery.access import host_tokens
 from discovery.cli.common import agents, options, output
 from discovery.cli.common.command import Command
 from discovery.cli.common.diagnosis import ClusterView, Finding, NodeReport, Samples, diagnose, summarize
 from discovery.client.http import API, Client, Response, Unreachable
-from discovery.core import host_tokens
 
 PATH: Final = f"{API}cluster"
 NODE_TIMEOUT_S: Final = 3.0  # per request, so that a hung node does not delay the report

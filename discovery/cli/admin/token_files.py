@@ -8,11 +8,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from discovery.access import host_tokens, token_lifecycle
 from discovery.cli.common import options, output
 from discovery.cli.setup.layout import Layout
 from discovery.client import profile
 from discovery.client.http import API, Client
-from discovery.core import host_tokens, token_lifecycle
 from discovery.system import backup_file, user_files
 
 

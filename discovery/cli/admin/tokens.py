@@ -14,6 +14,7 @@ import click
 from click.core import ParameterSource
 
 from discovery import limits
+from discovery.access import join_token, token_lifecycle
 from discovery.cli.admin import token_files
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Group
@@ -21,7 +22,6 @@ from discovery.cli.setup import join_tokens
 from discovery.cli.setup.layout import default_layout
 from discovery.client import http
 from discovery.client.http import Client, Response, Unreachable
-from discovery.core import join_token, token_lifecycle
 from discovery.errors import InvalidInput, RegistryError
 from discovery.supervisor import upgrade_status
 from discovery.system import user_files

@@ -16,14 +16,15 @@ import click
 from click.core import ParameterSource
 
 from discovery import model
+from discovery.access import mesh
 from discovery.cli.admin import xds_bootstrap
 from discovery.cli.admin.xds_bootstrap import Connection, Tls
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Group
 from discovery.cli.common.envoy import Address
 from discovery.client import profile
-from discovery.core import inputs, mesh
 from discovery.security import client_tls
+from discovery.syntax import inputs
 from discovery.system import user_files
 
 XDS_PORT: Final = 8502

@@ -9,8 +9,9 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from discovery import model
+from discovery.access import mesh
 from discovery.cli.common.envoy import Address, Document, extension, http2_options, http_manager, socket_address
-from discovery.core import inputs, mesh
+from discovery.syntax import inputs
 
 # The server defines these too, in modules that the command line must not load.
 ROUTES_NAME: Final = "discovery"

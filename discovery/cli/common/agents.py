@@ -6,11 +6,11 @@ import contextlib
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
+from discovery import feature_levels
 from discovery.cli.common import edge_diagnosis, output
 from discovery.client.http import API, Client, Unreachable
 from discovery.client.problem import printable
-from discovery.core import feature_levels
-from discovery.core.server_list import usable
+from discovery.retry.server_list import usable
 
 STRANDING_TIMEOUT_S: Final = 3.0  # the node that is removed may hang
 

@@ -15,8 +15,8 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from discovery.access import host_tokens, trust
 from discovery.cli.common import edge_diagnosis, token_findings
-from discovery.core import host_tokens, trust
 from discovery.security import rotation
 
 LAG_ENTRIES_MAX: Final = 1_000  # a smaller lag is normal under load

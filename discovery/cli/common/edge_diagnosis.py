@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from discovery.core.agents import learns_members
+from discovery.keys.agents import learns_members
 
 _REPAIR: Final = (
     "run `discovery tokens join --edge`, and the printed command on the edge's host; "

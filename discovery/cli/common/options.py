@@ -17,8 +17,8 @@ from discovery.cli.common import output
 from discovery.client import profile
 from discovery.client.follower import Follower
 from discovery.client.http import API, DEFAULT_SERVER, TIMEOUT_S, Client, InvalidServer, Response, Unreachable
-from discovery.core import inputs
 from discovery.security import client_tls
+from discovery.syntax import inputs
 from discovery.system import own_address, user_files
 
 Callback = TypeVar("Callback", bound=Callable[..., Any])

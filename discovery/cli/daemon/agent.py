@@ -17,7 +17,7 @@ from discovery.config.schema import BY_KEY
 from discovery.config.spelling import engine_url
 from discovery.containers.model.settings import Settings
 from discovery.containers.model.settings_rules import validate_settings
-from discovery.core import inputs
+from discovery.syntax import inputs
 from discovery.system import log, own_address, sd_notify
 
 MACHINE_ID = Path("/etc/machine-id")

@@ -17,8 +17,8 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from discovery.client.http import API, Client, Response, Unreachable
-from discovery.core.agents import LIVENESS_CHECK
 from discovery.errors import Unavailable
+from discovery.keys.agents import LIVENESS_CHECK
 from discovery.security.tokens import FILE
 from discovery.supervisor.upgrade_status import Daemon
 

@@ -7,10 +7,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Final
 
+from discovery import feature_levels
+from discovery.access import mesh
 from discovery.cli.explain import instances
 from discovery.cli.explain.facts import Facts, Finding, Json
 from discovery.cli.explain.host_diagnosis import brief
-from discovery.core import feature_levels, mesh
 
 _COMMAND_CHARS_MAX: Final = 500  # a longer one would be cut off in the output
 

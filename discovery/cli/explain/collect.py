@@ -10,15 +10,18 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from discovery import limits
+from discovery.access import mesh
 from discovery.cli.common import syncs
 from discovery.cli.explain import instances, mirrors, policy, target
 from discovery.cli.explain.facts import Facts, Gap, Json
 from discovery.cli.explain.target import Target
 from discovery.client import http
-from discovery.core import consul_names, inputs, mesh, sites
-from discovery.core.selection import Position
-from discovery.core.zones import CONSUL_ZONE
+from discovery.keys import consul_names
 from discovery.model import OWN_SERVICE, STATUSES, is_instance_id, is_name
+from discovery.naming import sites
+from discovery.naming.zones import CONSUL_ZONE
+from discovery.syntax import inputs
+from discovery.traffic.selection import Position
 
 INSTANCES_MAX: Final = 1_000
 EVENTS_MAX: Final = 200

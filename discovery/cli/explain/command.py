@@ -11,13 +11,15 @@ from typing import Any, Final
 
 import click
 
+from discovery import validation
+from discovery.access import mesh
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
 from discovery.cli.explain import diagnosis, host, target, text
 from discovery.cli.explain.collect import Collector
 from discovery.client.http import Client, Unreachable
-from discovery.core import inputs, mesh, validation
-from discovery.core.selection import Position
+from discovery.syntax import inputs
+from discovery.traffic.selection import Position
 
 NAME_CHARS_MAX: Final = 300  # a DNS name has 253, but NAMESPACE/SERVICE/ID can be longer
 

@@ -9,6 +9,7 @@ from http import HTTPStatus
 from typing import Final
 
 from discovery import limits
+from discovery.access import mesh
 from discovery.cli.explain import calls, host_diagnosis, instances, mirrors, policy
 from discovery.cli.explain.calls import MeshReport
 from discovery.cli.explain.facts import Facts, Finding, Host, Json
@@ -16,7 +17,8 @@ from discovery.cli.explain.host_diagnosis import brief
 from discovery.cli.explain.instances import InstanceReport
 from discovery.cli.explain.policy import SelectionReport
 from discovery.cli.explain.target import SIMILAR_MAX, similar
-from discovery.core import consul_names, mesh, sites
+from discovery.keys import consul_names
+from discovery.naming import sites
 
 REMOVALS_MAX: Final = 5
 _SEVERITIES: Final = ("error", "warning", "note")

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Literal
 
 from discovery.cli.explain.target import Target
-from discovery.core.selection import Position
+from discovery.traffic.selection import Position
 
 Json = dict[str, Any]
 """An object as the HTTP API returns it."""

@@ -8,7 +8,7 @@ from typing import Final
 
 from discovery.cli.explain import instances
 from discovery.cli.explain.facts import Facts, Finding, Host, Json, Lookup
-from discovery.core import inputs
+from discovery.syntax import inputs
 
 DNS_PORT: Final = 53
 RESOLVED_STUBS: Final = frozenset({"127.0.0.53", "127.0.0.54"})

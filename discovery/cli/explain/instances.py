@@ -10,8 +10,9 @@ from typing import Final
 
 from discovery.cli.explain.facts import Facts, Json
 from discovery.cli.explain.target import Target
-from discovery.core import health, sites
 from discovery.dns.protocol import name as dns_name
+from discovery.naming import sites
+from discovery.traffic import health
 
 LISTED_MAX: Final = 20
 REMOVALS: Final = frozenset({"expired", "revoked", "container_died", "check_failed", "drained", "deregistered"})

@@ -7,8 +7,10 @@ from collections.abc import Iterator
 from discovery.cli.explain import instances
 from discovery.cli.explain.facts import Facts, Finding, Json
 from discovery.cli.explain.host_diagnosis import brief
-from discovery.core import selection, sites, sync_keys
+from discovery.keys import sync_keys
 from discovery.model import Instance
+from discovery.naming import sites
+from discovery.traffic import selection
 
 _STALE_REMEDY = "Run discovery sync status. The last known instances are kept for the sync's --keep-stale."
 

@@ -10,9 +10,12 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
 
-from discovery.core import consul_names, inputs, mesh, sites
+from discovery.access import mesh
 from discovery.dns.protocol import name as dns_name
+from discovery.keys import consul_names
 from discovery.model import OWN_SERVICE
+from discovery.naming import sites
+from discovery.syntax import inputs
 
 Kind = Literal["service", "node", "query", "static", "other", "outside"]
 """``static`` has static records. ``other`` is any further name in our zones, such as a reverse name or the apex."""

@@ -16,9 +16,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from discovery.access import mesh
 from discovery.cli.common.envoy import EXTENSIONS, Document, extension, http2_options, http_manager, socket_address
 from discovery.cli.mesh.plan import Plan, Upstream
-from discovery.core import mesh
 
 LOOPBACK: Final = "127.0.0.1"
 BOOTSTRAP_FILE: Final = "envoy/bootstrap.json"

@@ -15,8 +15,8 @@ from typing import Any, Final
 import click
 import msgspec
 
+from discovery.access import mesh
 from discovery.cli.common import targets
-from discovery.core import mesh
 from discovery.system import user_files
 
 _NAME: Final = "discovery-mesh"

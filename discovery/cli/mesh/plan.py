@@ -11,9 +11,11 @@ from typing import Any, Final, NamedTuple
 
 import click
 
-from discovery import limits, model
+from discovery import limits, model, validation
+from discovery.access import mesh
 from discovery.cli.common import targets
-from discovery.core import default_port, mesh, sites, validation
+from discovery.naming import sites
+from discovery.traffic import default_port
 
 AUTOMATIC_PORTS: Final = range(21_000, 22_000)  # below the ports that Linux gives to outgoing connections
 _NAME_CHARS_MAX: Final = limits.PORT_LABEL_CHARS_MAX - len(mesh.PORT_PREFIX)

@@ -12,9 +12,10 @@ from typing import Final
 
 import click
 
+from discovery.access import mesh
 from discovery.cli.mesh.envoy_config import LOOPBACK
 from discovery.cli.mesh.plan import Plan
-from discovery.core import inputs, mesh
+from discovery.syntax import inputs
 
 _LISTEN: Final = "0A"  # the state of a socket in /proc/net/tcp
 

@@ -16,6 +16,7 @@ from typing import Final
 
 import click
 
+from discovery.access import mesh
 from discovery.cli.common import targets
 from discovery.cli.mesh import envoy_config, folder, ports, proxy, updates
 from discovery.cli.mesh.envoy_config import LOOPBACK
@@ -25,7 +26,6 @@ from discovery.client.cache_state import CacheState
 from discovery.client.operations import Operations
 from discovery.client.protocol import Operation, Sleep
 from discovery.client.runner import Runner
-from discovery.core import mesh
 
 REGISTRY_WAIT_S: Final = 5.0  # the longest that servers which do not respond can delay the command
 ENVOY_WAIT_S: Final = 15.0

@@ -10,6 +10,7 @@ import math
 from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 
+from discovery.access import mesh
 from discovery.cli.common import targets
 from discovery.cli.mesh import envoy_config
 from discovery.cli.mesh.folder import Folder
@@ -19,9 +20,8 @@ from discovery.client.cache_state import CacheState
 from discovery.client.instance import Instance
 from discovery.client.operations import SERVER_TIMEOUT_S
 from discovery.client.protocol import Clock, Operation, Request, Response, Sleep, Unreachable
-from discovery.core import mesh
-from discovery.core.server_list import retry_delay_s
 from discovery.errors import InvalidInput
+from discovery.retry.server_list import retry_delay_s
 from discovery.security import ca
 from discovery.system import user_files
 

@@ -9,8 +9,8 @@ from typing import Any, Final, TypeVar
 import click
 
 from discovery.cli.common import options
-from discovery.core import inputs
 from discovery.model import ON_FAILURE
+from discovery.syntax import inputs
 
 Callback = TypeVar("Callback", bound=Callable[..., Any])
 

@@ -15,8 +15,9 @@ from discovery.cli.common import options, output, syncs, targets
 from discovery.cli.common.command import Command
 from discovery.client import http
 from discovery.client.problem import printable
-from discovery.core import inputs, sites
 from discovery.model import STATUSES
+from discovery.naming import sites
+from discovery.syntax import inputs
 
 
 def _parse_site(ctx: click.Context, param: click.Parameter, value: str | None) -> str:

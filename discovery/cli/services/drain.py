@@ -8,11 +8,12 @@ from typing import Any, Final, TypeVar
 
 import click
 
+from discovery import validation
 from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import Command, Group
 from discovery.client import http
-from discovery.core import sites, validation
 from discovery.model import OWN_SERVICE
+from discovery.naming import sites
 
 Callback = TypeVar("Callback", bound=Callable[..., Any])
 

@@ -9,10 +9,9 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any
 
-from discovery import limits
+from discovery import limits, validation
 from discovery.cli.common import options, output, targets
 from discovery.client import http
-from discovery.core import validation
 from discovery.system.host import has_address
 
 Instance = Mapping[str, Any]

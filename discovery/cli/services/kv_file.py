@@ -12,8 +12,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from discovery import limits
-from discovery.core import inputs, validation
+from discovery import limits, validation
+from discovery.syntax import inputs
 
 CONSUL_PREFIX: Final = "consul/"
 """The native keys that store the Consul API's keys, sessions and catalog."""
@@ -262,7 +262,7 @@ def _validate_native(entry: Entry) -> None:
 
 
 def _validate_consul(entry: Entry) -> None:
-    from discovery.api.consul.protocol import names  # loads the HTTP server, which only --consul needs
+    from discovery.keys import names  # loads the HTTP server, which only --consul needs
 
     if len(names.kv_key(entry.key).encode()) - len(names.KV) > CONSUL_KEY_BYTES_MAX:
         raise InvalidExport(f"key must be at most {CONSUL_KEY_BYTES_MAX} bytes")

@@ -65,7 +65,10 @@ def export(prefix: str, consul: bool, stale: bool, as_json: bool, **connection: 
 
 
 def _export_consul(prefix: str, stale: bool, connection: Mapping[str, Any]) -> list[Entry]:
-    from discovery.api.consul.protocol import kv_entry, names  # loads the HTTP server, which only --consul needs
+    from discovery.keys import (
+        kv_entry,
+        names,  # loads the HTTP server, which only --consul needs
+    )
 
     entries = []
     stored_prefix, *others = names.kv_prefixes(prefix)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from discovery import validation
 from discovery.cli.common import options, targets
 from discovery.cli.common.command import CONNECTION_SECTION, Command
 from discovery.cli.services import instance, instance_ids, run_check
@@ -20,9 +21,8 @@ from discovery.cli.services.run_process import TERMINATION_SIGNALS, Child, Start
 from discovery.client.http import Client
 from discovery.client.registration import LEAVE_TIMEOUT_S, KeepAlive, Registration
 from discovery.client.servers import to_list
-from discovery.core import validation
-from discovery.core.health import COMMAND_FAILED
 from discovery.model import Instance, Port
+from discovery.traffic.health import COMMAND_FAILED
 
 if TYPE_CHECKING:
     from discovery.cli.mesh.sidecar import Sidecar

@@ -10,14 +10,16 @@ from typing import Any, Final
 import click
 from click.shell_completion import CompletionItem
 
-from discovery import limits
+from discovery import feature_levels, limits
+from discovery.access import mesh
 from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import CONNECTION_SECTION, Group
 from discovery.cli.services import split
 from discovery.client import http
 from discovery.client.instance import Instance
 from discovery.client.problem import format_problem
-from discovery.core import feature_levels, inputs, mesh, selection
+from discovery.syntax import inputs
+from discovery.traffic import selection
 
 ATTEMPTS_MAX: Final = 10
 SETTINGS: Final = (

@@ -14,7 +14,7 @@ import click
 from discovery import limits
 from discovery.client.instance import Instance
 from discovery.client.service_state import ServiceState, Settings
-from discovery.core import selection
+from discovery.traffic import selection
 
 SIMILARITY_MIN: Final = 0.7  # "gren" resembles "green", but "v3" does not resemble "v2"
 TAGS_SHOWN_MAX: Final = 5

@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from discovery.access import join_token
 from discovery.cli.common.progress import Progress
 from discovery.cli.setup import configuration, preflight, remote, runners, steps
 from discovery.cli.setup.errors import SetupError
@@ -26,10 +27,10 @@ from discovery.client.problem import format_problem, printable
 from discovery.config.addresses import is_wildcard
 from discovery.config.loader import load
 from discovery.config.schema import Config
-from discovery.core import inputs, join_token
 from discovery.edge import removal
 from discovery.raft.protocol.identity import Identity
 from discovery.security import ca
+from discovery.syntax import inputs
 from discovery.system import host, own_address, user_files
 
 ATTEMPT_S: Final = 5.0

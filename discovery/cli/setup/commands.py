@@ -21,9 +21,9 @@ from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout, default_layout
 from discovery.client import profile
 from discovery.client.http import Unreachable
-from discovery.core import inputs
-from discovery.core.agents import LOCALITY_RULE, is_locality
 from discovery.errors import RegistryError
+from discovery.keys.agents import LOCALITY_RULE, is_locality
+from discovery.syntax import inputs
 from discovery.system import own_address, user_files
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from typing import Final
 from discovery.cli.setup import toml_edit
 from discovery.cli.setup.layout import Layout
 from discovery.config.schema import Config
-from discovery.core.inputs import join_host_port
+from discovery.syntax.inputs import join_host_port
 
 LOOPBACK: Final = "127.0.0.1"
 HEADER: Final = (

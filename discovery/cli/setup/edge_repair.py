@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from discovery import limits
+from discovery.access.join_token import JoinToken
 from discovery.cli.common.progress import Progress
 from discovery.cli.setup import remote, runners, toml_edit
 from discovery.cli.setup.configuration import Cluster, Host
@@ -20,9 +21,8 @@ from discovery.cli.setup.layout import rewrite
 from discovery.cli.setup.local import PROBE_TIMEOUT_S, LocalDaemon
 from discovery.client.http import Client, Unreachable
 from discovery.config.loader import load
-from discovery.core import agents
-from discovery.core.join_token import JoinToken
 from discovery.edge import removal
+from discovery.keys import agents
 from discovery.system import user_files
 
 CONNECT_S: Final = 5.0  # the time that an edge gets to find a node by itself

@@ -15,10 +15,10 @@ import click
 import msgspec
 
 from discovery import limits
+from discovery.access import join_token
+from discovery.access.join_token import JoinToken, Role
 from discovery.cli.common import output
 from discovery.client.http import API, Client
-from discovery.core import join_token
-from discovery.core.join_token import JoinToken, Role
 from discovery.errors import InvalidInput
 from discovery.system import user_files
 

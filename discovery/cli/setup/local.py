@@ -12,6 +12,8 @@ from typing import Any, Final
 
 import msgspec
 
+from discovery.access import host_tokens, trust
+from discovery.access.join_token import JoinToken
 from discovery.cli.setup import remote
 from discovery.cli.setup.errors import Refused, SetupError
 from discovery.cli.setup.layout import PRIVATE, Layout, set_aside, write
@@ -21,8 +23,6 @@ from discovery.client.http import API, Client, Unreachable, path
 from discovery.client.problem import format_problem
 from discovery.client.servers import server_url
 from discovery.config.schema import Config
-from discovery.core import host_tokens, trust
-from discovery.core.join_token import JoinToken
 from discovery.security import client_tls
 from discovery.supervisor.sockets import dialable
 from discovery.system import user_files

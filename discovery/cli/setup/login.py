@@ -10,6 +10,8 @@ from typing import Final
 import click
 import msgspec
 
+from discovery.access import trust
+from discovery.access.join_token import JoinToken
 from discovery.cli.common import output
 from discovery.cli.common.command import Command
 from discovery.cli.setup import join_tokens, remote
@@ -17,8 +19,6 @@ from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import set_aside
 from discovery.client import known_cluster, profile
 from discovery.client.servers import InvalidServer, server_url, split_servers
-from discovery.core import trust
-from discovery.core.join_token import JoinToken
 from discovery.security import client_tls
 from discovery.system import user_files
 

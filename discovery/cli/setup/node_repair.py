@@ -10,6 +10,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from discovery.access import trust
+from discovery.access.join_token import JoinToken
 from discovery.cli.setup import remote, runners
 from discovery.cli.setup.configuration import Cluster
 from discovery.cli.setup.errors import SetupError
@@ -19,8 +21,6 @@ from discovery.client import known_cluster
 from discovery.config import cluster_secret
 from discovery.config.loader import load
 from discovery.config.schema import Config
-from discovery.core import trust
-from discovery.core.join_token import JoinToken
 from discovery.errors import InvalidInput
 from discovery.node import keyrings
 from discovery.security import ca

@@ -8,13 +8,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from discovery.access import join_token
 from discovery.cli.common import output
 from discovery.cli.setup import saved_ca
 from discovery.cli.setup.configuration import Cluster
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import PRIVATE, Layout, write
 from discovery.config.schema import Config
-from discovery.core import join_token
 from discovery.node import bootstrap
 from discovery.security import ca
 from discovery.store.snapshot.backup import Header

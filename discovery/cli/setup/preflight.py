@@ -14,8 +14,8 @@ from typing import Final
 from discovery.cli.setup.configuration import Host, Member
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout
-from discovery.core import inputs
 from discovery.security import client_tls
+from discovery.syntax import inputs
 
 CONNECT_TIMEOUT_S: Final = 3.0
 

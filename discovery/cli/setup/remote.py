@@ -14,13 +14,13 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from discovery.access import join_token, trust
+from discovery.access.join_token import JoinToken
 from discovery.cli.common import output
 from discovery.cli.setup.configuration import Cluster, Host
 from discovery.cli.setup.errors import Refused, SetupError
 from discovery.client.http import API, Client, Response, Unreachable
 from discovery.client.problem import format_problem, printable
-from discovery.core import join_token, trust
-from discovery.core.join_token import JoinToken
 from discovery.errors import InvalidInput
 from discovery.security import client_tls
 from discovery.security.node_only import refuse_services

@@ -12,12 +12,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from discovery.access import join_token
 from discovery.cli.setup.configuration import Cluster
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import PRIVATE, Layout, write
 from discovery.config.schema import Config
 from discovery.config.validation import read_secret
-from discovery.core import join_token
 from discovery.errors import InvalidInput
 from discovery.security import ca
 from discovery.system import user_files

@@ -20,6 +20,8 @@ from urllib.parse import urlsplit
 import msgspec
 
 from discovery import model
+from discovery.access import join_token
+from discovery.access.join_token import JoinToken
 from discovery.cli.common.progress import Progress
 from discovery.cli.setup import configuration, edge_repair, node_repair, origin, preflight, remote, runners
 from discovery.cli.setup.configuration import Cluster, Host
@@ -28,10 +30,9 @@ from discovery.cli.setup.layout import PRIVATE, PUBLIC, Layout, NewFiles
 from discovery.cli.setup.local import LocalDaemon
 from discovery.config.loader import load, load_with_errors
 from discovery.config.schema import Config
-from discovery.core import inputs, join_token
-from discovery.core.join_token import JoinToken
 from discovery.security import ca
 from discovery.store.snapshot.backup import Header
+from discovery.syntax import inputs
 from discovery.system import host as this_host
 from discovery.system import user_files
 from discovery.system.own_address import Choice

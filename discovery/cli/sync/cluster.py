@@ -9,11 +9,13 @@ from urllib.parse import urlsplit
 
 import click
 
+from discovery import validation
 from discovery.cli.common.command import Command
 from discovery.cli.sync import common as shared
 from discovery.client.servers import InvalidServer, server_url
-from discovery.core import inputs, sites, validation
+from discovery.naming import sites
 from discovery.sync.engine.model import SourceUnavailable
+from discovery.syntax import inputs
 from discovery.system import user_files
 
 if TYPE_CHECKING:

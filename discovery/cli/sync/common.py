@@ -17,16 +17,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from discovery import model
+from discovery import model, validation
 from discovery.cli.common import options
 from discovery.cli.common.command import CONNECTION_SECTION, Sections
 from discovery.client.http import Client
 from discovery.client.servers import to_list
-from discovery.core import inputs, validation
 from discovery.security import client_tls
 from discovery.sync.engine.model import Owner, SourceUnavailable
 from discovery.sync.engine.settings import Settings
 from discovery.sync.engine.work_queue import WorkQueue
+from discovery.syntax import inputs
 from discovery.system import log, user_files
 
 if TYPE_CHECKING:

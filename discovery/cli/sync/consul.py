@@ -15,8 +15,8 @@ from discovery.cli.sync import common as shared
 from discovery.cli.sync.common import SECTIONS, SOURCE_SECTION, SourceOptions, SyncOptions, name_option, sync_options
 from discovery.client.http import Client
 from discovery.client.servers import InvalidServer, server_url
-from discovery.core import inputs
 from discovery.sync.engine.model import SourceUnavailable, printable
+from discovery.syntax import inputs
 from discovery.system import user_files
 
 if TYPE_CHECKING:

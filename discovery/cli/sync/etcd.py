@@ -8,6 +8,7 @@ from typing import Final
 
 import click
 
+from discovery import validation
 from discovery.cli.common.command import Command
 from discovery.cli.sync.common import (
     SECTIONS,
@@ -19,7 +20,7 @@ from discovery.cli.sync.common import (
     sync_options,
 )
 from discovery.cli.sync.login import LOGIN_SECTION, login_options, login_source
-from discovery.core import inputs, validation
+from discovery.syntax import inputs
 
 PORT: Final = 2379
 

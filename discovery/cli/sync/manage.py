@@ -13,7 +13,9 @@ from discovery import limits, model
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
 from discovery.client.http import API, Client
-from discovery.core import inputs, sites, sync_keys
+from discovery.keys import sync_keys
+from discovery.naming import sites
+from discovery.syntax import inputs
 
 REAPPEAR_S: Final = 3.0  # a running replica restores its keys within a few polls
 _HEADINGS: Final = ("SYNC", "STATE", "REPLICAS", "CONNECTED", "INSTANCES", "STALE SINCE", "REASON")

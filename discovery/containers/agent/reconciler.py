@@ -37,7 +37,7 @@ from discovery.containers.agent.registrar import REGISTRY_ERRORS, Registrar
 from discovery.containers.agent.tasks import BackgroundTasks, wait_for_event
 from discovery.containers.agent.telemetry import ID_TAKEN, REJECTED_BY_REGISTRY, Telemetry
 from discovery.containers.model.desired import META_ENGINE, META_HOST, META_ID, META_NAME, Claim, Key
-from discovery.core.health import hold_of
+from discovery.traffic.health import hold_of
 
 logger: Final = logging.getLogger(__name__)
 

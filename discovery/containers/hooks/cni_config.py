@@ -18,10 +18,10 @@ import os
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple, TypeVar
 
-from discovery import limits
+from discovery import limits, validation
 from discovery.containers.hooks.cni_protocol import ERR_INVALID_CONFIG, CniError
 from discovery.containers.model import labels, services
-from discovery.core import inputs, validation
+from discovery.syntax import inputs
 
 KEYS: Final = frozenset(
     {"cniVersion", "name", "type", "prevResult", "args", "runtimeConfig", "capabilities", "ipMasq", "ipam", "dns",

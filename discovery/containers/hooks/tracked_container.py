@@ -17,7 +17,7 @@ from discovery.client.servers import to_list
 from discovery.containers.hooks.records import Record, RecordDirectory
 from discovery.containers.linux import liveness, netns
 from discovery.containers.model import labels, services
-from discovery.core.server_list import ServerList
+from discovery.retry.server_list import ServerList
 from discovery.system import user_files
 from discovery.system.host import source_address
 

@@ -12,10 +12,10 @@ import ipaddress
 
 import msgspec
 
+from discovery import validation
 from discovery.containers.model import compose
 from discovery.containers.model.container import Binding, Container, Network
 from discovery.containers.model.labels import HOST, PREFIX, PUBLISHED, ServiceSpec
-from discovery.core import validation
 from discovery.errors import FieldError
 from discovery.model import Port, is_host_name
 

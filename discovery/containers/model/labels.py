@@ -21,7 +21,7 @@
 
 :mod:`discovery.containers.model.services` splits the labels of a container with several services.
 
-Values are validated with :mod:`discovery.core.validation`, so the registry accepts whatever passes here. An unknown
+Values are validated with :mod:`discovery.validation`, so the registry accepts whatever passes here. An unknown
 label with the ``discovery.`` prefix is an error, like an unknown field in the API.
 """
 
@@ -32,9 +32,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, cast
 
-from discovery.core import inputs, validation
+from discovery import validation
 from discovery.errors import FieldError
 from discovery.model import Check, Instance, Port, Protocol
+from discovery.syntax import inputs
 
 PREFIX: Final = "discovery."
 SERVICE: Final = f"{PREFIX}service"

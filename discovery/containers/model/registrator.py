@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
-from discovery import limits
+from discovery import limits, validation
 from discovery.containers.model import compose
 from discovery.containers.model.container import Container
 from discovery.containers.model.environment import CHECK_PREFIX, CHECK_TYPES, FIELDS, VARIABLE
@@ -27,9 +27,10 @@ from discovery.containers.model.labels import (
     ServiceSpec,
 )
 from discovery.containers.model.services import Declared, parse_services
-from discovery.core import consul_names, inputs, validation
 from discovery.errors import FieldError
+from discovery.keys import consul_names
 from discovery.model import Check, CheckType, Port, is_name
+from discovery.syntax import inputs
 
 _UNESCAPED_COMMA: Final = re.compile(r"(?<!\\),")
 _IMAGE_ID: Final = re.compile(r"(sha256:)?[0-9a-f]{12,64}|")

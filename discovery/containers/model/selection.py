@@ -18,9 +18,9 @@ from discovery.containers.model import compose, registrator
 from discovery.containers.model.container import Container
 from discovery.containers.model.labels import PREFIX, PUBLISHED, SERVICE, InvalidLabels, ServiceSpec
 from discovery.containers.model.services import Declared, has_discovery_labels, names_a_service, parse_services
-from discovery.core import inputs
 from discovery.errors import FieldError
 from discovery.model import Port
+from discovery.syntax import inputs
 
 ENABLE: Final = f"{PREFIX}enable"
 

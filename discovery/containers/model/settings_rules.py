@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from discovery import limits
+from discovery import limits, validation
 from discovery.config.engines import is_engine_url
 from discovery.containers.model.settings import Settings
-from discovery.core import inputs, validation
+from discovery.syntax import inputs
 
 
 def validate_settings(settings: Settings) -> Sequence[str]:

@@ -15,8 +15,8 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable
 from typing import Final
 
+from discovery import feature_levels
 from discovery.command import encode
-from discovery.core import feature_levels
 from discovery.errors import Conflict, NotApplied, OutcomeUnknown, RegistryError
 from discovery.raft.core.syncobj import LEADER, Core
 from discovery.raft.core.syncobj_patch import frozen

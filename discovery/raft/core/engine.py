@@ -24,7 +24,7 @@ from collections.abc import Callable, Hashable, Sequence
 from random import Random
 from typing import Any, Final
 
-from discovery.core import feature_levels
+from discovery import feature_levels
 from discovery.errors import DiskFull
 from discovery.raft.core import read_index, syncobj_patch
 from discovery.raft.core.conf_change import ConfChanges, LeadershipTransfer

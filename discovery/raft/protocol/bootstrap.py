@@ -17,7 +17,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from discovery.core import feature_levels
+from discovery import feature_levels
 from discovery.raft.protocol.configuration import Member
 from discovery.raft.protocol.identity import Identity
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from discovery.core import feature_levels
+from discovery import feature_levels
 from discovery.raft.protocol.configuration import Configuration, FormerMember, Member
 
 

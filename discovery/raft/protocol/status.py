@@ -6,7 +6,7 @@ from typing import Literal
 
 import msgspec
 
-from discovery.core import feature_levels
+from discovery import feature_levels
 from discovery.raft.protocol.configuration import MemberRole
 
 Role = Literal["leader", "candidate", "follower"]

@@ -33,9 +33,8 @@ from typing import Any, Protocol
 
 import msgspec
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.command import Meta
-from discovery.core import feature_levels
 from discovery.errors import DiskFull
 from discovery.raft.protocol.configuration import Change, Configuration, prepend_configuration, split_snapshot
 from discovery.raft.protocol.messages import Entry, RaftMessage

@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.core import feature_levels
+from discovery import feature_levels
 from discovery.errors import ConfigError, CorruptData
 from discovery.raft.protocol.identity import Identity
 from discovery.raft.storage.disk import RealDisk

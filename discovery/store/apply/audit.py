@@ -15,11 +15,12 @@ import msgspec
 from msgspec.structs import asdict
 
 from discovery import limits
+from discovery.access import token_lifecycle
 from discovery.command import AuditKind
-from discovery.core import consul_names, sync_keys, token_lifecycle
-from discovery.core.agents import read_settings
-from discovery.core.health import hold_of
+from discovery.keys import consul_names, sync_keys
+from discovery.keys.agents import read_settings
 from discovery.model import Instance, KeyRecord, Policy, Port, Service, Token
+from discovery.traffic.health import hold_of
 
 _SYNC_KINDS: Final = (sync_keys.CLUSTER, "consul", "etcd", sync_keys.KUBERNETES, "zookeeper")
 _INTERNAL: Final = (

@@ -1,16 +1,15 @@
 """The Batch command: leases, keys and instances change in one revision, or nothing changes.
 
 There is no rollback. Every rule and limit is checked in :func:`refusal`, before the first change. Failure texts are
-replicated state and must not change; :mod:`discovery.core.failure_text` rewords them for users.
+replicated state and must not change; :mod:`discovery.store.failure_text` rewords them for users.
 """
 
 from __future__ import annotations
 
 from itertools import islice
 
-from discovery import limits
+from discovery import feature_levels, limits, validation
 from discovery.command import Batch, Deregister, Failure, Guards, Register, Result, SetStatus
-from discovery.core import feature_levels, validation
 from discovery.errors import FieldError
 from discovery.store.apply import catalog
 from discovery.store.apply.context import ApplyContext, invalid, limit_reached, unknown_lease

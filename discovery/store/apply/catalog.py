@@ -4,16 +4,15 @@ The *holder* of an instance is the lease with which its client registered it. An
 registration and ends with its last instance. A *drain* is a ``draining`` or ``maintenance`` status set by an operator,
 which survives the loss of the lease.
 
-Failure texts are replicated state and must not change; :mod:`discovery.core.failure_text` rewords them for users.
+Failure texts are replicated state and must not change; :mod:`discovery.store.failure_text` rewords them for users.
 """
 
 from __future__ import annotations
 
 import msgspec
 
-from discovery import limits
+from discovery import feature_levels, limits, validation
 from discovery.command import DeleteService, Deregister, Failure, Guarded, Register, Result, SetService, SetStatus
-from discovery.core import feature_levels, placement, validation
 from discovery.errors import FieldError
 from discovery.model import OWN_SERVICE, Instance, InstanceRecord, Service, ServiceRecord, Status, lease_text
 from discovery.store.apply.context import ApplyContext, check_revision, invalid, limit_reached, unknown_lease
@@ -21,6 +20,7 @@ from discovery.store.apply.quotas import Growth, fits_any_registration
 from discovery.store.tables.catalog import ServiceState
 from discovery.store.tables.departures import INVOLUNTARY
 from discovery.store.tables.drains import Drain
+from discovery.traffic import placement
 
 
 def register(ctx: ApplyContext, command: Register) -> Result:

@@ -13,9 +13,8 @@ from __future__ import annotations
 
 import msgspec
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.command import Failure, ReportChecks, Result
-from discovery.core import feature_levels
 from discovery.model import InstanceRecord, Status, Verdict
 from discovery.store.apply.context import ApplyContext
 from discovery.store.tables.brakes import policy_of

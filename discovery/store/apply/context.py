@@ -11,7 +11,7 @@ Terms:
 - A :class:`Group` is all changes of one revision.
 - ``level >= feature_levels.X`` enables a rule only when all members run a version that has it.
 
-Failure texts are replicated state and must not change; :mod:`discovery.core.failure_text` rewords them for users.
+Failure texts are replicated state and must not change; :mod:`discovery.store.failure_text` rewords them for users.
 """
 
 from __future__ import annotations
@@ -20,12 +20,11 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
+from discovery import feature_levels, limits
+from discovery.access import actors
 from discovery.command import AuditKind, Failure, LeaseEffect, Written
-from discovery.core import actors, feature_levels, sites
-from discovery.core.agents import liveness_key
-from discovery.core.validation import summary
 from discovery.errors import FieldError
+from discovery.keys.agents import liveness_key
 from discovery.model import (
     OWN_SERVICE,
     Change,
@@ -40,6 +39,7 @@ from discovery.model import (
     ServiceRecord,
     lease_text,
 )
+from discovery.naming import sites
 from discovery.store.apply import audit
 from discovery.store.tables.brakes import dependent_instances
 from discovery.store.tables.catalog import settings_size
@@ -47,6 +47,7 @@ from discovery.store.tables.keyspace import key_scope
 from discovery.store.tables.leases import sorted_attachments
 from discovery.store.tables.ledger import LEASES, owner_of
 from discovery.store.tables.state import Tables
+from discovery.validation import summary
 
 
 class ApplyContext:

@@ -1,6 +1,6 @@
 """Key-value commands: put, delete and transactions, modeled on etcd.
 
-Failure texts are replicated state and must not change; :mod:`discovery.core.failure_text` rewords them for users.
+Failure texts are replicated state and must not change; :mod:`discovery.store.failure_text` rewords them for users.
 """
 
 from __future__ import annotations
@@ -10,9 +10,8 @@ from itertools import chain, islice
 from operator import eq, gt, lt, ne
 from typing import Any, Final
 
-from discovery import limits
+from discovery import feature_levels, limits, validation
 from discovery.command import Compare, Delete, Failure, Get, OpResult, Put, Result, Txn, TxnDone, TxnOp
-from discovery.core import feature_levels, validation
 from discovery.errors import FieldError
 from discovery.model import KeyRecord
 from discovery.store.apply.catalog import check_attachment_limit

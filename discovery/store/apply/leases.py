@@ -4,7 +4,7 @@ The eviction *brake* keeps an expired lease while its service would fall below `
 ``brake_timeout``. The leader marks a lease ``overdue`` when that time has passed. A *history* is the ID of one sequence
 of revisions.
 
-Failure texts are replicated state and must not change; :mod:`discovery.core.failure_text` rewords them for users.
+Failure texts are replicated state and must not change; :mod:`discovery.store.failure_text` rewords them for users.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
+from discovery import feature_levels, limits, validation
 from discovery.command import Checkpoint, Evict, Failure, Grant, LeaseEffect, Result, Revoke, StartHistory, Unbrake
-from discovery.core import consul_names, feature_levels, validation
+from discovery.keys import consul_names
 from discovery.model import InstanceRecord
 from discovery.store.apply.catalog import lease_exists
 from discovery.store.apply.context import ApplyContext, invalid, limit_reached

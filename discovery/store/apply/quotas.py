@@ -11,10 +11,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from discovery import limits
+from discovery import feature_levels, limits
+from discovery.access.actors import TSIG_PREFIX
 from discovery.command import Failure
-from discovery.core import feature_levels
-from discovery.core.actors import TSIG_PREFIX
 from discovery.model import Instance, InstanceRecord, Service
 from discovery.store.apply.context import ApplyContext, limit_reached
 from discovery.store.tables.catalog import instance_size, settings_size

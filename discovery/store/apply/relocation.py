@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from discovery import limits
 from discovery.command import Relocate, Relocation, Result
-from discovery.core import placement
 from discovery.errors import FieldError
 from discovery.model import InstanceRecord
 from discovery.store.apply.context import ApplyContext, invalid
+from discovery.traffic import placement
 
 
 def relocate(ctx: ApplyContext, command: Relocate) -> Result:

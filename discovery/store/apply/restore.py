@@ -6,7 +6,7 @@ nodes' own registrations, its agents' records and its settings. The backup's set
 registrations and records are kept in either case.
 
 A restore starts a new *history*: a sequence of revisions with its own ID, so that clients can detect the switch.
-Failure texts are replicated state and must not change; :mod:`discovery.core.failure_text` rewords them for users.
+Failure texts are replicated state and must not change; :mod:`discovery.store.failure_text` rewords them for users.
 """
 
 from __future__ import annotations
@@ -16,11 +16,12 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from discovery import limits
+from discovery import feature_levels, limits, validation
+from discovery.access import host_tokens
+from discovery.access.token_lifecycle import supersedes
 from discovery.command import Failure, Result, Stage, Switch, Unstage, Written
-from discovery.core import consul_names, feature_levels, host_tokens, validation
-from discovery.core.token_lifecycle import supersedes
 from discovery.errors import CorruptData, FieldError, InvalidInput
+from discovery.keys import consul_names
 from discovery.model import OWN_SERVICE, InstanceRecord, KeyRecord, Token
 from discovery.store.apply.context import ApplyContext, invalid
 from discovery.store.apply.leases import check_history_id

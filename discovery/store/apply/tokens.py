@@ -1,16 +1,15 @@
 """Token commands. They do not advance the revision, so watchers never see them.
 
-Failure texts are replicated state and must not change; :mod:`discovery.core.failure_text` rewords them for users.
+Failure texts are replicated state and must not change; :mod:`discovery.store.failure_text` rewords them for users.
 """
 
 from __future__ import annotations
 
 import msgspec
 
-from discovery import limits
+from discovery import feature_levels, limits, validation
+from discovery.access.token_lifecycle import is_expired
 from discovery.command import DropToken, Failure, PutToken, ReplaceToken, Result
-from discovery.core import feature_levels, validation
-from discovery.core.token_lifecycle import is_expired
 from discovery.store.apply.context import ApplyContext, invalid, limit_reached
 
 

@@ -22,8 +22,7 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
-from discovery.core import feature_levels
+from discovery import feature_levels, limits
 from discovery.errors import CorruptData
 from discovery.store.snapshot.reader import frame_decoder
 from discovery.store.snapshot.writer import CONTENT, LENGTH, Snapshot

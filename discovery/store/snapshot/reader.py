@@ -1,7 +1,7 @@
 """Snapshot loading. It yields complete, consistent tables or raises :class:`discovery.errors.CorruptData`.
 
 A restore runs :func:`frames` and the row readers inside ``apply``. Their error texts are therefore replicated state and
-must not change; :mod:`discovery.core.failure_text` rewords them for users.
+must not change; :mod:`discovery.store.failure_text` rewords them for users.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.core.failure_text import SNAPSHOT_REMEDY, reword
 from discovery.errors import CorruptData
 from discovery.model import Change, Event, Group, InstanceRecord, Token
+from discovery.store.failure_text import SNAPSHOT_REMEDY, reword
 from discovery.store.snapshot.writer import (
     FORMAT,
     LENGTH,

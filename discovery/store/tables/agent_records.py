@@ -12,8 +12,8 @@ from typing import Final
 
 import msgspec
 
-from discovery.core import consul_names
-from discovery.core.agents import LIVENESS_CHECK, SETTINGS_KEY
+from discovery.keys import consul_names
+from discovery.keys.agents import LIVENESS_CHECK, SETTINGS_KEY
 from discovery.model import KeyRecord
 from discovery.store.tables.leases import LeaseRecord
 

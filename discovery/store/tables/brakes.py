@@ -17,9 +17,10 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
-from discovery.core import consul_names, feature_levels, sites
+from discovery import feature_levels, limits
+from discovery.keys import consul_names
 from discovery.model import DEFAULTS_SERVICE, OWN_SERVICE, Instance, InstanceRecord
+from discovery.naming import sites
 from discovery.store.tables.agent_records import lease_agent
 from discovery.store.tables.catalog import Catalog, ServiceState
 from discovery.store.tables.leases import LeaseRecord, sorted_attachments

@@ -12,9 +12,10 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.core import consul_names, sites
-from discovery.core.zones import AliasIndex
+from discovery.keys import consul_names
 from discovery.model import Change, Instance, InstanceRecord, Mirror, Service, ServiceRecord, canonical_checks
+from discovery.naming import sites
+from discovery.naming.zones import AliasIndex
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 

@@ -12,8 +12,8 @@ from typing import Final, Literal
 import msgspec
 
 from discovery import limits
-from discovery.core.health import Hold, hold_of
 from discovery.model import EventKind, Instance
+from discovery.traffic.health import Hold, hold_of
 
 Cause = Literal["deregistered"] | Hold
 DepartureKey = tuple[str, str, str, str]

@@ -6,7 +6,7 @@ same log position. Log time can run up to 25% fast, so results are kept 25% long
 Each result is charged to its *owner*, the token that sent the request, in the quota ledger. Without tokens,
 results are counted by :func:`client_of`, so that a client which fills the table does not stop the others.
 
-Failure texts are replicated state and must not change; :mod:`discovery.core.failure_text` rewords them for users.
+Failure texts are replicated state and must not change; :mod:`discovery.store.failure_text` rewords them for users.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.command import (
     Command,
     Deregister,
@@ -34,7 +34,6 @@ from discovery.command import (
     Txn,
     Written,
 )
-from discovery.core import feature_levels
 from discovery.model import canonical_record, canonical_settings
 from discovery.store.tables.catalog import Catalog
 from discovery.store.tables.ledger import IDEMPOTENCY_KEYS, Ledger, share

@@ -12,8 +12,7 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from discovery import limits
-from discovery.core import feature_levels, validation
+from discovery import feature_levels, limits, validation
 from discovery.errors import FieldError
 from discovery.model import Checks, Event, Instance, Mirror, Port
 

@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Final, Literal
 
-from discovery.core.actors import TSIG_PREFIX
+from discovery.access.actors import TSIG_PREFIX
 from discovery.model import Token
 
 Kind = Literal["instances", "services", "leases", "keys", "consul_records", "idempotency_keys"]
@@ -37,7 +37,7 @@ BYTES_RESOURCE: Final[Mapping[Kind, str]] = {
 def owner_of(actor: str, tokens: Mapping[str, Token]) -> str:
     """Return the owner that a command is charged to, or an empty string.
 
-    The actor (:mod:`discovery.core.actors`) must not name an edge. A TSIG key counts as a token in a cluster that has
+    The actor (:mod:`discovery.access.actors`) must not name an edge. A TSIG key counts as a token in a cluster that has
     tokens. A node's own operator token is not in ``tokens`` and owns nothing.
     """
     if not tokens:

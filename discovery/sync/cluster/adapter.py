@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from discovery.core import sites
+from discovery.naming import sites
 from discovery.sync.cluster import convert
 from discovery.sync.cluster.follower import Follower
 from discovery.sync.cluster.remote import Identity, Remote, parsing

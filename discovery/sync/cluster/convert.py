@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from discovery.core import consul_names, sites, validation
+from discovery import validation
+from discovery.keys import consul_names
+from discovery.naming import sites
 from discovery.sync.cluster.changes import instance_path
 from discovery.sync.engine.adapter import Entry, Malformed, Record
 from discovery.sync.engine.model import Body

@@ -19,7 +19,7 @@ from discovery.client.http import BodyReader, Client, ContextFactory
 from discovery.client.problem import format_problem, printable
 from discovery.client.protocol import Response, Unreachable, path, with_query
 from discovery.client.servers import to_list
-from discovery.core.server_list import ServerList
+from discovery.retry.server_list import ServerList
 from discovery.security import client_tls
 from discovery.sync.engine.model import SourceUnavailable
 

@@ -11,9 +11,9 @@ import json
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from discovery.api.consul.protocol import names
-from discovery.core import acl, consul_names
+from discovery.access import acl
 from discovery.definitions import hcl
+from discovery.keys import consul_names, names
 
 _DENY, _READ, _WRITE = range(3)
 _LEVELS: Final = {"deny": _DENY, "read": _READ, "list": _READ, "write": _WRITE}

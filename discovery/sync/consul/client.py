@@ -17,7 +17,7 @@ import httpx2
 import msgspec
 
 from discovery import __version__, limits
-from discovery.core.server_list import ServerList
+from discovery.retry.server_list import ServerList
 from discovery.security import client_tls
 from discovery.sync.engine.model import SourceIdentity, SourceUnavailable
 from discovery.system import user_files

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import functools
 
-from discovery import limits, model
-from discovery.core import consul_names, default_port, health, placement, validation
+from discovery import limits, model, validation
+from discovery.keys import consul_names
 from discovery.sync.consul.objects import HealthEntry, Service
 from discovery.sync.engine.adapter import Record
 from discovery.sync.engine.model import Body
+from discovery.traffic import default_port, health, placement
 
 label = functools.lru_cache(maxsize=65536)(consul_names.label)
 

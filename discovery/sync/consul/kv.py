@@ -20,8 +20,7 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery import limits
-from discovery.api.consul.protocol import kv_entry, names
-from discovery.core import sync_keys
+from discovery.keys import kv_entry, names, sync_keys
 from discovery.model import KeyRecord
 from discovery.sync.consul import kv_plan
 from discovery.sync.consul.client import ConsulClient, Response

@@ -10,7 +10,8 @@ from typing import Final
 
 import msgspec
 
-from discovery.core import consul_names, health
+from discovery.keys import consul_names
+from discovery.traffic import health
 
 Status = health.CheckStatus
 STATUSES: Final = health.CHECK_STATUSES

@@ -8,8 +8,9 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from discovery.core import sites, sync_keys
-from discovery.core.sync_keys import Settings
+from discovery.keys import sync_keys
+from discovery.keys.sync_keys import Settings
+from discovery.naming import sites
 
 Key = tuple[str, str]
 """The namespace and name of a service."""

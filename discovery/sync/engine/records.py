@@ -13,8 +13,8 @@ from typing import Final, NoReturn
 import msgspec
 from prometheus_client.core import GaugeMetricFamily, Metric
 
+from discovery import validation
 from discovery.api.schema import requests, views
-from discovery.core import validation
 from discovery.errors import RegistryError
 from discovery.model import OWN_SERVICE, InstanceRecord
 from discovery.sync.engine.adapter import Adapter, Entry, Malformed, Record, Unreadable

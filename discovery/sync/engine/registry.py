@@ -15,14 +15,14 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
-from discovery import errors, limits
+from discovery import errors, feature_levels, limits
 from discovery.client import bulk
 from discovery.client.errors import UnexpectedResponse
 from discovery.client.http import BodyReader, Client
 from discovery.client.protocol import API, LINE_BYTES_MAX, Operation, Request, Response, Unreachable
 from discovery.client.runner import drive
-from discovery.core import feature_levels, sync_keys
-from discovery.core.sync_keys import Settings
+from discovery.keys import sync_keys
+from discovery.keys.sync_keys import Settings
 from discovery.sync.engine.model import (
     ActualState,
     Body,

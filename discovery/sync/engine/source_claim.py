@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.core import sync_keys
+from discovery.keys import sync_keys
 from discovery.sync.engine.leases import ANNOUNCE_RETRY_S, Leases
 from discovery.sync.engine.model import SourceIdentity, SourceUnavailable, printable
 from discovery.sync.engine.observer import Observer

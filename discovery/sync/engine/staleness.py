@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 
 from discovery.client.renewal import Renewal
-from discovery.core import sync_keys
+from discovery.keys import sync_keys
 from discovery.sync.engine.leases import ANNOUNCE_RETRY_S, Leases
 from discovery.sync.engine.model import SourceHealth
 from discovery.sync.engine.observer import Observer

@@ -17,9 +17,9 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from discovery.core import consul_names
-from discovery.core.health import COMMAND_FAILED, WAS_FAILING
+from discovery.keys import consul_names
 from discovery.sync.engine.model import CLUSTER_META_KEY, Body, InstanceEvent
+from discovery.traffic.health import COMMAND_FAILED, WAS_FAILING
 
 Mark = tuple[bytes, int | str]
 _FAILURES: Final = ("expired", "check_failed", "container_died")  # kinds of events

@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.core.sync_keys import Settings
+from discovery.keys.sync_keys import Settings
 from discovery.sync.engine.model import ActualState, DesiredState, Key, SourceUnavailable, Version
 
 SUSPECT_S: Final = 30.0  # after a sign that the cache lags, every write is confirmed for this long

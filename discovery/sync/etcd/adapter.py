@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from discovery import limits
-from discovery.core.server_list import ServerList
+from discovery.retry.server_list import ServerList
 from discovery.sync.engine.adapter import Record, Sink
 from discovery.sync.engine.model import Coverage, Key, SourceIdentity, SourceUnavailable
 from discovery.sync.etcd import client

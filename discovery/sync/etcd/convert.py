@@ -16,8 +16,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from discovery import limits, model
-from discovery.core import validation
+from discovery import limits, model, validation
 from discovery.sync import json_fields
 from discovery.sync.engine.adapter import Entry, Malformed, Record
 from discovery.sync.engine.model import Body, Key

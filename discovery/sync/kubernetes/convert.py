@@ -19,8 +19,7 @@ import hashlib
 from collections.abc import Iterable, Sequence
 from typing import Final, Literal, NamedTuple
 
-from discovery import limits, model
-from discovery.core import validation
+from discovery import limits, model, validation
 from discovery.sync.engine.model import CLUSTER_META_KEY, REGION_META_KEY, Body, DesiredState
 from discovery.sync.kubernetes.objects import Endpoint, EndpointPort, EndpointSlice, Ingress, Service
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 import yaml
 
 from discovery import limits
-from discovery.core import inputs
+from discovery.syntax import inputs
 
 _PARSER: Final = getattr(yaml, "CBaseLoader", yaml.BaseLoader)  # libyaml has the scanner that Go's was ported from
 _STANDARD_TAG: Final = "tag:yaml.org,2002:"

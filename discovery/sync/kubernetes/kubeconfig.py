@@ -19,7 +19,6 @@ import httpx2
 import msgspec
 from lightkube.config import models
 
-from discovery.core import inputs
 from discovery.sync.kubernetes import go_yaml
 from discovery.sync.kubernetes.credentials import (
     PLUGIN_VERSIONS,
@@ -29,6 +28,7 @@ from discovery.sync.kubernetes.credentials import (
     StoredCredentials,
 )
 from discovery.sync.kubernetes.transport import ApiConfig, tls_context
+from discovery.syntax import inputs
 from discovery.system import user_files
 
 SERVICE_ACCOUNT_DIR: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")

@@ -14,8 +14,8 @@ from typing import Final
 import msgspec
 from prometheus_client.core import Metric
 
-from discovery.core import feature_levels
-from discovery.core.sync_keys import Settings
+from discovery import feature_levels
+from discovery.keys.sync_keys import Settings
 from discovery.sync.engine import takeover
 from discovery.sync.engine.model import (
     ActualState,

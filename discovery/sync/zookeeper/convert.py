@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from discovery import limits, model
-from discovery.core import consul_names
+from discovery.keys import consul_names
 from discovery.sync import json_fields
 from discovery.sync.engine.adapter import Entry, Malformed, Record
 from discovery.sync.engine.model import Body

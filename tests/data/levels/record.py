@@ -8,9 +8,9 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 from discovery import command as c
-from discovery import limits
-from discovery.core import feature_levels, token_lifecycle
-from discovery.core.agents import SETTINGS_KEY
+from discovery import feature_levels, limits
+from discovery.access import token_lifecycle
+from discovery.keys.agents import SETTINGS_KEY
 from discovery.model import (
     STATUSES,
     Check,

@@ -8,18 +8,17 @@ from typing import Any
 
 import msgspec
 
-from discovery import errors, limits
+from discovery import errors, feature_levels, limits
 from discovery.command import Command, Failure, Idempotency, Meta, Put, StartHistory, TxnDone, Written, encode
-from discovery.core import feature_levels
-from discovery.core.agents import NEW_CLUSTER, SETTINGS_KEY, ClusterSettings
-from discovery.core.failure_text import to_exception
 from discovery.feed.frames import Sample
+from discovery.keys.agents import NEW_CLUSTER, SETTINGS_KEY, ClusterSettings
 from discovery.lease.heartbeats import CONFLICT, MISSING, PERMANENT, Beat, HeartbeatResult, Records, summary
 from discovery.model import Instance, Lease
 from discovery.raft.protocol.status import MemberStatus, RaftStatus
 from discovery.registry.readiness import Problem
 from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Outcome, Store
+from discovery.store.failure_text import to_exception
 from harness.commands import registration
 
 START_MS = 1_700_000_000_000

@@ -17,8 +17,8 @@ from discovery import errors, model
 from discovery.api import Settings
 from discovery.client.protocol import API, Response
 from discovery.command import Command, Failure, Register, Revoke, TxnDone, Written
-from discovery.core.failure_text import to_exception
 from discovery.store import Outcome
+from discovery.store.failure_text import to_exception
 from harness.api.registry import MemoryRegistry
 from harness.api.server import make_server
 

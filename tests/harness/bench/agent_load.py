@@ -26,22 +26,22 @@ import msgspec
 import uvloop
 from msgspec.structs import replace
 
+from discovery import feature_levels
 from discovery.api.agents import entries
 from discovery.api.agents.entries import Correction, Entry, Name
 from discovery.api.caller import AGENT, AGENT_TOKEN
-from discovery.api.consul.backend import agent_membership
-from discovery.api.consul.protocol import records
 from discovery.api.edge.upstream import ATTEMPT_TIMEOUT_S
 from discovery.api.request.context import CLIENT
+from discovery.catalog import agent_membership
 from discovery.checks.results import ConsulResult, Report
-from discovery.core import feature_levels
-from discovery.core.agents import FILE_CLIENT, HEARTBEAT_S, AgentInfo, Registration
 from discovery.edge import feed_client
 from discovery.edge.agent import ATTEMPT_S
 from discovery.edge.replica import Replica
 from discovery.errors import NotApplied, NotFound, RegistryError
 from discovery.feed.edge_frames import LEVEL_HEADER
 from discovery.feed.server import FeedHub
+from discovery.keys import records
+from discovery.keys.agents import FILE_CLIENT, HEARTBEAT_S, AgentInfo, Registration
 from discovery.node.agent_loop import AgentLoop
 from discovery.system import user_files
 from harness.bench.arrivals import Arrivals, delays_ms, percentile

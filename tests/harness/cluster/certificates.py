@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-from discovery.core import mesh
+from discovery.access import mesh
 from discovery.security import ca, identity
 from discovery.security.server_tls import TlsFiles
 

@@ -28,8 +28,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
+from discovery.access import mesh as names
 from discovery.client.http import API, Client, Unreachable
-from discovery.core import mesh as names
 from discovery.security import client_tls
 from harness.cluster.hosts import in_namespace
 from harness.cluster.processes import alive, children

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from discovery.core import sync_keys
+from discovery.keys import sync_keys
 from harness.cluster.nodes import Node
 from harness.waiting import eventually
 

@@ -10,15 +10,16 @@ from typing import Any, NamedTuple
 
 import dnslib
 
-from discovery.core import consul_names, sites, static_records, sync_keys
-from discovery.core.static_records import StaticRecords
-from discovery.core.zones import AliasIndex
 from discovery.dns.server import network_responder
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.catalog import Origin, Zone
 from discovery.dns.zone.settings import Settings
 from discovery.feed import consul_keys
+from discovery.keys import consul_names, sync_keys
 from discovery.model import Instance, InstanceRecord, KeyRecord, Port, Service, ServiceRecord
+from discovery.naming import sites, static_records
+from discovery.naming.static_records import StaticRecords
+from discovery.naming.zones import AliasIndex
 
 ZONE = "cluster.local"
 

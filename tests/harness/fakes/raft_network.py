@@ -8,9 +8,9 @@ from typing import Any
 
 import msgspec
 
+from discovery import feature_levels
 from discovery.command import Envelope, Meta, Note
 from discovery.command import decode as decode_command
-from discovery.core import feature_levels
 from discovery.errors import DiskFull
 from discovery.raft.core.engine import Engine
 from discovery.raft.core.syncobj import Core

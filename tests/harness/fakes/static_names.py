@@ -8,8 +8,8 @@ from pathlib import Path
 
 from discovery.config import static_names
 from discovery.config.schema import Config, Dns
-from discovery.core import static_records
-from discovery.core.static_records import StaticRecords
+from discovery.naming import static_records
+from discovery.naming.static_records import StaticRecords
 
 
 def load_static(

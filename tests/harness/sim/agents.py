@@ -31,7 +31,7 @@ from unittest.mock import patch
 
 import msgspec
 
-from discovery.api.consul.backend import agent_membership
+from discovery.catalog import agent_membership
 from discovery.model import lease_text
 from harness.fleet import views
 from harness.fleet.model import BEATING, CONSUL, TTL_S, Action, Model
@@ -388,7 +388,7 @@ def _simulated_system(simulation: AgentSimulation) -> Iterator[None]:
         **{f"random.{name}": getattr(ids, name) for name in ("random", "sample", "shuffle", "uniform")},
         "aiohttp.TCPConnector": simulation.sockets.connector,
         "aiohttp.connector.monotonic": lambda: world.now,
-        "discovery.api.request.context._lease_ids": iter(lambda: ids.getrandbits(62) + 1, 0),
+        "discovery.lease.ids._lease_ids": iter(lambda: ids.getrandbits(62) + 1, 0),
         "discovery.api.http.server.Connection.is_abandoned": lambda c: not c.transport or c.transport.has_peer_closed,
     }
     logger = logging.getLogger("discovery")

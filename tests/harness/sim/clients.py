@@ -8,8 +8,8 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from discovery import feature_levels
 from discovery.command import Idempotency, Put, Register, Written, encode
-from discovery.core import feature_levels
 from discovery.model import Instance
 from harness.sim.invariants import Violation
 

@@ -15,21 +15,19 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.api import app
 from discovery.api.agents import check_results
-from discovery.api.consul.backend.active_checks import StoredChecks
-from discovery.api.consul.backend.check_reaper import CheckReaper
 from discovery.api.edge.forwarder import Link
 from discovery.api.edge.upstream import Upstream
 from discovery.api.http import read_budget
+from discovery.catalog.active_checks import StoredChecks
+from discovery.catalog.check_reaper import CheckReaper
 from discovery.checks.allowlist import Allowlist, Privileges
 from discovery.checks.results import ProbeResult, Report
 from discovery.checks.runner import Backend, Runner
 from discovery.command import Meta, Put
 from discovery.config.schema import Config
-from discovery.core import feature_levels
-from discovery.core.agents import NEW_CLUSTER, SETTINGS_KEY, AgentInfo
 from discovery.definitions.host import Host
 from discovery.definitions.reconciler import Reconciler, Transport
 from discovery.definitions.record_file import RecordFile
@@ -44,6 +42,7 @@ from discovery.edge.replica import Replica
 from discovery.errors import NotApplied
 from discovery.feed import edge_frames
 from discovery.feed.server import FeedHub
+from discovery.keys.agents import NEW_CLUSTER, SETTINGS_KEY, AgentInfo
 from discovery.lease.leadership import BackgroundTasks
 from discovery.model import Check
 from discovery.node.agent import NodeAgent

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import uvloop
 
-from discovery.core import feature_levels
+from discovery import feature_levels
 from harness.api.registry import MemoryRegistry
 from harness.api.server import Client, serving
 

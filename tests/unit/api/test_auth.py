@@ -9,12 +9,12 @@ from typing import Any, Final
 
 import pytest
 
+from discovery.access.acl import LEVEL, global_access
 from discovery.api.auth import Authorizer
 from discovery.api.consul.routes import ROUTES as CONSUL
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.routes import ROUTES
 from discovery.command import DropToken, PutToken
-from discovery.core.acl import LEVEL, global_access
 from discovery.security import tokens
 from harness.api.server import serving
 

@@ -7,14 +7,14 @@ import base64
 import msgspec
 import pytest
 
-from discovery.api.consul.backend.active_checks import StoredChecks
-from discovery.api.consul.protocol import names
+from discovery.catalog.active_checks import StoredChecks
 from discovery.checks.allowlist import Allowlist
 from discovery.checks.evaluator import Evaluator
 from discovery.checks.results import ConsulResult, ProbeResult, Report
 from discovery.checks.scheduler import Scheduler
 from discovery.command import Delete
-from discovery.core.agents import ClusterSettings, liveness_key
+from discovery.keys import names
+from discovery.keys.agents import ClusterSettings, liveness_key
 from discovery.model import Verdict
 
 pytestmark = pytest.mark.usefixtures("agent_scope")

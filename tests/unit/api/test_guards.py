@@ -9,13 +9,15 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from discovery import feature_levels
+from discovery.access import host_tokens
 from discovery.api import auth
 from discovery.api.agents import entries
 from discovery.api.agents.entries import Correction, Name
 from discovery.command import Deregister, DropToken, PutToken
-from discovery.core import edge_keys, feature_levels, host_tokens
-from discovery.core.agents import FILE_CLIENT, liveness_key
 from discovery.feed import edge_frames
+from discovery.keys import edge_keys
+from discovery.keys.agents import FILE_CLIENT, liveness_key
 from discovery.model import lease_text
 from discovery.security import tokens
 from harness.api.server import serving

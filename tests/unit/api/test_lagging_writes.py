@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 
-from discovery.api.consul.protocol import names
 from discovery.command import Delete
+from discovery.keys import names
 from discovery.store import Store
 
 QUERY = {"Name": "q", "Service": {"Service": "web"}}

@@ -9,18 +9,18 @@ from typing import Any
 
 import pytest
 
-from discovery.api.consul.backend import agent_membership
-from discovery.api.consul.backend.catalog_writer import CatalogWriter
-from discovery.api.consul.protocol import records
+from discovery.catalog import agent_membership
+from discovery.catalog.catalog_writer import CatalogWriter
 from discovery.checks.allowlist import Allowlist
 from discovery.checks.scripts import Scripts
 from discovery.command import Deregister, Evict
-from discovery.core.agents import AgentInfo, liveness_key
 from discovery.definitions import host as host_module
 from discovery.definitions.host import Host
 from discovery.definitions.reconciler import Reconciler
 from discovery.definitions.record_file import FILE, RecordFile
 from discovery.errors import NotApplied
+from discovery.keys import records
+from discovery.keys.agents import AgentInfo, liveness_key
 from discovery.node.local_services import NodeTransport
 from harness.api.server import serving
 from harness.waiting import until

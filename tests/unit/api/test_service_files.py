@@ -7,18 +7,18 @@ import json
 
 import pytest
 
-from discovery.api.consul.backend import agent_membership
-from discovery.api.consul.protocol import records
-from discovery.api.consul.protocol.request import ConsulError
+from discovery.catalog import agent_membership
+from discovery.catalog.fields import ConsulError
 from discovery.checks.allowlist import Allowlist
 from discovery.checks.scripts import Scripts
 from discovery.config.schema import Config
-from discovery.core.agents import AgentInfo
 from discovery.definitions import plan, reconciler, source
 from discovery.definitions.host import Host
 from discovery.definitions.reconciler import Reconciler
 from discovery.definitions.record_file import RecordFile
 from discovery.errors import ConfigError, NotApplied
+from discovery.keys import records
+from discovery.keys.agents import AgentInfo
 from discovery.node.local_services import NodeTransport
 from harness.api.server import serving
 

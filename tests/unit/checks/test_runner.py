@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from discovery.api.consul.backend.active_checks import StoredChecks
+from discovery.catalog.active_checks import StoredChecks
 from discovery.checks.allowlist import Allowlist
 from discovery.checks.runner import PROBES_PER_ROUND, TLS_PAUSE_S, Backend, Runner
 from discovery.command import Grant, Put

@@ -10,7 +10,7 @@ import pytest
 from discovery import model
 from discovery.client.instance import Instance, unique_id
 from discovery.client.service_state import ServiceState, Settings
-from discovery.core.selection import Position
+from discovery.traffic.selection import Position
 
 
 @pytest.mark.parametrize("seed", range(50))

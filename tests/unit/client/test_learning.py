@@ -16,11 +16,11 @@ from discovery.client.servers import to_list
 from discovery.client.watch import Watch
 from discovery.command import Put, PutToken
 from discovery.config.schema import Config
-from discovery.core import server_list
 from discovery.edge.feed_client import FeedClient
 from discovery.edge.main import MEMBERS_FILE, StateFile
 from discovery.edge.replica import Replica
 from discovery.feed.server import FeedHub
+from discovery.retry import server_list
 from discovery.security import tokens
 from discovery.sync.cluster.remote import Remote
 from harness.api.registry import MemoryRegistry

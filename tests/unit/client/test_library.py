@@ -17,7 +17,7 @@ import pytest
 
 import discovery.client as library
 from discovery.client import AsyncClient, Client, InvalidArgument, cache_state, operations, profile
-from discovery.core import server_list
+from discovery.retry import server_list
 from harness.cluster.certificates import Authority
 from harness.cluster.nodes import free_port
 from harness.fakes import http_server

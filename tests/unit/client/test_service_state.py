@@ -12,8 +12,8 @@ from discovery import model
 from discovery.api.schema import views
 from discovery.client import Instance, Mirror, NoInstances, service_state
 from discovery.client.service_state import ServiceState, Settings
-from discovery.core import selection
-from discovery.core.selection import Position
+from discovery.traffic import selection
+from discovery.traffic.selection import Position
 
 
 def instance(id: str, *tags: str, **fields: Any) -> Instance:

@@ -16,11 +16,11 @@ import pytest
 
 from discovery import limits
 from discovery.config import loader, record_files, static_names
-from discovery.core import static_records
-from discovery.core.static_records import StaticRecords
 from discovery.dns.protocol import presentation
 from discovery.dns.zone.catalog import key_of
 from discovery.errors import ConfigError
+from discovery.naming import static_records
+from discovery.naming.static_records import StaticRecords
 from discovery.system.user_files import InvalidFile
 from harness.cluster.requirements import require_tool
 from harness.fakes.static_names import load_static

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 from aiohttp import web
 
+from discovery import feature_levels
 from discovery.command import Meta, StartHistory, encode
-from discovery.core import feature_levels
 from discovery.edge import feed_client
 from discovery.edge.replica import Replica
 from discovery.errors import Unavailable

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from discovery.core import feature_levels
+from discovery import feature_levels
 from discovery.errors import NotApplied
 from harness.commands import leased
 from harness.waiting import until

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from discovery import errors
-from discovery.core.agents import HEARTBEAT_S, AgentInfo
+from discovery.keys.agents import HEARTBEAT_S, AgentInfo
 from discovery.node import agent_loop
 from discovery.node.agent_loop import AgentLoop
 

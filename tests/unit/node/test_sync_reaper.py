@@ -9,8 +9,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from discovery import command, errors
-from discovery.core import feature_levels, sync_keys
+from discovery import command, errors, feature_levels
+from discovery.keys import sync_keys
 from discovery.model import Policy, Service
 from discovery.node import sync_reaper
 from discovery.node.sync_reaper import SyncReaper

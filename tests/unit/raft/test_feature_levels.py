@@ -5,9 +5,9 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from discovery.core import feature_levels
-from discovery.core.feature_levels import BASE, LEVEL, UnsupportedFeatureLevel
+from discovery import feature_levels
 from discovery.errors import ConfigError, Conflict, NotApplied
+from discovery.feature_levels import BASE, LEVEL, UnsupportedFeatureLevel
 from discovery.raft.membership import Membership
 from discovery.raft.protocol.bootstrap import Announcement, classify_peer, join_cluster
 from discovery.raft.protocol.configuration import (

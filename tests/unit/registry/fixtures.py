@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.core import feature_levels
+from discovery import feature_levels
 from discovery.feed import frames
 from discovery.feed.server import FeedHub
 from discovery.raft import Raft, RaftConfig

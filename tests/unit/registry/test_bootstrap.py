@@ -7,12 +7,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from discovery.access.host_tokens import TOMBSTONES
 from discovery.command import Failure, Grant, Meta, Put, Register, encode
-from discovery.core.agents import SETTINGS_KEY, liveness_key
-from discovery.core.consul_names import NODES
-from discovery.core.feature_levels import LEVEL
-from discovery.core.host_tokens import TOMBSTONES
 from discovery.errors import ConfigError, NotApplied
+from discovery.feature_levels import LEVEL
+from discovery.keys.agents import SETTINGS_KEY, liveness_key
+from discovery.keys.consul_names import NODES
 from discovery.model import Instance
 from discovery.node.bootstrap import Bootstrap, Offer, awaited_leases, choose_source, verify
 from discovery.store import Store

@@ -8,8 +8,8 @@ import itertools
 import dns.update
 import pytest
 
+from discovery import feature_levels
 from discovery.command import SINCE, Guarded, Register
-from discovery.core import feature_levels
 from discovery.dns.protocol import codes
 from discovery.dns.zone.settings import Settings
 from discovery.feed import frames

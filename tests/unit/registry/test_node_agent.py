@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.api.consul.backend import agent_membership
-from discovery.core.agents import AgentInfo
+from discovery.catalog import agent_membership
 from discovery.errors import Conflict
+from discovery.keys.agents import AgentInfo
 from discovery.lease.leadership import log_task_failure
 from discovery.node.agent import REGISTERING, NodeAgent, supports_agents
 from harness.waiting import until

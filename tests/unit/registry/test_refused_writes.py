@@ -16,12 +16,11 @@ import aiohttp
 import dns.update
 import pytest
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.api import Settings, make_app, serve
 from discovery.api.consul.routes import ROUTES as CONSUL_ROUTES
 from discovery.api.routes import ROUTES
 from discovery.command import PutToken
-from discovery.core import feature_levels
 from discovery.dns.protocol import codes
 from discovery.dns.zone.settings import Settings as DnsSettings
 from discovery.feed import frames

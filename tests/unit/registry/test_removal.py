@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from discovery import limits
-from discovery.api.consul.backend import agent_membership
+from discovery.access import host_tokens
+from discovery.catalog import agent_membership
 from discovery.command import PutToken
-from discovery.core import host_tokens
-from discovery.core.agents import AgentInfo
 from discovery.feed import frames
+from discovery.keys.agents import AgentInfo
 from discovery.model import OWN_SERVICE, Instance
 from discovery.node.member_reaper import MemberReaper
 from discovery.registry import host_removal

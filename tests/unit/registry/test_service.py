@@ -9,7 +9,6 @@ import pytest
 
 from discovery import limits
 from discovery.command import SINCE, Deregister, Grant, Idempotency, Meta, Put, Revoke, StartHistory, encode
-from discovery.core.feature_levels import LEVEL
 from discovery.errors import (
     Conflict,
     HolderConflict,
@@ -19,6 +18,7 @@ from discovery.errors import (
     PreconditionFailed,
     TooLarge,
 )
+from discovery.feature_levels import LEVEL
 from discovery.feed import frames
 from discovery.feed.server import FeedHub
 from discovery.raft.protocol.types import RaftStatus

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from discovery import feature_levels
 from discovery.command import Command, Deregister, Failure, Idempotency, Meta, Register, Result, Written, encode
-from discovery.core import feature_levels
 from discovery.model import Group
 from discovery.store import Outcome, Store
 from harness.commands import leased

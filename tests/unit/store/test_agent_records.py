@@ -7,7 +7,7 @@ import random
 import msgspec
 import pytest
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.command import (
     Batch,
     Delete,
@@ -28,8 +28,7 @@ from discovery.command import (
     Written,
     encode,
 )
-from discovery.core import feature_levels
-from discovery.core.agents import NEW_CLUSTER, SETTINGS_KEY, liveness_key
+from discovery.keys.agents import NEW_CLUSTER, SETTINGS_KEY, liveness_key
 from discovery.model import Service, Token
 from discovery.store import Store
 from discovery.store.recovery import with_new_history

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery import command as c
-from discovery import limits
-from discovery.core import actors, feature_levels, token_lifecycle
+from discovery import feature_levels, limits
+from discovery.access import actors, token_lifecycle
 from discovery.feed import edge_frames
 from discovery.model import Policy, Service, Token, Verdict
 from discovery.store import Store

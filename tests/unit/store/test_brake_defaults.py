@@ -2,8 +2,8 @@
 
 import pytest
 
+from discovery import feature_levels
 from discovery.command import DeleteService, Deregister, Evict, Meta, ReportChecks, SetService, Unbrake, encode
-from discovery.core import feature_levels
 from discovery.model import Service, Verdict
 from discovery.store import Store
 

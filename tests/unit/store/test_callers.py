@@ -6,7 +6,7 @@ import pytest
 
 from discovery import command as c
 from discovery import limits
-from discovery.core.feature_levels import MESH, SITES
+from discovery.feature_levels import MESH, SITES
 from discovery.model import Policy, Service
 from discovery.store import Store
 

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from discovery import command as commands
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.command import (
     Batch,
     Delete,
@@ -25,7 +25,6 @@ from discovery.command import (
     Written,
     encode,
 )
-from discovery.core import feature_levels
 from discovery.model import Check, Checks, Instance, Port, Verdict
 from discovery.store import Store
 from harness.commands import registration

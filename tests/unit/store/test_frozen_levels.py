@@ -5,8 +5,7 @@ from typing import get_args
 
 import pytest
 
-from discovery import command, limits
-from discovery.core import feature_levels
+from discovery import command, feature_levels, limits
 from discovery.store import Store
 from harness.checkers import level_log
 from harness.scale import scaled

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from discovery import command as c
 from discovery import limits
-from discovery.core.feature_levels import NAMES, POLICIES
+from discovery.feature_levels import NAMES, POLICIES
 from discovery.model import Policy, Service, Token
 from discovery.store import Store
 from discovery.store.snapshot import reader

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from discovery import command as c
-from discovery.core import consul_names, validation
-from discovery.core.feature_levels import AGENTS, NAMES
+from discovery import validation
+from discovery.feature_levels import AGENTS, NAMES
+from discovery.keys import consul_names
 from discovery.model import Check, Checks, Instance, Port, Service, Token
 from discovery.store import Store
 from harness.commands import registration

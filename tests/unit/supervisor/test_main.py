@@ -17,7 +17,7 @@ import pytest
 
 from discovery.config.loader import load
 from discovery.config.reload import Change
-from discovery.core.feature_levels import LEVEL
+from discovery.feature_levels import LEVEL
 from discovery.raft.protocol.identity import Identity
 from discovery.raft.storage.data_dir import FORMAT, DataDirectory
 from discovery.supervisor import config_reader, launch, upgrade

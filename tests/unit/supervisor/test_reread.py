@@ -5,7 +5,7 @@ import pytest
 from discovery import limits
 from discovery.config import static_names
 from discovery.config.schema import Config, Dns
-from discovery.core import static_records
+from discovery.naming import static_records
 from discovery.supervisor import config_reader, read_config
 from discovery.system import file_changes
 

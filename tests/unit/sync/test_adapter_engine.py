@@ -17,8 +17,7 @@ from msgspec.structs import replace
 
 from discovery import command, limits, model
 from discovery.client.protocol import Response
-from discovery.core import sync_keys
-from discovery.core.health import COMMAND_FAILED
+from discovery.keys import sync_keys
 from discovery.sync.engine import backlog, leases, observer, tasks
 from discovery.sync.engine.adapter import Malformed, Record, Sink
 from discovery.sync.engine.model import Coverage, Key, Owner, SourceIdentity, SourceUnavailable
@@ -29,6 +28,7 @@ from discovery.sync.engine.settings import Settings
 from discovery.sync.engine.source_claim import SourceConflict
 from discovery.sync.engine.staleness import CONNECTED_TTL_S
 from discovery.sync.engine.work_queue import WorkQueue
+from discovery.traffic.health import COMMAND_FAILED
 from harness.api.virtual_time import TimedRegistry
 from harness.scale import scaled
 from harness.waiting import eventually

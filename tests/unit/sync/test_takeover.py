@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.core.health import COMMAND_FAILED, WAS_FAILING
 from discovery.sync.engine.model import InstanceEvent
 from discovery.sync.engine.takeover import History, advance
+from discovery.traffic.health import COMMAND_FAILED, WAS_FAILING
 
 BODY = '{"addresses":["10.0.0.1"]}'
 

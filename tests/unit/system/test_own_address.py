@@ -13,8 +13,8 @@ import pytest
 
 from discovery.config.loader import load, load_with_warnings
 from discovery.config.schema import BY_KEY, value_of
-from discovery.core.inputs import InvalidValue
 from discovery.errors import ConfigError
+from discovery.syntax.inputs import InvalidValue
 from discovery.system import netlink, own_address
 from discovery.system.own_address import Candidate, NoAddress
 from harness.cluster.cli import run_cli

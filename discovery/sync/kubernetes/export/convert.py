@@ -14,7 +14,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from discovery import limits, model
-from discovery.core import consul_names, mesh
+from discovery.access import mesh
+from discovery.keys import consul_names
 from discovery.sync.engine.model import CLUSTER_META_KEY, Body
 from discovery.sync.kubernetes.objects import Resource
 

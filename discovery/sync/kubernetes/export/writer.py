@@ -19,8 +19,8 @@ from http import HTTPStatus
 from typing import Final, TypeVar
 
 from discovery import model
-from discovery.core import sync_keys
-from discovery.core.server_list import RESTORED_REVISION
+from discovery.keys import sync_keys
+from discovery.retry.server_list import RESTORED_REVISION
 from discovery.sync.cluster.follower import Follower
 from discovery.sync.cluster.remote import HISTORY, Remote
 from discovery.sync.engine.model import Body, Owner, SourceUnavailable, printable

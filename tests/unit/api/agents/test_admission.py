@@ -13,10 +13,10 @@ from msgspec.structs import replace
 from discovery import limits
 from discovery.api.agents import entries
 from discovery.api.agents.entries import Correction, Entry, Name
-from discovery.api.consul.backend import agent_membership, write_locks
-from discovery.api.consul.protocol import records
+from discovery.catalog import agent_membership, write_locks
 from discovery.checks.results import ConsulResult, Report
-from discovery.core.agents import FILE_CLIENT, AgentInfo
+from discovery.keys import records
+from discovery.keys.agents import FILE_CLIENT, AgentInfo
 from harness.waiting import until
 
 EDGES, AT_ONCE, WEB = 10, 4, Name("service", "web")

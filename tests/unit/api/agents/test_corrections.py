@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from discovery.api.agents import entries
 from discovery.api.agents.entries import Correction, Name
 from discovery.command import Deregister, Revoke
-from discovery.core.agents import FILE_CLIENT
+from discovery.keys.agents import FILE_CLIENT
 from harness.api.server import serving
 
 pytestmark = pytest.mark.usefixtures("agent_scope")

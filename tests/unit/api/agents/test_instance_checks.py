@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.api.consul.protocol import names
 from discovery.command import PutToken, ReportChecks
+from discovery.keys import names
 from discovery.model import Verdict
 from discovery.security import tokens
 from harness.api.server import serving

@@ -12,12 +12,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from discovery import limits
-from discovery.api.consul.backend import agent_membership
-from discovery.api.consul.backend.agent_reaper import REAP_AFTER_S
-from discovery.api.consul.backend.check_reaper import CheckReaper
-from discovery.api.consul.protocol.records import NodeRecord
+from discovery.catalog import agent_membership
+from discovery.catalog.agent_reaper import REAP_AFTER_S
+from discovery.catalog.check_reaper import CheckReaper
 from discovery.command import Evict
-from discovery.core.agents import AgentInfo, liveness_key
+from discovery.keys.agents import AgentInfo, liveness_key
+from discovery.keys.records import NodeRecord
 from discovery.registry.agent_contacts import Lag
 from harness.scale import scaled
 from harness.waiting import until

@@ -7,13 +7,14 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from discovery.api.consul.backend import agent_membership
+from discovery import feature_levels
+from discovery.catalog import agent_membership
 from discovery.command import Revoke
-from discovery.core import feature_levels, placement
-from discovery.core.agents import AgentInfo, liveness_key
+from discovery.keys.agents import AgentInfo, liveness_key
 from discovery.node import relocation
 from discovery.node.relocation import Relocator
 from discovery.registry.agent_directory import AgentDirectory
+from discovery.traffic import placement
 from harness.api.server import serving
 
 WEB = "/api/v1/namespaces/default/services/web/instances"

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from discovery.access import host_tokens
 from discovery.command import Evict, PutToken
-from discovery.core import host_tokens
-from discovery.core.agents import liveness_key
 from discovery.errors import NotFound
+from discovery.keys.agents import liveness_key
 from discovery.security import tokens
 from harness.api.server import serving
 

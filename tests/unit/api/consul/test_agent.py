@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from discovery.api.consul.backend import write_locks
+from discovery import feature_levels
+from discovery.catalog import write_locks
 from discovery.command import Batch, Evict, Txn
-from discovery.core import feature_levels
 from harness.waiting import until
 
 pytestmark = pytest.mark.usefixtures("level")

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from discovery import limits
-from discovery.api.consul.backend import catalog_index
-from discovery.api.consul.protocol import names
+from discovery.catalog import catalog_index
 from discovery.command import Delete, Put
+from discovery.keys import names
 from discovery.store import Store
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving

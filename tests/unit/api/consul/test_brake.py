@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from discovery.api.consul.backend.check_reaper import CheckReaper
+from discovery import feature_levels
+from discovery.catalog.check_reaper import CheckReaper
 from discovery.command import Evict
-from discovery.core import feature_levels
 
 
 @pytest.fixture(params=["default/services/web", "system/services/defaults"])

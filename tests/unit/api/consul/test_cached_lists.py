@@ -10,15 +10,14 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.api.consul.backend import catalog_lists
-from discovery.api.consul.backend.catalog_cache import CatalogCache
-from discovery.api.consul.backend.catalog_index import ABSENT_SERVICE, CatalogIndex
-from discovery.api.consul.backend.catalog_reader import CatalogReader, catalog_json
 from discovery.api.consul.health import health_json
 from discovery.api.consul.protocol import request
+from discovery.catalog.catalog_cache import CatalogCache
+from discovery.catalog.catalog_index import ABSENT_SERVICE, CatalogIndex
+from discovery.catalog.catalog_reader import CatalogReader, catalog_json
 from discovery.command import Put, Revoke
-from discovery.core import feature_levels
 from discovery.security import tokens
 from discovery.store import Store
 from harness.api.registry import MemoryRegistry

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from discovery.core import feature_levels
+from discovery import feature_levels
 from discovery.model import InstanceRecord
 
 pytestmark = pytest.mark.usefixtures("level")

@@ -4,14 +4,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.api.agents import instance_status
-from discovery.api.consul.backend.catalog_plan import CatalogPlan
-from discovery.api.consul.backend.check_reaper import CheckReaper
-from discovery.api.consul.protocol import parsing
+from discovery.catalog import parsing
+from discovery.catalog.catalog_plan import CatalogPlan
+from discovery.catalog.check_reaper import CheckReaper
 from discovery.command import Evict
-from discovery.core import feature_levels
-from discovery.core.health import WAS_FAILING
+from discovery.traffic.health import WAS_FAILING
 
 INSTANCE = "/api/v1/namespaces/default/services/m/instances/m"
 SERVICE = {"Name": "m", "Address": "10.0.0.7", "Check": {"TTL": "10m", "Status": "passing"}}

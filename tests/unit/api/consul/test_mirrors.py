@@ -11,16 +11,15 @@ from typing import Any
 import msgspec
 import pytest
 
-from discovery import limits
-from discovery.api.consul.backend.active_checks import StoredChecks
-from discovery.api.consul.backend.catalog_index import CatalogIndex
-from discovery.api.consul.backend.mirror_index import MirrorIndex
-from discovery.api.consul.protocol import names
+from discovery import feature_levels, limits
+from discovery.catalog.active_checks import StoredChecks
+from discovery.catalog.catalog_index import CatalogIndex
+from discovery.catalog.mirror_index import MirrorIndex
 from discovery.command import Batch, Delete, Deregister, Put, Register
-from discovery.core import consul_names, feature_levels, sync_keys
-from discovery.core.agents import ClusterSettings
-from discovery.core.consul_names import mirror_id
 from discovery.errors import PreconditionFailed
+from discovery.keys import consul_names, names, sync_keys
+from discovery.keys.agents import ClusterSettings
+from discovery.keys.consul_names import mirror_id
 from discovery.model import Instance, InstanceRecord, Mirror, MirroredCheck, Port, is_instance_id
 from discovery.security import tokens
 from discovery.store import Store

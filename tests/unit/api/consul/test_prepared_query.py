@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from discovery.core import feature_levels
+from discovery import feature_levels
 
 ENDPOINT = {"Address": "10.0.0.7", "Port": 8080}
 

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import limits
-from discovery.api.consul.backend.session_invalidation import SessionInvalidator
-from discovery.api.consul.protocol import names
+from discovery import feature_levels, limits
+from discovery.catalog.session_invalidation import SessionInvalidator
 from discovery.command import PutToken
-from discovery.core import feature_levels
+from discovery.keys import names
 from discovery.security import tokens
 from harness.api.server import serving
 

@@ -10,15 +10,14 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
-from discovery.api.consul.backend.catalog_plan import CatalogPlan
-from discovery.api.consul.backend.catalog_reader import CatalogReader
-from discovery.api.consul.backend.catalog_writer import CatalogWriter
-from discovery.api.consul.protocol import names
-from discovery.api.consul.protocol.records import NodeRecord
+from discovery import feature_levels, limits
+from discovery.catalog.catalog_plan import CatalogPlan
+from discovery.catalog.catalog_reader import CatalogReader
+from discovery.catalog.catalog_writer import CatalogWriter
 from discovery.command import Batch, Register, Revoke
-from discovery.core import feature_levels
-from discovery.core.agents import AgentInfo, ClusterSettings, liveness_key
+from discovery.keys import names
+from discovery.keys.agents import AgentInfo, ClusterSettings, liveness_key
+from discovery.keys.records import NodeRecord
 from discovery.model import Instance
 from discovery.security import tokens
 from harness.api.server import serving

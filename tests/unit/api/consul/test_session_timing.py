@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import limits
-from discovery.api.consul.protocol import names
-from discovery.api.consul.protocol.records import SessionRecord, encode
+from discovery import feature_levels, limits
 from discovery.command import Failure, Grant, Meta, Put, Revoke, Stage
 from discovery.command import encode as encode_command
-from discovery.core import feature_levels
+from discovery.keys import names
+from discovery.keys.records import SessionRecord, encode
 from discovery.store import Store
 
 pytestmark = pytest.mark.usefixtures("level")

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import limits
-from discovery.api.consul.protocol import names
+from discovery import feature_levels, limits
 from discovery.command import Revoke
-from discovery.core import feature_levels
+from discovery.keys import names
 from discovery.store import Store
 
 pytestmark = pytest.mark.usefixtures("level")

@@ -7,9 +7,8 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.command import Put, PutToken, Txn
-from discovery.core import feature_levels
 from discovery.security import tokens
 from harness.api.server import serving
 

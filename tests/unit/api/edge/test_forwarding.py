@@ -24,8 +24,8 @@ from discovery.api.http import problem
 from discovery.api.routes import ROUTES
 from discovery.client.servers import to_list
 from discovery.command import PutToken
-from discovery.core.agents import AgentInfo
 from discovery.errors import FieldError, NotApplied, OutcomeUnknown, Unavailable
+from discovery.keys.agents import AgentInfo
 from discovery.security import tokens
 from harness.api.server import serving
 from harness.waiting import until

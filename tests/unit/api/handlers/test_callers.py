@@ -6,8 +6,7 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
-from discovery.core import feature_levels
+from discovery import feature_levels, limits
 
 API = "/api/v1/namespaces/shop/services/api"
 

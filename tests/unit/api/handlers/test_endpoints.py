@@ -14,9 +14,9 @@ from discovery.api.handlers.envoy import ENCODING
 from discovery.api.handlers.envoy_assignment import AssignmentCache
 from discovery.api.handlers.envoy_endpoints import ResourceName
 from discovery.command import SetService
-from discovery.core.selection import Position
 from discovery.dns.zone.service import ServiceView
 from discovery.model import STATUSES, Instance, InstanceRecord, Port, Service
+from discovery.traffic.selection import Position
 
 ADDRESSES = [*(f"10.0.0.{number}" for number in range(1, 5)), *(f"fd00::{number}" for number in range(1, 5))]
 seeds = pytest.mark.parametrize("seed", range(40))

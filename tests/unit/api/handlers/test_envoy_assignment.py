@@ -19,9 +19,9 @@ from discovery.api.handlers.envoy_assignment import AssignmentCache, cache_of
 from discovery.api.handlers.envoy_endpoints import parse
 from discovery.api.xds import messages
 from discovery.command import Deregister, Put, PutToken, SetService, SetStatus
-from discovery.core.selection import Position
 from discovery.model import STATUSES, Instance, Policy, Port, Service
 from discovery.security import tokens
+from discovery.traffic.selection import Position
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
 from harness.scale import scaled

@@ -13,9 +13,9 @@ from discovery.api.handlers.envoy_assignment import AssignmentCache
 from discovery.api.handlers.envoy_plan import Kind, Role, plan
 from discovery.api.xds import messages
 from discovery.command import Deregister, SetService
-from discovery.core import selection
-from discovery.core.selection import Position, Profile
 from discovery.model import Instance, Mirror, Policy, Port, Service
+from discovery.traffic import selection
+from discovery.traffic.selection import Position, Profile
 from harness.checkers import assignments
 
 HTTP = (Port("http", 80),)

@@ -8,12 +8,13 @@ from typing import Any
 
 import pytest
 
+from discovery import feature_levels
 from discovery.api.request import candidate_cache
 from discovery.command import PutToken
-from discovery.core import feature_levels, placement
 from discovery.feed import edge_frames
 from discovery.feed.frames import Splitter
 from discovery.security import tokens
+from discovery.traffic import placement
 from harness.api.server import serving
 from harness.waiting import until
 

@@ -7,9 +7,8 @@ from typing import Any
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.api.schema import views
-from discovery.core import feature_levels
 from discovery.registry.readiness import Problem
 
 WEB = "/api/v1/namespaces/default/services/web"

@@ -13,7 +13,7 @@ from discovery.api.handlers import selection
 from discovery.api.http import read_budget
 from discovery.api.request import candidate_cache
 from discovery.command import Deregister, SetService
-from discovery.core.agents import AgentInfo
+from discovery.keys.agents import AgentInfo
 from discovery.model import Policy, Port, Service
 from harness.api.server import serving
 from harness.waiting import until

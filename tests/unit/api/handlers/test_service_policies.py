@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from discovery import feature_levels
 from discovery.command import PutToken, SetService
-from discovery.core import feature_levels
 from discovery.model import Service
 from discovery.security import tokens
 from harness.api.server import serving

@@ -11,12 +11,13 @@ import time
 import pytest
 from click.testing import CliRunner
 
+from discovery import feature_levels
+from discovery.access import host_tokens
 from discovery.api import auth
 from discovery.cli.admin import token_files
 from discovery.cli.root import group
 from discovery.client import profile
 from discovery.command import PutToken, ReplaceToken
-from discovery.core import feature_levels, host_tokens
 from discovery.errors import PreconditionFailed
 from discovery.feed import edge_frames
 from discovery.model import Token

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from discovery import limits
+from discovery import feature_levels, limits
+from discovery.access import acl
 from discovery.api import auth
 from discovery.api.handlers import instances
 from discovery.api.request import pagination
 from discovery.command import DropToken, Put, PutToken
-from discovery.core import acl, feature_levels
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.zone.settings import Settings
 from discovery.errors import NotApplied

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from discovery import limits, model
+from discovery.access import host_tokens
 from discovery.api.join import admission
-from discovery.core import host_tokens
 from discovery.errors import Conflict
 from discovery.model import Token
 from discovery.raft.protocol.status import MemberStatus

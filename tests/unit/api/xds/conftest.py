@@ -20,12 +20,12 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import DataReceived, ResponseReceived, StreamEnded, TrailersReceived
 
+from discovery.access import acl
+from discovery.access.acl import Access
 from discovery.api.auth import Authorizer
 from discovery.api.xds import server
 from discovery.api.xds.messages import CLUSTER, ENDPOINTS, LISTENER, ROUTES
 from discovery.command import Deregister, Register, SetService, SetStatus
-from discovery.core import acl
-from discovery.core.acl import Access
 from discovery.model import Instance, Port, Service
 
 WAIT_S = 30.0

@@ -13,11 +13,11 @@ from discovery.api import auth
 from discovery.api.xds.messages import CLUSTER, ENDPOINTS
 from discovery.command import PutToken
 from discovery.config.schema import Config, Http
-from discovery.core.selection import Position
 from discovery.edge import xds as edge_xds
 from discovery.edge.replica import Replica
 from discovery.feed.server import FeedHub
 from discovery.security import tokens
+from discovery.traffic.selection import Position
 
 HEALTHY = 1
 UNAUTHENTICATED = "16"

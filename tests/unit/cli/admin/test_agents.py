@@ -4,9 +4,9 @@ import json
 
 import pytest
 
+from discovery.access import host_tokens
 from discovery.cli.common import edge_diagnosis
 from discovery.cli.common.diagnosis import ClusterView, NodeReport, diagnose
-from discovery.core import host_tokens
 
 MEMBER = {"id": "n1", "role": "leader", "alive": True, "raft": "127.0.0.1:8300", "http": "", "applied": 9, "level": 11}
 CLUSTER = {"node": "n1", "leader": "n1", "term": 1, "revision": 9, "history": "h", "level": 11, "members": [MEMBER]}

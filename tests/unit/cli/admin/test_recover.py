@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
+from discovery import feature_levels
 from discovery.cli.root import group
-from discovery.core import feature_levels
 from discovery.errors import ConfigError
 from discovery.raft.recovery import open_survivor
 from discovery.raft.storage.data_dir import DataDirectory, check_directory

@@ -10,8 +10,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from discovery.cli.root import group
-from discovery.core.inputs import LISTEN_RULE
 from discovery.raft.storage.data_dir import DataDirectory
+from discovery.syntax.inputs import LISTEN_RULE
 from harness.cluster.certificates import Authority, options
 
 INVALID = """

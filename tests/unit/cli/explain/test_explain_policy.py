@@ -10,9 +10,9 @@ import pytest
 from discovery.cli.explain import instances, policy, target, text
 from discovery.cli.explain.diagnosis import diagnose
 from discovery.cli.explain.facts import Facts, Host, Lookup
-from discovery.core.selection import Position, profile, select
-from discovery.core.selection_outcome import outcomes
 from discovery.model import Policy
+from discovery.traffic.selection import Position, profile, select
+from discovery.traffic.selection_outcome import outcomes
 
 WEB = "web.default.svc.cluster.local"
 CONTROL = Lookup("discovery.system.svc.cluster.local.", ("10.9.9.9",))

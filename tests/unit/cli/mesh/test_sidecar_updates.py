@@ -7,6 +7,7 @@ import json
 
 import pytest
 
+from discovery.access import mesh
 from discovery.cli.common.targets import Service
 from discovery.cli.mesh import envoy_config, updates
 from discovery.cli.mesh.folder import Folder
@@ -15,7 +16,6 @@ from discovery.client import errors
 from discovery.client.instance import Instance
 from discovery.client.protocol import Response, Unreachable
 from discovery.client.runner import drive
-from discovery.core import mesh
 from discovery.security import ca, identity
 
 WEB = Service("default", "web")

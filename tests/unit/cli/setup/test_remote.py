@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from discovery.access import join_token
 from discovery.cli.setup import remote
 from discovery.cli.setup.errors import SetupError
-from discovery.core import join_token
 from discovery.security import ca
 
 OURS, OTHER = (ca.new_authority(name, 1, time.time()) for name in ("ours", "other"))

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from discovery import validation
 from discovery.containers.model.labels import InvalidLabels, ServiceSpec, parse_service
-from discovery.core import validation
 from discovery.errors import FieldError
 from discovery.model import Port
 

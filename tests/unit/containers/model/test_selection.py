@@ -12,7 +12,7 @@ from discovery.containers.model import address, compose
 from discovery.containers.model.container import parse_inspection
 from discovery.containers.model.desired import DesiredState, Options, desired_state
 from discovery.containers.model.selection import Sources, is_candidate
-from discovery.core import consul_names
+from discovery.keys import consul_names
 from discovery.model import Check, is_name
 from harness.containers.samples import ID, inspection
 

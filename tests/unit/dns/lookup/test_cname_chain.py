@@ -7,10 +7,10 @@ import random
 import dnslib
 import pytest
 
-from discovery.core import consul_names
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.zone.settings import Settings
 from discovery.feed.consul_keys import dns_instance
+from discovery.keys import consul_names
 from discovery.model import Mirror, Policy, Service
 from harness.fakes.dns_case import Case, Registry, check, instance, query_packet, responder
 

@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery.core import consul_names
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.protocol.name import to_text
 from discovery.dns.server.responder import Responder
@@ -17,6 +16,7 @@ from discovery.dns.zone.catalog import Zone
 from discovery.dns.zone.settings import Settings
 from discovery.dns.zone.tag_index import Criteria
 from discovery.feed.consul_keys import dns_instance
+from discovery.keys import consul_names
 from discovery.model import Instance, Port, Service
 from harness.fakes.dns_case import Case, Registry, check, content, instance, query_packet, responder
 from harness.scale import scaled

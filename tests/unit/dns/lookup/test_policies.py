@@ -15,8 +15,6 @@ import dnslib
 import pytest
 from msgspec.structs import replace
 
-from discovery.core import selection
-from discovery.core.selection import TIERS, Position, select
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.server.responder import Responder
@@ -24,6 +22,8 @@ from discovery.dns.zone import build, plan, selector, service
 from discovery.dns.zone.catalog import Zone
 from discovery.dns.zone.settings import Settings
 from discovery.model import Instance, Policy, Service, host_name
+from discovery.traffic import selection
+from discovery.traffic.selection import TIERS, Position, select
 from harness.fakes.dns_case import ZONE, Registry, instance, query_packet, responder
 from harness.fakes.dns_selection import answer_shares, selected_groups
 from harness.scale import scaled

@@ -12,7 +12,6 @@ import pytest
 from msgspec.structs import replace
 
 from discovery import limits
-from discovery.core import sites, static_records
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.server.network_responder import make_responder
 from discovery.dns.server.responder import Responder
@@ -22,6 +21,7 @@ from discovery.dns.zone.settings import Settings
 from discovery.errors import InvalidInput
 from discovery.feed import consul_keys
 from discovery.model import Instance, Mirror, MirroredCheck, Policy, Service
+from discovery.naming import sites, static_records
 from harness.fakes.dns_case import ZONE, Case, Registry, check, instance, query_packet, responder
 from harness.scale import scaled
 

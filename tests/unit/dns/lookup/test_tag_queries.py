@@ -10,7 +10,6 @@ import tracemalloc
 import dnslib
 import pytest
 
-from discovery.core import consul_names
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.protocol import name
 from discovery.dns.server import cache
@@ -18,6 +17,7 @@ from discovery.dns.server.responder import Responder
 from discovery.dns.zone import selector
 from discovery.dns.zone.catalog import Origin, Zone
 from discovery.dns.zone.settings import Settings
+from discovery.keys import consul_names
 from discovery.model import Policy, Service
 from harness.fakes.dns_case import ZONE, Case, Registry, check, instance, query_packet, responder
 from harness.fakes.dns_selection import answer_shares

@@ -5,9 +5,9 @@ from __future__ import annotations
 import dnslib
 import pytest
 
-from discovery.core import consul_names
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import Settings
+from discovery.keys import consul_names
 from harness.fakes.dns_case import Registry, instance, query_packet, responder
 
 MAIN, CONSUL = "my_db.default.svc.cluster.local", "my_db.service.consul"

@@ -12,10 +12,10 @@ from msgspec.structs import replace
 
 from discovery import limits
 from discovery.command import Deregister, Register
-from discovery.core import consul_names
 from discovery.dns.primary import records, update
 from discovery.dns.protocol import codes
 from discovery.dns.zone.settings import Settings
+from discovery.keys import consul_names
 from discovery.model import Check, Checks, Instance, InstanceRecord, Policy, Port, Service
 from harness.fakes.dns_case import Registry, instance
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.command import Batch, Delete, Deregister, Grant, Guards, Meta, Put, SetStatus, encode
-from discovery.core import feature_levels
 from discovery.store import Store
 from harness.commands import registration
 

@@ -8,7 +8,7 @@ from itertools import count
 import msgspec
 import pytest
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.command import (
     Batch,
     Delete,
@@ -33,7 +33,6 @@ from discovery.command import (
     Txn,
     encode,
 )
-from discovery.core import feature_levels
 from discovery.model import Check, Checks, Instance, InstanceRecord, KeyRecord, Port, Service, ServiceRecord, Token
 from discovery.store import Store
 from discovery.store.apply import batch, kv, restore

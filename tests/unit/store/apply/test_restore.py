@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.command import (
     Delete,
     Evict,
@@ -25,7 +25,6 @@ from discovery.command import (
     Written,
     level_of,
 )
-from discovery.core import feature_levels
 from discovery.errors import Compacted, CorruptData
 from discovery.model import Instance, Port, Service
 from discovery.store import Store

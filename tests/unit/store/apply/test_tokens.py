@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import limits
+from discovery import feature_levels, limits
+from discovery.access import host_tokens
 from discovery.command import DropToken, Failure, Meta, Put, PutToken, Stage, StartHistory, Switch, Written, encode
-from discovery.core import feature_levels, host_tokens
 from discovery.model import Token
 from discovery.store import Store
 from discovery.store.snapshot import backup

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from discovery import feature_levels
 from discovery.command import Failure, Meta, encode
-from discovery.core import feature_levels
 from discovery.model import Check, Checks, Instance, Mirror, MirroredCheck, Port
 from discovery.store import Store
 from discovery.store.tables.interning import LoadInterner

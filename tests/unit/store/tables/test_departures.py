@@ -6,7 +6,7 @@ import pytest
 
 from discovery import limits
 from discovery.command import Deregister, Evict, Put, SetStatus
-from discovery.core.agents import liveness_key
+from discovery.keys.agents import liveness_key
 from discovery.store import Store
 from discovery.store.snapshot.writer import NODE_ONLY
 

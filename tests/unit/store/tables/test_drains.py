@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.command import Evict, Meta, Revoke, SetStatus, Stage, Switch, encode
-from discovery.core import feature_levels
 from discovery.store import Store
 from discovery.store.snapshot.reader import load
 from discovery.store.snapshot.writer import NODE_ONLY

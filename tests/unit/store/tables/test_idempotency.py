@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.command import Compare, Delete, Failure, Get, Idempotency, Meta, Put, Revoke, SetStatus, Txn, encode
-from discovery.core import feature_levels
 from discovery.store import Store
 
 

@@ -9,8 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from discovery.api.consul.protocol import names
-from discovery.core import acl, consul_names
+from discovery.access import acl
+from discovery.keys import consul_names, names
 from discovery.sync.consul.acl_rules import Grant, parse, translate
 from discovery.sync.consul.acl_tokens import ConsulToken, TokenReader
 from discovery.sync.consul.client import Response

@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from discovery.core import consul_names
+from discovery.keys import consul_names
 from discovery.sync.engine.adapter import Malformed, Record
 from discovery.sync.engine.model import Owner
 from discovery.sync.engine.records import normalize

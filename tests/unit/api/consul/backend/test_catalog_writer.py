@@ -6,11 +6,10 @@ import asyncio
 
 import pytest
 
-from discovery import errors, limits
-from discovery.api.consul.backend.catalog_writer import CatalogWriter
-from discovery.api.consul.backend.instance_plan import InstancePlan
+from discovery import errors, feature_levels, limits
+from discovery.catalog.catalog_writer import CatalogWriter
+from discovery.catalog.instance_plan import InstancePlan
 from discovery.command import Batch, PutToken, Revoke
-from discovery.core import feature_levels
 from discovery.security import tokens
 from discovery.store import Store
 from harness.api.server import serving

@@ -10,13 +10,12 @@ from urllib.parse import quote
 
 import pytest
 
-from discovery import errors
-from discovery.api.consul.backend import write_locks
-from discovery.api.consul.backend.check_reaper import BATCH_SIZE, CheckReaper
-from discovery.api.consul.protocol import names
+from discovery import errors, feature_levels
+from discovery.catalog import write_locks
+from discovery.catalog.check_reaper import BATCH_SIZE, CheckReaper
 from discovery.command import Batch, Deregister, Evict, Register, SetStatus, Txn
-from discovery.core import feature_levels
-from discovery.core.feature_levels import ATOMIC, LEVEL
+from discovery.feature_levels import ATOMIC, LEVEL
+from discovery.keys import names
 from harness.scale import scaled
 
 pytestmark = pytest.mark.usefixtures("level")

@@ -13,8 +13,8 @@ import msgspec
 import pytest
 
 from discovery import errors
-from discovery.api.consul.protocol import parsing
-from discovery.core.agents import NEW_CLUSTER, ClusterSettings
+from discovery.catalog import parsing
+from discovery.keys.agents import NEW_CLUSTER, ClusterSettings
 from discovery.store import Store
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving

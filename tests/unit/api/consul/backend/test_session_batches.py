@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from discovery.api.consul.backend.check_reaper import CheckReaper
-from discovery.api.consul.protocol import names
+from discovery.catalog.check_reaper import CheckReaper
 from discovery.command import Evict
+from discovery.keys import names
 
 SESSIONS = 100
 

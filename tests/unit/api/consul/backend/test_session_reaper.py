@@ -13,17 +13,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery import errors
-from discovery.api.consul.backend import session_reaper
-from discovery.api.consul.backend.check_reaper import CheckReaper
-from discovery.api.consul.backend.session_invalidation import BATCH_SIZE, SessionInvalidator
+from discovery import errors, feature_levels
 from discovery.api.consul.backend.txn_executor import TxnExecutor
 from discovery.api.consul.backend.txn_plan import Op, Verb
-from discovery.api.consul.protocol import kv_entry, names
-from discovery.api.consul.protocol.records import SessionRecord
-from discovery.api.consul.protocol.records import encode as encode_record
+from discovery.catalog import session_reaper
+from discovery.catalog.check_reaper import CheckReaper
+from discovery.catalog.session_invalidation import BATCH_SIZE, SessionInvalidator
 from discovery.command import Batch, Delete, Evict, Failure, Grant, Meta, Put, Txn, TxnDone, encode
-from discovery.core import feature_levels
+from discovery.keys import kv_entry, names
+from discovery.keys.records import SessionRecord
+from discovery.keys.records import encode as encode_record
 from discovery.store import Store
 from harness.api.server import serving
 from harness.scale import scaled

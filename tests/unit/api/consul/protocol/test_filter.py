@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from discovery import limits
 from discovery.api.consul.protocol.filter import STRING_LIST, STRING_MAP, ListOf, MapOf, parse
-from discovery.api.consul.protocol.request import ConsulError
+from discovery.catalog.fields import ConsulError
 
 FIELDS = {
     "ServiceID": str,

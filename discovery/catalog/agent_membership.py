@@ -1,0 +1,189 @@
+"""Register and remove agents, and decide who may use a name.
+
+An agent is a node record with a role. It is alive while its liveness key exists, which a lease keeps in the store.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Collection, Iterator
+
+from discovery import feature_levels, limits, validation
+from discovery.access import host_tokens
+from discovery.catalog.catalog_plan import CatalogPlan
+from discovery.catalog.catalog_writer import CatalogWriter, Registry
+from discovery.errors import Conflict, NotFound
+from discovery.keys import names
+from discovery.keys.agents import LIVENESS_CHECK, TTL_MS, AgentInfo, is_loopback, liveness_key
+from discovery.keys.records import NodeRecord, encode, node_named
+from discovery.lease.leadership import require_level
+from discovery.registry import host_removal
+from discovery.store import Store
+from discovery.traffic import placement
+
+
+def find(store: Store, name: str) -> NodeRecord | None:
+    """Return the record of an agent, or ``None`` if there is none or it is an ordinary catalog node."""
+    node = node_named(name, store.key(names.key(names.NODES, name)))
+    return node if node is not None and node.role else None
+
+
+def all_agents(store: Store) -> Iterator[NodeRecord]:
+    """Yield the agents in name order. Only they have a liveness check, so other nodes are not decoded."""
+    for key, stored in store.keys(names.NODES):
+        name = key.removeprefix(names.NODES)
+        if store.key(check_key(name)) is not None and (node := node_named(name, stored)) is not None and node.role:
+            yield node
+
+
+def is_alive(store: Store, name: str) -> bool:
+    """Return whether an agent's lease exists."""
+    return store.key(liveness_key(name)) is not None
+
+
+def check_key(name: str) -> str:
+    """Return the key of an agent's ``serfHealth`` check."""
+    return names.key(names.CHECKS, "", name, LIVENESS_CHECK)
+
+
+def lease_of(store: Store, name: str, registration: str) -> int:
+    """Return the lease that an agent's heartbeat renews. Raises NotFound if the agent must register again."""
+    record, alive = store.key(names.key(names.NODES, name)), store.key(liveness_key(name))
+    if record is None or alive is None or not alive.lease or _digest(record.value) != registration:
+        raise NotFound(f"agent {name} has failed, or its registration was removed or replaced: register it again")
+    return alive.lease
+
+
+def _digest(record: bytes) -> str:
+    return hashlib.blake2b(record, digest_size=8).hexdigest()
+
+
+# Registration
+
+
+def refusal(node: NodeRecord, holder: NodeRecord | None, *, alive: bool, members: Collection[str]) -> str:
+    """Return why an agent may not use its name, or an empty string.
+
+    Args:
+        holder: the stored node of that name.
+        alive: whether the holder's lease exists.
+        members: the IDs of the cluster members.
+    """
+    rename = "start it with another --id"
+    if node.name == names.CLUSTER_NODE:
+        return f"the name {node.name} is reserved for the cluster's virtual node: {rename}"
+    if node.role == "edge" and node.name in members:
+        return f"the name {node.name} belongs to a cluster member: {rename}"
+    if holder is None or holder.id == node.id:
+        return ""
+    if not holder.role:
+        if holder.left or holder.address == node.address:
+            return ""
+        return (
+            f"catalog/register has registered a node {node.name} with the address {holder.address}, but this agent has "
+            f"{node.address}: remove that node with /v1/catalog/deregister, or set --agent-address"
+        )
+    is_neighbor = holder.id != "" and holder.url != node.url  # a recreated container has the URL of its predecessor
+    if node.role == "edge" and alive and (is_neighbor or not _is_same_host(node, holder)):
+        return f"another agent named {node.name} is alive at {holder.address}: {rename}"
+    return ""
+
+
+def _is_same_host(node: NodeRecord, holder: NodeRecord) -> bool:
+    """Return whether two agents run on one host. Every host has a loopback address, so that proves nothing."""
+    return holder.id in ("", node.id) or (holder.address == node.address and not is_loopback(node.address))
+
+
+def _is_at_limit(store: Store) -> bool:
+    node_checks = store.keys(names.key(names.CHECKS, "") + "/")
+    return sum(key.endswith(f"/{LIVENESS_CHECK}") for key, _ in node_checks) >= limits.AGENTS_MAX
+
+
+def plan_registration(catalog: CatalogPlan, node: NodeRecord, members: Collection[str]) -> bool:
+    """Plan a registration. Raises Conflict.
+
+    Returns:
+        False if the plan only prepares the registration. It removes the local services of the name's previous host, or
+        withdraws the check results from before a failure or a reboot. Neither must come back to life with the agent.
+    """
+    holder = node_named(node.name, catalog.plan.key(names.key(names.NODES, node.name)))
+    alive = catalog.plan.key(liveness_key(node.name)) is not None
+    if text := refusal(node, holder, alive=alive, members=members):
+        raise Conflict(text)
+    if holder is None and node.role == "edge" and _is_at_limit(catalog.plan.store):
+        raise Conflict(
+            f"the cluster has {limits.AGENTS_MAX} agents: remove failed ones with DELETE /api/v1/agents/NAME"
+        )
+    if holder is not None and holder.role:
+        has_rebooted = bool(node.boot and holder.boot) and node.boot != holder.boot
+        has_moved = holder.address != node.address and not _is_same_host(node, holder)
+        if has_moved or (has_rebooted and node.record != holder.record):
+            catalog.remove_local_services(node.name)
+        elif node.record and catalog.level >= feature_levels.CONVERGENCE and (has_rebooted or not alive):
+            catalog.distrust_checks(node.name, has_rebooted=has_rebooted)
+        if not catalog.plan.empty:
+            return False
+    catalog.put_agent(node, TTL_MS)
+    return True
+
+
+async def register(registry: Registry, agent: AgentInfo, actor: str) -> str:
+    """Register an agent and renew its lease. Return the digest that its heartbeats must repeat.
+
+    Raises:
+        Conflict: the name is taken, or the feature level is too low.
+        ServerError: the request may be repeated.
+    """
+    address = validation.canonical_host(agent.address)
+    id = agent.id or names.node_id(agent.name)
+    node = NodeRecord(
+        agent.name, address, id, meta=agent.meta, role=agent.role, url=agent.url, version=agent.version,
+        locality=placement.to_consul(agent.locality), record=agent.record, boot=agent.boot, ca=agent.ca,
+    )  # fmt: skip
+    await registry.barrier()
+    status = registry.status()
+    require_level(status, feature_levels.AGENTS)
+    members = {member.id for member in status.members}
+    while not await CatalogWriter(registry, actor).run(lambda catalog: plan_registration(catalog, node, members)):
+        pass
+    return _digest(encode(node))
+
+
+# Removal
+
+
+def plan_removal(catalog: CatalogPlan, name: str) -> None:
+    """Plan the removal of a failed agent with its local services. Raises NotFound or Conflict."""
+    node = node_named(name, catalog.plan.key(names.key(names.NODES, name)))
+    if node is None or not node.role:
+        raise NotFound(f"there is no agent named {name}")
+    if catalog.plan.key(liveness_key(name)) is not None:
+        raise Conflict(f"agent {name} is alive: stop it, wait {TTL_MS // 1000} s until it has failed, and try again")
+    catalog.remove_agent(name)
+
+
+async def remove(registry: Registry, name: str, actor: str, *, even_if_alive: bool = False) -> str:
+    """Remove an agent with its local services, and revoke the token that it received when it joined.
+
+    The token goes first, so that the agent cannot register again. It is also revoked if the agent was already reaped.
+
+    Args:
+        even_if_alive: also remove a running edge, if it has such a token.
+
+    Returns:
+        The name of that token, also if an earlier removal has revoked it; empty if the agent had none.
+
+    Raises:
+        NotFound, Conflict, ServerError.
+    """
+    await registry.barrier()
+    agent, token = find(registry.store, name), host_tokens.of_edge(name)
+    is_node = agent is not None and agent.role == "node"
+    has_joined = host_removal.has_joined(registry.store, token)
+    if is_node or not has_joined or (is_alive(registry.store, name) and not even_if_alive):
+        await CatalogWriter(registry, actor).request(lambda catalog: plan_removal(catalog, name))
+        return ""
+    await host_removal.revoke(registry, token, actor)
+    if agent is not None:
+        await CatalogWriter(registry, actor).request(lambda catalog: catalog.remove_agent(name))
+    return token

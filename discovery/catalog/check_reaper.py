@@ -1,0 +1,287 @@
+"""Expire Consul TTL checks and agents, and remove services and agents that stay critical for too long.
+
+Every node runs a reaper, but only the leader's acts. It scans all checks when the node becomes leader, and then follows
+the applied changes. Each write is guarded by the revisions that it was decided on, so a concurrent check report wins.
+The leader measures how long a check has been critical: an election can lengthen that time but never shortens it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, Protocol
+
+from discovery import feature_levels
+from discovery.catalog import agent_membership, catalog_writer
+from discovery.catalog.agent_reaper import FailedAgents
+from discovery.catalog.catalog_plan import CatalogPlan
+from discovery.catalog.catalog_reader import CatalogReader
+from discovery.catalog.session_reaper import SessionReaper
+from discovery.command import Command, TxnDone, Written
+from discovery.errors import ClientError, Conflict, NotFound, RegistryError
+from discovery.keys import names
+from discovery.keys.records import CheckRecord, ServiceRecord
+from discovery.lease.leadership import Leadership
+from discovery.model import Change, Group, InstanceRecord
+from discovery.raft.protocol.types import RaftStatus
+from discovery.registry.waiters import ChangeNotifier
+
+log: Final = logging.getLogger(__name__)
+
+POLL_INTERVAL_S: Final = 0.5
+RETRY_S: Final = 0.2
+PAGE_SIZE: Final = 5_000  # keys listed per event loop iteration, about 5 ms
+BATCH_SIZE: Final = 32  # keys processed concurrently, about 2 ms per event loop iteration
+ACTOR: Final = "consul"
+
+
+class Registry(catalog_writer.Registry, Protocol):
+    """The part of :class:`discovery.registry.Registry` that the reaper uses."""
+
+    lead: Leadership
+    waiting: ChangeNotifier
+
+
+class CheckReaper:
+    """The part of a node that expires checks and drives the :class:`SessionReaper`. Run :meth:`run` as a task.
+
+    Args:
+        clock: returns monotonic seconds.
+    """
+
+    def __init__(self, registry: Registry, clock: Callable[[], float] = time.monotonic) -> None:
+        self._registry = registry
+        self._clock = clock
+        # keys of checks and services to process; True also reconciles the check's instances
+        self._due: dict[str, bool] = {}
+        # check key -> (create revision, time when it was first seen critical, seconds until deregistration)
+        self._critical: dict[str, tuple[int, float, float]] = {}
+        self._term = 0
+        self._level = 0  # the feature level at the last scan
+        self._wake = asyncio.Event()
+        self._agents = FailedAgents()
+        self._agents.load(registry.store, clock())
+        self._sessions = SessionReaper(lambda: registry.store, self._write, self._status)
+        registry.waiting.catalog_listeners.append(self)
+
+    async def _write(self, command: Command) -> Written | TxnDone:
+        return await self._registry.write(command, actor=ACTOR)
+
+    def _status(self) -> RaftStatus:
+        return self._registry.status()
+
+    def _writer(self) -> catalog_writer.CatalogWriter:
+        return catalog_writer.CatalogWriter(self._registry, ACTOR)
+
+    def _reader(self) -> CatalogReader:
+        return CatalogReader(self._registry.store, lambda: self._registry.status().members)
+
+    # Change notifications
+
+    def applied(self, group: Group) -> None:
+        """Queue the checks, instances and sessions affected by ``group``, the changes of one revision."""
+        for change in group.changes:
+            if change.resource == "key" and change.name.startswith(names.CHECKS):
+                self._agents.key_changed(self._registry.store, change.name, self._clock())
+        if not self._registry.lead.ready:
+            return
+        if self._sessions.applied(group):
+            self._wake.set()
+        for change in group.changes:
+            if change.resource == "key" and change.name.startswith((names.ALIVE, names.CHECKS)):
+                self._queue_check(change.name, change.kind == "delete", group.revision)
+            elif change.resource == "instance" and change.namespace == names.NAMESPACE:
+                self._queue_instance(change, group.revision)
+
+    def _queue_check(self, key: str, deleted: bool, revision: int) -> None:
+        if key.startswith(names.CHECKS):
+            label, instance, *_ = [*names.parts(key, names.CHECKS), ""]
+            self._due[key] = self._due.get(key, False) or not self._is_registration(label, instance, revision)
+        elif deleted:
+            self._due[names.CHECKS + key.removeprefix(names.ALIVE)] = True
+        self._wake.set()
+
+    def _queue_instance(self, change: Change, revision: int) -> None:
+        """Queue a Consul service whose instance was removed or became ready, perhaps through ``/api/v1``."""
+        is_ready = isinstance(change.record, InstanceRecord) and change.record.spec.status == "ready"
+        key = names.key(names.SERVICES, change.service, change.name)
+        if self._registry.store.key(key) is None:
+            return
+        if change.kind == "delete" or (is_ready and not self._is_registration(change.service, change.name, revision)):
+            self._due[key] = True
+            self._wake.set()
+
+    def _is_registration(self, label: str, instance_id: str, revision: int) -> bool:
+        """Return whether one command wrote a service with its instance, whose status then matches the checks."""
+        store = self._registry.store
+        record = store.key(names.key(names.SERVICES, label, instance_id))
+        if record is None or record.mod_revision != revision:
+            return False
+        instance = store.instance(names.NAMESPACE, label, instance_id)
+        return instance is not None and instance.mod_revision == revision
+
+    def replaced(self) -> None:
+        """Rescan everything after the store was replaced."""
+        self._term = 0
+        self._agents.load(self._registry.store, self._clock())
+        self._wake.set()
+
+    def closed(self) -> None:
+        """Do nothing: the node cancels the task when it shuts down."""
+
+    # Processing
+
+    async def run(self) -> None:
+        """Process the queue whenever this node is the leader."""
+        while True:
+            lead = self._registry.lead
+            if lead.ready and lead.term != self._term:
+                await self._start_term(lead.term)
+            elif lead.ready and self._level < feature_levels.POLICIES <= self._registry.level:
+                await self._scan()  # instances from release 0.1.0 gain their node, host and locality
+            if not lead.ready:
+                self._reset()
+            elif not await self._process_due():
+                await asyncio.sleep(RETRY_S)
+                continue
+            self._wake.clear()
+            if not (self._due or self._sessions.due):
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(POLL_INTERVAL_S):
+                        await self._wake.wait()
+
+    async def _start_term(self, term: int) -> None:
+        """Queue all checks and services, because changes before this term were only tracked by the previous leader."""
+        self._reset()
+        self._term = term
+        await self._scan()
+        await self._sessions.load()
+
+    async def _scan(self) -> None:
+        self._level = self._registry.level
+        for prefix in (names.CHECKS, names.SERVICES):
+            last: str | None = ""
+            while last is not None:
+                page = self._registry.store.keys(prefix, last or None, PAGE_SIZE)
+                for key, _ in page:
+                    self._due.setdefault(key, False)
+                last = page[-1][0] if page else None
+                await asyncio.sleep(0)
+
+    def _reset(self) -> None:
+        self._term = 0
+        self._due.clear()
+        self._critical.clear()
+        self._sessions.reset()
+
+    async def _process_due(self) -> bool:
+        """Process what is due, but only one batch of sessions. Return false if a retry must wait for a pause."""
+        try:
+            await self._in_batches(self._process_key, list(self._due))
+            await self._in_batches(self._remove, self._critical_too_long())
+            done = await self._sessions.process_due()
+            members = {member.id for member in self._registry.status().members}
+            await self._in_batches(self._remove_agent, self._agents.due(self._registry.store, members, self._clock()))
+            return done
+        except RegistryError as error:
+            log.info("cannot update Consul checks, will retry: %s", error.detail)
+            return False
+
+    async def _in_batches(self, process: Callable[[str], Awaitable[None]], keys: Sequence[str]) -> None:
+        """Process keys concurrently in batches, yielding between batches. Raises the first RegistryError."""
+        for start in range(0, len(keys), BATCH_SIZE):
+            tasks = (self._run_isolated(process, key) for key in keys[start : start + BATCH_SIZE])
+            for error in await asyncio.gather(*tasks, return_exceptions=True):
+                if error is not None:
+                    raise error
+
+    async def _run_isolated(self, process: Callable[[str], Awaitable[None]], key: str) -> None:
+        """Process one key. A permanent rejection or an internal error must not stop the other keys or the node."""
+        try:
+            await process(key)
+        except ClientError as error:
+            log.warning("cannot update the Consul check or service stored at %s, skipping it: %s", key, error.detail)
+        except RegistryError:
+            raise
+        except Exception:
+            log.exception("internal error while processing Consul key %s, skipping it; please report this", key)
+
+    async def _process_key(self, key: str) -> None:
+        """Process a queued key. It leaves the queue first, so that a concurrent change queues it again."""
+        with_services = self._due.pop(key, False)
+        try:
+            if key.startswith(names.CHECKS):
+                await self._evaluate_check(key)
+            if with_services or key.startswith(names.SERVICES):
+                await self._reconcile(key)
+        except RegistryError as error:
+            if not isinstance(error, ClientError):
+                self._due[key] = with_services or self._due.get(key, False)
+            raise
+
+    async def _reconcile(self, key: str) -> None:
+        """Make instances match their checks, and remove the records of those that are gone."""
+        prefix = names.CHECKS if key.startswith(names.CHECKS) else names.SERVICES
+        label, instance, *_ = [*names.parts(key, prefix), ""]
+
+        def reconcile(catalog: CatalogPlan) -> None:
+            catalog.instances.affected.add((label, instance))
+            if label:
+                catalog.remove_orphan(label, instance)
+
+        await self._writer().run(reconcile)
+
+    async def _evaluate_check(self, key: str) -> None:
+        await self._writer().run(lambda catalog: catalog.expire(key))
+        check = self._reader().check_at(key)
+        if check is None or check.status != "critical" or not check.deregister_after_ms or not check.label:
+            self._critical.pop(key, None)
+            return
+        create, since, _ = self._critical.get(key, (0, 0.0, 0.0))
+        if create != check.create:
+            since = self._clock()
+        self._critical[key] = (check.create, since, check.deregister_after_ms / 1000)
+
+    async def _remove_agent(self, name: str) -> None:
+        try:
+            await self._writer().run(lambda catalog: agent_membership.plan_removal(catalog, name))
+            log.info("removed the failed agent %s with its local services", name)
+        except (NotFound, Conflict):  # it was removed meanwhile, or is alive again
+            self._agents.forget(name)
+        except ClientError:
+            self._agents.forget(name)  # the rejection is permanent
+            raise
+
+    def _critical_too_long(self) -> Sequence[str]:
+        now = self._clock()
+        return [key for key, (_, since, after_s) in self._critical.items() if now - since >= after_s]
+
+    async def _remove(self, key: str) -> None:
+        check = self._reader().check_at(key)
+        if check is None or check.status != "critical":
+            self._critical.pop(key, None)
+            return
+        record = self._reader().record(check.instance, check.label)
+        if record is None or await self._deregister(record, check):
+            self._critical.pop(key, None)  # only after success, so that a failed write is retried
+
+    async def _deregister(self, record: ServiceRecord, check: CheckRecord) -> bool:
+        """Remove a service unless its critical check has changed meanwhile; return whether it was removed."""
+        detail = f"check {check.id} critical for {check.deregister_after_ms / 1000:g} s: {check.output}"
+        fenced = self._registry.level < feature_levels.ATOMIC  # the removal takes several commands
+        if fenced and not await self._writer().run(lambda catalog: catalog.fence(check)):
+            return False
+
+        def remove(catalog: CatalogPlan) -> bool:
+            due = fenced or catalog.unchanged(check)
+            if due:
+                catalog.remove_service(record, "check_failed", detail)
+            return due
+
+        removed = await self._writer().run(remove)
+        if removed:
+            log.info("deregistered Consul service %s: %s", record.id, detail)
+        return removed

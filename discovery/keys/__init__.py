@@ -1,0 +1,1 @@
+"""The reserved keys of the store: the names and records of Consul clients, agents and syncs. No I/O."""

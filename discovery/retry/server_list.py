@@ -1,0 +1,358 @@
+"""The servers of a client: their order, their failures, and the members that it learns from them. Free of I/O.
+
+A client tries its servers in the configured order, with those that have failed at the end. It therefore stays with a
+server until that one fails. A client that learns the members adds them after its configured servers:
+
+* A *front* is a configured server that works and is not a member, such as a load balancer or a local edge. The client
+  returns to it at intervals.
+* A *former* server is a configured one that was a member and has left.
+* A *spare* is a server that may well be unreachable: a former one, or a member while the client has only ever used
+  fronts. At most one is tried per round, and only during an outage, so that spares delay a front's return very little.
+
+A client sends the digest of what it knows in :data:`HEADER`. A server that knows better lists the members in the same
+header of its response.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import math
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+from urllib.parse import urlsplit
+
+from discovery import limits
+from discovery.syntax import inputs
+
+HEADER: Final = "X-Registry-Members"
+DEFAULT_PORT: Final = 8500
+RESTORED_REVISION: Final = 2**30
+"""A restored or recovered cluster starts above this revision. A new one counts from 0."""
+RETRY_S_MIN: Final = 0.1
+RETRY_S_MAX: Final = 2.0
+SPARE_AFTER_S: Final = 1.0  # a front may only be restarting
+FORMER_AFTER_S: Final = 3.0  # longer than an election
+RETURN_S: Final = 30.0  # an attempt at a server that hangs delays one request
+RETURN_S_MAX: Final = 600.0
+_RETURN_SHARE: Final = 0.1  # of the time for which the server has been failing
+_SCHEME_PORTS: Final = {"http": 80, "https": 443}
+_LOOPBACK: Final = re.compile(r"127\.[\d.]+|::1|localhost")
+_PLAIN: Final = re.compile(r"[^\x00-\x20\x7f]+")
+
+
+class InvalidServer(ValueError):
+    """A server URL is invalid, or the server must not be used."""
+
+
+def server_url(text: str) -> str:
+    """Return the complete URL of a server, with its scheme and port.
+
+    ``HOST``, ``HOST:PORT`` and ``:PORT`` mean HTTP, port 8500 and 127.0.0.1 by default. A URL with a scheme and no
+    port has the standard port of the scheme. Raises :class:`InvalidServer`.
+    """
+    try:
+        parts = urlsplit(inputs.server_url(text, DEFAULT_PORT))
+        (parts.hostname or "").encode("idna")
+        port = "" if parts.port else f":{_SCHEME_PORTS[parts.scheme]}"
+    except ValueError:
+        parts = None
+    if parts is None or not text.strip("/ ") or text.rstrip().endswith("://") or not _PLAIN.fullmatch(text.strip()):
+        raise InvalidServer(f"{text!r} is not a server URL: use http://HOST:PORT")
+    return f"{parts.scheme}://{parts.netloc.lower()}{port}{parts.path}"
+
+
+def redirect_origin(url: str, location: str) -> str:
+    """Return the server at which to repeat a request that ``url`` has redirected. Raises :class:`InvalidServer`."""
+    try:
+        parts = urlsplit(location)
+        origin = server_url(f"{parts.scheme}://{parts.netloc}")
+    except ValueError:
+        raise InvalidServer(f"invalid redirect to {location!r}") from None
+    if _is_secure(url) and not _is_secure(origin):
+        raise InvalidServer(
+            f"refusing a redirect from HTTPS to {origin}, which would send the request in plain text: "
+            "give the edge an https:// URL with --follow, or send the request to a node"
+        )
+    return origin
+
+
+def retry_delay_s(failures: int, max_s: float = RETRY_S_MAX) -> float:
+    """Return the delay after ``failures`` consecutive failures: 0.1, 0.2, 0.4 … seconds, at most ``max_s``."""
+    return min(RETRY_S_MIN * 2.0 ** min(failures - 1, 10), max_s)
+
+
+def staleness_s(headers: Mapping[str, str]) -> float:
+    """Return how long the server that sent a response has had no contact with a leader."""
+    staleness_ms = headers.get("x-registry-staleness-ms", "0")
+    return int(staleness_ms) / 1000 if staleness_ms.isdecimal() else math.inf
+
+
+def digest(history: str, advertised: Iterable[str]) -> str:
+    """Return the short value of :data:`HEADER` that stands for a list of members, in any order."""
+    return hashlib.sha256(" ".join([history, *sorted(advertised)]).encode(errors="replace")).hexdigest()[:12]
+
+
+def complete_urls(advertised: Iterable[str]) -> list[str]:
+    """Return the distinct complete URLs of members, without those that are invalid or name no host."""
+    urls = []
+    for text in advertised:
+        with contextlib.suppress(InvalidServer):
+            urls.append(server_url(text))
+    return [url for url in dict.fromkeys(urls) if url.isascii() and urlsplit(url).hostname not in ("0.0.0.0", "::")]  # noqa: S104
+
+
+def usable(configured: Sequence[str], advertised: Iterable[str], *, is_direct: bool = False) -> list[str]:
+    """Return the members that a client may use, spelled as in ``configured`` if they are in it.
+
+    Args:
+        is_direct: the client is known to reach members at their own addresses.
+    """
+    spellings = {_identity(url): url for url in configured}
+    urls = [spellings.get(_identity(url), url) for url in complete_urls(advertised)]
+    is_direct = is_direct or any(url in configured for url in urls)
+    allows_plain = not any(map(_is_secure, configured))
+
+    def is_usable(url: str) -> bool:
+        if _is_local(url) and not any(map(_is_local, configured)):
+            return False
+        # A front on loopback may be a tunnel. Without TLS, nothing shows who has a member's address on this side.
+        is_same_network = is_direct or not (_is_local(url) or all(map(_is_local, configured)))
+        return url in configured or _is_secure(url) or (allows_plain and is_same_network)
+
+    return list(dict.fromkeys(filter(is_usable, urls)))[: limits.PEERS_MAX]
+
+
+def _identity(url: str) -> str:
+    return server_url(url).replace("://localhost:", "://127.0.0.1:")
+
+
+def _is_secure(url: str) -> bool:
+    return url.lower().startswith("https://")
+
+
+def _is_local(url: str) -> bool:
+    return bool(_LOOPBACK.fullmatch(urlsplit(url).hostname or ""))
+
+
+@dataclass(frozen=True)
+class Known:
+    """What a client has learned. An edge stores it.
+
+    Attributes:
+        history: that of the cluster when it listed the members.
+        fronts, former: configured servers, as described for the module.
+        is_direct: the client is known to reach members at their own addresses.
+    """
+
+    history: str = ""
+    members: tuple[str, ...] = ()
+    fronts: tuple[str, ...] = ()
+    former: tuple[str, ...] = ()
+    is_direct: bool = False
+    digest: str = "none"
+
+
+class ServerList:
+    """The servers of one client, which all its connections share.
+
+    It needs no lock, so it also survives a fork: attributes are replaced, never changed, and a race only loses a hint.
+
+    Args:
+        urls: the configured servers, in order of preference.
+        clock: returns monotonic seconds.
+        learns: ask servers for the members.
+
+    Attributes:
+        keeps_position: return to the first server even if it is a member, because answers depend on who gives them.
+    """
+
+    def __init__(self, urls: Iterable[str], clock: Callable[[], float], *, learns: bool = False) -> None:
+        self.configured: Final = tuple(dict.fromkeys(urls))
+        self.known = Known()
+        self.keeps_position = False
+        self._clock: Final = clock
+        self._learns: Final = learns
+        self._failures: Mapping[str, tuple[float, float]] = {}  # the first and the last in a row, least recent first
+        self._returned_at = self._recovered_at = -math.inf
+
+    # Order
+
+    @property
+    def urls(self) -> list[str]:
+        """All servers but the former ones, in order of preference."""
+        known = self.known
+        return [url for url in dict.fromkeys((*self.configured, *known.members)) if url not in known.former]
+
+    @property
+    def regular(self) -> list[str]:
+        """The servers that every round includes, in order of preference."""
+        return self.urls if self.known.is_direct else [url for url in self.urls if url in self.configured]
+
+    def order(self) -> list[str]:
+        """Return the servers for one round of attempts."""
+        regular = self.regular
+        if not self._failures:
+            return regular
+        return self._ranked(regular) + self._ranked(self._spares(regular))[:1]
+
+    def attempts(self) -> list[str]:
+        """Return :meth:`order` for a request, preceded by the preferred server if it is time to return to it."""
+        urls = self.order()
+        preferred = self.claim_return(urls[0]) if self._failures and self._has_working_server() else ""
+        return list(dict.fromkeys([preferred, *urls])) if preferred else urls
+
+    def _ranked(self, urls: Sequence[str]) -> list[str]:
+        failures = self._failures
+        return [url for url in urls if url not in failures] + [url for url in failures if url in urls]
+
+    def _has_working_server(self) -> bool:
+        return any(url not in self._failures for url in self.regular)
+
+    def _spares(self, regular: Sequence[str]) -> list[str]:
+        failures, known, now = self._failures, self.known, self._clock()
+        if any(url not in failures for url in regular):
+            return []
+        outage_s = now - max((failures[url][0] for url in regular), default=now)
+        spares = [url for url in known.members if url not in regular] if outage_s >= SPARE_AFTER_S else []
+        if outage_s >= FORMER_AFTER_S:
+            is_rested = not any(self.has_failed(url, RETURN_S) for url in known.former)
+            spares += [url for url in known.former if is_rested or url not in failures]
+        return spares
+
+    # The return to a preferred server
+
+    @property
+    def preferred(self) -> list[str]:
+        """The servers that the client returns to."""
+        regular = self.regular
+        if len(regular) < 2:
+            return []
+        if self.keeps_position and regular[0] == self.configured[0]:
+            return regular[:1]
+        return [url for url in regular if url in self.known.fronts]
+
+    def claim_return(self, current: str) -> str:
+        """Return a preferred server that one caller should now try instead of ``current``, or an empty string."""
+        preferred, now = self.preferred, self._clock()
+        if not preferred or current in preferred:
+            return ""
+        url = self._ranked(preferred)[0]
+        first, last = self._failures.get(url, (self._returned_at, self._returned_at))
+        wait_s = RETURN_S
+        if url in self._failures and not _is_local(url):  # it may be another name of a node that is gone
+            wait_s = min(max(RETURN_S, (last - first) * _RETURN_SHARE), RETURN_S_MAX)
+        if now - max(last, self._returned_at) < wait_s:
+            return ""
+        self._returned_at = now
+        return url
+
+    def should_reconnect(self, opened_at: float) -> bool:
+        """Return whether a stream should be resumed, so that it can return to a preferred server."""
+        if self._recovered_at > opened_at:
+            return True
+        if not self._failures or self._clock() - opened_at < RETURN_S:
+            return False
+        preferred = self.preferred
+        return bool(preferred) and all(url in self._failures for url in preferred)
+
+    # Outcomes
+
+    def failed(self, url: str) -> None:
+        """Record that a server could not serve a request. It is tried last until it serves one."""
+        now, failures = self._clock(), self._failures
+        listed = (*self.configured, *self.known.members)
+        others = {other: times for other, times in failures.items() if other != url and other in listed}
+        self._failures = {**others, url: (failures.get(url, (now, now))[0], now)}
+
+    def has_failed(self, url: str, within_s: float = math.inf) -> bool:
+        """Return whether the last attempt at a server failed, and did so within this time."""
+        times = self._failures.get(url)
+        return times is not None and self._clock() - times[1] < within_s
+
+    def served(self, url: str) -> None:
+        """Record that a server has served a request."""
+        known = self.known
+        # A former server that works when no member does is another address of the cluster.
+        is_front = url not in known.former or not self._has_working_server()
+        if url in known.members:
+            if not known.is_direct:
+                self.known = replace(known, is_direct=True)
+        elif is_front and known.members and url in self.configured and url not in known.fronts:
+            former = tuple(other for other in known.former if other != url)
+            self.known = replace(known, fronts=(*known.fronts, url), former=former)
+        if url in self._failures:
+            self._failures = {other: times for other, times in self._failures.items() if other != url}
+            if url in self.preferred:
+                self._recovered_at = self._clock()
+
+    # Learning
+
+    def request_headers(self) -> dict[str, str]:
+        """Return the headers that ask for the members."""
+        return {HEADER: self.known.digest} if self._learns else {}
+
+    def admit(self, url: str, status: int, headers: Mapping[str, str]) -> None:
+        """Record the head of a response, whose header names are in lower case.
+
+        Raises:
+            InvalidServer: the response must be ignored, and the server has failed.
+        """
+        if url not in self.configured:
+            if url not in self.known.members:  # the target of a redirect, or a member that has just left
+                return
+            self._check_learned(status, headers)
+        if staleness_s(headers) > limits.STALE_AFTER_S:
+            if self.has_failed(url) and self._has_working_server():
+                raise InvalidServer("it has no contact with a leader")
+            return
+        advertised = headers.get(HEADER.lower(), "").split() if self._learns else []
+        if advertised and (self._is_same_cluster(headers) or self._is_replacement(url, advertised)):
+            self.learn(headers.get("x-registry-history", ""), advertised)
+        if status < 500 and status != 429:
+            self.served(url)
+
+    def _check_learned(self, status: int, headers: Mapping[str, str]) -> None:
+        if "x-registry-history" not in headers:
+            raise InvalidServer("it is not a discovery server")
+        if status < 500 and not self._is_same_cluster(headers):
+            raise InvalidServer("it now belongs to another cluster")
+        if status in (401, 403) and not self.known.is_direct:  # a front may have another policy, or add credentials
+            raise InvalidServer(f"status {status}")
+
+    def _is_same_cluster(self, headers: Mapping[str, str]) -> bool:
+        revision = headers.get("x-registry-revision", "")
+        is_restored = revision.isdecimal() and len(revision) < 20 and int(revision) >= RESTORED_REVISION
+        return is_restored or self.known.history in ("", headers.get("x-registry-history"))
+
+    def _is_replacement(self, url: str, advertised: Sequence[str]) -> bool:
+        """Return whether the new cluster at a configured server has taken the place of the known one."""
+        others = [member for member in self.known.members if member != url]
+        overlaps = not set(others).isdisjoint(usable(self.configured, advertised, is_direct=True))
+        return overlaps or all(member in self._failures for member in others)
+
+    def learn(self, history: str, advertised: Sequence[str]) -> None:
+        """Replace the members with those that a server in contact with the leader has listed."""
+        old, new_digest = self.known, digest(history, advertised)
+        if new_digest == old.digest:
+            return
+        listed = usable(self.configured, advertised, is_direct=old.is_direct)
+        if not listed:
+            self.known = replace(old, history=history, digest=new_digest)
+            return
+        members = tuple(dict.fromkeys([*(url for url in old.members if url in listed), *listed]))
+        absent = [url for url in self.configured if url not in members]
+        fronts = tuple(url for url in absent if url in old.fronts)
+        former = tuple(url for url in absent if url in old.members or url in old.former)
+        is_direct = old.is_direct or len(absent) < len(self.configured)
+        self.known = Known(history, members, fronts, former, is_direct, new_digest)
+
+    def resume(self, known: Known) -> None:
+        """Continue with what an earlier process has learned. The configured servers may have changed since."""
+        members = tuple(usable(self.configured, known.members, is_direct=known.is_direct))
+        absent = [url for url in self.configured if url not in members] if members else []
+        fronts = tuple(url for url in absent if url in known.fronts)
+        former = tuple(url for url in absent if url in known.former and known.is_direct)
+        self.known = Known(known.history, members, fronts, former, known.is_direct)

@@ -1,0 +1,306 @@
+"""The selection policy: which ready instances of a service a client gets. No I/O.
+
+DNS, the HTTP API, the client library and xDS all call this module, so they agree. The caller passes the *candidates*:
+the published instances that have the tags and the port that the client requested. The rules then apply in order:
+
+1. ``split`` keeps the instances that have a tag with a share above 0.
+2. ``use_priority`` keeps those with the lowest priority value.
+3. ``split`` divides them into one *group* per tag. The other groups take over the share of an empty one.
+4. ``prefer`` narrows each group to the nearest tier that has ``prefer_min`` instances.
+
+If the local service has no candidate, ``failover`` names the sites whose mirrored instances take their place
+(:func:`failover_site`). The rules above then apply to the candidates of that one site.
+
+A rule that would leave no instance is skipped, so a policy never makes a name disappear.
+
+The decision depends only on how many candidates there are of each :class:`Profile`. A caller with a large service can
+keep those counts up to date and call :func:`decide`. Other callers use :func:`select`.
+
+The client library imports this module, so it uses only the standard library.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Final, Generic, Literal, NamedTuple, Protocol, TypeVar
+
+from discovery import limits
+from discovery.naming import sites
+
+Tier = Literal["host", "zone", "region"]
+TIERS: Final[tuple[Tier, ...]] = ("host", "zone", "region")
+"""The tiers from the nearest to the farthest."""
+RuleName = Literal["split", "priority", "locality", "weight", "failover"]
+
+
+class Rules(Protocol):
+    """A selection policy, as in :class:`discovery.model.Policy`."""
+
+    @property
+    def prefer(self) -> Sequence[str]:
+        """The tiers to try, in the order of :data:`TIERS`."""
+
+    @property
+    def prefer_min(self) -> int:
+        """The number of instances that a tier needs."""
+
+    @property
+    def use_priority(self) -> bool:
+        """Whether only the instances with the lowest priority value are selected."""
+
+    @property
+    def use_weight(self) -> bool:
+        """Whether the first record of an address answer follows the weights."""
+
+    @property
+    def split(self) -> Sequence[tuple[str, int]]:
+        """Tags and their shares, which add up to ``limits.SPLIT_TOTAL``."""
+
+
+class Candidate(Protocol):
+    """The fields of an instance that the rules read."""
+
+    @property
+    def tags(self) -> Collection[str]:
+        """Its tags."""
+
+    @property
+    def priority(self) -> int:
+        """Its priority. A lower value is preferred."""
+
+    @property
+    def agent(self) -> str:
+        """The name of the agent on its host, or an empty string."""
+
+    @property
+    def locality(self) -> str:
+        """``REGION/ZONE``, ``REGION`` or an empty string."""
+
+
+C = TypeVar("C", bound=Candidate)
+
+
+class Position(NamedTuple):
+    """The position of a client, which is that of the agent that it queries. An empty field matches no instance."""
+
+    agent: str = ""
+    locality: str = ""
+
+
+class Profile(NamedTuple):
+    """The properties of an instance that matter under one policy and at one position.
+
+    Attributes:
+        tags: its tags that have a share above 0, in the order of the split.
+        priority: its priority, or 0 if the policy does not use priorities.
+        distance: the index of the first preferred tier that contains it, or the number of tiers if none does.
+    """
+
+    tags: tuple[str, ...]
+    priority: int
+    distance: int
+
+
+class Group(NamedTuple):
+    """The instances that receive one share of the traffic.
+
+    Attributes:
+        tag: its tag in the split, or an empty string if no split applies.
+        weight: its share, relative to the sum of all groups' weights.
+        tier: the preferred tier that it was narrowed to, or an empty string.
+        profiles: the profiles of its instances.
+        size: the number of its instances.
+        fallbacks: the other profiles with its tag, in the order in which they take over. Each set is one step.
+    """
+
+    tag: str
+    weight: int
+    tier: str
+    profiles: frozenset[Profile]
+    size: int
+    fallbacks: tuple[frozenset[Profile], ...]
+
+
+class Step(NamedTuple):
+    """The effect of one rule, as a sentence for an operator."""
+
+    rule: RuleName
+    detail: str
+
+
+class Decision(NamedTuple):
+    """The result of a policy.
+
+    Attributes:
+        groups: at least one, unless there is no candidate.
+        steps: the effect of each rule of the policy, in the order of evaluation.
+    """
+
+    groups: tuple[Group, ...]
+    steps: tuple[Step, ...]
+
+
+class Selection(NamedTuple, Generic[C]):
+    """A decision and the instances of each of its groups. An instance with two split tags is in both groups."""
+
+    decision: Decision
+    members: tuple[tuple[C, ...], ...]
+
+
+def profile(instance: Candidate, rules: Rules | None, position: Position) -> Profile:
+    """Return the profile of an instance."""
+    if rules is None:
+        return Profile((), 0, 0)
+    tags = tuple([tag for tag, share in rules.split if share and tag in instance.tags])
+    return Profile(tags, instance.priority if rules.use_priority else 0, distance(instance, rules.prefer, position))
+
+
+def distance(instance: Candidate | Position, tiers: Sequence[str], position: Position) -> int:
+    """Return the index of the first tier around ``position`` that contains the instance, or the number of tiers."""
+    for index, tier in enumerate(tiers):
+        if tier == "host":
+            is_inside = bool(position.agent) and instance.agent == position.agent
+        elif tier == "zone":
+            is_inside = "/" in position.locality and instance.locality == position.locality
+        else:
+            is_inside = bool(position.locality) and region(instance.locality) == region(position.locality)
+        if is_inside:
+            return index
+    return len(tiers)
+
+
+def region(locality: str) -> str:
+    """Return the region of a locality."""
+    return locality.partition("/")[0]
+
+
+def failover_order(failover: Sequence[str], mirrored: Collection[str], stale: Collection[str]) -> list[str]:
+    """Return the sites to try for a service without local candidates. Stale sites come after all others.
+
+    Args:
+        failover: the list in the policy. ``*`` stands for the sites that it does not name, in alphabetical order.
+        mirrored: the sites that have instances of the service.
+        stale: the sites that their sync cannot reach.
+    """
+    others = sorted(site for site in mirrored if site not in failover)
+    listed = [site for entry in failover for site in (others if entry == sites.ANY else [entry]) if site in mirrored]
+    return sorted(listed, key=lambda site: site in stale)
+
+
+def failover_site(
+    failover: Sequence[str], mirrored: Collection[str], stale: Collection[str], has_candidates: Callable[[str], bool]
+) -> str:
+    """Return the site that replaces a service without local candidates, or an empty string if there is none."""
+    return next(filter(has_candidates, failover_order(failover, mirrored, stale)), "")
+
+
+def failover_step(site: str, *, stale: bool) -> Step:
+    """Describe the result of :func:`failover_site`."""
+    if not site:
+        return Step("failover", "No local instance is ready, and no failover site has a ready instance either.")
+    note = " That site is unreachable, so its instances may be out of date." if stale else ""
+    return Step("failover", f"No local instance is ready, so the client gets those of the site {site}.{note}")
+
+
+def select(candidates: Iterable[C], rules: Rules | None, position: Position) -> Selection[C]:
+    """Apply a policy. Without one, all candidates form one group. Each group keeps the order of the candidates."""
+    profiled = [(profile(instance, rules, position), instance) for instance in candidates]
+    decision = decide(Counter([key for key, _ in profiled]), rules, position)
+    members = (tuple([instance for key, instance in profiled if key in group.profiles]) for group in decision.groups)
+    return Selection(decision, tuple(members))
+
+
+def decide(counts: Mapping[Profile, int], rules: Rules | None, position: Position) -> Decision:
+    """Apply a policy, given the number of candidates of each profile."""
+    counts = {key: count for key, count in counts.items() if count}
+    if not counts:
+        return Decision((), ())
+    if rules is None:
+        return Decision((Group("", limits.SPLIT_TOTAL, "", frozenset(counts), sum(counts.values()), ()),), ())
+    eligible = {key: count for key, count in counts.items() if key.tags} or counts
+    priority = min(key.priority for key in eligible)
+    shares = [(tag, share) for tag, share in rules.split if _has_tag(eligible, tag, priority)]
+    groups = tuple(
+        _group(tag, share, {key: count for key, count in eligible.items() if not tag or tag in key.tags}, rules)
+        for tag, share in shares or [("", limits.SPLIT_TOTAL)]
+    )
+    steps = []
+    if rules.use_priority:
+        steps.append(_priority_step(eligible, priority))
+    if rules.split:
+        steps.append(_split_step(rules, groups, eligible))
+    if rules.prefer:
+        steps += [_locality_step(rules, group, position) for group in groups]
+    if rules.use_weight:
+        steps.append(Step("weight", "The first address of a DNS answer follows the weights of the instances."))
+    return Decision(groups, tuple(steps))
+
+
+def _has_tag(profiles: Iterable[Profile], tag: str, priority: int) -> bool:
+    return any(key.priority == priority and tag in key.tags for key in profiles)
+
+
+def _group(tag: str, weight: int, counts: Mapping[Profile, int], rules: Rules) -> Group:
+    """Return the group of the best priority and the nearest sufficient tier. A tier includes the nearer ones."""
+    ranks: dict[tuple[int, int], list[Profile]] = {}
+    for key in sorted(counts, key=lambda key: (key.priority, key.distance)):
+        ranks.setdefault((key.priority, key.distance), []).append(key)
+    best = next(iter(ranks))[0]
+    chosen: list[Profile] = []
+    size, tier = 0, ""
+    for distance, name in enumerate([*rules.prefer, ""]):
+        added = ranks.pop((best, distance), [])
+        chosen += added
+        size += sum(counts[key] for key in added)
+        if size >= rules.prefer_min:
+            tier = name
+            break
+    return Group(tag, weight, tier, frozenset(chosen), size, tuple(map(frozenset, ranks.values())))
+
+
+def _priority_step(counts: Mapping[Profile, int], priority: int) -> Step:
+    standbys = sum(count for key, count in counts.items() if key.priority != priority)
+    rest = f"{_instances(standbys)} with a higher value on standby" if standbys else "no instance on standby"
+    return Step("priority", f"The lowest priority value is {priority}, which leaves {rest}.")
+
+
+def _split_step(rules: Rules, groups: Sequence[Group], eligible: Collection[Profile]) -> Step:
+    if not groups[0].tag:
+        return Step("split", "No ready instance has a tag with a share above 0, so the split does not apply.")
+    total = sum(group.weight for group in groups)
+    detail = "Traffic goes " + ", ".join(f"{percent(group.weight, total):g}% to {group.tag}" for group in groups) + "."
+    served = {group.tag for group in groups}
+    for tag, share in rules.split:
+        if share and tag not in served:
+            reason = "has only standbys" if any(tag in key.tags for key in eligible) else "has no ready instance"
+            detail += f" The tag {tag} {reason}, so its {percent(share):g}% go to the others."
+    return Step("split", detail)
+
+
+def _locality_step(rules: Rules, group: Group, position: Position) -> Step:
+    subject = f"For the tag {group.tag}, the client" if group.tag else "The client"
+    tried = rules.prefer[: rules.prefer.index(group.tier)] if group.tier else rules.prefer
+    places = {"host": position.agent, "zone": position.locality, "region": region(position.locality)}
+    if "/" not in position.locality:
+        places["zone"] = ""
+    scope = f"its {group.tier} {places[group.tier]}" if group.tier else "any locality"
+    detail = f"{subject} gets {_instances(group.size)} in {scope}."
+    shortage = "no ready instance" if rules.prefer_min == 1 else f"fewer than {rules.prefer_min} ready instances"
+    for tier in tried:
+        detail += f" Its {tier} {places[tier]} has {shortage}." if places[tier] else f" Its agent has no {tier}."
+    return Step("locality", detail)
+
+
+def _instances(count: int) -> str:
+    return "1 instance" if count == 1 else f"{count} instances"
+
+
+def percent(weight: int, total: int = limits.SPLIT_TOTAL) -> float:
+    """Convert a share to percent, with two decimals."""
+    return round(100 * weight / total, 2)
+
+
+def effective_weights(weights: Sequence[int]) -> Sequence[int]:
+    """Return the weights by which to choose within a group. Weight 0 is chosen only if all instances have it."""
+    return weights if any(weights) else [1] * len(weights)

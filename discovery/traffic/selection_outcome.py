@@ -1,0 +1,75 @@
+"""The effect of a selection on single instances: their share, or the rule that left them out. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple, Protocol
+
+from discovery.traffic import selection
+from discovery.traffic.selection import Decision, Group, Position, Profile, RuleName, Rules
+
+
+class Weighted(selection.Candidate, Protocol):
+    """A candidate with its weight."""
+
+    @property
+    def weight(self) -> int:
+        """Its weight within a group."""
+
+
+class Outcome(NamedTuple):
+    """The result of a policy for one candidate.
+
+    Attributes:
+        tags: the tags of the groups that contain it.
+        percent: its part of all traffic. A group's share is divided by weight under ``use_weight``, otherwise equally.
+        rule: the rule that left it out, or ``None`` if it is selected.
+        detail: the reason why it was left out, as a phrase that follows its name.
+    """
+
+    tags: tuple[str, ...] = ()
+    percent: float = 0
+    rule: RuleName | None = None
+    detail: str = ""
+
+
+def outcomes(
+    instances: Iterable[Weighted],
+    decision: Decision,
+    weights: Mapping[Profile, int],
+    rules: Rules | None,
+    position: Position,
+) -> list[Outcome]:
+    """Return the outcome for some of the candidates. ``weights`` has the sum of all candidates' weights by profile."""
+    use_weight = rules is not None and rules.use_weight
+    totals = [sum(weights[key] for key in group.profiles) if use_weight else 0 for group in decision.groups]
+    return [_outcome(instance, decision.groups, totals, rules, position) for instance in instances]
+
+
+def _outcome(
+    instance: Weighted, groups: Sequence[Group], weight_totals: Sequence[int], rules: Rules | None, position: Position
+) -> Outcome:
+    """Return the outcome for a candidate. A group with a weight total of 0 divides its share equally."""
+    key = selection.profile(instance, rules, position)
+    parts = {
+        group.tag: group.weight * (instance.weight / total if total else 1 / group.size)
+        for group, total in zip(groups, weight_totals, strict=True)
+        if key in group.profiles
+    }
+    if not parts:
+        rule, detail = _exclusion(key, groups, position)
+        return Outcome(rule=rule, detail=detail)
+    percent = 100 * sum(parts.values()) / sum(group.weight for group in groups)
+    return Outcome(tuple(filter(None, parts)), float(f"{percent:.4g}"))
+
+
+def _exclusion(key: Profile, groups: Sequence[Group], position: Position) -> tuple[RuleName, str]:
+    """Return the first rule that a profile fails, in the order of evaluation."""
+    if groups[0].tag and not key.tags:
+        return "split", "has no tag with a share in the split"
+    priority = next(iter(groups[0].profiles)).priority
+    if key.priority != priority:
+        return "priority", f"is a standby: its priority is {key.priority}, and instances with {priority} are ready"
+    tier = next(group.tier for group in groups if not group.tag or group.tag in key.tags)
+    place = {"host": position.agent, "zone": position.locality, "region": selection.region(position.locality)}[tier]
+    return "locality", f"is outside the client's {tier} {place}, which has enough ready instances"

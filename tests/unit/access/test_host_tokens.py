@@ -1,0 +1,32 @@
+"""The names of hosts' tokens, and which of them are left over."""
+
+from __future__ import annotations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from discovery import model
+from discovery.access import host_tokens
+from discovery.access.host_tokens import EDGE_RULES, NODE_RULES
+
+IDS = st.sets(st.from_regex(r"[a-z]([a-z0-9-]{0,40}[a-z0-9])?", fullmatch=True), min_size=1, max_size=4)
+
+
+@given(IDS, IDS, IDS)
+def test_orphans_are_exactly_the_tokens_of_hosts_that_are_gone(members, edges, gone):
+    tokens = {host_tokens.of_node(id): NODE_RULES for id in members | gone}
+    tokens |= {host_tokens.of_edge(id): EDGE_RULES for id in edges | gone}
+    expected = [*map(host_tokens.of_node, gone - members), *map(host_tokens.of_edge, gone - edges)]
+    assert host_tokens.orphans(tokens, members, edges) == sorted(expected)
+
+
+def test_tokens_that_people_created_are_no_orphans():
+    tokens = {"operator-2": NODE_RULES, "operator-ci": ("operate:default",), "joined-edge-x": NODE_RULES}
+    assert host_tokens.orphans(tokens | {"operator-n1": NODE_RULES}, ["n1"], []) == []
+    assert host_tokens.orphans({"operator-alice": NODE_RULES}, ["n1"], []) == []
+
+
+def test_longest_id_gives_valid_names():
+    id = "a" * 53 + "-" + "b" * 9
+    assert model.is_label(host_tokens.of_node(id))
+    assert model.is_label(host_tokens.of_edge(id))
