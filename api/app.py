@@ -56,7 +56,7 @@ from discovery.api.schema.codec import parse_query, reject
 from discovery.api.schema.views import ConsulView
 from discovery.api.startup import require_state
 from discovery.api.watch.manager import WatchManager
-from discovery.catalog.catalog_index import CatalogIndex
+from discovery.catalog.index import CatalogIndex
 from discovery.checks.allowlist import Allowlist
 from discovery.errors import Forbidden, MethodNotAllowed, NotApplied, NotFound, RegistryError, Unauthorized, Unavailable
 from discovery.keys.agents import AgentInfo, Caller

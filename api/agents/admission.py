@@ -13,8 +13,8 @@ from typing import Literal
 from discovery import limits
 from discovery.api.http.server import Connection
 from discovery.api.request.context import Call
-from discovery.catalog.write_locks import WriteLocks, least_contended
 from discovery.errors import NotApplied
+from discovery.registry.write_locks import WriteLocks, least_contended
 
 Kind = Literal["registration", "correction", "results"]
 

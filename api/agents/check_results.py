@@ -14,7 +14,7 @@ from discovery.api.request.context import JSON, VISIBLE, Call
 from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import Body, Field, Kind, list_of
-from discovery.catalog import active_checks, catalog_writer
+from discovery.catalog import active_checks, writer
 from discovery.checks import live_nodes
 from discovery.checks.results import OUTPUT_CHARS_MAX, SCRIPT_OUTPUT_BYTES_MAX, ConsulResult, Renewal, Report
 from discovery.command import ReportChecks
@@ -30,7 +30,7 @@ RESULTS_MAX: Final = 100
 RENEWALS_MAX: Final = 1_000
 
 
-class Registry(catalog_writer.Registry, Protocol):
+class Registry(writer.Registry, Protocol):
     """The part of :class:`discovery.registry.Registry` that applies a report."""
 
     async def heartbeat(self, items: Sequence[Renewal]) -> HeartbeatResult:

@@ -21,11 +21,11 @@ from discovery.api.agents.entries import Correction, Entry, Outcome
 from discovery.api.request.context import JSON, VISIBLE, Call
 from discovery.api.schema import codec
 from discovery.api.schema.types import ANYTHING, TEXT, Body, Field, choice
-from discovery.catalog import check_targets
-from discovery.catalog.catalog_plan import CatalogPlan
-from discovery.catalog.catalog_writer import CatalogWriter, Registry
+from discovery.catalog.check_definition import require_own_targets, targets_are_limited
 from discovery.catalog.fields import ConsulError
 from discovery.catalog.parsing import ServiceRegistration
+from discovery.catalog.planner import CatalogPlan
+from discovery.catalog.writer import CatalogWriter, Registry
 from discovery.command import Deregister, Register
 from discovery.errors import Conflict, Overloaded, PreconditionFailed
 from discovery.keys import names, records
@@ -136,8 +136,8 @@ async def _correct_instance(
     record = correction.entry.instance
     assert record is not None
     _authorize(record.spec, access)
-    if record.spec.checks is not None and check_targets.are_limited(store, access):
-        check_targets.require_own((check.target for check in record.spec.checks.items), record.spec.addresses)
+    if record.spec.checks is not None and targets_are_limited(store, access):
+        require_own_targets((check.target for check in record.spec.checks.items), record.spec.addresses)
     departure = None if old else store.departure(record.spec)
     if departure == "deregistered":
         return "gone"

@@ -15,7 +15,7 @@ from aiohttp import web
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, Page, names_after, page_of, take_page
 from discovery.api.schema import requests, views
-from discovery.catalog.catalog_reader import CatalogReader
+from discovery.catalog.reader import CatalogReader
 from discovery.checks import outputs, runner
 from discovery.keys import names, records
 from discovery.keys.agents import LIVENESS_CHECK

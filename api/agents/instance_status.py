@@ -18,9 +18,9 @@ from discovery import feature_levels
 from discovery.api.handlers import instances
 from discovery.api.request.context import Call
 from discovery.api.schema import codec, requests
-from discovery.catalog.catalog_plan import CatalogPlan
-from discovery.catalog.catalog_reader import CatalogReader
-from discovery.catalog.catalog_writer import CatalogWriter
+from discovery.catalog.planner import CatalogPlan
+from discovery.catalog.reader import CatalogReader
+from discovery.catalog.writer import CatalogWriter
 from discovery.command import Batch, Guards, SetStatus, Written
 from discovery.errors import NotFound, Overloaded, PreconditionFailed, RegistryError
 from discovery.keys import names

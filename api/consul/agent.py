@@ -23,15 +23,14 @@ from discovery.api.consul.protocol.filter import parse
 from discovery.api.consul.protocol.filter_fields import CHECK, SERVICE
 from discovery.api.consul.protocol.request import TEXT, ConsulRequest, decode_object
 from discovery.api.request.pagination import in_slices
-from discovery.catalog import check_definition, known_fields, parsing, takeover
-from discovery.catalog.catalog_index import ALL_CHECKS, ALL_SERVICES
-from discovery.catalog.catalog_plan import CatalogPlan
-from discovery.catalog.catalog_reader import CatalogReader, ServiceEntry, check_json, service_json, stored_label
-from discovery.catalog.catalog_writer import CatalogWriter
-from discovery.catalog.fields import reject, string_field
-from discovery.catalog.owner_index import Kind
-from discovery.catalog.ownership import Action
+from discovery.catalog import check_definition, parsing, takeover
+from discovery.catalog.fields import CHECK_BODY, CHECK_UPDATE_BODY, SERVICE_BODY, reject, string_field
+from discovery.catalog.index import ALL_CHECKS, ALL_SERVICES
+from discovery.catalog.ownership import Action, IdKind
 from discovery.catalog.plan import Plan
+from discovery.catalog.planner import CatalogPlan
+from discovery.catalog.reader import CatalogReader, ServiceEntry, check_json, service_json, stored_label
+from discovery.catalog.writer import CatalogWriter
 from discovery.command import Register
 from discovery.errors import PreconditionFailed
 from discovery.keys import names
@@ -94,7 +93,7 @@ def _check(request: ConsulRequest, catalog: CatalogPlan, id: str, action: Action
     return check or _reject_unknown(request, "check", id)
 
 
-def _reject_unknown(request: ConsulRequest, kind: Kind, id: str) -> NoReturn:
+def _reject_unknown(request: ConsulRequest, kind: IdKind, id: str) -> NoReturn:
     """Reject an unknown ID with 404. If another node has it and the client may read that entry, name the node."""
     text = f'Unknown {kind} ID "{id}". Ensure that the {kind} ID is passed, not the {kind} name.'
     reader = reader_for(request)
@@ -153,7 +152,7 @@ def _service_in_path(request: ConsulRequest) -> ServiceEntry:
 async def register_service(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``PUT /v1/agent/service/register``. ``?replace-existing-checks`` removes checks that are not listed."""
     replace_checks = request.flag("replace-existing-checks")
-    fields = await request.body(known=known_fields.SERVICE)
+    fields = await request.body(known=SERVICE_BODY)
     parsed = parsing.service(AgentScope.of(request).node, fields, datacenter=request.datacenter)
     registration = replace(parsed, checks=tuple(_admitted(request, check) for check in parsed.checks))
     await catalog_writer(request).register(
@@ -278,7 +277,7 @@ def _checks(request: ConsulRequest) -> Iterator[dict[str, Any] | None]:
 
 async def register_check(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``PUT /v1/agent/check/register``. A check without ``ServiceID`` affects all services of the agent."""
-    fields = await request.body(known=known_fields.CHECK)
+    fields = await request.body(known=CHECK_BODY)
     id = string_field(fields, "ServiceID")
 
     def operation(catalog: CatalogPlan) -> None:
@@ -308,7 +307,7 @@ def report_of(request: ConsulRequest, verb: str, body: bytes) -> tuple[Status, s
     """Return the status and output of a ``pass``, ``warn``, ``fail`` or ``update``. Raises ConsulError."""
     if verb != "update":
         return _REPORTED[verb], request.param("note")[:OUTPUT_CHARS_MAX]
-    fields = decode_object(body, known_fields.CHECK_UPDATE)
+    fields = decode_object(body, CHECK_UPDATE_BODY)
     return parsing.status(string_field(fields, "Status")), string_field(fields, "Output")[:OUTPUT_CHARS_MAX]
 
 

@@ -14,12 +14,11 @@ from msgspec.structs import replace
 from discovery import feature_levels
 from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.catalog import ownership
-from discovery.catalog.catalog_plan import CatalogPlan
 from discovery.catalog.fields import reject
-from discovery.catalog.owner_index import Kind, OwnerIndex
-from discovery.catalog.ownership import Action, Client, Owner
+from discovery.catalog.ownership import Action, Client, IdKind, Owner, OwnerIndex
 from discovery.catalog.parsing import ServiceRegistration
 from discovery.catalog.plan import Plan
+from discovery.catalog.planner import CatalogPlan
 from discovery.keys import names
 from discovery.keys.agents import FILE_CLIENT, AgentInfo, Caller
 from discovery.keys.records import (
@@ -89,7 +88,7 @@ class AgentScope:
         """Return the node of the check that an ID refers to, or :attr:`node` if there is none."""
         return self._find(plan, "check", id, action)
 
-    def _find(self, plan: Plan, kind: Kind, id: str, action: Action) -> str:
+    def _find(self, plan: Plan, kind: IdKind, id: str, action: Action) -> str:
         if not self._has_agents:
             return CLUSTER
         here = _owner_at(plan, kind, id, self.caller.agent)
@@ -108,7 +107,7 @@ class AgentScope:
             return NOWHERE
         return owner.node
 
-    def _had_replica(self, plan: Plan, kind: Kind, id: str, owner: Owner) -> bool:
+    def _had_replica(self, plan: Plan, kind: IdKind, id: str, owner: Owner) -> bool:
         """Return whether the client is remote and means its own replica, which was recently removed."""
         if self._client.local or self.node == CLUSTER:
             return False
@@ -116,7 +115,7 @@ class AgentScope:
         service_id = entry.service_id if isinstance(entry, CheckRecord) else id
         return plan.key(OwnerIndex(plan, "service", service_id).former_key(self._client.origin)) is not None
 
-    def _owners(self, plan: Plan, kind: Kind, id: str) -> dict[str, Owner]:
+    def _owners(self, plan: Plan, kind: IdKind, id: str) -> dict[str, Owner]:
         """Return the owners that :mod:`ownership` needs, by node."""
         index = OwnerIndex(plan, kind, id)
         owners = {owner.node: owner for owner in (*index.sample(), *index.of_origin(self._client.origin))}
@@ -126,7 +125,7 @@ class AgentScope:
                 owners[owner.node] = owner
         return owners
 
-    def _cluster_owner(self, plan: Plan, kind: Kind, id: str) -> Owner | None:
+    def _cluster_owner(self, plan: Plan, kind: IdKind, id: str) -> Owner | None:
         """Describe the entry on the cluster node. If it has no origin, an address that is a known host's stands in."""
         entry = _entry(plan, kind, id, CLUSTER)
         if entry is None:
@@ -145,7 +144,7 @@ class AgentScope:
             origin = address
         return replace(owner, origin=origin, private=is_default and bool(origin))
 
-    def other_nodes(self, plan: Plan, kind: Kind, id: str) -> list[str]:
+    def other_nodes(self, plan: Plan, kind: IdKind, id: str) -> list[str]:
         """Return some of the nodes that have an ID, for an error message."""
         return sorted(self._owners(plan, kind, id)) if self._has_agents else []
 
@@ -276,11 +275,11 @@ def _service_of(plan: Plan, check: CheckRecord) -> ServiceRecord | None:
     return service_at(check.label, check.instance, plan.key(names.key(names.SERVICES, check.label, check.instance)))
 
 
-def _entry(plan: Plan, kind: Kind, id: str, node: str) -> ServiceRecord | CheckRecord | None:
+def _entry(plan: Plan, kind: IdKind, id: str, node: str) -> ServiceRecord | CheckRecord | None:
     return _service(plan, node, id) if kind == "service" else check_by_id(plan.key, node, id)
 
 
-def _owner_at(plan: Plan, kind: Kind, id: str, node: str) -> Owner | None:
+def _owner_at(plan: Plan, kind: IdKind, id: str, node: str) -> Owner | None:
     """Return the owner of an entry on an agent. Entries from ``catalog/register`` are not in the index."""
     entry = _entry(plan, kind, id, node)
     if entry is None:

@@ -29,11 +29,18 @@ from discovery.api.consul.protocol.filter_fields import CATALOG, NODE, SERVICE
 from discovery.api.consul.protocol.request import ConsulRequest, filter_items
 from discovery.api.http import read_budget
 from discovery.api.request.pagination import SCAN_STEP, in_slices
-from discovery.catalog import known_fields, parsing
-from discovery.catalog.catalog_cache import ListedInstance, ShortResponse
-from discovery.catalog.catalog_index import ALL_NODES, ALL_SERVICES, node_topics
-from discovery.catalog.catalog_plan import CatalogPlan
-from discovery.catalog.catalog_reader import (
+from discovery.catalog import parsing
+from discovery.catalog.cache import ListedInstance, ShortResponse
+from discovery.catalog.fields import (
+    CATALOG_DEREGISTRATION_BODY,
+    CATALOG_REGISTRATION_BODY,
+    list_field,
+    reject,
+    string_field,
+)
+from discovery.catalog.index import ALL_NODES, ALL_SERVICES, node_topics
+from discovery.catalog.planner import CatalogPlan
+from discovery.catalog.reader import (
     SERVER_PORT,
     SERVER_SERVICE,
     CatalogReader,
@@ -43,7 +50,6 @@ from discovery.catalog.catalog_reader import (
     service_json,
     stored_label,
 )
-from discovery.catalog.fields import reject, string_field
 from discovery.keys import names
 from discovery.keys.consul_names import labels
 from discovery.keys.records import ServiceRecord, node_named
@@ -240,16 +246,14 @@ def require_removable_node(request: ConsulRequest, name: str) -> None:
 
 async def register(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``PUT /v1/catalog/register``: register a node, and optionally a service and checks on it."""
-    fields, datacenter = await request.body(known=known_fields.CATALOG_REGISTRATION), request.datacenter
+    fields, datacenter = await request.body(known=CATALOG_REGISTRATION_BODY), request.datacenter
     request.require_own_datacenter(string_field(fields, "Datacenter"))
     node = parsing.node(fields, datacenter)
     registration = None
     if fields.get("service"):
         body = _require_object(fields["service"], "Service")
         registration = parsing.service(node.name, body, datacenter=datacenter, catalog=True)
-    check_bodies = [
-        _check_fields(item) for item in (fields.get("check"), *parsing.list_field(fields, "Checks")) if item
-    ]
+    check_bodies = [_check_fields(item) for item in (fields.get("check"), *list_field(fields, "Checks")) if item]
 
     def operation(catalog: CatalogPlan) -> None:
         require_writable_node(request, node.name)
@@ -324,7 +328,7 @@ def _check_service(
 
 async def deregister(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/catalog/deregister``: remove a service, a check, or a node with its services and checks."""
-    fields = await request.body(known=known_fields.CATALOG_DEREGISTRATION)
+    fields = await request.body(known=CATALOG_DEREGISTRATION_BODY)
     parsing.check_tenancy(fields)
     node, service, check = (string_field(fields, name) for name in ("Node", "ServiceID", "CheckID"))
     request.require_own_datacenter(string_field(fields, "Datacenter"))

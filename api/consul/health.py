@@ -18,9 +18,9 @@ from discovery.api.consul.catalog import list_service, node_matches, service_ent
 from discovery.api.consul.protocol.filter import parse
 from discovery.api.consul.protocol.filter_fields import CHECK, HEALTH
 from discovery.api.consul.protocol.request import ConsulRequest, filter_items
-from discovery.catalog.catalog_index import ALL_CHECKS, node_topics
-from discovery.catalog.catalog_reader import CatalogReader, ServiceEntry, check_json, node_json, service_json
 from discovery.catalog.fields import reject
+from discovery.catalog.index import ALL_CHECKS, node_topics
+from discovery.catalog.reader import CatalogReader, ServiceEntry, check_json, node_json, service_json
 from discovery.keys.records import STATUSES, CheckRecord, NodeRecord
 from discovery.traffic.selection import Position
 

@@ -24,11 +24,23 @@ from discovery.api.consul.catalog import server_entries
 from discovery.api.consul.health import health_json
 from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.api.request.pagination import in_slices
-from discovery.catalog import known_fields, parsing
-from discovery.catalog.catalog_reader import SERVER_SERVICE, CatalogReader, ServiceEntry
-from discovery.catalog.fields import duration_ms, reject, string_field
-from discovery.catalog.key_commit import commit_keys
-from discovery.catalog.plan import Plan
+from discovery.catalog import parsing
+from discovery.catalog.fields import (
+    QUERY_BODY,
+    bool_field,
+    check_name,
+    duration_ms,
+    integer_field,
+    is_empty,
+    object_field,
+    object_list,
+    reject,
+    string_field,
+    string_list,
+    string_map,
+)
+from discovery.catalog.plan import Plan, commit_keys
+from discovery.catalog.reader import SERVER_SERVICE, CatalogReader, ServiceEntry
 from discovery.command import Delete
 from discovery.keys import consul_names, names
 from discovery.keys.records import LockRecord, QueryRecord, decode, encode, state_of
@@ -80,7 +92,7 @@ def _resolve(store: Store, name: str) -> QueryRecord | None:
         return min(named, key=lambda query: query.name != name)
     templates = [query for query in queries if query.template and folded.startswith(query.name.lower())]
     template = max(templates, key=lambda query: len(query.name), default=None)
-    return None if template is None else _render(template, parsing.check_name("query name", name))
+    return None if template is None else _render(template, check_name("query name", name))
 
 
 def _render(template: QueryRecord, name: str) -> QueryRecord:
@@ -104,40 +116,40 @@ def _render(template: QueryRecord, name: str) -> QueryRecord:
 
 def parse_query(id: str, fields: Mapping[str, Any]) -> QueryRecord:
     """Parse a query from a request body with lower-case field names. Raises :class:`ConsulError`."""
-    service, template = parsing.object_field(fields, "Service"), parsing.object_field(fields, "Template")
+    service, template = object_field(fields, "Service"), object_field(fields, "Template")
     parsing.check_scope(service, "")
     for name in _UNSUPPORTED_SERVICE_FIELDS:
-        if not parsing.is_empty(service.get(name.lower())):
+        if not is_empty(service.get(name.lower())):
             reject(f"Service.{name} is not supported: service mesh features and peering are not implemented")
     service_name = string_field(service, "Service")
     if not service_name:
         reject("Must provide a Service name to query.")
-    if string_field(template, "Type") != _TEMPLATE_TYPE and not parsing.is_empty(template):
+    if string_field(template, "Type") != _TEMPLATE_TYPE and not is_empty(template):
         reject(f"Invalid Template.Type: must be {_TEMPLATE_TYPE}")
-    failover = parsing.object_field(service, "Failover")
-    for target in parsing.object_list(failover, "Targets"):
+    failover = object_field(service, "Failover")
+    for target in object_list(failover, "Targets"):
         if not target.get("peer"):  # a peer is never tried
             parsing.check_tenancy(target)
     query = QueryRecord(
         id=id,
-        name=parsing.check_name("Name", string_field(fields, "Name")),
-        service=parsing.check_name("Service.Service", service_name),
-        only_passing=parsing.bool_field(service, "OnlyPassing"),
-        tags=tuple(parsing.string_list(service, "Tags")),
-        node_meta=parsing.string_map(service, "NodeMeta"),
-        service_meta=parsing.string_map(service, "ServiceMeta"),
-        ignored=tuple(parsing.string_list(service, "IgnoreCheckIDs")),
+        name=check_name("Name", string_field(fields, "Name")),
+        service=check_name("Service.Service", service_name),
+        only_passing=bool_field(service, "OnlyPassing"),
+        tags=tuple(string_list(service, "Tags")),
+        node_meta=string_map(service, "NodeMeta"),
+        service_meta=string_map(service, "ServiceMeta"),
+        ignored=tuple(string_list(service, "IgnoreCheckIDs")),
         near=string_field(service, "Near"),
-        ttl_ms=duration_ms("DNS.TTL", parsing.object_field(fields, "DNS").get("ttl") or "0"),
-        template=not parsing.is_empty(template),
+        ttl_ms=duration_ms("DNS.TTL", object_field(fields, "DNS").get("ttl") or "0"),
+        template=not is_empty(template),
         regexp=string_field(template, "Regexp"),
-        remove_empty_tags=parsing.bool_field(template, "RemoveEmptyTags"),
-        session=parsing.check_name("Session", string_field(fields, "Session")),
-        nearest_n=parsing.integer_field(failover, "NearestN", _INT32_MAX, "Failover."),
-        datacenters=tuple(parsing.string_list(failover, "Datacenters")),
+        remove_empty_tags=bool_field(template, "RemoveEmptyTags"),
+        session=check_name("Session", string_field(fields, "Session")),
+        nearest_n=integer_field(failover, "NearestN", _INT32_MAX, "Failover."),
+        datacenters=tuple(string_list(failover, "Datacenters")),
         targets=tuple(
             {name: string_field(target, name) for name in ("Peer", "Datacenter", "Partition", "Namespace")}
-            for target in parsing.object_list(failover, "Targets")
+            for target in object_list(failover, "Targets")
         ),
     )
     if len(encode(query)) > (limit := _TEMPLATE_BYTES_MAX if query.template else _QUERY_BYTES_MAX):
@@ -184,7 +196,7 @@ def _dns_json(query: QueryRecord) -> dict[str, str]:
 
 async def create(request: ConsulRequest) -> web.Response:
     """Handle ``POST /v1/query``."""
-    fields, key = await request.body(known=known_fields.QUERY), request.call.idempotency_key()
+    fields, key = await request.body(known=QUERY_BODY), request.call.idempotency_key()
     # A repeated request gets the same ID, so it does not create a second query.
     id = uuid.uuid4() if key is None else uuid.uuid5(uuid.NAMESPACE_OID, repr((request.call.access.name, key, fields)))
     query = parse_query(str(id), fields)
@@ -195,7 +207,7 @@ async def create(request: ConsulRequest) -> web.Response:
 async def update(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``PUT /v1/query/{id}``."""
     id = request.call.parameters["id"]
-    query = parse_query(id, await request.body(known=known_fields.QUERY))
+    query = parse_query(id, await request.body(known=QUERY_BODY))
     await _put(request, query, must_exist=True)
     return request.respond_empty()
 

@@ -20,12 +20,11 @@ from discovery.api.consul.backend.catalog_reads import reader_for
 from discovery.api.consul.backend.txn_executor import ATTEMPTS_MAX
 from discovery.api.consul.kv import wait_consistent
 from discovery.api.consul.protocol.request import ConsulRequest, fold
-from discovery.catalog import agent_membership, known_fields, parsing
-from discovery.catalog.catalog_reader import CatalogReader
-from discovery.catalog.fields import duration_ms, reject, string_field
-from discovery.catalog.key_commit import commit_keys
-from discovery.catalog.plan import Plan
-from discovery.catalog.session_invalidation import SessionInvalidator
+from discovery.catalog import agent_membership, parsing
+from discovery.catalog.fields import SESSION_BODY, duration_ms, reject, string_field
+from discovery.catalog.plan import Plan, commit_keys
+from discovery.catalog.reader import CatalogReader
+from discovery.catalog.sessions import SessionInvalidator
 from discovery.command import Command
 from discovery.errors import DiskFull, NotFound, Overloaded
 from discovery.keys import names
@@ -70,7 +69,7 @@ def _session_json(session: SessionRecord) -> dict[str, Any]:
 
 async def create(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/session/create``. The body may be empty."""
-    fields = await request.body(known=known_fields.SESSION)
+    fields = await request.body(known=SESSION_BODY)
     parsing.check_tenancy(fields)
     request.require_own_datacenter(string_field(fields, "Datacenter"))
     ttl_ms, parsed = _parse_ttl_ms(fields), _parse_session(fields)

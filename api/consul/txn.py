@@ -22,8 +22,8 @@ from discovery.api.consul.kv import check_key, check_level, check_value, key_jso
 from discovery.api.consul.protocol.request import ConsulRequest, decode_folded
 from discovery.api.http import read_budget
 from discovery.api.request.pagination import in_slices
-from discovery.catalog import known_fields, parsing
-from discovery.catalog.fields import reject, string_field
+from discovery.catalog import parsing
+from discovery.catalog.fields import TXN_BODY, check_name, integer_field, object_field, reject, string_field, string_map
 from discovery.keys import kv_entry, names
 from discovery.keys.kv_entry import KVEntry
 
@@ -33,7 +33,7 @@ _U64: Final = 2**64
 
 async def transact(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/txn``: 200 with the results, or 409 with the errors if nothing was applied."""
-    body = decode_folded(await request.raw_body(), known_fields.TXN)
+    body = decode_folded(await request.raw_body(), TXN_BODY)
     if not isinstance(body, list):
         reject("Request decode failed: must be a JSON list")
     if len(body) > limits.TXN_OPS_MAX:
@@ -115,20 +115,20 @@ def _parse_op(item: object, datacenter: str) -> Op | CatalogOp:
         reject("Invalid operation: it must have exactly one of KV, Node, Service and Check")
     for kind in txn_catalog.KINDS:
         if item.get(kind.lower()) is not None:
-            return _parse_catalog_op(kind, parsing.object_field(item, kind), datacenter)
-    fields = parsing.object_field(item, "KV")
+            return _parse_catalog_op(kind, object_field(item, kind), datacenter)
+    fields = object_field(item, "KV")
     parsing.check_scope(fields, datacenter)
     return _parse_kv_op(fields)
 
 
 def _parse_catalog_op(kind: txn_catalog.Kind, fields: Mapping[str, Any], datacenter: str) -> CatalogOp:
-    verb, body = string_field(fields, "Verb").lower(), parsing.object_field(fields, kind)
+    verb, body = string_field(fields, "Verb").lower(), object_field(fields, kind)
     if verb not in txn_catalog.VERBS:
         reject(f"Unknown {kind} verb {verb[:40]!r}: must be one of {', '.join(txn_catalog.VERBS)}")
     parsing.check_scope(body, datacenter)
-    node = parsing.check_name("Node", string_field(fields if kind == "Service" else body, "Node"))
+    node = check_name("Node", string_field(fields if kind == "Service" else body, "Node"))
     id_fields = {"Node": ("Node",), "Service": ("ID", "Service"), "Check": ("CheckID", "Name")}[kind]
-    id = parsing.check_name(id_fields[0], next(filter(None, (string_field(body, name) for name in id_fields)), ""))
+    id = check_name(id_fields[0], next(filter(None, (string_field(body, name) for name in id_fields)), ""))
     if not (node and id):
         reject(f"Invalid {kind} operation: must provide {id_fields[0] if node else 'Node'}")
     op = CatalogOp(kind, verb, node, id, _parse_uint64(body, "ModifyIndex"))
@@ -138,7 +138,7 @@ def _parse_catalog_op(kind: txn_catalog.Kind, fields: Mapping[str, Any], datacen
 def _with_value(op: CatalogOp, body: Mapping[str, Any], datacenter: str) -> CatalogOp:
     """Add the object that an operation writes."""
     if op.kind == "Node":
-        registration = {**body, "nodemeta": parsing.string_map(body, "Meta"), "skipnodeupdate": True}
+        registration = {**body, "nodemeta": string_map(body, "Meta"), "skipnodeupdate": True}
         return msgspec.structs.replace(op, value=parsing.node(registration, datacenter))
     if op.kind == "Service":
         service = parsing.service(op.node, body, datacenter=datacenter, catalog=True)
@@ -175,4 +175,4 @@ def _parse_value(text: str) -> bytes:
 
 
 def _parse_uint64(fields: Mapping[str, Any], name: str) -> int:
-    return parsing.integer_field(fields, name, _U64 - 1)
+    return integer_field(fields, name, _U64 - 1)

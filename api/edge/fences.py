@@ -13,8 +13,8 @@ from typing import Final
 from discovery.api.consul.protocol.fence import OUTDATED_STATUS, Fence
 from discovery.api.edge.upstream import Reply
 from discovery.api.request.context import REVISION
-from discovery.catalog.write_locks import WriteLocks
 from discovery.errors import NotApplied
+from discovery.registry.write_locks import WriteLocks
 from discovery.store import Store
 
 CHECKS_MAX: Final = 10_000

@@ -21,7 +21,7 @@ from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, SLICE, in_sl
 from discovery.api.schema import checks, codec, requests, resubmission, views
 from discovery.api.schema.responses import Heartbeats
 from discovery.api.schema.types import Body, Field, Kind, list_of
-from discovery.catalog import check_targets
+from discovery.catalog.check_definition import require_own_targets, targets_are_limited
 from discovery.command import Deregister, DeregisterReason, Register, Written
 from discovery.errors import FieldError, HolderConflict, NotFound
 from discovery.keys import sync_keys
@@ -103,8 +103,8 @@ async def register_command(
         instance = registration.instance
     else:
         instance = _admit_checks(call, registration.instance)
-    if instance.checks is not None and check_targets.are_limited(call.store, call.access):
-        check_targets.require_own((check.target for check in instance.checks.items), instance.addresses)
+    if instance.checks is not None and targets_are_limited(call.store, call.access):
+        require_own_targets((check.target for check in instance.checks.items), instance.addresses)
     return Register(
         instance=place(call, instance, registration, is_resubmission=is_resubmission),
         status_given=registration.status_given,

@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from typing import Final
 
 from discovery.catalog import check_definition
-from discovery.catalog.catalog_plan import CatalogPlan
-from discovery.catalog.catalog_reader import CatalogReader, ServiceEntry
-from discovery.catalog.catalog_writer import CatalogWriter, Registry
 from discovery.catalog.fields import ConsulError
+from discovery.catalog.planner import CatalogPlan
+from discovery.catalog.reader import CatalogReader, ServiceEntry
+from discovery.catalog.writer import CatalogWriter, Registry
 from discovery.checks.results import OUTPUT_CHARS_MAX, ConsulCheck, ConsulResult, Outcome
 from discovery.command import ReportChecks
 from discovery.errors import ClientError

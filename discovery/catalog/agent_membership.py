@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Collection, Iterator
+from typing import Final
 
 from discovery import feature_levels, limits, validation
 from discovery.access import host_tokens
-from discovery.catalog.catalog_plan import CatalogPlan
-from discovery.catalog.catalog_writer import CatalogWriter, Registry
+from discovery.catalog.planner import CatalogPlan
+from discovery.catalog.writer import CatalogWriter, Registry
 from discovery.errors import Conflict, NotFound
 from discovery.keys import names
 from discovery.keys.agents import LIVENESS_CHECK, TTL_MS, AgentInfo, is_loopback, liveness_key
@@ -20,6 +21,11 @@ from discovery.lease.leadership import require_level
 from discovery.registry import host_removal
 from discovery.store import Store
 from discovery.traffic import placement
+
+REAP_AFTER_S: Final = 72 * 3600.0
+"""The same as Consul's ``reconnect_timeout``."""
+_NODE_CHECKS: Final = names.key(names.CHECKS, "") + "/"
+_LIVENESS_SUFFIX: Final = f"/{LIVENESS_CHECK}"
 
 
 def find(store: Store, name: str) -> NodeRecord | None:
@@ -95,8 +101,8 @@ def _is_same_host(node: NodeRecord, holder: NodeRecord) -> bool:
 
 
 def _is_at_limit(store: Store) -> bool:
-    node_checks = store.keys(names.key(names.CHECKS, "") + "/")
-    return sum(key.endswith(f"/{LIVENESS_CHECK}") for key, _ in node_checks) >= limits.AGENTS_MAX
+    node_checks = store.keys(_NODE_CHECKS)
+    return sum(key.endswith(_LIVENESS_SUFFIX) for key, _ in node_checks) >= limits.AGENTS_MAX
 
 
 def plan_registration(catalog: CatalogPlan, node: NodeRecord, members: Collection[str]) -> bool:
@@ -187,3 +193,47 @@ async def remove(registry: Registry, name: str, actor: str, *, even_if_alive: bo
     if agent is not None:
         await CatalogWriter(registry, actor).request(lambda catalog: catalog.remove_agent(name))
     return token
+
+
+class FailedAgents:
+    """The failed agents, as one node has observed them. :class:`.check_reaper.CheckReaper` removes those that are due.
+
+    Every node tracks since when an agent has failed, so that elections do not restart the three days. A node's own
+    restart does, which can delay a removal but never causes an early one. ``now`` is in monotonic seconds.
+    """
+
+    def __init__(self) -> None:
+        self._failed: dict[str, tuple[str, float]] = {}  # name -> role, and when it was first seen to have failed
+
+    def load(self, store: Store, now: float) -> None:
+        """Examine all agents, after the store was replaced."""
+        for name in {*self._failed, *(agent.name for agent in all_agents(store))}:
+            self._update(store, name, now)
+
+    def key_changed(self, store: Store, key: str, now: float) -> None:
+        """Examine an agent again if ``key`` is its liveness check."""
+        if key.startswith(_NODE_CHECKS) and key.endswith(_LIVENESS_SUFFIX):
+            self._update(store, key.removeprefix(_NODE_CHECKS).removesuffix(_LIVENESS_SUFFIX), now)
+
+    def forget(self, name: str) -> None:
+        """Stop tracking an agent that was removed."""
+        self._failed.pop(name, None)
+
+    def _update(self, store: Store, name: str, now: float) -> None:
+        agent = None if is_alive(store, name) else find(store, name)
+        if agent is None:
+            self.forget(name)
+        else:
+            self._failed.setdefault(name, (agent.role, now))
+
+    def due(self, store: Store, members: Collection[str], now: float) -> list[str]:
+        """Return the agents to remove: those that failed long ago, and former members without local services.
+
+        The host of a former member may still run, and join again with a new data directory or as an edge.
+        """
+        return [
+            name
+            for name, (role, since) in self._failed.items()
+            if name not in members
+            and (now - since >= REAP_AFTER_S or (role == "node" and not store.local_instances(name)))
+        ]

@@ -9,23 +9,24 @@ from a file (:mod:`discovery.checks.scripts`).
 from __future__ import annotations
 
 import base64
-from collections.abc import Mapping
-from typing import Any, Final
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any, Final, Protocol
 from urllib.parse import unquote_to_bytes, urlsplit
 
 import msgspec
 from msgspec.structs import replace
 
 from discovery import feature_levels, limits, validation
-from discovery.catalog.fields import ConsulError, duration_ms, reject, string_field
-from discovery.catalog.known_fields import fold
+from discovery.access.acl import Access
+from discovery.catalog.fields import ConsulError, duration_ms, fold, reject, string_field
 from discovery.checks import urls
 from discovery.checks.allowlist import Allowlist
 from discovery.checks.redaction import HIDDEN
 from discovery.checks.results import ConsulCheck, Script
-from discovery.keys.agents import Caller
+from discovery.errors import Forbidden
+from discovery.keys.agents import Caller, stored_settings
 from discovery.keys.records import ACTIVE_KINDS, CheckRecord, Status, key_of
-from discovery.model import Check
+from discovery.model import Check, KeyRecord
 
 SCRIPT_OUTPUT: Final = (
     "This check is never run: scripts cannot be registered over HTTP. "
@@ -372,3 +373,28 @@ def _go_duration(milliseconds: int) -> str:
     minutes, rest = divmod(milliseconds, 60_000)
     hours, minutes = divmod(minutes, 60)
     return (f"{hours}h" if hours else "") + (f"{minutes}m" if hours or minutes else "") + f"{rest / 1000:g}s"
+
+
+# The cluster setting ``check_targets``, which limits the checks of both APIs
+
+
+class Keys(Protocol):
+    """A store, or a plan that turns each read into a condition of its write."""
+
+    def key(self, key: str, /) -> KeyRecord | None:
+        """Return one key."""
+
+
+def targets_are_limited(keys: Keys, access: Access) -> bool:
+    """Return whether a client's checks may probe only the addresses of their own instance or node."""
+    return not access.allows("operate") and stored_settings(keys.key).check_targets == "instance"
+
+
+def require_own_targets(targets: Iterable[str], addresses: Collection[str]) -> None:
+    """Raise Forbidden unless each target is empty or one of the addresses. A host name is compared unresolved."""
+    for target in targets:
+        if target and target not in addresses:
+            raise Forbidden(
+                f"a check must not probe {target}, because the setting check_targets limits it to the addresses of "
+                f"what it checks: {', '.join(addresses) or 'it has none'}. Use one of those, or an operator's token"
+            )

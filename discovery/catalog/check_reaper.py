@@ -15,11 +15,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, Protocol
 
 from discovery import feature_levels
-from discovery.catalog import agent_membership, catalog_writer
-from discovery.catalog.agent_reaper import FailedAgents
-from discovery.catalog.catalog_plan import CatalogPlan
-from discovery.catalog.catalog_reader import CatalogReader
-from discovery.catalog.session_reaper import SessionReaper
+from discovery.catalog import agent_membership, writer
+from discovery.catalog.agent_membership import FailedAgents
+from discovery.catalog.planner import CatalogPlan
+from discovery.catalog.reader import CatalogReader
+from discovery.catalog.sessions import SessionReaper
 from discovery.command import Command, TxnDone, Written
 from discovery.errors import ClientError, Conflict, NotFound, RegistryError
 from discovery.keys import names
@@ -38,7 +38,7 @@ BATCH_SIZE: Final = 32  # keys processed concurrently, about 2 ms per event loop
 ACTOR: Final = "consul"
 
 
-class Registry(catalog_writer.Registry, Protocol):
+class Registry(writer.Registry, Protocol):
     """The part of :class:`discovery.registry.Registry` that the reaper uses."""
 
     lead: Leadership
@@ -73,8 +73,8 @@ class CheckReaper:
     def _status(self) -> RaftStatus:
         return self._registry.status()
 
-    def _writer(self) -> catalog_writer.CatalogWriter:
-        return catalog_writer.CatalogWriter(self._registry, ACTOR)
+    def _writer(self) -> writer.CatalogWriter:
+        return writer.CatalogWriter(self._registry, ACTOR)
 
     def _reader(self) -> CatalogReader:
         return CatalogReader(self._registry.store, lambda: self._registry.status().members)

@@ -7,12 +7,11 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from discovery import feature_levels
-from discovery.catalog import catalog_instance
-from discovery.catalog.catalog_view import CatalogView
-from discovery.catalog.plan import Plan
+from discovery import feature_levels, model, validation
+from discovery.catalog.plan import CatalogView, Plan
 from discovery.command import Register, SetStatus
 from discovery.keys import consul_names, names
+from discovery.keys.agents import Caller
 from discovery.keys.records import (
     CheckRecord,
     NodeRecord,
@@ -26,6 +25,9 @@ from discovery.model import Instance, InstanceRecord
 from discovery.traffic import health, placement
 
 NODE_SERVICES_PER_PLAN: Final = 256  # planning does not pause; removing this many takes about 0.1 s
+
+
+_FAMILY_TAGS: Final = ("lan_ipv4", "lan_ipv6")
 
 
 class _Service(NamedTuple):
@@ -134,15 +136,72 @@ class InstancePlan:
         status, warning = self._state(service, node_checks)
         spec = replace(spec, status=status, weight=record.warning if warning else record.passing)
         if spec.inherits_address:
-            spec = replace(spec, addresses=catalog_instance.inherited_addresses(record, node) or spec.addresses)
+            spec = replace(spec, addresses=inherited_addresses(record, node) or spec.addresses)
         if self._level >= feature_levels.AGENTS:
             spec = replace(spec, warning=warning)
             # An instance from an earlier level gets its node only if DNS can select it by that, and there is space.
             if spec.node or location in self.specs or (node and (node.meta or node.locality) and self._has_space):
                 spec = replace(spec, node="" if record.node == names.CLUSTER_NODE else record.node, local=record.local)
         if self._level >= feature_levels.POLICIES and (self._has_space or location in self.specs):
-            spec = catalog_instance.located(spec, record, node)
+            spec = located(spec, record, node)
             spec = spec if stored is None else placement.keep(spec, stored.spec, same_client=True)
         if stored is None or replace(stored.spec, status=status) != spec or (stored.lease and location in self.specs):
             return Register(spec, status_given=True, ttl_ms=None, ttl_given=True, join=0, holder=0, new_lease=0)
         return None if stored.spec.status == status else SetStatus(names.NAMESPACE, *location, status)
+
+
+# Addresses, host and locality
+
+
+def addresses(address: str, record: ServiceRecord, node: NodeRecord | None = None) -> tuple[str, ...]:
+    """Return ``address``, followed by the tagged address of the other IP family if the service or ``node`` has one."""
+    if model.is_host_name(address):
+        return (address,)
+    tagged = [_tagged_address(record, tag) for tag in _FAMILY_TAGS]
+    tagged += [node.tagged_addresses.get(tag, "") for tag in _FAMILY_TAGS] if node else []
+    for other in map(validation.canonical_address, filter(None, tagged)):
+        if (":" in other) != (":" in address) and not validation.address_rule(other):
+            return address, other
+    return (address,)
+
+
+def _tagged_address(record: ServiceRecord, tag: str) -> str:
+    match record.tagged_addresses.get(tag):
+        case {"Address": str(address)}:
+            return address
+    return ""
+
+
+def node_address(node: NodeRecord) -> str:
+    """Return a node's address in canonical form, or an empty string if it is neither an IP address nor a host name."""
+    address = validation.canonical_host(node.address.removeprefix("::ffff:") if "." in node.address else node.address)
+    return "" if not address or validation.host_rule(address) else address
+
+
+def inherited_addresses(record: ServiceRecord, node: NodeRecord | None) -> tuple[str, ...]:
+    """Return the addresses that a service inherits; none if its node has no valid address."""
+    address = node_address(node) if node else ""
+    return addresses(address, record, node) if address else ()
+
+
+def at_caller(spec: model.Instance, caller: Caller, agent: NodeRecord | None) -> model.Instance:
+    """Place an instance of the cluster node, which covers many hosts, like a registration through ``/api/v1``."""
+    locality = placement.from_consul(agent.locality) if agent else ""
+    host = caller.agent if caller.is_local else ""
+    return replace(spec, host=host, locality=locality, inherits_host=True, inherits_locality=True)
+
+
+def located(spec: model.Instance, record: ServiceRecord, node: NodeRecord | None) -> model.Instance:
+    """Return the instance with the ``Locality`` of its service, or else that of its node.
+
+    Without either, an instance from an earlier feature level stays as it is.
+    """
+    if spec.node and spec.inherits_host:
+        spec = replace(spec, host="", inherits_host=False)
+    given = record.extra.get("Locality")
+    if isinstance(given, dict) and (own := placement.from_consul(given)):
+        return replace(spec, locality=own, inherits_locality=False)
+    if node is None or not spec.node or spec.host or not placement.is_inherited(spec):
+        return spec
+    locality = placement.from_consul(node.locality)
+    return spec if locality == spec.locality else replace(spec, locality=locality, inherits_locality=bool(locality))

@@ -13,14 +13,24 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery import limits, validation
+from discovery import validation
 from discovery.catalog import check_definition
-from discovery.catalog.fields import reject, string_field
-from discovery.catalog.known_fields import fold
+from discovery.catalog.fields import (
+    bool_field,
+    check_name,
+    fold,
+    integer_field,
+    is_empty,
+    object_field,
+    object_list,
+    reject,
+    string_field,
+    string_list,
+    string_map,
+)
 from discovery.keys import consul_names, names
 from discovery.keys.agents import Caller
 from discovery.keys.records import STATUSES, CheckRecord, NodeRecord, ServiceRecord, Status, instance_of
-from discovery.syntax import inputs
 from discovery.traffic.default_port import PREFERRED_NAME
 
 _WEIGHT_MAX: Final = 65_535
@@ -242,13 +252,6 @@ def check_tenancy(fields: Mapping[str, Any]) -> None:
         check_tenancy({**nested, "enterprisemeta": None})
 
 
-def is_empty(value: object) -> bool:
-    """Return whether a value is a zero value, or an object of zero values. Go clients send every field of a struct."""
-    if isinstance(value, Mapping):
-        return all(map(is_empty, value.values()))
-    return value in (None, "", False, 0, [])
-
-
 def address(text: str, field: str = "address") -> str:
     """Return an IP address or host name in canonical form. Raises :class:`ConsulError`."""
     host = validation.canonical_host(_bare_ip(text))
@@ -267,66 +270,6 @@ def _bare_ip(text: str) -> str:
     return text
 
 
-def check_name(name: str, text: str) -> str:
-    """Validate a name or ID, which may be empty, and return it. Raises :class:`ConsulError`."""
-    if len(text) > limits.CONSUL_NAME_CHARS_MAX or not text.isprintable():
-        reject(f"Invalid {name}: must be at most {limits.CONSUL_NAME_CHARS_MAX} printable characters")
-    return text
-
-
-def list_field(fields: Mapping[str, Any], name: str, items_max: int = limits.CONSUL_LIST_MAX) -> list[Any]:
-    """Return a list field of a folded body, which may be one string or object. Raises :class:`ConsulError`."""
-    value = fields.get(fold(name))
-    if value is None:
-        return []
-    if isinstance(value, str) and "," in value:
-        reject(f'Invalid {name}: is ambiguous; write a list, ["a", "b"] for two items or ["a,b"] for one')
-    value = inputs.one_or_many(value or None) if isinstance(value, str | dict) else value
-    if not isinstance(value, list):
-        reject(f"Request decode failed: {name} must be a list")
-    if len(value) > items_max:
-        reject(f"Invalid {name}: must be at most {items_max} items")
-    return value
-
-
-def object_list(fields: Mapping[str, Any], name: str) -> list[Mapping[str, Any]]:
-    """Return a list of objects, without its ``null`` items. Raises :class:`ConsulError`."""
-    values = [value for value in list_field(fields, name) if value is not None]
-    if values and not all(isinstance(value, Mapping) for value in values):
-        reject(f"Request decode failed: {name} must contain objects")
-    return values
-
-
-def string_list(fields: Mapping[str, Any], name: str) -> list[str]:
-    """Return a list of strings within the limits for tags. ``null`` is an empty string. Raises :class:`ConsulError`."""
-    values = ["" if value is None else value for value in list_field(fields, name, limits.CONSUL_TAGS_MAX)]
-    if not all(isinstance(value, str) and len(value) <= limits.CONSUL_TAG_CHARS_MAX for value in values):
-        reject(f"Invalid {name}: must contain strings of at most {limits.CONSUL_TAG_CHARS_MAX} characters")
-    return values
-
-
-def object_field(fields: Mapping[str, Any], name: str) -> Mapping[str, Any]:
-    """Return an object field of a folded body, or an empty object. Raises :class:`ConsulError`."""
-    value = fields.get(fold(name))
-    if value is None or value == []:  # PHP and Lua encode an empty object as an empty list
-        return {}
-    if not isinstance(value, Mapping):
-        reject(f"Request decode failed: {name} must be an object")
-    return value
-
-
-def string_map(fields: Mapping[str, Any], name: str) -> dict[str, str]:
-    """Return a metadata field: an object of strings. ``null`` is an empty string. Raises :class:`ConsulError`."""
-    if not (given := object_field(fields, name)):
-        return {}
-    mapping = {key: "" if value is None else value for key, value in given.items()}
-    if not all(isinstance(value, str) for value in mapping.values()):
-        reject(f"Request decode failed: {name} must contain strings")
-    if errors := validation.meta(tuple(sorted(mapping.items()))):
-        reject(f"Invalid {name}: {errors[0].rule}")
-    return mapping
-
-
 def _tagged_addresses(fields: Mapping[str, Any]) -> dict[str, Any]:
     """Parse ``TaggedAddresses`` into ``{"lan": {"Address", "Port"}}``, with Consul's spelling of the inner fields."""
     addresses: dict[str, Any] = {}
@@ -337,26 +280,6 @@ def _tagged_addresses(fields: Mapping[str, Any]) -> dict[str, Any]:
         port = integer_field(inner, "Port", validation.PORT_MAX, f"TaggedAddresses.{name[:60]}.")
         addresses[name] = {"Address": string_field(inner, "Address"), "Port": port}
     return addresses
-
-
-def integer_field(fields: Mapping[str, Any], name: str, maximum: int, parent: str = "") -> int:
-    """Return a non-negative integer field of a folded body, 0 by default. Raises :class:`ConsulError`."""
-    value = fields.get(fold(name))
-    if value is None:
-        return 0
-    if isinstance(value, float) and value.is_integer() and value < 2**53:
-        value = int(value)
-    if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= maximum:
-        reject(f"Invalid {parent}{name}: must be an integer from 0 to {maximum}")
-    return value
-
-
-def bool_field(fields: Mapping[str, Any], name: str) -> bool:
-    """Return a boolean field of a folded body, false by default. Raises :class:`ConsulError`."""
-    value = fields.get(fold(name), False)
-    if value is not None and not isinstance(value, bool):
-        reject(f"Request decode failed: {name} must be true or false")
-    return bool(value)
 
 
 def _check_unique_ids(checks: Iterable[CheckRecord]) -> None:

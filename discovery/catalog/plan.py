@@ -1,20 +1,59 @@
-"""Pending changes on top of a store, together with the reads that they depend on. No I/O."""
+"""Pending changes on top of a store, together with the reads that they depend on.
+
+:class:`Plan` holds keys and instances, and :class:`CatalogView` reads Consul's records through it. Neither does I/O.
+:mod:`.writer` commits a plan of the catalog, and :func:`commit_keys` a small one of keys and leases.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from bisect import bisect_right
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
-from discovery import limits
-from discovery.command import Batch, Command, Compare, Delete, Deregister, Grant, Guards, Put, Register, SetStatus, Txn
+from discovery import feature_levels, limits
+from discovery.command import (
+    Batch,
+    Command,
+    Compare,
+    Delete,
+    Deregister,
+    Grant,
+    Guards,
+    Put,
+    Register,
+    Revoke,
+    SetStatus,
+    Txn,
+    TxnDone,
+    Written,
+)
+from discovery.errors import ClientError, NotFound, Overloaded, PreconditionFailed
 from discovery.keys import names
+from discovery.keys.records import (
+    EXPIRED,
+    LIVENESS,
+    LIVENESS_OUTPUT,
+    CheckRecord,
+    NodeRecord,
+    ServiceRecord,
+    check_at,
+    check_by_id,
+    node_named,
+    service_at,
+    service_by_id,
+)
 from discovery.model import InstanceRecord, KeyRecord
 from discovery.store import Store
 from discovery.store.apply.batch import target
 
 _ENTRY_BYTES: Final = 32  # upper bound for the encoding of a guard or a change, without its names and value
+
+
+Write = Callable[[Command], Awaitable[Written | TxnDone]]
+"""Applies a command and returns once the local state includes it."""
 
 
 class Plan:
@@ -155,6 +194,71 @@ class Plan:
         return Batch(guards, tuple(self._grants), puts, deletes, tuple(self._instances.values()), self.use_reserve)
 
 
+class CatalogView:
+    """The catalog as a plan leaves it. Lookups ignore permissions."""
+
+    def __init__(self, plan: Plan) -> None:
+        self.plan: Final = plan
+
+    def node(self, name: str) -> NodeRecord | None:
+        """Find a stored node."""
+        return node_named(name, self.plan.key(names.key(names.NODES, name)))
+
+    def service(self, node: str, id: str) -> ServiceRecord | None:
+        """Find a service by its node and ID."""
+        record = service_by_id(self.plan.key, names.service_id_key(node, id))
+        return record if record is not None and (record.node, record.id) == (node, id) else None
+
+    def service_at(self, label: str, instance: str) -> ServiceRecord | None:
+        """Find the service of an instance."""
+        return service_at(label, instance, self.plan.key(names.key(names.SERVICES, label, instance)))
+
+    def services_of(self, node: str, after: str = "") -> Iterator[ServiceRecord]:
+        """Yield the stored services of a node, without adding guards. Start behind the service ID key ``after``."""
+        keys = [key for key, _ in self.plan.store.keys(names.service_ids_prefix(node))]
+        start = bisect_right(keys, after)
+        for key in keys[start:] + keys[:start]:
+            record = service_by_id(self.plan.store.key, key)
+            if record is not None and record.node == node:
+                yield record
+
+    def check(self, node: str, id: str) -> CheckRecord | None:
+        """Find a check by its node and ID."""
+        return check_by_id(self.plan.key, node, id)
+
+    def check_at(self, key: str) -> CheckRecord | None:
+        """Find the check that is stored at a key."""
+        return check_at(key, self.plan.key(key))
+
+    def checks_of(self, label: str, instance: str) -> list[CheckRecord]:
+        """Return the checks of an instance, or those of the node ``instance`` if ``label`` is empty."""
+        records = self.plan.keys(names.key(names.CHECKS, label, instance) + "/")
+        return [check for key, record in records if (check := check_at(key, record)) is not None]
+
+    def current(self, check: CheckRecord) -> CheckRecord:
+        """Return the check, made critical if its lease has expired and the leader has not marked it yet."""
+        if not needs_lease(check):
+            return check
+        alive = self.plan.key(lease_key(check))
+        if alive is not None and alive.lease == check.lease:
+            return check
+        output = LIVENESS_OUTPUT["critical"] if check.kind == LIVENESS else EXPIRED
+        return replace(check, status="critical", output=output, lease=0)
+
+
+def needs_lease(check: CheckRecord) -> bool:
+    """Return whether a check turns critical unless its lease is renewed."""
+    return check.kind in ("ttl", LIVENESS) and check.status != "critical"
+
+
+def lease_key(check: CheckRecord) -> str:
+    """Return the key that is attached to the lease of a check."""
+    return names.key(names.ALIVE, check.label, check.instance, check.id)
+
+
+# Committing
+
+
 def separate_commands(batch: Batch) -> Iterator[Command]:
     """Split a batch for a cluster below feature level ``ATOMIC``, which lacks ``Batch``. Only writes stay guarded.
 
@@ -181,3 +285,31 @@ def separate_commands(batch: Batch) -> Iterator[Command]:
 def _guarded_key(key: str) -> str:
     """Return the key whose revision guards a write to ``key``: an output depends on its check."""
     return names.CHECKS + key.removeprefix(names.OUTPUTS) if key.startswith(names.OUTPUTS) else key
+
+
+async def commit_keys(plan: Plan, write: Write, level: int) -> bool:
+    """Apply a plan of keys and leases; return false if it is out of date and nothing changed. Raises RegistryError.
+
+    Below feature level ``ATOMIC``, leases are granted first and the keys are written in one transaction.
+    :func:`separate_commands` is not enough there: it guards only the written keys, and locks also depend on others.
+    """
+    batch = plan.batch()
+    try:
+        await (write(batch) if level >= feature_levels.ATOMIC else _grant_then_transact(batch, write))
+    except (PreconditionFailed, NotFound):  # a guard failed, or a new lease expired before it was used
+        return False
+    return True
+
+
+async def _grant_then_transact(batch: Batch, write: Write) -> None:
+    for grant in batch.grants:
+        await write(grant)
+    compares = tuple(Compare(key, "revision", "==", revision) for key, revision in batch.guards.keys)
+    try:
+        result = await write(Txn(compares, (*map(Delete, batch.deletes), *batch.puts), ()))
+        if isinstance(result, TxnDone) and not result.succeeded:
+            raise PreconditionFailed("a key changed after it was read")
+    except (ClientError, Overloaded):
+        for grant in batch.grants:
+            await write(Revoke(grant.id))
+        raise

@@ -13,8 +13,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.catalog.catalog_view import CatalogView
-from discovery.catalog.plan import Plan
+from discovery.catalog.plan import CatalogView, Plan
 from discovery.keys import consul_names, mirrored, names
 from discovery.keys.agents import LIVENESS_CHECK
 from discovery.keys.records import (

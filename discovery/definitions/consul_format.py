@@ -7,8 +7,17 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from discovery.api.agents.entries import Kind, Name
-from discovery.catalog import check_definition, known_fields, parsing
-from discovery.catalog.fields import ConsulError, fold_keys, reject, string_field
+from discovery.catalog import check_definition, parsing
+from discovery.catalog.fields import (
+    CHECK_BODY,
+    SERVICE_BODY,
+    ConsulError,
+    fold,
+    fold_keys,
+    object_list,
+    reject,
+    string_field,
+)
 from discovery.checks.results import Script
 from discovery.definitions.model import DEFINITIONS_MAX, Definition, File, InvalidFile
 from discovery.keys import names
@@ -77,7 +86,7 @@ def parse(document: object, file: str, datacenter: str) -> File:
 
 def _require_setting(key: str, value: object) -> None:
     """Raise InvalidFile for a top-level key that was evidently meant to define a service or a check."""
-    name = known_fields.fold(key[:60])
+    name = fold(key[:60])
     if name in _SETTINGS:
         return
     if nearest := difflib.get_close_matches(name.partition(".")[0], _KINDS, 1, _NEAR_MISS):
@@ -85,13 +94,13 @@ def _require_setting(key: str, value: object) -> None:
     if _is_field(name):
         raise InvalidFile(f'"{key}" is a field of a definition: put it inside "service" or "check"')
     first = next(iter(_items(value)), None)
-    fields = {known_fields.fold(field) for field, _ in first} if isinstance(first, Pairs) else set()
+    fields = {fold(field) for field, _ in first} if isinstance(first, Pairs) else set()
     if not fields.isdisjoint(("name", "ttl", "interval")) and all(map(_is_field, fields)):
         raise InvalidFile(f'unknown key "{key[:60]}": put a definition under "service" or "check"')
 
 
 def _is_field(name: str) -> bool:
-    return name in known_fields.SERVICE or name in known_fields.CHECK
+    return name in SERVICE_BODY or name in CHECK_BODY
 
 
 def _settings(pairs: Pairs, depth: int = 3) -> dict[str, Any]:
@@ -114,11 +123,11 @@ def _without_mesh(service: object) -> tuple[object, list[str]]:
         return service, []
     kept, dropped = Pairs(), []
     for key, value in service:
-        if known_fields.fold(key) not in _MESH:
+        if fold(key) not in _MESH:
             kept.append((key, value))
             continue
         blocks = [dict(block) for block in _items(value) if isinstance(block, Pairs)]
-        if unknown := known_fields.SERVICE.find_unknown({key: blocks}):  # such as a check after a misplaced brace
+        if unknown := SERVICE_BODY.find_unknown({key: blocks}):  # such as a check after a misplaced brace
             reject(unknown)
         if value != "typical" and (any(map(_is_set, blocks)) if blocks else value):
             dropped.append(key)
@@ -160,7 +169,7 @@ def _plain(value: Any, *, is_data: bool = False) -> Any:
     checks: dict[str, list[Any]] = {"checks": [], "check": []}  # in the order in which Consul numbers them
     seen = set()
     for key, item in value:
-        name = "" if is_data else known_fields.fold(key)
+        name = "" if is_data else fold(key)
         if name in checks:
             checks[name] += _items(item)
             continue
@@ -183,12 +192,12 @@ def _plain(value: Any, *, is_data: bool = False) -> Any:
 def _definition(kind: Kind, fields: object, file: str, datacenter: str) -> Definition:
     if not isinstance(fields, dict):
         reject("must be an object")
-    if unknown := (known_fields.SERVICE if kind == "service" else known_fields.CHECK).find_unknown(fields):
+    if unknown := (SERVICE_BODY if kind == "service" else CHECK_BODY).find_unknown(fields):
         reject(unknown)
     body = fold_keys(fields)
     checks = [body]
     if kind == "service":
-        checks = [check for check in parsing.object_list(body, "Checks") if not check_definition.is_blank(check)]
+        checks = [check for check in object_list(body, "Checks") if not check_definition.is_blank(check)]
         body |= {"checks": checks} if "checks" in body else {}
     token = next(filter(None, [*_take_tokens([body, *checks])]), "")
     address = ""

@@ -13,9 +13,9 @@ from discovery.api.agents import corrections
 from discovery.api.agents.entries import Correction, Name, Outcome
 from discovery.api.consul.agent_scope import AgentScope
 from discovery.catalog import check_definition, parsing
-from discovery.catalog.catalog_plan import CatalogPlan
-from discovery.catalog.catalog_writer import CatalogWriter
 from discovery.catalog.fields import reject
+from discovery.catalog.planner import CatalogPlan
+from discovery.catalog.writer import CatalogWriter
 from discovery.checks.allowlist import Allowlist
 from discovery.definitions.model import Definition
 from discovery.definitions.plan import View

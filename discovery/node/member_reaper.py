@@ -13,8 +13,8 @@ from typing import Final
 
 from discovery.access import host_tokens
 from discovery.catalog import agent_membership
-from discovery.catalog.catalog_plan import CatalogPlan
-from discovery.catalog.catalog_writer import CatalogWriter
+from discovery.catalog.planner import CatalogPlan
+from discovery.catalog.writer import CatalogWriter
 from discovery.command import Deregister
 from discovery.errors import NotFound, RegistryError
 from discovery.model import OWN_SERVICE

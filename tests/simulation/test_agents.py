@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from discovery.catalog.catalog_plan import CatalogPlan
+from discovery.catalog.planner import CatalogPlan
 from discovery.definitions.record import HostRecord
 from discovery.store import Store
 from harness.fleet.model import Action, Kind

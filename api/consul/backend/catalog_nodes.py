@@ -14,11 +14,10 @@ from typing import Final
 from discovery.api.consul.backend.catalog_reads import reader_for
 from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.api.request.pagination import in_slices
-from discovery.catalog.catalog_index import CatalogIndex
-from discovery.catalog.catalog_reader import CatalogReader, ServiceEntry
 from discovery.catalog.fields import reject
-from discovery.catalog.mirror_index import MirrorIndex
-from discovery.catalog.owner_index import Kind
+from discovery.catalog.index import CatalogIndex, MirrorIndex
+from discovery.catalog.ownership import IdKind
+from discovery.catalog.reader import CatalogReader, ServiceEntry
 from discovery.keys import mirrored, names
 from discovery.keys.records import CheckRecord, NodeRecord
 from discovery.model import Instance
@@ -82,7 +81,7 @@ class CatalogNodes:
         return own if name == names.CLUSTER_NODE else itertools.chain(own, others)
 
 
-def mirror_refusal(request: ConsulRequest, node: str, kind: Kind | None = None, id: str = "") -> str:
+def mirror_refusal(request: ConsulRequest, node: str, kind: IdKind | None = None, id: str = "") -> str:
     """Return why a client cannot change a mirrored service or check, or node if there is no ``kind``.
 
     The result is empty if the node has no such mirrored entry that the client may read.
@@ -102,14 +101,14 @@ def mirror_refusal(request: ConsulRequest, node: str, kind: Kind | None = None, 
     return ""
 
 
-def _has_id(spec: Instance, kind: Kind, id: str) -> bool:
+def _has_id(spec: Instance, kind: IdKind, id: str) -> bool:
     if kind == "service":
         return mirrored.service_id(spec) == id
     checks = (spec.mirror or mirrored.UNKNOWN).checks
     return any(check.id == id for check in checks) or id == f"service:{mirrored.service_id(spec)}"
 
 
-def reject_if_mirrored(request: ConsulRequest, node: str, kind: Kind | None = None, id: str = "") -> None:
+def reject_if_mirrored(request: ConsulRequest, node: str, kind: IdKind | None = None, id: str = "") -> None:
     """Reject a write to an entry for which there is a :func:`mirror_refusal`."""
     if text := mirror_refusal(request, node, kind, id):
         reject(text, 409)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from discovery.access import acl
 from discovery.api.consul.protocol.request import ConsulRequest, local_address
-from discovery.catalog.catalog_index import ABSENT_SERVICE, service_topic
-from discovery.catalog.catalog_reader import CatalogReader
+from discovery.catalog.index import ABSENT_SERVICE, service_topic
+from discovery.catalog.reader import CatalogReader
 from discovery.keys import consul_names
 from discovery.registry import topics
 from discovery.registry.topics import Topic

@@ -16,10 +16,10 @@ from discovery.api.consul.backend.txn_catalog import CatalogOp, CatalogTxn, Resu
 from discovery.api.consul.backend.txn_executor import with_revision
 from discovery.api.consul.backend.txn_plan import READ_VERBS, Op, OpError, OpResult, TxnPlan
 from discovery.api.consul.protocol.request import ConsulRequest
-from discovery.catalog import lock_delay
-from discovery.catalog.catalog_plan import CatalogPlan
-from discovery.catalog.catalog_writer import CatalogWriter
 from discovery.catalog.fields import ConsulError, reject
+from discovery.catalog.planner import CatalogPlan
+from discovery.catalog.sessions import expired_delays
+from discovery.catalog.writer import CatalogWriter
 from discovery.errors import RegistryError, TooLarge
 from discovery.model import KeyRecord
 
@@ -115,7 +115,7 @@ async def execute_batch(
         try:
             await writer.request(evaluation)
         except _Aborted as aborted:
-            leases = await lock_delay.expired_leases(aborted.delays, call.registry.remaining)
+            leases = await expired_delays(aborted.delays, call.registry.remaining)
             if leases <= evaluation.expired_lock_delays:
                 return BatchOutcome(errors=aborted.errors)
             evaluation.expired_lock_delays |= leases

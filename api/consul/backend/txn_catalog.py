@@ -13,11 +13,11 @@ from msgspec.structs import replace
 
 from discovery.api.consul.backend.catalog_nodes import reject_if_mirrored
 from discovery.api.consul.protocol.request import ConsulRequest
-from discovery.catalog import owner_index
-from discovery.catalog.catalog_plan import CatalogPlan
-from discovery.catalog.catalog_reader import ServiceEntry, check_json, node_json, service_json
 from discovery.catalog.fields import reject
+from discovery.catalog.ownership import IdKind
 from discovery.catalog.parsing import ServiceRegistration
+from discovery.catalog.planner import CatalogPlan
+from discovery.catalog.reader import ServiceEntry, check_json, node_json, service_json
 from discovery.command import Register, SetStatus
 from discovery.keys import names
 from discovery.keys.records import CheckRecord, NodeRecord, ServiceRecord, instance_of, key_of
@@ -27,7 +27,7 @@ from discovery.store.apply.batch import target
 Kind = Literal["Node", "Service", "Check"]
 KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
 VERBS: Final = ("get", "set", "cas", "delete", "delete-cas")
-_ID_KINDS: Final[dict[Kind, owner_index.Kind]] = {"Service": "service", "Check": "check"}
+_ID_KINDS: Final[dict[Kind, IdKind]] = {"Service": "service", "Check": "check"}
 Result = Callable[[int], dict[str, Any]]
 """Formats a result, given the revision of the commit."""
 

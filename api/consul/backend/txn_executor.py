@@ -15,11 +15,11 @@ import msgspec
 
 from discovery.api.consul.backend.txn_plan import Op, OpError, OpResult, RecordedView, TxnPlan
 from discovery.api.consul.protocol.request import ConsulRequest
-from discovery.catalog import lock_delay
 from discovery.catalog.fields import reject
-from discovery.catalog.write_locks import WriteLocks
+from discovery.catalog.sessions import Remaining, expired_delays
 from discovery.command import Command, TxnDone, Written
 from discovery.errors import PreconditionFailed
+from discovery.registry.write_locks import WriteLocks
 from discovery.store import Store
 
 ATTEMPTS_MAX: Final = 64
@@ -47,7 +47,7 @@ class TxnExecutor:
         store: Callable[[], Store],
         write: Callable[[Command], Awaitable[Written | TxnDone]],
         barrier: Callable[[], Awaitable[None]],
-        get_remaining_ms: lock_delay.Remaining,
+        get_remaining_ms: Remaining,
     ) -> None:
         self._store = store
         self._write = write
@@ -70,7 +70,7 @@ class TxnExecutor:
                 with contextlib.suppress(PreconditionFailed):
                     return _committed_outcome(ops, plan, await self._write(change), expired_lock_delays)
             elif caught_up:
-                if leases := await lock_delay.expired_leases(plan.delays, self._get_remaining_ms):
+                if leases := await expired_delays(plan.delays, self._get_remaining_ms):
                     expired_lock_delays |= leases
                     continue
                 return TxnOutcome(tuple(plan.results), tuple(plan.errors))

@@ -35,12 +35,12 @@ from discovery.api.request.pagination import in_slices
 from discovery.api.schema.codec import has_too_many_values
 from discovery.catalog.fields import DATA_FIELDS as DATA_FIELDS
 from discovery.catalog.fields import ConsulError as ConsulError
+from discovery.catalog.fields import KnownFields
 from discovery.catalog.fields import duration_ms as duration_ms
+from discovery.catalog.fields import fold as fold
 from discovery.catalog.fields import fold_keys as fold_keys
 from discovery.catalog.fields import reject as reject
 from discovery.catalog.fields import string_field as string_field
-from discovery.catalog.known_fields import KnownFields
-from discovery.catalog.known_fields import fold as fold
 from discovery.command import Command, Written
 from discovery.errors import RegistryError, TooLarge
 from discovery.keys import consul_names, sync_keys

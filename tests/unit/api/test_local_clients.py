@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from discovery.catalog import agent_membership
-from discovery.catalog.catalog_writer import CatalogWriter
+from discovery.catalog.writer import CatalogWriter
 from discovery.checks.allowlist import Allowlist
 from discovery.checks.scripts import Scripts
 from discovery.command import Deregister, Evict

@@ -13,10 +13,11 @@ from msgspec.structs import replace
 from discovery import limits
 from discovery.api.agents import entries
 from discovery.api.agents.entries import Correction, Entry, Name
-from discovery.catalog import agent_membership, write_locks
+from discovery.catalog import agent_membership
 from discovery.checks.results import ConsulResult, Report
 from discovery.keys import records
 from discovery.keys.agents import FILE_CLIENT, AgentInfo
+from discovery.registry import write_locks
 from harness.waiting import until
 
 EDGES, AT_ONCE, WEB = 10, 4, Name("service", "web")

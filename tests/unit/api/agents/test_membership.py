@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from discovery import limits
 from discovery.catalog import agent_membership
-from discovery.catalog.agent_reaper import REAP_AFTER_S
+from discovery.catalog.agent_membership import REAP_AFTER_S
 from discovery.catalog.check_reaper import CheckReaper
 from discovery.command import Evict
 from discovery.keys.agents import AgentInfo, liveness_key

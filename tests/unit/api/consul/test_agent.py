@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from discovery import feature_levels
-from discovery.catalog import write_locks
 from discovery.command import Batch, Evict, Txn
+from discovery.registry import write_locks
 from harness.waiting import until
 
 pytestmark = pytest.mark.usefixtures("level")

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from discovery import limits
-from discovery.catalog import catalog_index
+from discovery.catalog import index as catalog_index
 from discovery.command import Delete, Put
 from discovery.keys import names
 from discovery.store import Store

@@ -14,9 +14,9 @@ from discovery import feature_levels, limits
 from discovery.api.consul.backend import catalog_lists
 from discovery.api.consul.health import health_json
 from discovery.api.consul.protocol import request
-from discovery.catalog.catalog_cache import CatalogCache
-from discovery.catalog.catalog_index import ABSENT_SERVICE, CatalogIndex
-from discovery.catalog.catalog_reader import CatalogReader, catalog_json
+from discovery.catalog.cache import CatalogCache
+from discovery.catalog.index import ABSENT_SERVICE, CatalogIndex
+from discovery.catalog.reader import CatalogReader, catalog_json
 from discovery.command import Put, Revoke
 from discovery.security import tokens
 from discovery.store import Store

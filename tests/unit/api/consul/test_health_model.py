@@ -7,8 +7,8 @@ import pytest
 from discovery import feature_levels, limits
 from discovery.api.agents import instance_status
 from discovery.catalog import parsing
-from discovery.catalog.catalog_plan import CatalogPlan
 from discovery.catalog.check_reaper import CheckReaper
+from discovery.catalog.planner import CatalogPlan
 from discovery.command import Evict
 from discovery.traffic.health import WAS_FAILING
 

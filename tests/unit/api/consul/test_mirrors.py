@@ -13,8 +13,7 @@ import pytest
 
 from discovery import feature_levels, limits
 from discovery.catalog.active_checks import StoredChecks
-from discovery.catalog.catalog_index import CatalogIndex
-from discovery.catalog.mirror_index import MirrorIndex
+from discovery.catalog.index import CatalogIndex, MirrorIndex
 from discovery.command import Batch, Delete, Deregister, Put, Register
 from discovery.errors import PreconditionFailed
 from discovery.keys import consul_names, names, sync_keys

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from discovery import feature_levels, limits
-from discovery.catalog.session_invalidation import SessionInvalidator
+from discovery.catalog.sessions import SessionInvalidator
 from discovery.command import PutToken
 from discovery.keys import names
 from discovery.security import tokens

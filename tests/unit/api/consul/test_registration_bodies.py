@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 from discovery import feature_levels
 from discovery.api.consul.protocol.request import decode_object
-from discovery.catalog import known_fields, parsing
-from discovery.catalog.fields import ConsulError
+from discovery.catalog import parsing
+from discovery.catalog.fields import SERVICE_BODY, ConsulError
 from discovery.keys.agents import AgentInfo
 from harness.api.server import serving
 from harness.waiting import until
@@ -24,7 +24,7 @@ REGISTER = "/v1/agent/service/register"
 
 def parse(*, catalog: bool = False, **fields: Any) -> parsing.ServiceRegistration:
     body = msgspec.json.encode({"Service" if catalog else "Name": "web", **fields})
-    return parsing.service("n1", decode_object(body, known_fields.SERVICE), catalog=catalog)
+    return parsing.service("n1", decode_object(body, SERVICE_BODY), catalog=catalog)
 
 
 @pytest.mark.parametrize(

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from discovery import feature_levels, limits
-from discovery.catalog.catalog_plan import CatalogPlan
-from discovery.catalog.catalog_reader import CatalogReader
-from discovery.catalog.catalog_writer import CatalogWriter
+from discovery.catalog.planner import CatalogPlan
+from discovery.catalog.reader import CatalogReader
+from discovery.catalog.writer import CatalogWriter
 from discovery.command import Batch, Register, Revoke
 from discovery.keys import names
 from discovery.keys.agents import AgentInfo, ClusterSettings, liveness_key

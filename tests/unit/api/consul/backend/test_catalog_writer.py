@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from discovery import errors, feature_levels, limits
-from discovery.catalog.catalog_writer import CatalogWriter
 from discovery.catalog.instance_plan import InstancePlan
+from discovery.catalog.writer import CatalogWriter
 from discovery.command import Batch, PutToken, Revoke
 from discovery.security import tokens
 from discovery.store import Store

@@ -11,11 +11,11 @@ from urllib.parse import quote
 import pytest
 
 from discovery import errors, feature_levels
-from discovery.catalog import write_locks
 from discovery.catalog.check_reaper import BATCH_SIZE, CheckReaper
 from discovery.command import Batch, Deregister, Evict, Register, SetStatus, Txn
 from discovery.feature_levels import ATOMIC, LEVEL
 from discovery.keys import names
+from discovery.registry import write_locks
 from harness.scale import scaled
 
 pytestmark = pytest.mark.usefixtures("level")

@@ -19,8 +19,8 @@ from discovery.api.consul.backend import catalog_lists
 from discovery.api.consul.protocol import request
 from discovery.api.consul.protocol.request import fold
 from discovery.api.consul.routes import ROUTES
-from discovery.catalog.catalog_index import CatalogIndex
 from discovery.catalog.fields import ConsulError, duration_ms, fold_keys
+from discovery.catalog.index import CatalogIndex
 from discovery.command import Put
 from harness.waiting import until
 

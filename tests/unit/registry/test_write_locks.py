@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from discovery import errors, limits
-from discovery.catalog.write_locks import WriteLocks
+from discovery.registry.write_locks import WriteLocks
 
 
 @pytest.fixture

@@ -19,10 +19,9 @@ import msgspec
 
 from discovery import feature_levels, limits
 from discovery.access import acl
-from discovery.catalog.catalog_plan import CatalogPlan
 from discovery.catalog.fields import ConsulError
 from discovery.catalog.plan import separate_commands
-from discovery.catalog.write_locks import WriteLocks
+from discovery.catalog.planner import CatalogPlan
 from discovery.command import Batch, Command, Register, TxnDone, Written, encode
 from discovery.errors import (
     ClientError,
@@ -36,6 +35,7 @@ from discovery.errors import (
 from discovery.keys import consul_names, names
 from discovery.model import Lease
 from discovery.raft.protocol.types import RaftStatus
+from discovery.registry.write_locks import WriteLocks
 from discovery.store import Store
 from discovery.store.failure_text import to_exception
 

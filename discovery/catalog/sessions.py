@@ -1,37 +1,183 @@
-"""End sessions whose checks fail, and release the locks of sessions that have ended.
+"""End sessions, release their locks, and delay the next holder. The leader ends those whose checks fail.
 
-The leader's :class:`.check_reaper.CheckReaper` drives this. It scans all sessions and lock markers when the node
-becomes leader, and then follows the applied changes.
+A session that expires, or holds too much for one command, ends first and its locks are released afterwards. In between,
+they show no holder and cannot be acquired. Each key is released together with the start of its lock delay.
+
+The locks of a session are found through its *markers*: one key under ``consul/lock/SESSION/`` for each locked key.
+
+A *lock delay* is a key whose value is its duration in milliseconds. Waiting for the key to expire would be too coarse,
+because a lease lasts at least a second. The lease is never renewed, so its remaining time gives the delay's age.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import logging
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Final
 
+from discovery import feature_levels, limits, validation
 from discovery.catalog import agent_membership
-from discovery.catalog.session_invalidation import SessionInvalidator
-from discovery.command import Command, TxnDone, Written
-from discovery.errors import ClientError, RegistryError
-from discovery.keys import names
+from discovery.catalog.plan import Plan, Write, commit_keys
+from discovery.command import Command, Delete, Revoke, TxnDone, Written
+from discovery.errors import ClientError, Overloaded, PreconditionFailed, RegistryError, TooLarge
+from discovery.keys import kv_entry, names
 from discovery.keys.agents import LIVENESS_CHECK, TTL_MS
-from discovery.keys.records import SessionRecord, check_at, session_at
+from discovery.keys.records import (
+    LOCK_DELAY_MS_MAX,
+    LockRecord,
+    QueryRecord,
+    SessionRecord,
+    check_at,
+    decode,
+    session_at,
+)
+from discovery.lease.ids import new_lease_id
 from discovery.model import Change, Group, KeyRecord
 from discovery.raft.protocol.types import RaftStatus
 from discovery.store import Store
 
 log: Final = logging.getLogger(__name__)
 
+BATCH_SIZE: Final = 32
+"""Number of locks released concurrently."""
+
+
+SESSIONS_PER_BATCH: Final = 32  # sessions that end concurrently, so that Raft commits them together
 PAGE_SIZE: Final = 1_000
-BATCH_SIZE: Final = 32  # sessions that end concurrently, so that Raft commits them together
+Remaining = Callable[[Sequence[int]], Awaitable[dict[int, int | None]]]
+"""Returns the milliseconds left on each lease, or ``None`` if unknown."""
+
+
+class SessionInvalidator:
+    """The operations that end sessions and release their locks through one node.
+
+    Args:
+        store: returns the current store.
+        write: applies a command and returns once the local state includes it.
+        level: returns the cluster's feature level.
+    """
+
+    def __init__(self, store: Callable[[], Store], write: Write, level: Callable[[], int]) -> None:
+        self._store = store
+        self._write = write
+        self._level = level
+
+    async def destroy(self, session: str) -> None:
+        """End a session and release its locks. The local state must be current."""
+        await self.end(session)
+        with contextlib.suppress(ClientError, Overloaded):  # the session has ended; the leader releases the rest
+            for _ in range(limits.LEASE_ATTACHMENTS_MAX):
+                if await self.release_locks(session):
+                    return
+
+    async def end(self, session: str) -> None:
+        """End a session, if it exists. Its locks are released too if one command can do both."""
+        if self._level() >= feature_levels.ATOMIC and (plan := _plan_destroy(self._store(), session)) is not None:
+            with contextlib.suppress(PreconditionFailed, TooLarge, Overloaded):
+                await self._write(plan.batch())
+        key = names.key(names.SESSIONS, session)
+        while (record := self._store().key(key)) is not None:  # a renewal may move it to another lease
+            await self._write(Revoke(record.lease) if record.lease else Delete(key))
+
+    async def release_locks(self, session: str) -> bool:
+        """Release one batch of the locks of an ended session. Return whether none are left."""
+        markers = self._store().keys(names.locks_prefix(session), None, BATCH_SIZE)
+        released = await asyncio.gather(*(self._release_lock(session, marker) for marker, _ in markers))
+        return all(released) and len(markers) < BATCH_SIZE
+
+    async def _release_lock(self, session: str, marker: str) -> bool:
+        """Release one lock. Return false if the session still exists or a concurrent write interfered."""
+        plan = Plan(self._store())
+        if plan.key(names.key(names.SESSIONS, session)) is not None:
+            return False
+        _plan_release(plan, marker)
+        return await commit_keys(plan, self._write, self._level())
+
+
+def _plan_destroy(store: Store, session: str) -> Plan | None:
+    """Plan the end of a session with all its locks; return ``None`` if it is gone or needs several commands."""
+    plan, key = Plan(store), names.key(names.SESSIONS, session)
+    record = plan.key(key)
+    if record is None or (record.lease and not store.lease_terms()[record.lease].implicit):
+        return None  # a separately granted lease would outlive the key and still accept renewals
+    if len(store.keys(names.locks_prefix(session), None, limits.TXN_OPS_MAX + 1)) > limits.TXN_OPS_MAX:
+        return None
+    plan.delete(key)
+    for marker, _ in plan.keys(names.locks_prefix(session)):
+        if plan.full:
+            return None
+        _plan_release(plan, marker)
+    return plan
+
+
+def _plan_release(plan: Plan, marker: str) -> None:
+    """Remove a lock marker, and release or delete its key if the session still holds it."""
+    record = plan.key(marker)
+    plan.delete(marker)
+    lock = None if record is None else decode(record.value, LockRecord)
+    if lock is None or not _is_valid_marker(marker, lock) or (stored := plan.key(lock.key)) is None:
+        return
+    if lock.key.startswith(names.QUERIES):  # a prepared query that is bound to the session
+        if (query := decode(stored.value, QueryRecord)) is not None and query.session == lock.session:
+            plan.delete(lock.key)
+        return
+    entry = kv_entry.read(stored)
+    released = kv_entry.unlocked(entry, lock.session, entry.value, entry.flags)
+    if released is None:
+        return
+    if lock.behavior == "delete":
+        plan.delete(lock.key)
+    else:
+        plan.put(lock.key, released.encoded())
+    if lock.delay_ms:
+        _start_delay(plan, lock.key, lock.delay_ms)
+
+
+def _is_valid_marker(marker: str, lock: LockRecord) -> bool:
+    """Return whether a marker matches its lock. Clients of ``/api/v1`` can write arbitrary values to these keys."""
+    is_consul_key = lock.key.startswith((names.KV, names.QUERIES)) and not validation.key(lock.key)
+    return is_consul_key and marker == names.lock_key(lock.session, lock.key)
+
+
+# Lock delays
+
+
+def _start_delay(plan: Plan, key: str, delay_ms: int) -> None:
+    """Add a lock delay for a stored key to the plan."""
+    plan.use_reserve = True  # allowed in a full store, because a lock cannot be released without its delay
+    lease = new_lease_id()
+    plan.grant(lease, max(limits.LEASE_TTL_MS_MIN, delay_ms))
+    plan.put(names.delay_key(key), b"%d" % delay_ms, lease)
+
+
+async def expired_delays(delays: Sequence[KeyRecord], get_remaining_ms: Remaining) -> set[int]:
+    """Return the leases of the delays that are known to be over."""
+    if not delays:
+        return set()
+    left_ms = await get_remaining_ms([delay.lease for delay in delays])
+    return {delay.lease for delay in delays if _is_over(delay, left_ms[delay.lease])}
+
+
+def _is_over(delay: KeyRecord, left_ms: int | None) -> bool:
+    try:
+        delay_ms = int(delay.value)
+    except ValueError:  # 0.1.0 stores no length: wait for the whole lease
+        delay_ms = LOCK_DELAY_MS_MAX
+    return left_ms is not None and left_ms <= max(0, limits.LEASE_TTL_MS_MIN - delay_ms)
+
+
+# At the leader
 
 
 class SessionReaper:
     """The leader's index of sessions and of the keys that they depend on.
+
+    :class:`.check_reaper.CheckReaper` drives it. It scans all sessions and lock markers when the node becomes leader,
+    and then follows the applied changes.
 
     Args:
         store: returns the current store.
@@ -134,7 +280,7 @@ class SessionReaper:
             del self.due[id]  # removed first, so that a concurrent change queues it again
             if self._has_ended(id):
                 batch.append(id)
-            if len(batch) == BATCH_SIZE:
+            if len(batch) == SESSIONS_PER_BATCH:
                 break
         await asyncio.sleep(0)  # a page of valid sessions awaits nothing else
         results = await asyncio.gather(*map(self._clean_up, batch), return_exceptions=True)

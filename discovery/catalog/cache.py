@@ -1,4 +1,4 @@
-"""Cached parts of Consul's lists. :mod:`.catalog_index` drops each part in the revision that changes it. No I/O.
+"""Cached parts of Consul's lists. :mod:`.index` drops each part in the revision that changes it. No I/O.
 
 Instances are cached one by one, so that a change to a large service costs one encoding. Nothing here depends on a
 token: readers check the permission for a service before they look it up. A *label* is a service's name in the registry.

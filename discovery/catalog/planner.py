@@ -1,7 +1,7 @@
 """Turn Consul agent and catalog writes into a plan, checking permissions on the way. No I/O.
 
 A Consul service is an instance plus keys for the fields that instances lack. Unchanged data is not written again, so a
-client that registers every few seconds changes no index. :mod:`.catalog_writer` commits the plan.
+client that registers every few seconds changes no index. :mod:`.writer` commits the plan.
 
 A *label* is a service's name in the registry; an empty label refers to a node. Each read through :class:`.plan.Plan`
 adds a *guard*, which makes the commit fail if that data has changed.
@@ -18,14 +18,13 @@ from msgspec.structs import replace
 from discovery import feature_levels, limits, model
 from discovery.access import acl
 from discovery.access.acl import Access, AccessTarget, permission_error
-from discovery.catalog import catalog_instance, check_definition, check_targets, takeover
-from discovery.catalog.catalog_view import CatalogView, lease_key, needs_lease
+from discovery.catalog import check_definition, instance_plan, takeover
+from discovery.catalog.check_definition import require_own_targets, targets_are_limited
 from discovery.catalog.fields import reject
 from discovery.catalog.instance_plan import NODE_SERVICES_PER_PLAN, InstancePlan
-from discovery.catalog.owner_index import Kind, OwnerIndex
-from discovery.catalog.ownership import Owner, endpoint, is_default_id
+from discovery.catalog.ownership import IdKind, Owner, OwnerIndex, endpoint, is_default_id
 from discovery.catalog.parsing import ServiceRegistration
-from discovery.catalog.plan import Plan
+from discovery.catalog.plan import CatalogView, Plan, lease_key, needs_lease
 from discovery.command import Deregister, DeregisterReason, Register
 from discovery.keys import agents, consul_names, names
 from discovery.keys.records import (
@@ -108,17 +107,17 @@ class CatalogPlan:
 
     def _authorize_target(self, check: CheckRecord) -> None:
         """Require permission for the address that an agent would probe."""
-        if not (check.agent and check_targets.are_limited(self.plan, self._access)):
+        if not (check.agent and targets_are_limited(self.plan, self._access)):
             return
         location, active = (check.label, check.instance), check_definition.runnable(check)
         if not check.label:
             node = self.node(check.node)
-            addresses: tuple[str, ...] = (catalog_instance.node_address(node),) if node else ()
+            addresses: tuple[str, ...] = (instance_plan.node_address(node),) if node else ()
         elif (spec := self.instances.specs.get(location)) is not None:
             addresses = spec.addresses
         else:
             addresses = stored.spec.addresses if (stored := self.plan.instance(*location)) else ()
-        check_targets.require_own([active.check.target] if active else [], addresses)
+        require_own_targets([active.check.target] if active else [], addresses)
 
     def reject_if_possibly_hidden(self, subject: str) -> None:
         """Raise a permission error for an ID that was not found, unless the client may read the whole namespace.
@@ -129,7 +128,7 @@ class CatalogPlan:
         if not self._access.allows("read", AccessTarget(names.NAMESPACE)):
             raise permission_error(self._access, "register", f"{subject}, or that ID does not exist")
 
-    def reject_if_native_instance(self, node: str, kind: Kind, id: str) -> None:
+    def reject_if_native_instance(self, node: str, kind: IdKind, id: str) -> None:
         """Reject the service or check ID of a readable instance that was registered through ``/api/v1``."""
         if node != names.CLUSTER_NODE or (kind == "check" and not id.startswith("service:")):
             return
@@ -186,7 +185,7 @@ class CatalogPlan:
         self.changes_definitions |= changed
         if changed or not self._visible(""):
             self.authorize_nodes()
-        unusable = changed and not catalog_instance.node_address(node)
+        unusable = changed and not instance_plan.node_address(node)
         if unusable and any(record.inherits_address for record in self._view.services_of(node.name)):
             reject(
                 f"Invalid Address: services inherit the address of node {node.name}; give an IP address or host name"
@@ -312,7 +311,7 @@ class CatalogPlan:
             inherits_address=spec.inherits_address,
         )
         if record.node == names.CLUSTER_NODE and registration.caller and self.level >= feature_levels.POLICIES:
-            spec = catalog_instance.at_caller(spec, registration.caller, self.node(registration.caller.agent))
+            spec = instance_plan.at_caller(spec, registration.caller, self.node(registration.caller.agent))
         self.instances.specs[record.label, instance] = replace(spec, id=instance)
         self.instances.affected.add((record.label, instance))
         self._write_service(record, previous)
@@ -330,7 +329,7 @@ class CatalogPlan:
         for check in self._view.checks_of(record.label, instance) if replace_checks else ():
             if check.id not in named and check.kind != MAINTENANCE:
                 self._delete_check(check)
-        if previous is not None and check_targets.are_limited(self.plan, self._access):
+        if previous is not None and targets_are_limited(self.plan, self._access):
             stored = self.plan.instance(record.label, instance)
             if stored is not None and stored.spec.addresses != spec.addresses:  # its other checks stay
                 for check in self._view.checks_of(record.label, instance):
@@ -373,8 +372,8 @@ class CatalogPlan:
         """Return the instance of a registration, without its ID and health."""
         record = registration.record
         if registration.address:
-            addresses = catalog_instance.addresses(registration.address, record)
-        elif not (addresses := catalog_instance.inherited_addresses(record, self.node(record.node))):
+            addresses = instance_plan.addresses(registration.address, record)
+        elif not (addresses := instance_plan.inherited_addresses(record, self.node(record.node))):
             reject(f"Missing service address: node {record.node} has no valid address to inherit")
         if model.is_host_name(addresses[0]) and self.level < feature_levels.AGENTS:
             reject(
@@ -539,7 +538,7 @@ class CatalogPlan:
 
     # Owners
 
-    def _claim(self, kind: Kind, id: str, owner: Owner) -> None:
+    def _claim(self, kind: IdKind, id: str, owner: Owner) -> None:
         """Add an entry to the index of owners. One on the cluster node is added only once an agent has its ID too."""
         if self.level < feature_levels.AGENTS:
             return
@@ -554,7 +553,7 @@ class CatalogPlan:
                 index.put(Owner(names.CLUSTER_NODE))
             index.put(owner)
 
-    def _release(self, kind: Kind, entry: ServiceRecord | CheckRecord) -> None:
+    def _release(self, kind: IdKind, entry: ServiceRecord | CheckRecord) -> None:
         """Remove an entry from the index of owners."""
         if entry.node == names.CLUSTER_NODE and self.level >= feature_levels.AGENTS:
             OwnerIndex(self.plan, kind, entry.id).remove("", entry.node)
