@@ -13,11 +13,12 @@ LOCK := requirements/dev.txt
 IMAGE_LOCK := requirements/image.txt
 CLIENTS_LOCK := requirements/clients.txt
 OLDEST_LOCK := requirements/oldest.txt
+RELEASED_LOCK := requirements/released.txt
 NPM_LOCK := requirements/npm/package-lock.json
 COMPILE := --universal --python-version 3.11 --generate-hashes --no-header --no-annotate --quiet
 
 digest = $(shell cat $(1) | sha256sum | cut -c1-16)
-STAMP := $(VENV)/.installed-$(call digest,$(LOCK))
+STAMP := $(VENV)/.installed-$(call digest,$(LOCK) $(RELEASED_LOCK))
 CLIENTS_STAMP := $(CLIENTS)/.installed-$(call digest,$(CLIENTS_LOCK) $(OLDEST_LOCK) $(NPM_LOCK))
 WHEELS_STAMP := $(WHEELS)/.fetched-$(call digest,requirements/run.txt $(IMAGE_LOCK))
 
@@ -149,6 +150,7 @@ lock:
 	uv pip compile $(COMPILE) --group pyproject.toml:clients -o $(CLIENTS_LOCK)
 	uv pip compile $(COMPILE) --group pyproject.toml:image -c $(LOCK) -o $(IMAGE_LOCK)
 	uv pip compile $(COMPILE) --group pyproject.toml:oldest --no-deps -o $(OLDEST_LOCK)
+	uv pip compile $(COMPILE) --group pyproject.toml:released --no-deps -o $(RELEASED_LOCK)
 	npm install --prefix requirements/npm --package-lock-only --ignore-scripts --omit-lockfile-registry-resolved --no-audit --no-fund
 	$(PYTHON) -c 'import json, pathlib; file = pathlib.Path("$(NPM_LOCK)"); lock = json.loads(file.read_text()); \
 		[package.pop("funding", None) for package in lock["packages"].values()]; file.write_text(json.dumps(lock, indent=2) + "\n")'
@@ -160,11 +162,14 @@ clean:
 # Setup
 
 # harness.pth makes tests/harness importable as `harness`, also in the processes that tests start.
+# released/ holds the PySyncObj of the earlier releases, which the upgrade tests run.
 $(STAMP):
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is required. Select one with: make PYTHON=python3.12")'
 	@test -x $(BIN)/python || { echo 'Creating $(VENV). This takes about a minute.' >&2; $(PYTHON) -m venv $(VENV); }
 	@$(call install,$(VENV)) --require-hashes -r $(LOCK)
 	@$(call install,$(VENV)) --no-build-isolation -e .
+	@rm -rf $(VENV)/released
+	@$(call install,$(VENV)) --require-hashes -r $(RELEASED_LOCK) --target $(VENV)/released
 	@echo "$(CURDIR)/tests" >"$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/harness.pth"
 	@rm -f $(VENV)/.installed-* && touch $@
 

@@ -157,7 +157,7 @@ class Survivor:
         wal = self._wal
         # A new history id tells clients that the revisions they know are no longer valid.
         store = with_new_history(self.store, secrets.token_hex(8), time.time_ns() // 1_000_000)
-        wal.term, wal.voted_for = max(wal.term, wal[-1][2]) + 1, None
+        wal.setCurrentTerm(max(wal.term, wal[-1][2]) + 1, None)
         job = SaveSnapshot(configuration.index, wal.term, store.snapshot().chunks, configuration)
         reconcile(wal, save_snapshot(job, self._snapshots))
         batch = wal.take()

@@ -79,7 +79,8 @@ def test_unit_of_the_previous_release_keeps_the_ca_file_current_after_an_upgrade
 
         systemd.run("sh", "-ec", "userdel discovery; rm -r /etc/discovery /etc/systemd/system/discovery.service")
         systemd.run("mount", "--make-rshared", "/")  # as systemd does outside a container; `systemctl bind` needs it
-        install = f"mv /opt/tree /opt/new; mkdir /opt/tree; cp -rL {source_of('0.7.0')}/discovery /opt/tree"
+        release = source_of("0.7.0")
+        install = f"mv /opt/tree /opt/new; mkdir /opt/tree; cp -rL {release}/discovery {release}/pysyncobj /opt/tree"
         systemd.run("sh", "-ec", f"{install}; chmod -R a+rX /opt/tree")
         systemd.run(*discovery, "init", "--address", "127.0.0.1", "--systemd")
         eventually(lambda: systemd.show("ActiveState") == "active", what="an active unit")

@@ -270,7 +270,7 @@ class Engine:
         self._disk_space.expire(frozen.now)
         if not self._disk_space.log_blocked:
             core.durable = core.last_index
-        core.hard_state_changed = False
+        core.wal.hard_state_changed = False
         self._step_again = False
         self._disk_full.begin_pass()
         if frozen.now > self._expected_at + self._settings.stall_s:
@@ -476,7 +476,7 @@ class Engine:
         log_blocked = self._disk_space.log_blocked
         batch = self._take_batch()
         self._batch_pending = batch is not None
-        if self._batch_pending and not log_blocked and not core.hard_state_changed:
+        if self._batch_pending and not log_blocked and not core.wal.hard_state_changed:
             self._rounds_until = frozen.now + self._settings.sync_rounds_s
             self._echo_round()
         self._echo_due = False
@@ -484,7 +484,7 @@ class Engine:
         if log_blocked:  # the early messages are still sent: they are a follower's requests and promise nothing
             late = late if self._batch_pending else []
             core.last_ack = None
-        elif core.hard_state_changed:  # even an append would carry a term that a crash could undo
+        elif core.wal.hard_state_changed:  # even an append would carry a term that a crash could undo
             early, late = [], early + late
         jobs, self._jobs = self._jobs, []
         if not self._saving:  # two jobs never write snapshots at the same time

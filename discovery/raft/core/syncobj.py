@@ -3,7 +3,7 @@
 PySyncObj provides the order of a tick, elections and voting, the commit rule, and the leader's step-down without a
 quorum. This subclass replaces the rest. Hazard numbers refer to ``docs/internals/raft.md``.
 
-* Term and vote are stored in the write-ahead log (hazards 1-3).
+* The write-ahead log is the library's journal, so term and vote are synced with the entries (hazards 1-4).
 * Each voter is counted once per term (hazard 11).
 * Every message carries a term, and a higher term is always adopted (hazards 10 and 16).
 * The follower handles AppendEntries as the Raft paper specifies (hazards 9, 12 and 21).
@@ -87,15 +87,13 @@ class Core(SyncObj):  # type: ignore[misc]
         if len(wal) == 0:
             wal.add(NO_OP, 1, 0)
         self.wal = wal
-        self._initialized = False  # keeps the base constructor from zeroing term, vote and commit index
+        self._initialized = False  # keeps the base constructor from setting the commit index
         self._entries = wal.entries
         self.commit = 1
         self.applied = 1
         self.state = FOLLOWER
         """FOLLOWER, CANDIDATE or LEADER. It mirrors the base class, which changes it only through ``__setState``."""
         self._SyncObj__newAppendEntriesTime = 0.0
-        self.hard_state_changed = False
-        """Whether the term or vote changed in this pass. If so, nothing may be sent before the sync."""
         self.durable = 0
         """Last log index known to be on disk. The leader counts itself toward a quorum only up to this index."""
         self.append_due = False
@@ -118,7 +116,9 @@ class Core(SyncObj):  # type: ignore[misc]
         self.on_apply: Callable[[], None] = _noop
         super().__init__(Peer(node_id), [], syncobj_conf(settings), transport=self.outbox)
         self._poller = NoPoller()
+        # The base constructor accepts no journal object, and has read the term and vote from an empty one.
         self._SyncObj__raftLog = wal
+        self._SyncObj__setCurrentTerm(wal.term, wal.voted_for)
         self._initialized = True
         # The base class changes these containers only in place.
         self.connected: set[Node] = self._SyncObj__connectedNodes
@@ -197,31 +197,7 @@ class Core(SyncObj):  # type: ignore[misc]
         if self.configurations.on_append(command, index):
             self.members_changed()
 
-    # -- hard state (hazards 1-3): every assignment in the base class passes through here ---------------------------
-
-    @property
-    def _SyncObj__raftCurrentTerm(self) -> int:
-        return self.wal.term
-
-    @_SyncObj__raftCurrentTerm.setter
-    def _SyncObj__raftCurrentTerm(self, term: int) -> None:
-        if not self._initialized or term == self.wal.term:
-            return
-        assert term > self.wal.term, "the term must not decrease"
-        # A vote is valid for one term. Both go in one batch, so a crash cannot pair a new term with an old vote.
-        self.wal.term, self.wal.voted_for = term, None
-        self._votes = set()
-        self.hard_state_changed = True
-
-    @property
-    def _SyncObj__votedForNodeId(self) -> str | None:
-        return self.wal.voted_for
-
-    @_SyncObj__votedForNodeId.setter
-    def _SyncObj__votedForNodeId(self, node_id: str | None) -> None:
-        if self._initialized and node_id != self.wal.voted_for:
-            self.wal.voted_for = node_id
-            self.hard_state_changed = True
+    # -- commit index: every assignment in the base class passes through here ---------------------------------------
 
     @property
     def _SyncObj__raftCommitIndex(self) -> int:
@@ -367,7 +343,7 @@ class Core(SyncObj):  # type: ignore[misc]
         pre-votes.
         """
         if term > self.term:
-            self._SyncObj__raftCurrentTerm = term
+            self._SyncObj__setCurrentTerm(term, None)
             self._SyncObj__setState(FOLLOWER)
             self._SyncObj__raftLeader = None
 
@@ -554,6 +530,8 @@ class Core(SyncObj):  # type: ignore[misc]
     def _SyncObj__setState(self, state: int) -> None:
         before = self.state
         self.state = self._SyncObj__raftState = state
+        if state == CANDIDATE:  # an election starts, in a new term
+            self._votes = set()
         if before == LEADER and state != LEADER:
             self.on_deposed()
 

@@ -21,21 +21,23 @@ from pysyncobj.transport import Transport
 from discovery.errors import ConfigError
 from discovery.raft.protocol.messages import RaftMessage, RequestVote, ResponseVote
 
-SOURCE_SHA256: Final = "0a11793855918a76530c62ed40f4046e1c81d40867f64c906fec3d171bb0d7e8"
-"""The hash of syncobj.py in PySyncObj 0.3.14. We rely on its private names, so any other source is unsupported."""
+SOURCE_SHA256: Final = "e8bdf06797085d734df86e24ab4802fe87893dff77268565ec036f7ad4a1cfe4"
+"""The hash of syncobj.py in PySyncObj 0.3.17. We rely on its private names, so any other source is unsupported."""
+
+# Read once, because an installation may replace the file while this process still runs the code that it imported.
+_IMPORTED_SHA256: Final = hashlib.sha256(Path(base.__file__).read_bytes()).hexdigest()
 
 
 def verify_source(expected: str = SOURCE_SHA256) -> None:
-    """Check that the installed PySyncObj is exactly the source that was reviewed and tested.
+    """Check that the imported PySyncObj is exactly the source that was reviewed and tested.
 
     Raises:
-        ConfigError: the hash of the installed ``syncobj.py`` differs.
+        ConfigError: the hash of its ``syncobj.py`` differs.
     """
-    actual = hashlib.sha256(Path(base.__file__).read_bytes()).hexdigest()
-    if actual != expected:
+    if expected != _IMPORTED_SHA256:
         raise ConfigError(
-            f"pysyncobj: {base.__file__} has SHA-256 {actual}, but this release requires {expected}: "
-            "install an unmodified pysyncobj==0.3.14"
+            f"pysyncobj: {base.__file__} has SHA-256 {_IMPORTED_SHA256}, but this release requires {expected}: "
+            "install an unmodified pysyncobj==0.3.17"
         )
 
 
@@ -86,12 +88,14 @@ class Outbox(Transport):  # type: ignore[misc]
         self.late: list[tuple[str, RaftMessage]] = []
 
     def send(self, node: Any, message: dict[str, Any]) -> bool:
-        """Queue a vote request or vote, the only messages that PySyncObj sends. The vote must be durable first."""
+        """Queue a vote request or vote, the only messages that PySyncObj may send. The vote must be durable first."""
         if message["type"] == "request_vote":
             term, index, last = message["term"], message["last_log_index"], message["last_log_term"]
             self.late.append((node.id, RequestVote(term, index, last)))
-        else:
+        elif message["type"] == "response_vote":
             self.late.append((node.id, ResponseVote(message["term"], granted=True)))
+        else:
+            raise RuntimeError(f"PySyncObj sent {message['type']}: a code path that must not run was reached")
         return True
 
     def take(self) -> tuple[list[tuple[str, RaftMessage]], list[tuple[str, RaftMessage]]]:

@@ -80,8 +80,19 @@ class Machine(Protocol):
 class Log(Protocol):
     """The write-ahead log as the engine sees it: PySyncObj's journal interface plus hard state and batching."""
 
-    term: int
-    voted_for: str | None
+    hard_state_changed: bool
+    """Whether the term or vote changed in this pass. If so, nothing may be sent before the sync."""
+
+    @property
+    def term(self) -> int:
+        """The current term."""
+
+    @property
+    def voted_for(self) -> str | None:
+        """The node that this node voted for in the current term."""
+
+    def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
+        """Set the term and vote. They are written with the next batch."""
 
     @property
     def entries(self) -> Sequence[Entry]:

@@ -51,7 +51,9 @@ class Wal:
         self._term = 0
         self._vote: str | None = None
         self._commit = self._commit_taken = 1
-        self._hard_state_changed = False
+        self.hard_state_changed = False
+        """Whether the term or vote changed since the engine cleared this flag, which it does before each pass."""
+        self._header_due = False  # whether a batch is needed even without entries
         self._parts: list[tuple[int, list[Entry]]] = []
         self._taken: list[tuple[int, list[Entry]]] = []
         self._segments: list[Segment] = []
@@ -96,25 +98,25 @@ class Wal:
 
     @property
     def term(self) -> int:
-        """Raft's current term. A change is written with the next batch."""
+        """Raft's current term."""
         return self._term
-
-    @term.setter
-    def term(self, term: int) -> None:
-        if term != self._term:
-            self._term, self._hard_state_changed = term, True
 
     @property
     def voted_for(self) -> str | None:
-        """The node that this node voted for in the current term. A change is written with the next batch."""
+        """The node that this node voted for in the current term."""
         return self._vote
 
-    @voted_for.setter
-    def voted_for(self, node: str | None) -> None:
-        if node != self._vote:
-            self._vote, self._hard_state_changed = node, True
-
     # -- PySyncObj's journal interface --------------------------------------------------------------------------
+
+    def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
+        """Set the term and vote. Both go into the next batch, so a crash cannot pair a new term with an old vote.
+
+        PySyncObj expects them to be durable on return. The engine holds its messages back until they are.
+        """
+        assert term >= self._term, "the term must not decrease"
+        if (term, votedForNodeId) != (self._term, self._vote):
+            self._term, self._vote = term, votedForNodeId
+            self.hard_state_changed = self._header_due = True
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         """Append an entry. ``idx`` must follow the last index, unless the log is empty."""
@@ -172,7 +174,7 @@ class Wal:
 
     def flush_commit(self) -> None:
         """Make the next :meth:`take` return a batch even if only the commit index has advanced."""
-        self._hard_state_changed |= self.commit_pending
+        self._header_due |= self.commit_pending
 
     def onOneSecondTimer(self) -> None:
         """Do nothing: the driver decides when to write."""
@@ -191,9 +193,9 @@ class Wal:
 
     def take(self) -> bytes | None:
         """Return the changes since the last call as one batch for :meth:`write`, or ``None`` if there are none."""
-        if not self._parts and not self._hard_state_changed:
+        if not self._parts and not self._header_due:
             return None
-        self._taken, self._parts, self._hard_state_changed = self._parts, [], False
+        self._taken, self._parts, self._header_due = self._parts, [], False
         self._commit_taken = self._commit
         return _encoder.encode(Batch(self._term, self._vote, self._commit, self._taken))
 
@@ -210,7 +212,7 @@ class Wal:
         try:
             segment = self._append_or_free_space(batch)
         except DiskFull:
-            self._parts, self._taken, self._hard_state_changed = self._taken, [], True
+            self._parts, self._taken, self._header_due = self._taken, [], True
             raise
         self._update_segment_ranges(segment, self._taken)
         self._taken = []

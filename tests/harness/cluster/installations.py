@@ -21,7 +21,7 @@ from discovery.supervisor import upgrade_status
 from harness.cluster.edges import Edge
 from harness.cluster.nodes import Cluster, HttpResponse, Node, bearer
 from harness.cluster.processes import alive
-from harness.cluster.releases import running_from
+from harness.cluster.releases import install, running_from
 from harness.cluster.setup_hosts import join_commands
 from harness.waiting import eventually
 
@@ -48,8 +48,7 @@ class Host(Node):
 
     def install(self, source: Path) -> Host:
         """Replace the package as pip does: running processes see the new files under the old paths."""
-        (link := self.home / "new").symlink_to(source / "discovery")
-        link.replace(self.home / "discovery")
+        install(source, self.home)
         return self
 
     def run(self, *arguments: str, profile: Path | str = "") -> str:

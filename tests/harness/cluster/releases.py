@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
+import sys
+import sysconfig
 import tempfile
 from contextlib import suppress
 from pathlib import Path
@@ -17,22 +20,37 @@ RELEASES: Final = {
     "0.1.0": "54fe0b124b16964212045399cfd2209a837bd27c",
     "0.7.0": "bfb8c97817afe9aeb379fe0e3de3995dd2006d99",
 }
+RELEASED_LIBRARY: Final = Path(sys.prefix, "released", "pysyncobj")
+"""The PySyncObj of these releases, from ``requirements/released.txt``. They refuse to start with any other."""
 
 
 def source_of(version: str) -> Path:
-    """Return a directory with the package of a release. It is unpacked once, and keeps its bytecode between runs."""
+    """Return a directory with a release and its PySyncObj. It is unpacked once, and keeps its bytecode between runs."""
     commit = RELEASES[version]
-    target = cache() / f"release-{commit}"
+    target = cache() / f"release-{version}-{commit}"
     if not target.exists():
+        require(RELEASED_LIBRARY.is_dir(), f"{RELEASED_LIBRARY}: make test-setup")
         command = ["git", "-C", str(ROOT), "archive", commit, "discovery", "dns", "api"]
         archive = subprocess.run(command, capture_output=True, check=False)  # noqa: S603
         require(archive.returncode == 0, f"the git history: {archive.stderr.decode().strip()}")
         with tempfile.TemporaryDirectory(dir=cache()) as folder:
             (unpacked := Path(folder, "source")).mkdir()
             subprocess.run(["tar", "-xC", str(unpacked)], input=archive.stdout, check=True)  # noqa: S603, S607
+            shutil.copytree(RELEASED_LIBRARY, unpacked / "pysyncobj")
             with suppress(OSError):  # another process was faster
                 unpacked.rename(target)
     return target
+
+
+def install(source: Path, folder: Path) -> None:
+    """Install a release or this tree with its PySyncObj in ``folder``.
+
+    As with pip, running processes see the new files under the old paths.
+    """
+    libraries = source if (source / "pysyncobj").exists() else Path(sysconfig.get_path("purelib"))
+    for package in (libraries / "pysyncobj", source / "discovery"):
+        (link := folder / "new").symlink_to(package)
+        link.replace(folder / package.name)
 
 
 def running_from(folder: Path) -> tuple[str, ...]:

@@ -17,6 +17,7 @@ from typing import Final
 
 from harness.cluster.hosts import NETWORK, Hosts, hosts, run
 from harness.cluster.processes import children
+from harness.cluster.releases import install
 from harness.cluster.requirements import require_root, require_tool
 from harness.waiting import eventually
 
@@ -72,8 +73,7 @@ class Machine:
     def install(self, source: Path) -> None:
         """Make commands and new processes use the package in ``source``, as an installation with pip does."""
         (packages := self.folder / "packages").mkdir(exist_ok=True)
-        (link := packages / "new").symlink_to(source / "discovery")
-        link.replace(packages / "discovery")
+        install(source, packages)
         self.environment["PYTHONPATH"] = str(packages)
 
     def output(self, command: str, *, as_user: bool = False) -> str:

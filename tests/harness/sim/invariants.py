@@ -145,7 +145,9 @@ class Invariants:
         for _, message in output.early:
             heartbeat = isinstance(message, AppendEntries) and not message.entries
             echo = isinstance(message, NextIndex) and not message.success and not message.reset
-            if node.engine._core.hard_state_changed or not (heartbeat or echo or isinstance(message, ReadIndexReply)):
+            if node.engine._core.wal.hard_state_changed or not (
+                heartbeat or echo or isinstance(message, ReadIndexReply)
+            ):
                 raise Violation(f"{node.name} sent {message} during a sync")
 
     def read(self, node: SimNode, started: float) -> None:

@@ -44,21 +44,9 @@ STALE_MUTANT_ERRORS: Final = (AttributeError, NameError, TypeError)
 class ForgetsVotes(Core):
     """Keeps its vote in memory only (hazard 1)."""
 
-    _vote: str | None = None
-
-    @property
-    def _SyncObj__votedForNodeId(self) -> str | None:
-        return self._vote
-
-    @_SyncObj__votedForNodeId.setter
-    def _SyncObj__votedForNodeId(self, node_id: str | None) -> None:
-        self._vote = node_id
-
-    def adopt_term(self, term: int) -> None:
-        """Clear the vote in a new term."""
-        if term > self.term:
-            self._vote = None
-        super().adopt_term(term)
+    def _SyncObj__setCurrentTerm(self, term: int, vote: str | None) -> None:
+        super()._SyncObj__setCurrentTerm(term, None)
+        self._SyncObj__votedForNodeId = vote
 
 
 class AcceptsStaleAcks(Core):

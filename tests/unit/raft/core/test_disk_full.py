@@ -44,7 +44,7 @@ def test_wal_is_unchanged_by_disk_full_and_writes_the_batch_later(seed):
         sync(wal)
     before = wal_state(wal)
     next_index = len(wal) + 1
-    wal.term, wal.voted_for = 2, "b"
+    wal.setCurrentTerm(2, "b")
     wal.add(b"y" * 400, next_index, 2)
     disk.full = True
     for _ in range(3):
@@ -95,7 +95,7 @@ def test_wal_compaction_frees_space_at_once_and_keeps_the_hard_state():
 
     disk = LimitedDisk(random.Random(2))
     wal = Wal.open(disk, segment_bytes=500, retained_bytes=0)
-    wal.term, wal.voted_for = 7, "a"
+    wal.setCurrentTerm(7, "a")
     with contextlib.suppress(DiskFull):
         for index in range(1, 100):
             wal.add(b"x" * 100, index, 7)

@@ -29,9 +29,21 @@ pytestmark = [
 GRANT_B = {"type": "request_vote", "term": 7, "last_log_index": 1, "last_log_term": 0}
 
 
-def test_hazard_01_term_and_vote_are_stored(stock, tmp_path):
+def lose_power(folder: Path) -> None:
+    """Empty the files with the terms and votes, as a power failure may: stock renames them without a sync."""
+    files = list(folder.glob("*.meta"))
+    assert files
+    for file in files:
+        file.write_bytes(b"")
+
+
+def test_hazard_01_term_and_vote_are_stored(stock, tmp_path, count_calls):
     journal = str(tmp_path / "journal")
+    synced = [count_calls(os, name) for name in ("fsync", "fdatasync")]
     assert stock.node("a", "bc", journalFile=journal).receive("b", **GRANT_B)
+    assert not any(synced), "stock votes without a sync"
+    assert not stock.node("a", "bc", journalFile=journal).receive("c", **GRANT_B), "the vote survives the process"
+    lose_power(tmp_path)
     assert stock.node("a", "bc", journalFile=journal).receive("c", **GRANT_B), "stock votes twice in term 7"
 
     net = FakeNetwork(3)
@@ -51,10 +63,12 @@ def test_hazard_02_a_full_restart_loses_no_acknowledged_write(stock, tmp_path):
         return {n: stock.node(n, names[n], journalFile=str(tmp_path / n)) for n in which}
 
     cluster = nodes("abc")
-    for node in cluster.values():
-        node._SyncObj__raftCurrentTerm = 4
-    cluster["a"].campaign()
-    stock.exchange(cluster)
+    cluster["c"]._SyncObj__raftCurrentTerm = 4
+    cluster["c"].campaign()
+    (vote,) = cluster["b"].receive("c", **GRANT_B | {"term": 5})
+    cluster["c"].receive("b", **vote)
+    assert cluster["c"].log()[-1][1:] == (2, 5)
+    lose_power(tmp_path)
     cluster = nodes("abc")
     two = {n: cluster[n] for n in "ab"}
     two["a"].campaign()
@@ -84,9 +98,11 @@ def test_hazard_02_a_full_restart_loses_no_acknowledged_write(stock, tmp_path):
 def test_hazard_03_index_and_term_identify_one_entry(stock, tmp_path):
     a = stock.node("a", "bc", journalFile=str(tmp_path / "a"))
     a.campaign()
-    a.receive("b", type="response_vote", term=1)
+    (vote,) = stock.node("b", "ac", journalFile=str(tmp_path / "b")).receive("a", **GRANT_B | {"term": 1})
+    a.receive("b", **vote)
     a.put("unacknowledged")
     a.tick()
+    lose_power(tmp_path)
     after = {n: stock.node(n, o, journalFile=str(tmp_path / n)) for n, o in (("b", "ac"), ("c", "ab"))}
     after["b"].campaign()
     stock.exchange(after)
@@ -198,7 +214,7 @@ def test_hazard_07_interrupted_compaction_loses_nothing(stock, tmp_path):
             wal.write(wal.take())
             disk.settle()
         wal.compact(5)
-        wal.term = 2
+        wal.setCurrentTerm(2, wal.voted_for)
         wal.write(wal.take())  # removes the segments; power fails at some point in this write
         disk.crash()
         indices = [entry[1] for entry in Wal.open(disk)[:]]
@@ -361,9 +377,3 @@ def test_hazard_14_unknown_command_version_changes_nothing(stock):
     assert isinstance(decode_command(newer), Failure)
     assert isinstance(store.apply(newer, Meta(2, 1, 1)).result, Failure)
     assert store.digest() == before
-
-
-def test_stock_journal_raises_for_a_long_entry(stock, tmp_path: Path):
-    node = stock.node("a", "bc", journalFile=str(tmp_path / "journal"))
-    with pytest.raises(IndexError):
-        node.append("x" * 10_000, 2, 1)

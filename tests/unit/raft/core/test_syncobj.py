@@ -13,7 +13,9 @@ import pytest
 
 from discovery.errors import ConfigError
 from discovery.raft.core import syncobj_patch
+from discovery.raft.protocol.messages import RequestVote
 from harness.dev.tree import product_files, relative, syntax_of, text_of
+from harness.fakes.raft_network import FakeNetwork
 
 ADAPTER = "discovery/raft/core/syncobj.py"
 
@@ -72,8 +74,35 @@ def test_private_name_check_detects(code):
 
 def test_source_hash_is_verified():
     syncobj_patch.verify_source()
-    with pytest.raises(ConfigError, match=r"pysyncobj==0\.3\.14"):
+    with pytest.raises(ConfigError, match=r"pysyncobj==0\.3\.17"):
         syncobj_patch.verify_source("0" * 64)
+
+
+def test_engine_starts_after_an_upgrade_replaced_the_library_on_disk(monkeypatch, tmp_path):
+    """A node that waits for its peers creates its engine late, and still runs the code that it imported."""
+    (newer := tmp_path / "syncobj.py").write_text("# the next release")
+    monkeypatch.setattr(syncobj_patch.base, "__file__", str(newer))
+    net = FakeNetwork(3)
+    net.elect("a")
+    assert net["a"].status.role == "leader"
+
+
+def test_leadership_transfer_of_the_library_is_not_sent_as_a_vote():
+    net = FakeNetwork(3)
+    net.elect("a")
+    core = net["a"].core
+    with pytest.raises(RuntimeError, match="timeout_now"):
+        core.transferLeadership(core.nodes["b"])
+    assert core.outbox.take() == ([], [])
+
+
+def test_library_starts_with_the_stored_term_and_vote():
+    net = FakeNetwork(3)
+    net.inject("b", "a", RequestVote(7, 1, 0))
+    net["a"].restart(power=True)
+    core = net["a"].core
+    assert (core._SyncObj__raftCurrentTerm, core._SyncObj__votedForNodeId) == (7, "b")
+    assert not core.wal.hard_state_changed
 
 
 def test_pickle_is_disabled():

@@ -89,7 +89,7 @@ def sync(wal: Wal) -> None:
 def filled_wal(disk, entries: int, size: int = 40, **options) -> Wal:
     wal = Wal.open(disk, SALT, **options)
     for index in range(1, entries + 1):
-        wal.term = index
+        wal.setCurrentTerm(index, wal.voted_for)
         wal.add(bytes([index % 251]) * size, index, index)
         sync(wal)
     return wal
@@ -102,7 +102,7 @@ def test_new_log_is_empty_with_term_zero_and_no_vote():
 def test_term_vote_and_entries_are_recovered():
     disk = TornDisk()
     wal = Wal.open(disk, SALT)
-    wal.term, wal.voted_for = 7, "n2"
+    wal.setCurrentTerm(7, "n2")
     wal.add(b"a", 1, 0)
     wal.add(b"b", 2, 7)
     wal.setRaftCommitIndex(2)
@@ -114,7 +114,7 @@ def test_term_vote_and_entries_are_recovered():
 
 def test_take_returns_none_without_changes():
     wal = filled_wal(TornDisk(), 3)
-    wal.term = wal.term
+    wal.setCurrentTerm(wal.term, wal.voted_for)
     wal.setRaftCommitIndex(3)
     assert wal.take() is None
 
@@ -158,12 +158,12 @@ def test_cleared_log_may_restart_at_any_index():
 def test_segments_rotate_and_every_one_begins_with_the_hard_state():
     disk = TornDisk()
     wal = Wal.open(disk, SALT, segment_bytes=300, retained_bytes=0)
-    wal.term, wal.voted_for = 3, "n1"
+    wal.setCurrentTerm(3, "n1")
     for index in range(1, 40):
         wal.add(b"x" * 50, index, 3)
         sync(wal)
     wal.compact(39)
-    wal.term = 4
+    wal.setCurrentTerm(4, wal.voted_for)
     sync(wal)
     assert len(disk.files) < 3
     assert wal_state(Wal.open(disk, SALT)) == (4, "n1", wal[:])
@@ -173,7 +173,7 @@ def test_compaction_keeps_the_snapshot_entry_and_the_retained_bytes():
     disk = TornDisk()
     wal = filled_wal(disk, 60, segment_bytes=500, retained_bytes=2000)
     wal.compact(55)
-    wal.term = 99
+    wal.setCurrentTerm(99, wal.voted_for)
     sync(wal)
     assert 2000 <= wal.bytes_retained < 2700
     assert wal[0][1] <= 55
@@ -195,7 +195,7 @@ def test_compaction_removes_the_oldest_file_first_and_each_durably():
     wal = filled_wal(RecordingDisk(), 40, segment_bytes=300, retained_bytes=0)
     events.clear()
     wal.compact(40)
-    wal.term = 99
+    wal.setCurrentTerm(99, wal.voted_for)
     sync(wal)
     removals = events[events.index("wal-0000000000000001.log") :]
     assert len(removals) > 6
@@ -278,7 +278,7 @@ def test_round_trip_on_a_real_disk(tmp_path):
     disk = RealDisk(tmp_path / "log")
     wal = filled_wal(disk, 60, segment_bytes=500, retained_bytes=1000)
     wal.compact(50)
-    wal.term = 99
+    wal.setCurrentTerm(99, wal.voted_for)
     sync(wal)
     disk.close()
     reopened = RealDisk(tmp_path / "log")
@@ -322,9 +322,9 @@ def run(wal: Wal, step: tuple[str, int | str | None]) -> None:
     kind, value = step
     last = wal[-1][1] if len(wal) else 0
     if kind == "term":
-        wal.term += value
+        wal.setCurrentTerm(wal.term + value, wal.voted_for)
     elif kind == "vote":
-        wal.voted_for = value
+        wal.setCurrentTerm(wal.term, value)
     elif kind == "add":
         wal.add(bytes(value), last + 1, wal.term)
     elif kind == "cut":
