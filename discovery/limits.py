@@ -1,8 +1,8 @@
-"""All limits of the daemon, with units in their names. ``docs/reference/limits.md`` documents each one.
+"""The limits that users can reach or that several packages share, with units in their names.
 
-Every queue, cache, name, body, connection count and response must be bounded by a limit in this module. The names are
-exported and stay as they are; a comment explains each one that is not obvious. docs/concepts.md defines the terms
-brake, edge, feed and history.
+``docs/reference/limits.md`` describes those that a user can act on, and every other one has a comment here. A bound
+that concerns a single module may be a constant of that module. The names are exported and stay as they are.
+docs/concepts.md defines the terms brake, edge, feed and history.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ NETWORKS_MAX: Final = 32  # client networks in a node's configuration
 NETWORK_RANGES_MAX: Final = 64  # address ranges per network
 OPTIONS_BYTES_MAX: Final = 56 * 1024  # a node's complete configuration, as JSON
 PORTS_PER_INSTANCE_MAX: Final = 64
-TAGS_PER_INSTANCE_MAX: Final = 64
+TAGS_PER_INSTANCE_MAX: Final = 64  # below feature level 8; then CONSUL_TAGS_MAX applies
 TAG_CHARS_MAX: Final = 255
 SPLIT_TOTAL: Final = 10_000  # the shares of a traffic split are hundredths of a percent
 SPLIT_TAGS_MAX: Final = 16
@@ -41,27 +41,27 @@ META_VALUE_CHARS_MAX: Final = 1024
 VIRTUAL_IPS_MAX: Final = 16
 CHECKS_PER_INSTANCE_MAX: Final = 8
 CHECK_PATH_CHARS_MAX: Final = 1024
-CHECK_SERVICE_CHARS_MAX: Final = 255
+CHECK_SERVICE_CHARS_MAX: Final = 255  # the service name of a gRPC check
 CHECK_HEADERS_MAX: Final = 32
 CHECK_HEADERS_CHARS_MAX: Final = 8 * 1024  # names and values of one check together
 CHECK_BODY_BYTES_MAX: Final = 16 * 1024
 CHECK_WARNING_STATUSES_MAX: Final = 16
 CHECK_INTERVAL_MS_MIN: Final = 1_000
 CHECK_INTERVAL_MS_MAX: Final = 3600 * 1000
-CHECK_INTERVAL_MS_DEFAULT: Final = 10_000
+CHECK_INTERVAL_MS_DEFAULT: Final = 10_000  # between the probes of a check
 CHECK_TIMEOUT_MS_MIN: Final = 10
 CHECK_TIMEOUT_MS_MAX: Final = 60_000
-CHECK_TIMEOUT_MS_DEFAULT: Final = 2_000
+CHECK_TIMEOUT_MS_DEFAULT: Final = 2_000  # for one probe
 CHECK_THRESHOLD_MAX: Final = 100  # consecutive successes or failures
-CHECK_FAILURES_DEFAULT: Final = 3
+CHECK_FAILURES_DEFAULT: Final = 3  # consecutive failures before a check fails
 LEASE_TTL_MS_MIN: Final = 1_000
 LEASE_TTL_MS_MAX: Final = 24 * 3600 * 1000
 SESSION_LEASE_MS_MAX: Final = 2 * LEASE_TTL_MS_MAX  # a Consul session lasts twice its TTL
-LEASE_TTL_MS_DEFAULT: Final = 15_000
+LEASE_TTL_MS_DEFAULT: Final = 15_000  # if neither the registration nor its service sets a TTL
 LEASE_CHECKPOINT_TTL_MS_MIN: Final = 60_000  # from this TTL on, the remaining time is checkpointed in the log
 BRAKE_TIMEOUT_MS_MIN: Final = 1_000  # how long the eviction brake (min_healthy) may delay expiry
-BRAKE_TIMEOUT_MS_MAX: Final = 3600 * 1000
-BRAKE_TIMEOUT_MS_DEFAULT: Final = 300_000
+BRAKE_TIMEOUT_MS_MAX: Final = 3600 * 1000  # the longest brake_timeout
+BRAKE_TIMEOUT_MS_DEFAULT: Final = 300_000  # for a service that sets only min_healthy
 LEASE_ATTACHMENTS_MAX: Final = 10_000  # instances and keys per lease
 AGENT_INSTANCES_MAX: Final = 10_000  # instances that fail with one agent
 AGENTS_MAX: Final = 10_000  # registered nodes and edges, alive or failed
@@ -69,23 +69,23 @@ DNS_TTL_S_MAX: Final = 2**31 - 1  # RFC 2181 section 8; answers are capped at dn
 IDEMPOTENCY_KEY_CHARS_MAX: Final = 255
 
 ACTOR_CHARS_MAX: Final = 255  # longer actors and details are truncated
-EVENT_DETAIL_CHARS_MAX: Final = 1024
+EVENT_DETAIL_CHARS_MAX: Final = 1024  # the detail text of an event
 HISTORY_CHARS_MAX: Final = 64  # a history ID, which names one sequence of revisions
 
 # Total state
-INSTANCES_MAX: Final = 1_000_000
+INSTANCES_MAX: Final = 1_000_000  # in the cluster, including mirrored ones
 DRAINS_RETAINED_MAX: Final = 10_000  # drains of instances that lost their lease
 DEPARTURES_MAX: Final = 10_000  # deregistrations remembered for live agents, and as many for failed ones
 HOST_ENTRIES_MAX: Final = 2_000  # services and node checks in an agent's record, and as many removed ones
-DRAIN_RETENTION_MS: Final = 7 * 24 * 3_600_000
-SERVICES_MAX: Final = 250_000
+DRAIN_RETENTION_MS: Final = 7 * 24 * 3_600_000  # how long a drain outlasts its lease
+SERVICES_MAX: Final = 250_000  # with instances or settings
 ALIASES_MAX: Final = 100_000  # of all services together
-LEASES_MAX: Final = 2_000_000
-KEYS_MAX: Final = 1_000_000
-KEYS_BYTES_MAX: Final = 256 * 1024 * 1024
+LEASES_MAX: Final = 2_000_000  # including those of instances, Consul checks and sessions
+KEYS_MAX: Final = 1_000_000  # including Consul's KV store, but not its other records
+KEYS_BYTES_MAX: Final = 256 * 1024 * 1024  # those keys with their values
 CATALOG_BYTES_MAX: Final = 256 * 1024 * 1024  # instances and service settings
 CONSUL_RECORDS_MAX: Final = 1_000_000  # keys under consul/, except consul/kv/
-CONSUL_RECORDS_BYTES_MAX: Final = 256 * 1024 * 1024
+CONSUL_RECORDS_BYTES_MAX: Final = 256 * 1024 * 1024  # those keys with their values
 CONSUL_RESERVE_PERCENT: Final = 25  # extra Consul records and leases for health changes and lock delays
 SHARED_VALUES_MAX: Final = 16_384  # interned lists of ports, tags or metadata, in each of two generations
 SHARED_VALUES_MIN: Final = 1_024  # from this size on, a generation has at most one value per instance
@@ -96,53 +96,53 @@ SHARED_VALUE_CHARS_MAX: Final = 2_048  # larger values are not interned
 COMMAND_BYTES_MAX: Final = 900 * 1024
 ENTRY_BYTES_MAX: Final = 960 * 1024  # a packed entry, below PySyncObj's batch size of 1 MiB
 TXN_OPS_MAX: Final = 128
-EVICTIONS_PER_COMMAND_MAX: Final = 20_000
+EVICTIONS_PER_COMMAND_MAX: Final = 20_000  # leases, weighted by their instances and keys
 EVICTIONS_OPEN_MAX: Final = 10_000  # leases with a proposed but unapplied eviction; further evictions wait
 DELETIONS_PER_COMMAND_MAX: Final = 10_000  # keys that one delete by prefix, or one transaction, removes
 DELETED_KEYS_CHARS_MAX: Final = 5 * 1024 * 1024  # their names together, so that the revision fits in a feed frame
 CHANGE_LOG_CHANGES_MAX: Final = 16_384
 CHANGE_LOG_BYTES_MAX: Final = 16 * 1024 * 1024
-EVENTS_MAX: Final = 10_000
+EVENTS_MAX: Final = 10_000  # stored instance events; older ones are compacted
 AUDIT_KEY_RECORDS_MAX: Final = 10_000  # changes of keys in the audit trail
 AUDIT_RECORDS_MAX: Final = 5_000  # changes of each other kind
 AUDIT_RECORD_BYTES: Final = 256  # a record with more text counts as several
 AUDIT_TEXT_CHARS_MAX: Final = 32_768  # per field of a record; enough for all rules of a token
-IDEMPOTENCY_KEYS_MAX: Final = 65_536
+IDEMPOTENCY_KEYS_MAX: Final = 65_536  # stored results; further writes with a key get 503
 IDEMPOTENCY_AGE_MS: Final = 750_000  # in log time, so at least ten minutes of real time
-IDEMPOTENCY_BYTES_MAX: Final = 64 * 1024 * 1024
+IDEMPOTENCY_BYTES_MAX: Final = 64 * 1024 * 1024  # writes that can have large results may use half
 IDEMPOTENCY_RESERVE_PERCENT: Final = 25  # extra capacity for revocations, deregistrations and failure reports
 IDEMPOTENCY_OVERFLOW_PERCENT: Final = 50  # extra capacity for clients without a token that did not fill the table
-IDEMPOTENCY_DIGEST_BYTES_MAX: Final = 64
+IDEMPOTENCY_DIGEST_BYTES_MAX: Final = 64  # the request digest that is stored with a result
 TXN_RESULT_BYTES_MAX: Final = 900 * 1024
 TXN_ROW_BYTES: Final = 256  # overhead counted per key, because even empty keys cost time
-BACKUP_INTERVAL_S_MAX: Final = 604_800
-BACKUP_KEEP_MAX: Final = 10_000
+BACKUP_INTERVAL_S_MAX: Final = 604_800  # the largest backup.interval
+BACKUP_KEEP_MAX: Final = 10_000  # the largest backup.keep
 RESTORE_PART_BYTES: Final = 256 * 1024  # backup data per command; a single large row may exceed it
 RESTORE_BYTES_MAX: Final = 16 * 1024 * 1024 * 1024  # far above the quotas, because older data may exceed them
 RESTORE_AGE_MS: Final = 600_000  # staged data is discarded after this long without progress
-LOG_RETAINED_BYTES: Final = 32 * 1024 * 1024
+LOG_RETAINED_BYTES: Final = 32 * 1024 * 1024  # Raft log kept on disk for followers that lag
 SNAPSHOT_LOG_BYTES_MIN: Final = 8 * 1024 * 1024  # log growth between snapshots; at least the size of the last snapshot
 LOG_FILE_BYTES: Final = 16 * 1024 * 1024  # discovery.log is rotated at this size
-WAL_SEGMENT_BYTES: Final = 8 * 1024 * 1024
+WAL_SEGMENT_BYTES: Final = 8 * 1024 * 1024  # a new segment file starts at this size
 UNWRITTEN_LOG_BYTES_MAX: Final = 16 * 1024 * 1024  # log buffered in memory while the disk is full
 DISK_STALL_S: Final = 2.0  # a slower log write is reported as a stalled disk
-PROPOSALS_WAITING_MAX: Final = 10_000
-PROPOSALS_WAITING_BYTES_MAX: Final = 64 * 1024 * 1024
+PROPOSALS_WAITING_MAX: Final = 10_000  # writes that await their outcome on one node; then 503
+PROPOSALS_WAITING_BYTES_MAX: Final = 64 * 1024 * 1024  # the size of those writes
 
 # Peers
 PEERS_MAX: Final = 9
-PEER_FRAME_BYTES_MAX: Final = 4 * 1024 * 1024
-PEER_SEND_BUFFER_BYTES_MAX: Final = 64 * 1024 * 1024
+PEER_FRAME_BYTES_MAX: Final = 4 * 1024 * 1024  # one message; a larger one closes the connection
+PEER_SEND_BUFFER_BYTES_MAX: Final = 64 * 1024 * 1024  # unsent data per peer; then it is disconnected
 PEER_UNREAD_BYTES_MAX: Final = 16 * 1024 * 1024  # received but unprocessed; reading pauses above this
 PEER_REQUESTS_MAX: Final = 1024  # pending requests from one peer
-PEER_HANDSHAKES_MAX: Final = 32
-PEER_HANDSHAKE_BYTES_MAX: Final = 4096
-PEER_TLS_HANDSHAKE_BYTES_MAX: Final = 64 * 1024
-PEER_HANDSHAKE_S_MAX: Final = 1.0
+PEER_HANDSHAKES_MAX: Final = 32  # unfinished ones; then one from the address with the most is closed
+PEER_HANDSHAKE_BYTES_MAX: Final = 4096  # a larger handshake closes the connection
+PEER_TLS_HANDSHAKE_BYTES_MAX: Final = 64 * 1024  # received before TLS is established
+PEER_HANDSHAKE_S_MAX: Final = 1.0  # including TLS; then the connection is closed
 MEMBERSHIP_TIMEOUT_S: Final = 10.0  # a membership change; then 503 or 504
 HANDOVER_TIMEOUT_S: Final = 3.0  # a leadership transfer
 CARRYOVER_WAIT_S_MAX: Final = 5.0  # a leadership transfer waits this long for the remaining TTLs to be sent
-SNAPSHOT_CHUNK_BYTES: Final = 512 * 1024
+SNAPSHOT_CHUNK_BYTES: Final = 512 * 1024  # per message, when a snapshot is sent to a follower
 
 # HTTP
 HTTP_BODY_BYTES_MAX: Final = COMMAND_BYTES_MAX
@@ -156,7 +156,7 @@ HTTP_BODIES_BYTES_MAX: Final = 64 * 1024 * 1024  # all partially received bodies
 USUAL_BODY_BYTES_MAX: Final = 512  # longer registrations skip the fast path
 USUAL_PORTS_MAX: Final = 1024  # validated port lists cached by the fast path
 HTTP_HEADERS_MAX: Final = 64
-HTTP_RATE_MAX: Final = 1_000_000
+HTTP_RATE_MAX: Final = 1_000_000  # the largest http.rate_limit, in requests per second
 HTTP_HANDSHAKE_S_MAX: Final = 5.0  # TLS handshake
 HTTP_IDLE_S_MAX: Final = 300.0  # keep-alive connection without a request
 HTTP_SEND_S_MAX: Final = 60.0  # for a client to read a response that exceeds the kernel buffers
@@ -165,16 +165,16 @@ HTTP_LINGER_S_MAX: Final = 5.0  # keep reading after rejecting a body, so that t
 HTTP_LINGERING_MAX: Final = 128  # rejected connections that stay open for that long
 HTTP_RESTORE_S_MAX: Final = 3600.0  # to upload and restore a backup
 HTTP_BACKUPS_MAX: Final = 2  # backups that a node writes at once; each holds a copy of the state
-QUERY_PARAMETERS_MAX: Final = 32
-JSON_DEPTH_MAX: Final = 16
+QUERY_PARAMETERS_MAX: Final = 32  # per request
+JSON_DEPTH_MAX: Final = 16  # nesting in a request body
 JSON_VALUES_MAX: Final = 50_000  # per body, roughly: 10,000 heartbeats of three names and a lease
 JSON_CONTAINERS_MAX: Final = 100_000  # arrays and objects per body; more than any valid body has
 PROBLEM_ERRORS_MAX: Final = 32  # field errors listed in one response
-LIST_LIMIT_DEFAULT: Final = 1_000
-LIST_LIMIT_MAX: Final = 10_000
+LIST_LIMIT_DEFAULT: Final = 1_000  # entries per page without ?limit=
+LIST_LIMIT_MAX: Final = 10_000  # the largest ?limit=
 LIST_BYTES_MAX: Final = 8 * 1024 * 1024  # per page, roughly; a full page ends early, with "next"
-HEARTBEATS_PER_REQUEST_MAX: Final = 10_000
-REGISTRATIONS_PER_REQUEST_MAX: Final = 1_000
+HEARTBEATS_PER_REQUEST_MAX: Final = 10_000  # instances per heartbeat batch
+REGISTRATIONS_PER_REQUEST_MAX: Final = 1_000  # instances per bulk registration
 LEASES_ASKED_MAX: Final = 1_000  # instances per lease lookup request
 HEARTBEATS_WAITING_MAX: Final = 200_000  # per node, forwarded to the leader and awaiting its response
 HEARTBEAT_TIMEOUT_S: Final = 2.0
@@ -189,8 +189,8 @@ CONSUL_TAG_CHARS_MAX: Final = 16_384
 CONSUL_CHECK_TTL_MS_MAX: Final = 365 * 24 * 3_600_000
 CONSUL_QUERIES_MAX: Final = 1_000  # prepared queries
 CONSUL_FILTER_CHARS_MAX: Final = 4_096
-CONSUL_FILTER_DEPTH_MAX: Final = 32
-CONSUL_VALUE_BYTES_MAX: Final = VALUE_BYTES_MAX  # 512 bytes less below feature level 8
+CONSUL_FILTER_DEPTH_MAX: Final = 32  # nested parentheses and negations
+CONSUL_VALUE_BYTES_MAX: Final = VALUE_BYTES_MAX  # a value in Consul's KV store; 512 bytes less below feature level 8
 CONSUL_KEYS_MAX: Final = 100_000  # keys returned or scanned for one response
 CONSUL_ANSWER_BYTES_MAX: Final = 16 * 1024 * 1024  # values in one response
 CONSUL_EVENT_BYTES_MAX: Final = 8 * 1024
@@ -237,63 +237,63 @@ GZIP_BYTES_MIN: Final = 16 * 1024  # smallest response that is compressed
 GZIP_WAITING_MAX: Final = 8  # responses being compressed; further ones are sent uncompressed
 FOLLOWERS_MAX: Final = 6_144  # blocking queries and watches per node; leaves connections for other requests
 FOLLOWERS_PER_CLIENT_MAX: Final = 768
-WAIT_S_DEFAULT: Final = 60.0
-WAIT_S_MAX: Final = 600.0
+WAIT_S_DEFAULT: Final = 60.0  # of a blocking query without ?wait=
+WAIT_S_MAX: Final = 600.0  # the longest ?wait=
 WRITE_TIMEOUT_S: Final = 10.0
 AGENT_WRITES_MAX: Final = 16  # of edges at once, each for registrations, corrections and check results
 VISIBLE_TIMEOUT_S: Final = 1.0  # wait until the DNS workers serve a write
-TOKENS_MAX: Final = 10_000
+TOKENS_MAX: Final = 10_000  # bearer tokens that have not expired
 REMOVED_HOSTS_MAX: Final = 1_000  # whose revoked tokens the cluster remembers
 TOKEN_SECRET_CHARS_MIN: Final = 32
 TOKEN_SECRET_CHARS_MAX: Final = 256
 TOKEN_RULES_MAX: Final = 32
 TOKEN_OLD_SECRETS_MAX: Final = 16
-TOKEN_TTL_MS_MAX: Final = 100 * 365 * 24 * 3_600_000
+TOKEN_TTL_MS_MAX: Final = 100 * 365 * 24 * 3_600_000  # the longest lifetime of a token that expires
 TOKEN_RULE_CHARS_MAX: Final = 640  # a key plus the rule's prefix
 TOKEN_CATCH_UP_S_MAX: Final = 2.0  # wait for a token that may just have been created on another node
-IDENTITY_REQUEST_BYTES_MAX: Final = 8 * 1024
+IDENTITY_REQUEST_BYTES_MAX: Final = 8 * 1024  # the body of a request for a service's identity
 IDENTITY_SIGNATURES_MAX: Final = 50  # per second, token and node
 IDENTITY_GRANTS_PENDING_MAX: Final = 5_000  # audit records that a node has not written yet
-IDENTITY_REFUSALS_PENDING_MAX: Final = 50
+IDENTITY_REFUSALS_PENDING_MAX: Final = 50  # the same for refusals; the rest are counted in one record
 
 # Feed and DNS
-FEED_FRAME_BYTES_MAX: Final = 16 * 1024 * 1024
-FEED_BACKLOG_BYTES_MAX: Final = 64 * 1024 * 1024
+FEED_FRAME_BYTES_MAX: Final = 16 * 1024 * 1024  # workers get a full view instead of a larger frame
+FEED_BACKLOG_BYTES_MAX: Final = 64 * 1024 * 1024  # unsent data per worker; then it is disconnected
 FEED_WORKER_FRAME_BYTES_MAX: Final = 1024 * 1024  # what a worker may send in one frame
-FEED_CONNECTIONS_MAX: Final = 128
+FEED_CONNECTIONS_MAX: Final = 128  # to a node's feed socket
 FEED_SHARED_BYTES_MAX: Final = 16 * 1024 * 1024  # encoded changes, kept briefly for edges that catch up together
 FEED_STATES_MAX: Final = 4  # full states being sent to edges at once; requests within 5 s share one
 EDGE_HISTORIES_MAX: Final = 64  # previous history IDs that an edge remembers and does not return to
 EDGE_NODES_MAX: Final = 32  # nodes that an edge may follow
-FEED_HELLO_S_MAX: Final = 5.0
+FEED_HELLO_S_MAX: Final = 5.0  # for a worker to send its first frame
 FEED_SYNC_S_MAX: Final = 30.0  # without progress on a full view; incremental changes have VISIBLE_TIMEOUT_S
 WORKER_CONNECT_S_MAX: Final = 15.0  # a serving worker that does not connect to the feed is replaced
 CHILD_SILENT_S_MAX: Final = 30.0  # a node process or worker whose event loop hangs is killed
 DNS_WORKERS_MAX: Final = 64
-DNS_UDP_BYTES_MAX: Final = 4096
+DNS_UDP_BYTES_MAX: Final = 4096  # the largest dns.udp_max
 DNS_TCP_CONNECTIONS_MAX: Final = 512
 DNS_TCP_CONNECTIONS_PER_CLIENT_MAX: Final = 64
 DNS_TCP_IDLE_S_MAX: Final = 10.0
 DNS_TCP_QUERY_S_MAX: Final = 5.0
-DNS_TCP_OUTSTANDING_BYTES_MAX: Final = 256 * 1024
-DNS_TLS_HANDSHAKE_S_MAX: Final = 5.0
+DNS_TCP_OUTSTANDING_BYTES_MAX: Final = 256 * 1024  # unread responses per connection; then reading pauses
+DNS_TLS_HANDSHAKE_S_MAX: Final = 5.0  # for DNS over TLS or HTTPS
 DNS_HTTPS_STREAMS_MAX: Final = 100  # concurrent queries per connection, as clients expect (RFC 9113 section 6.5.2)
 DNS_CACHE_BYTES_MAX: Final = 48 * 1024 * 1024  # per worker
 DNS_INDEX_BYTES_MAX: Final = 16 * 1024 * 1024  # per worker; the indexes that queries build for packed services
-DNS_ANSWERS_DEFAULT: Final = 100
+DNS_ANSWERS_DEFAULT: Final = 100  # dns.max_answers: records of one type per response
 DNS_ANSWERS_MAX: Final = 4_096  # A records of 16 bytes that fill a TCP message
 DNS_ASKERS_MAX: Final = 16_384  # clients whose network, cookie and permission to forward a worker caches
 DNS_RATE_COUNTS_MAX: Final = 65_536  # client networks that a worker counts separately per second
-DNS_RATE_MAX: Final = 1_000_000
+DNS_RATE_MAX: Final = 1_000_000  # the largest dns.rate_limit, dns.rate_slip and dns.query_log
 TSIG_KEYS_MAX: Final = 64
-TSIG_FILE_BYTES_MAX: Final = 4_096
+TSIG_FILE_BYTES_MAX: Final = 4_096  # read from a TSIG key file
 DNS_SECONDARIES_MAX: Final = 32  # secondaries that a node sends NOTIFY to
 DNS_UPDATES_MAX: Final = 256  # in progress per worker and per node
 DNS_UPDATES_ANSWERED_MAX: Final = 4_096  # responses that a node caches for retransmitted updates
 DNS_UPDATE_RECORDS_MAX: Final = 256  # per message, including prerequisites; an instance has about 80
 DNS_TRANSFERS_MAX: Final = 8  # concurrent zone transfers per worker
 DNS_JOURNAL_CHANGES_MAX: Final = 8_192  # kept per worker for IXFR; older serials get the full zone
-CNAME_CHAIN_MAX: Final = 8
+CNAME_CHAIN_MAX: Final = 8  # CNAMEs in one response; a chain of four times as many gets SERVFAIL
 RESOLVE_MIRRORED_MAX: Final = 10_000  # instances of several failover sites that one GET /api/v1/resolve indexes
 DNS_EXTRA_ZONES_MAX: Final = 64
 DNS_STATIC_FILES_MAX: Final = 64  # hosts files and zone files together
@@ -301,9 +301,9 @@ DNS_STATIC_FILE_BYTES_MAX: Final = 4 * 1024 * 1024
 DNS_STATIC_RECORDS_MAX: Final = 50_000  # in all files, including the PTR records of hosts files
 DNS_STATIC_RECORD_BYTES_MAX: Final = 16 * 1024
 DNS_ZONE_ENTRY_BYTES_MAX: Final = 128 * 1024  # the text of one record or directive
-DNS_ZONE_INCLUDE_DEPTH_MAX: Final = 16
+DNS_ZONE_INCLUDE_DEPTH_MAX: Final = 16  # nested $INCLUDE directives
 DNS_ZONE_INCLUDES_MAX: Final = 1_000  # $INCLUDE directives that are followed, in all zone files
-RESOLV_CONF_BYTES_MAX: Final = 64 * 1024
+RESOLV_CONF_BYTES_MAX: Final = 64 * 1024  # a resolv.conf in dns.forward
 DNS_FREE_NAME_RESPONSES_MAX: Final = 4_096  # cached per worker for one service's aliases, and for the static records
 DNS_PTR_NAMES_MAX: Final = 8
 STALE_AFTER_S: Final = 2.0  # without a leader; then responses are marked stale
@@ -315,7 +315,7 @@ DNS_FORWARD_TRIES_MAX: Final = 6  # per query
 DNS_FORWARD_SOCKETS_MAX: Final = 1_024  # upstream sockets per worker
 DNS_FORWARD_S_MAX: Final = 4.0  # wait for an upstream response; resolvers give up after 5 s
 DNS_FORWARD_CACHE_ENTRIES_MAX: Final = 16_384
-DNS_FORWARD_CACHE_BYTES_MAX: Final = 16 * 1024 * 1024
+DNS_FORWARD_CACHE_BYTES_MAX: Final = 16 * 1024 * 1024  # cached upstream responses per worker
 DNS_FORWARD_TTL_S_MAX: Final = 3600
 DNS_FORWARD_DENIAL_TTL_S_MAX: Final = 60  # cached NXDOMAIN and NODATA responses
 DNS_FORWARD_STALE_S_MAX: Final = 86_400  # RFC 8767 section 5
@@ -331,8 +331,8 @@ RELOCATIONS_PER_COMMAND_MAX: Final = 500  # instances that follow a change of th
 
 # Kubernetes
 KUBERNETES_PAGE_BYTES_MAX: Final = 64 * 1024 * 1024  # 500 objects, each at most 1.5 MiB (etcd) and usually a few KiB
-KUBERNETES_LINE_BYTES_MAX: Final = 4 * 1024 * 1024
-KUBERNETES_SLICE_ENDPOINTS_MAX: Final = 1000  # the API server rejects more
+KUBERNETES_LINE_BYTES_MAX: Final = 4 * 1024 * 1024  # one object in a watch, or an error body
+KUBERNETES_SLICE_ENDPOINTS_MAX: Final = 1000  # per exported EndpointSlice; the API server rejects more
 KUBERNETES_EXPORT_PORTS_MAX: Final = 100
 
 # Consul as the source of a sync
@@ -346,7 +346,7 @@ ETCD_RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024  # a page of keys, or one mess
 FILE_BYTES_MAX: Final = 16 * 1024 * 1024  # unless the kind of file has a limit of its own
 FILE_DEPTH_MAX: Final = 100  # nested lists and objects
 TOML_FILE_BYTES_MAX: Final = 512 * 1024  # a table of two characters takes about 1 KB of memory
-TOML_KEY_PARTS_MAX: Final = 16
+TOML_KEY_PARTS_MAX: Final = 16  # parts of a dotted key
 TOKEN_FILE_BYTES_MAX: Final = 64 * 1024  # also a password
 PEM_FILE_BYTES_MAX: Final = 2 * 1024 * 1024  # about 1,000 certificates
 PROCFILE_BYTES_MAX: Final = 64 * 1024
@@ -355,7 +355,7 @@ KV_IMPORT_BYTES_MAX: Final = 4 * KEYS_BYTES_MAX  # a full store in base64, with 
 KV_IMPORT_ENTRY_CHARS_MAX: Final = 4 * VALUE_BYTES_MAX  # a value in base64, even with an escape for each character
 
 # Container agent
-AGENT_EVENTS_MAX: Final = 500
+AGENT_EVENTS_MAX: Final = 500  # kept for the container agent's /events
 
 # Containers reported by hooks and the CNI plugin
 # containers that the hook agent (`discovery attend`) keeps registered on one host

@@ -16,9 +16,9 @@ DOCS = ROOT / "docs"
 MAKE_COMMAND = r"(?:`|^(?=make \S+ +#))make ([a-z-]+)"  # inline code, or a commented line of a shell block
 
 
-def first_cells(page):
-    """Return the first cell of each table row on a page, if that cell is code."""
-    return {cell.replace("\\|", "|") for cell in re.findall(r"^\| `([^`]+)` \|", text_of(page), re.M)}
+def first_cells(text):
+    """Return the first cell of each table row, if that cell is code."""
+    return {cell.replace("\\|", "|") for cell in re.findall(r"^\| `([^`]+)` \|", text, re.M)}
 
 
 def string_value(node):
@@ -37,9 +37,18 @@ def format_limit(name, value):
     return f"{value:,g} s" if re.search(r"_S(_|$)", name) and value < 2**31 - 1 else f"{value:,}"
 
 
-def test_limits_page_lists_every_limit_with_its_value():
-    rows = dict(re.findall(r"^\| `([A-Z_0-9]+)` \| ([^|]+) \|", text_of(DOCS / "reference/limits.md"), re.M))
-    assert rows == {name: format_limit(name, value) for name, value in vars(limits).items() if name.isupper()}
+def listed_limits():
+    return re.findall(r"^\| `([^`]+)` \| ([^|]+) \|", text_of(DOCS / "reference/limits.md"), re.M)
+
+
+def test_limits_page_has_the_current_values():
+    rows = listed_limits()
+    assert rows == [(name, format_limit(name, getattr(limits, name))) for name, _ in rows]
+
+
+def test_every_limit_is_on_the_page_or_has_a_comment():
+    commented = re.findall(r"^([A-Z_0-9]+): .+  # ", text_of(ROOT / "discovery/limits.py"), re.M)
+    assert {name for name in vars(limits) if name.isupper()} - {*commented, *dict(listed_limits())} == set()
 
 
 def product_nodes(pattern):
@@ -65,7 +74,7 @@ def metric_names():
 
 def test_metrics_page_lists_every_metric():
     """``tests/integration/test_operations.py`` checks the same against a running node."""
-    assert first_cells(DOCS / "reference/metrics.md") == metric_names()
+    assert first_cells(text_of(DOCS / "reference/metrics.md")) == metric_names()
 
 
 @cache
@@ -85,8 +94,24 @@ def warning_messages():
     return messages
 
 
+def documented_messages():
+    """Return the messages on the page that are logged, and those that the mesh sidecar prints."""
+    page = text_of(DOCS / "reference/log-messages.md")
+    section = page.partition("\n## Mesh sidecar\n")[2].partition("\n## ")[0]
+    return first_cells(page.replace(section, "")), first_cells(section)
+
+
 def test_log_messages_page_lists_every_warning():
-    assert first_cells(DOCS / "reference/log-messages.md") == set(warning_messages())
+    assert documented_messages()[0] == set(warning_messages())
+
+
+def test_sidecar_prints_the_messages_on_the_page():
+    printed = {
+        "".join(string_value(part) or "…" for part in getattr(node.args[0], "values", node.args[:1]))
+        for path, node in product_nodes(r"\b_?log\(")
+        if path.parent.name == "mesh" and isinstance(node, ast.Call) and ast.unparse(node.func).endswith("log")
+    }
+    assert set() < documented_messages()[1] <= printed
 
 
 def test_every_warning_names_its_event():
