@@ -74,7 +74,7 @@ COMMANDS: Final = {
         "status": "discovery.cli.admin.status:status",
         "members": "discovery.cli.admin.cluster:members",
         "leader": "discovery.cli.admin.cluster:leader",
-        "settings": "discovery.cli.admin.settings:settings",
+        "settings": "discovery.cli.admin.cluster:settings",
         "snapshot": "discovery.cli.admin.snapshot:snapshot",
         "recover": "discovery.cli.admin.recover:recover",
         "drill": "discovery.cli.admin.drill:drill",
@@ -87,7 +87,7 @@ COMMANDS: Final = {
         "audit": "discovery.cli.admin.audit:audit",
     },
     "Other": {
-        "completion": "discovery.cli.admin.completion:completion",
+        "completion": "discovery.cli.admin.about:completion",
         "manual": "discovery.cli.admin.manual:manual",
         "version": "discovery.cli.admin.about:version",
         "help": "discovery.cli.admin.about:help_",

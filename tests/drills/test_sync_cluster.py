@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from discovery import limits
-from discovery.cli.sync import manage
+from discovery.cli.sync import group
 from discovery.client.http import Client
 from discovery.keys import consul_names
 from discovery.security import client_tls
@@ -237,7 +237,7 @@ def test_restored_source_replaces_the_mirror(east: Node, west: Node, log: Path) 
 def test_second_source_is_refused_unless_replacing(
     east: Node, west: Node, log: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(manage, "REAPPEAR_S", 0.1)
+    monkeypatch.setattr(group, "REAPPEAR_S", 0.1)
     put(east, "two", "a", A)
     with running(site_node(tmp_path, "east")) as (twin,):  # the same datacenter, but another cluster
         put(twin, "two", "b", B)

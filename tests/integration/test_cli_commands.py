@@ -18,7 +18,7 @@ from click.testing import Result
 from discovery import limits
 from discovery.cli.common import options
 from discovery.cli.services import kv_file
-from discovery.cli.services.instance_ids import default_id
+from discovery.cli.services.defaults import default_id
 from discovery.cli.services.kv_file import Entry
 from discovery.client.http import API, Client
 from harness.cluster.cli import run_cli

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from discovery.cli.explain import collect, host
+from discovery.cli.explain import collect
 from discovery.cli.explain.command import explain as command
 from discovery.cli.services import catalog
 from harness.cluster.edges import running_edge
@@ -77,8 +77,8 @@ def resolver_without_names(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> N
     def fail(name: str) -> list[str]:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
-    monkeypatch.setattr(host, "system_resolver", fail)
-    monkeypatch.setattr(host, "RESOLV_CONF", tmp_path / "resolv.conf")
+    monkeypatch.setattr(collect, "system_resolver", fail)
+    monkeypatch.setattr(collect, "RESOLV_CONF", tmp_path / "resolv.conf")
 
 
 def explain(server: Node, *arguments: str) -> Any:

@@ -13,7 +13,7 @@ import click
 import pytest
 from click.testing import CliRunner, Result
 
-from discovery.cli.sync import common, manage
+from discovery.cli.sync import common, group
 from discovery.cli.sync.group import sync
 from discovery.client.http import Client
 from discovery.sync.engine import runner
@@ -185,7 +185,7 @@ def test_dry_run_once_and_remove_with_narrow_tokens(node: Node, monkeypatch: pyt
     monkeypatch.setattr(runner.signal, "signal", lambda *_: None)
     monkeypatch.setattr(common.log, "setup", lambda *_, process: None)
     monkeypatch.setattr(runner, "PATIENCE_S", 0.3)
-    monkeypatch.setattr(manage, "REAPPEAR_S", 0.1)
+    monkeypatch.setattr(group, "REAPPEAR_S", 0.1)
     adapter = FixedAdapter("old")
     command = click.command("x")(common.sync_options()(lambda **values: common.run("etcd", "x", adapter, **values)))
     reader = node.create_token("preview", "read:old", "read:key:sync/etcd/x/*")
@@ -210,7 +210,7 @@ def test_dry_run_once_and_remove_with_narrow_tokens(node: Node, monkeypatch: pyt
 
 
 def test_stale_site_is_listed_and_a_running_sync_is_not_removed(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(manage, "REAPPEAR_S", WAIT_S)
+    monkeypatch.setattr(group, "REAPPEAR_S", WAIT_S)
     secret = node.create_token("site", "register:*@east", "register:key:sync/cluster/east/*")
     adapter, owner, queue = FixedAdapter("shop@east"), Owner("east", kind="cluster"), WorkQueue()
     source = AdapterSource(adapter, owner, queue)

@@ -1,12 +1,21 @@
-"""``discovery version`` and ``discovery help``."""
+"""``discovery version``, ``help`` and ``completion``: the commands that describe this program."""
 
 from __future__ import annotations
 
+from typing import Final
+
 import click
+from click.shell_completion import get_completion_class
 
 from discovery import __version__
 from discovery.cli.common import output
 from discovery.cli.common.command import Command
+
+COMPLETION_EPILOG: Final = """\b
+bash, in ~/.bashrc:  eval "$(discovery completion bash)"
+zsh, in ~/.zshrc:    eval "$(discovery completion zsh)"
+fish, once:          discovery completion fish > ~/.config/fish/completions/discovery.fish"""
+SHELLS: Final = ("bash", "zsh", "fish")
 
 
 @click.command(cls=Command)
@@ -31,3 +40,13 @@ def help_(context: click.Context, /, names: tuple[str, ...]) -> None:
             command.main(["--help"], f"{context.command_path} {name}")
         context = click.Context(command, context, name, **command.context_settings)
     click.echo(context.get_help())
+
+
+@click.command(epilog=COMPLETION_EPILOG)
+@click.argument("shell", type=click.Choice(SHELLS))
+@click.pass_context
+def completion(context: click.Context, shell: str) -> None:
+    """Print the completion script for a shell."""
+    completion_class = get_completion_class(shell)
+    assert completion_class is not None
+    click.echo(completion_class(context.find_root().command, {}, "discovery", "_DISCOVERY_COMPLETE").source())

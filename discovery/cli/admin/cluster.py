@@ -1,21 +1,25 @@
-"""``discovery members`` and ``discovery leader``: inspect and change the cluster's membership and leader."""
+"""``discovery members``, ``leader`` and ``settings``: inspect and change the cluster's members, leader and settings."""
 
 from __future__ import annotations
 
+import contextlib
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, Final
 
 import click
 
+from discovery import feature_levels
 from discovery.access import host_tokens
-from discovery.cli.common import agents, options, output
+from discovery.cli.admin import diagnosis
+from discovery.cli.common import options, output
 from discovery.cli.common.command import Command, Group
 from discovery.cli.common.progress import Progress
-from discovery.client.http import API, Client, path
+from discovery.client.http import API, Client, Unreachable, path
 from discovery.client.problem import printable
+from discovery.retry.server_list import usable
 
 PATH: Final = API + "cluster"
 POLL_INTERVAL_S: Final = 0.2
@@ -37,6 +41,10 @@ Its disk still holds a copy of the services and keys, and any token that it was 
 starts, unless you revoke that token.""",
 }
 """What a removed host keeps, by its role and by whether the removal revoked a token."""
+SETTINGS_EPILOG: Final = """\b
+A cluster created by release 0.1.0 has cluster-wide Consul IDs. To scope them to agents:
+  discovery settings --consul-ids agent"""
+STRANDING_TIMEOUT_S: Final = 3.0  # the node that is removed may hang
 
 
 @click.group(
@@ -112,7 +120,7 @@ def remove(id: str, as_json: bool, **connection: Any) -> None:
     The host stops serving DNS and the API. If it is the leader, it transfers leadership first. An edge is removed
     together with the services of its host; one that was not set up with `discovery join` must have failed.
     """
-    for warning in agents.stranding_warnings(id, **connection):
+    for warning in stranding_warnings(id, **connection):
         output.warn(warning)
     with Client(connection["servers"], connection["token"], connection["timeout_s"]) as client:
         response, role = options.send(client, "DELETE", path("cluster", "members", id)), "node"
@@ -153,7 +161,7 @@ def update(id: str, raft: str, http: str, as_json: bool, **connection: Any) -> N
 def _list_members(as_json: bool, connection: Mapping[str, Any]) -> None:
     response = options.get_cluster(**connection)
     body = response.json()
-    all_agents = agents.fetch(body, response.server, connection["token"], connection["timeout_s"])
+    all_agents = fetch_agents(body, response.server, connection["token"], connection["timeout_s"])
     if as_json:
         output.print_json({"members": body["members"], **({} if all_agents is None else {"agents": all_agents})})
         return
@@ -165,14 +173,14 @@ def _list_members(as_json: bool, connection: Mapping[str, Any]) -> None:
             member["raft"],
             member["http"],
             member["applied"],
-            agents.last_contact(member),
+            last_contact(member),
             member.get("version"),
             member.get("level"),
         )
         for member in body["members"]
     ]
     headings = ("MEMBER", "ROLE", "ALIVE", "RAFT", "HTTP", "APPLIED", "LAST CONTACT", "VERSION", "LEVEL")
-    click.echo("\n\n".join([output.table(headings, rows), *agents.edge_table(all_agents)]))
+    click.echo("\n\n".join([output.table(headings, rows), *edge_table(all_agents)]))
 
 
 @click.command(cls=Command)
@@ -193,3 +201,88 @@ def leader(to: str | None, as_json: bool, **connection: Any) -> None:
         click.echo(body["leader"])
     if not body["leader"]:
         output.fail(f"{body['node']} does not know of a leader (term {body['term']})")
+
+
+@click.command(cls=Command, epilog=SETTINGS_EPILOG)
+@click.option(
+    "--consul-ids", type=options.Choice(["agent", "cluster"]),
+    help="Make Consul service and check IDs unique per agent, or in the whole cluster",
+)  # fmt: skip
+@click.option(
+    "--consul-zone/--no-consul-zone", default=None,
+    help="Serve the DNS zone .consul on nodes and edges that do not set --dns-consul-zone",
+)  # fmt: skip
+@click.option(
+    "--edge-keys/--no-edge-keys", default=None,
+    help="Copy the key-value store to edges. Without it, they forward key reads, and their tokens cannot read keys",
+)  # fmt: skip
+@click.option(
+    "--check-targets", type=options.Choice(["any", "instance"]),
+    help="Let checks probe any allowed address, or only those of their instance unless an operator registers them",
+)  # fmt: skip
+@options.client
+def settings(as_json: bool, **given: Any) -> None:
+    """Show or change the cluster-wide settings."""
+    values = {name: given.pop(name) for name in ("consul_ids", "consul_zone", "edge_keys", "check_targets")}
+    changes = {name: value for name, value in values.items() if value is not None}
+    body = options.request("PUT" if changes else "GET", f"{API}settings", changes or None, **given).json()
+    if as_json:
+        output.print_json(body)
+    else:
+        click.echo(output.fields((name, str(value).lower()) for name, value in body.items()))
+
+
+def fetch_agents(
+    cluster: Mapping[str, Any], server: str, token: str, timeout_s: float
+) -> Sequence[Mapping[str, Any]] | None:
+    """Return the agents, or ``None`` if the cluster has none yet or the server cannot list them."""
+    if (cluster.get("level") or 0) < feature_levels.AGENTS:
+        return None
+    try:
+        with Client([server], token, timeout_s) as client:
+            response = client.get(f"{API}agents")
+    except Unreachable:
+        return None
+    return response.json()["agents"] if response.ok else None
+
+
+def stranding_warnings(id: str, *, servers: Sequence[str], token: str, timeout_s: float) -> list[str]:
+    """Return a warning for each older edge that the removal of a member may leave without a node to follow."""
+    warnings: list[str] = []
+    timeout_s = min(timeout_s, STRANDING_TIMEOUT_S)
+    with contextlib.suppress(Unreachable, ValueError, LookupError, TypeError):  # they must not prevent the removal
+        with Client(servers, token, timeout_s) as client:
+            url = {member["id"]: member["http"] for member in client.get(f"{API}cluster").json()["members"]}[id.lower()]
+            agents = client.get(f"{API}agents").json()["agents"]
+        warnings += [diagnosis.stranding_warning(id.lower(), agent) for agent in agents if agent["role"] == "edge"]
+        for node in usable(servers, [url]):
+            with Client([node], token, timeout_s) as client:
+                addresses = client.get(f"{API}agents").json()["unregistered_edges"]
+            warnings += [diagnosis.old_edge_warning(f"at {address}", "0.1.0", f"follows {id}") for address in addresses]
+    return [printable(warning) for warning in warnings if warning]
+
+
+def edge_table(agents: Sequence[Mapping[str, Any]] | None) -> list[str]:
+    """Return a table of the edges as a list of one item, or an empty list if there are no edges."""
+    edges = [agent for agent in agents or () if agent["role"] == "edge"]
+    extra = ("locality",) if any(agent.get("locality") for agent in edges) else ()
+    rows = [
+        (
+            agent["name"],
+            "yes" if agent["status"] == "alive" else "no",
+            agent["address"],
+            agent["lag_revisions"],
+            last_contact(agent),
+            agent["version"],
+            *(agent[name] or None for name in extra),
+        )
+        for agent in edges
+    ]
+    headings = ("EDGE", "ALIVE", "ADDRESS", "LAG", "LAST CONTACT", "VERSION", *map(str.upper, extra))
+    return [output.table(headings, rows)] if rows else []
+
+
+def last_contact(agent: Mapping[str, Any]) -> str | None:
+    """Format the time since a member or an agent was last heard from."""
+    age_ms = agent.get("last_contact_ms")
+    return None if age_ms is None else f"{age_ms:g} ms ago"

@@ -16,9 +16,10 @@ import msgspec
 
 from discovery import limits
 from discovery.access import host_tokens
-from discovery.cli.common import agents, options, output
+from discovery.cli.admin.cluster import edge_table, fetch_agents
+from discovery.cli.admin.diagnosis import ClusterView, Finding, NodeReport, Samples, diagnose, summarize
+from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
-from discovery.cli.common.diagnosis import ClusterView, Finding, NodeReport, Samples, diagnose, summarize
 from discovery.client.http import API, Client, Response, Unreachable
 
 PATH: Final = f"{API}cluster"
@@ -61,7 +62,7 @@ def _collect_view(cluster: Mapping[str, Any], server: str, token: str, timeout_s
     connected = None if cluster["leader"] else next((node for node in nodes if node.cluster.get("leader")), None)
     if connected is not None:
         return _collect_view(connected.cluster, connected.url, token, timeout_s)
-    all_agents = agents.fetch(cluster, server, token, timeout_s) or ()
+    all_agents = fetch_agents(cluster, server, token, timeout_s) or ()
     if not (all_agents and token) or host_tokens.is_of_edge(token):  # an edge's token may not list tokens
         return ClusterView(cluster, nodes, all_agents)
     with Client([server], token, timeout_s) as node:
@@ -166,7 +167,7 @@ def _format_status(view: ClusterView, findings: Sequence[Finding]) -> str:
     pairs = [(name, cluster[name]) for name in ("node", "leader", "term", "revision", "history")]
     pairs += [("level", cluster.get("level")), ("backup", _newest_backup(view))]
     parts = [output.fields(pairs), output.table(HEADINGS, [_row(view, node) for node in view.nodes])]
-    parts += agents.edge_table(view.agents)
+    parts += edge_table(view.agents)
     if findings:
         parts.append("\n".join(map(_format_finding, findings)))
     return "\n\n".join([*parts, summarize(view, findings)])

@@ -15,7 +15,7 @@ from discovery import validation
 from discovery.access import mesh
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
-from discovery.cli.explain import diagnosis, host, target, text
+from discovery.cli.explain import collect, diagnosis, target, text
 from discovery.cli.explain.collect import Collector
 from discovery.client.http import Client, Unreachable
 from discovery.syntax import inputs
@@ -108,7 +108,7 @@ def explain(
         except Unreachable as error:
             output.fail(str(error))
     if not skip_resolver and client_ip is None and position is None and not caller:
-        facts.host = host.inspect(facts, host.system_resolver)
+        facts.host = collect.inspect_host(facts, collect.system_resolver)
     explanation = diagnosis.diagnose(facts)
     if as_json:
         output.print_json(dataclasses.asdict(explanation))

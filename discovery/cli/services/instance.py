@@ -13,8 +13,8 @@ import click
 
 from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import CONNECTION_SECTION, Command
-from discovery.cli.services import agent_checks, instance_ids
-from discovery.cli.services.default_address import RegisteringClient
+from discovery.cli.services import agent_checks, defaults
+from discovery.cli.services.defaults import RegisteringClient
 from discovery.client import http
 from discovery.model import STATUSES
 
@@ -132,7 +132,7 @@ def register(
     query: dict[str, object] = {"lease": lease, "if_revision": if_revision, "visible": _visible_parameter(visible)}
     with RegisteringClient(**connection) as client:
         for attempt in range(ATTEMPTS_MAX):
-            slot = instance_ids.choose(client, target, instance_id, fields["addresses"], fields["ports"], attempt > 0)
+            slot = defaults.choose_id(client, target, instance_id, fields["addresses"], fields["ports"], attempt > 0)
             # The condition keeps two concurrent commands from choosing the same id for different addresses.
             guard = {} if slot.revision is None or if_revision is not None else {"if_revision": slot.revision}
             response = options.send(
@@ -142,7 +142,7 @@ def register(
                 break
         instance = output.require_success(response).json()
         output.print_json(instance) if as_json else click.echo(describe(instance))
-        instance_ids.report(slot, instance)
+        defaults.report_id(slot, instance)
         output.print_notes(instance)
 
 

@@ -15,8 +15,8 @@ import click
 from discovery import validation
 from discovery.cli.common import options, targets
 from discovery.cli.common.command import CONNECTION_SECTION, Command
-from discovery.cli.services import instance, instance_ids, run_check
-from discovery.cli.services.default_address import RegisteringClient
+from discovery.cli.services import defaults, instance, run_check
+from discovery.cli.services.defaults import RegisteringClient
 from discovery.cli.services.run_process import TERMINATION_SIGNALS, Child, StartError
 from discovery.client.http import Client
 from discovery.client.registration import LEAVE_TIMEOUT_S, KeepAlive, Registration
@@ -139,7 +139,7 @@ def run(
     CMD is registered as an instance of SERVICE.
     """
     target, instance_id = targets.instance_or_service(service, instance_id, namespace)
-    name = instance_id or instance_ids.default_id(fields["ports"])
+    name = instance_id or defaults.default_id(fields["ports"])
     _validate_instance(target.name, target.namespace, name, ttl, fields)
     client = RegisteringClient(to_list(servers, learns=True), options.fixed_token(), token_file=token_file)
     checked = {**fields, "addresses": ["127.0.0.1"]} if mesh else fields

@@ -11,7 +11,7 @@ import contextlib
 import dataclasses
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -22,19 +22,21 @@ import msgspec
 from discovery import model
 from discovery.access import join_token
 from discovery.access.join_token import JoinToken
+from discovery.cli.common import output
 from discovery.cli.common.progress import Progress
-from discovery.cli.setup import configuration, edge_repair, node_repair, origin, preflight, remote, runners
+from discovery.cli.setup import configuration, preflight, remote, repair, runners, saved_ca
 from discovery.cli.setup.configuration import Cluster, Host
 from discovery.cli.setup.errors import Refused, SetupError
-from discovery.cli.setup.layout import PRIVATE, PUBLIC, Layout, NewFiles
+from discovery.cli.setup.layout import PRIVATE, PUBLIC, Layout, NewFiles, write
 from discovery.cli.setup.local import LocalDaemon
 from discovery.config.loader import load, load_with_errors
 from discovery.config.schema import Config
+from discovery.node import bootstrap
 from discovery.security import ca
 from discovery.store.snapshot.backup import Header
 from discovery.syntax import inputs
+from discovery.system import backup_file, user_files
 from discovery.system import host as this_host
-from discovery.system import user_files
 from discovery.system.own_address import Choice
 
 ELECTION_WAIT_S: Final = 15.0
@@ -66,7 +68,7 @@ def init(options: Options, progress: Progress) -> LocalDaemon:
     """Set up and start the first node of a cluster, which may be one that is rebuilt from a backup."""
     if options.layout.config.exists():
         daemon = _resume(options, is_edge=False)
-        origin.check_repeated(daemon.layout, options.ca, options.restore)
+        _check_repeated_init(daemon.layout, options.ca, options.restore)
         _start(daemon, progress)
     else:
         host = _choose_host(options, options.address.ip if options.address else this_host.default_address())
@@ -74,9 +76,9 @@ def init(options: Options, progress: Progress) -> LocalDaemon:
         header = None
         if options.restore is not None:
             progress.label = "checking the backup"
-            header = origin.verify(options.restore)
+            header = bootstrap.verify(options.restore)
         given = Cluster("", options.zone or "", options.datacenter or "", cert_lifetime=options.cert_lifetime_s or 0)
-        cluster = origin.choose_cluster(options.layout, host.id, given, options.ca, header)
+        cluster = choose_cluster(options.layout, host.id, given, options.ca, header)
         with _first_setup(options, host, cluster, is_edge=False, header=header) as daemon:
             _start(daemon, progress)
     _finish(daemon, progress)
@@ -124,17 +126,17 @@ def _resume_join(options: Options, token: JoinToken, progress: Progress) -> Loca
     trusted = join_token.certificates(user_files.read_pem(ca_file))
     pinned = next((pem for pem in trusted if join_token.fingerprint(pem) == token.fingerprint), None)
     if daemon.is_edge:
-        pinned = pinned or daemon.trust_again(token) or edge_repair.readmit(daemon, token)
+        pinned = pinned or daemon.trust_again(token) or repair.readmit_edge(daemon, token)
     else:
-        pinned = pinned or node_repair.recognize(daemon, token)
+        pinned = pinned or repair.recognize_cluster(daemon, token)
     if pinned is None:
         raise SetupError("this host belongs to another cluster than the join token", start_over(daemon.layout))
     _start(daemon, progress)
     if daemon.is_edge:
-        return edge_repair.repair(daemon, token, pinned, progress)
+        return repair.repair_edge(daemon, token, pinned, progress)
     if not daemon.votes():
         nodes = remote.Remote(token, pinned)
-        daemon = node_repair.repair(daemon, nodes)
+        daemon = repair.repair_node(daemon, nodes)
         try:
             _wait_for_vote(daemon, nodes, progress)
         except Refused:  # a voter that has just restarted needs no valid token
@@ -157,7 +159,7 @@ def _choose_host(options: Options, address: str | None) -> Host:
 def _check_host(options: Options, host: Host, is_edge: bool) -> None:
     if options.systemd:
         runners.check_systemd(options.layout)
-    preflight.check_directories(options.layout, origin.files(options.layout) if options.restore else ())
+    preflight.check_directories(options.layout, _restore_files(options.layout) if options.restore else ())
     preflight.check_ports(host, is_edge)
 
 
@@ -178,7 +180,7 @@ def _first_setup(
             _write_certificates(files, layout, host, cluster)
             text = configuration.for_node(host, cluster, layout)
         if options.restore is not None and header is not None:
-            origin.stage(layout, options.restore, header)
+            _stage_restore(layout, options.restore, header)
         files.write(layout.config, text, PUBLIC)
         yield LocalDaemon(layout, load(layout.config, {}, {}), runner, options.timeout_s)
     except Exception:
@@ -315,3 +317,67 @@ def _finish(daemon: LocalDaemon, progress: Progress) -> LocalDaemon:
     if not daemon.is_edge:
         daemon.ensure_operator_token()
     return daemon
+
+
+def choose_cluster(layout: Layout, id: str, given: Cluster, paths: Sequence[Path], header: Header | None) -> Cluster:
+    """Return the CA and the settings of the cluster.
+
+    Args:
+        given: the settings on the command line. They precede those of the backup, and then those of the saved CA.
+        paths: the values of ``--ca``. Without any, a CA in the data directory is used.
+        header: that of the backup to restore.
+    """
+    if not paths and layout.ca_key.exists():
+        paths = (layout.ca_key,)
+        output.note(f"note: using the CA in {layout.tls_dir}")
+    if paths:
+        saved = saved_ca.read(paths)
+    elif header is None:
+        authority = ca.new_authority(f"discovery cluster of {id}"[:64], ca.CA_DAYS, time.time())
+        saved = Cluster(authority.cert.decode(), "", "", ca_key=authority.key.decode())
+    else:
+        hint = "if the CA is lost, run `discovery init`, then `discovery snapshot restore`, and set up each edge again"
+        raise SetupError("--restore needs --ca, so that edges and clients trust the new nodes", hint)
+    zone, datacenter = ("", "") if header is None else (header.zone, header.datacenter)
+    if zone and saved.zone and zone != saved.zone and not given.zone:
+        message = f"the backup is of the zone {zone}, but the CA was saved from a cluster of the zone {saved.zone}"
+        raise SetupError(message, "check that both files are of one cluster, or choose the zone with --zone")
+    defaults, datacenter = Config(), given.datacenter or datacenter or saved.datacenter
+    if header is not None and not datacenter:
+        output.note(
+            f"note: neither file names the datacenter, so it is {defaults.datacenter}. If the edges have another, "
+            f"set `datacenter` in {layout.config} and restart this node before you add more"
+        )
+    return dataclasses.replace(
+        saved,
+        zone=given.zone or zone or saved.zone or defaults.zone,
+        datacenter=datacenter or defaults.datacenter,
+        cert_lifetime=given.cert_lifetime or saved.cert_lifetime or defaults.tls.cert_lifetime,
+    )
+
+
+def _restore_files(layout: Layout) -> tuple[Path, Path, Path, Path]:
+    """Return the files that :func:`_stage_restore` writes."""
+    directory, backup = layout.data_dir, layout.backup
+    return backup.with_suffix(".part"), backup, directory / bootstrap.PENDING_FILE, directory / bootstrap.REBUILT_FILE
+
+
+def _stage_restore(layout: Layout, backup: Path, header: Header) -> None:
+    """Make the node restore a backup when it first starts."""
+    temporary, copy, pending, rebuilt = _restore_files(layout)
+    backup_file.write_atomically(copy, temporary, backup_file.read_blocks(backup))
+    write(pending, str(copy), PRIVATE)
+    write(rebuilt, bootstrap.describe(header), PRIVATE)
+
+
+def _check_repeated_init(layout: Layout, paths: Sequence[Path], backup: Path | None) -> None:
+    """Check that a host that is already set up has the CA and the backup on the command line."""
+    aside = f"to start over, stop the daemon, and move {layout.config} and {layout.data_dir} aside"
+    if paths and saved_ca.read(paths).ca not in join_token.certificates(user_files.read_pem(layout.ca)):
+        raise SetupError("this host is already set up with another CA", aside)
+    if backup is None:
+        return
+    rebuilt = layout.data_dir / bootstrap.REBUILT_FILE
+    if not rebuilt.exists() or rebuilt.read_text("utf-8") != bootstrap.describe(bootstrap.verify(backup)):
+        hint = f"to replace its data, run `discovery snapshot restore --force`; {aside}"
+        raise SetupError("this host is already a node of a cluster that was not rebuilt from this backup", hint)

@@ -11,15 +11,17 @@ import click
 from discovery import validation
 from discovery.cli.common.command import Command
 from discovery.cli.sync.common import (
+    LOGIN_SECTION,
     SECTIONS,
     SourceOptions,
     SyncOptions,
+    login_options,
+    login_source,
     name_option,
     run,
     source_options,
     sync_options,
 )
-from discovery.cli.sync.login import LOGIN_SECTION, login_options, login_source
 from discovery.syntax import inputs
 
 PORT: Final = 2379

@@ -1,11 +1,131 @@
-"""``discovery sync``: the group of the sync commands."""
+"""``discovery sync``: the group of the sync commands, and its own commands ``status`` and ``remove``."""
 
 from __future__ import annotations
 
+import time
+from http import HTTPStatus
+from typing import Any, Final
+from urllib.parse import urlencode
+
 import click
 
-from discovery.cli.common.command import Group
-from discovery.cli.sync import cluster, consul, consul_tokens, etcd, kubernetes, manage, zookeeper
+from discovery import limits, model
+from discovery.cli.common import options, output
+from discovery.cli.common.command import Command, Group
+from discovery.cli.sync import cluster, consul, consul_tokens, etcd, kubernetes, zookeeper
+from discovery.client.http import API, Client
+from discovery.keys import sync_keys
+from discovery.naming import sites
+from discovery.syntax import inputs
+
+REAPPEAR_S: Final = 3.0  # a running replica restores its keys within a few polls
+_HEADINGS: Final = ("SYNC", "STATE", "REPLICAS", "CONNECTED", "INSTANCES", "STALE SINCE", "REASON")
+
+
+@click.command(cls=Command)
+@options.client
+def status(as_json: bool, **connection: Any) -> None:
+    """List the syncs, and whether their data is stale."""
+    response = options.request("GET", f"{API}syncs", allow_status=HTTPStatus.NOT_FOUND, **connection)
+    if not response.ok:
+        output.fail("cannot list the syncs: the server is of an earlier release; upgrade it")
+    if as_json:
+        output.print_json(response.json())
+        return
+    rows = [
+        (v["sync"], _state(v), v["replicas"], v["connected"], v["instances"], v["stale_since"], v["reason"] or None)
+        for v in response.json()["syncs"]
+    ]
+    click.echo(output.table(_HEADINGS, rows))
+
+
+def _state(view: dict[str, Any]) -> str:
+    if view["stale"]:
+        return "stale"
+    return "disconnected" if not view["connected"] else "incomplete" if view["reason"] else "current"
+
+
+def _parse_sync(ctx: click.Context, param: click.Parameter, value: str) -> tuple[str, str]:
+    kind, _, name = map(inputs.name, value.partition("/"))
+    if not (model.is_label(kind) and sites.NAME.fullmatch(name)):
+        raise click.BadParameter(f"{value!r} must be KIND/NAME, as `discovery sync status` prints it")
+    return kind, name
+
+
+@click.command(
+    cls=Command,
+    epilog="""\b
+Example:
+  discovery sync remove consul/consul
+
+Stop all replicas first. Without this command, the instances expire after the sync's --ttl. Instances that the sync does
+not own, and data that it has copied to keys or to its source, stay.""",
+)
+@click.argument("sync", metavar="KIND/NAME", callback=_parse_sync)
+@options.client
+def remove(sync: tuple[str, str], as_json: bool, servers: list[str], token: str, timeout_s: float) -> None:
+    """Remove the data of a stopped sync."""
+    kind, name = sync
+    prefix = sync_keys.prefix(name, kind)
+    with Client(servers, token, timeout_s) as client:
+        # A token that may not read these keys has not written any.
+        bases = f"{sync_keys.KV_BASES}{name}/"
+        response = options.send(client, "GET", f"{API}kv/{bases}?prefix=true&limit=1") if kind == "consul" else None
+        has_bases = response is not None and response.ok and bool(response.json()["items"])
+        if not (_keys(client, prefix, limit=1) or has_bases):
+            output.fail(f"no sync {kind}/{name}; `discovery sync status` lists them")
+        if _is_running(client, prefix):
+            output.fail(f"cannot remove the sync {kind}/{name}: a replica is still running; stop all replicas first")
+        removed = 0
+        for lease in _leases(client, prefix, sync_keys.LEASE):
+            response = options.send(client, "GET", f"{API}leases/{lease}")
+            removed += len(response.json()["instances"]) if response.ok else 0
+            _revoke(client, lease)
+        if kind != sync_keys.KUBERNETES:  # the leader needs its claims to remove the settings
+            _delete_keys(client, prefix)
+        if has_bases:
+            _delete_keys(client, bases)
+    if as_json:
+        output.print_json({"sync": f"{kind}/{name}", "instances": removed})
+    else:
+        click.echo(f"removed the sync {kind}/{name}; instances removed: {removed}")
+
+
+def _is_running(client: Client, prefix: str) -> bool:
+    """Revoke the leases of the replicas, which outlive them, and return whether a replica obtains a new one."""
+    parts = (sync_keys.REPLICA, sync_keys.CONNECTED)
+    if not (leases := _leases(client, prefix, *parts)):
+        return False
+    for lease in leases:
+        _revoke(client, lease)
+    deadline = time.monotonic() + REAPPEAR_S
+    while time.monotonic() < deadline:
+        time.sleep(0.2)
+        if _leases(client, prefix, *parts):
+            return True
+    return False
+
+
+def _keys(client: Client, prefix: str, limit: int = limits.LIST_LIMIT_MAX) -> list[Any]:
+    query = urlencode({"prefix": "true", "consistency": "strong", "limit": limit})
+    return list(output.require_success(options.send(client, "GET", f"{API}kv/{prefix}?{query}")).json()["items"])
+
+
+def _delete_keys(client: Client, prefix: str) -> None:
+    path = f"{API}kv/{prefix}?prefix=true&limit={limits.LIST_LIMIT_DEFAULT}"
+    while output.require_success(options.send(client, "DELETE", path)).json()["more"]:
+        pass
+
+
+def _leases(client: Client, prefix: str, *parts: str) -> list[str]:
+    return [item["lease"] for part in parts for item in _keys(client, f"{prefix}{part}/") if item["lease"]]
+
+
+def _revoke(client: Client, lease: str) -> None:
+    response = options.send(client, "DELETE", f"{API}leases/{lease}")
+    if response.status != HTTPStatus.NOT_FOUND:
+        output.require_success(response)
+
 
 COMMANDS = (
     cluster.cluster,
@@ -15,8 +135,8 @@ COMMANDS = (
     consul_tokens.consul_tokens,
     etcd.etcd,
     zookeeper.zookeeper,
-    manage.status,
-    manage.remove,
+    status,
+    remove,
 )  # fmt: skip
 
 

@@ -13,15 +13,17 @@ import click
 from discovery import validation
 from discovery.cli.common.command import Command
 from discovery.cli.sync.common import (
+    LOGIN_SECTION,
     SECTIONS,
     SourceOptions,
     SyncOptions,
+    login_options,
+    login_source,
     name_option,
     run,
     source_options,
     sync_options,
 )
-from discovery.cli.sync.login import LOGIN_SECTION, login_options, login_source
 from discovery.sync.engine.model import Owner, SourceIdentity
 from discovery.syntax import inputs
 

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from discovery.cli import main
 from discovery.cli.root import group
-from discovery.cli.services.instance_ids import default_id
+from discovery.cli.services.defaults import default_id
 
 INSTANCE: dict[str, Any] = {
     "namespace": "default", "service": "web", "id": "web-0", "addresses": ["10.0.0.7"],

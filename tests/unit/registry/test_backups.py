@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.cli.common.diagnosis import ClusterView, NodeReport, diagnose
+from discovery.cli.admin.diagnosis import ClusterView, NodeReport, diagnose
 from discovery.command import Put
 from discovery.config import loader
 from discovery.config.schema import Backup

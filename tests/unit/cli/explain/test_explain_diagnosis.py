@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from discovery.cli.explain import host, instances, target, text
+from discovery.cli.explain import collect, instances, target, text
 from discovery.cli.explain.diagnosis import diagnose
 from discovery.cli.explain.facts import Facts, Gap, Host, Lookup
 from discovery.model import STATUSES
@@ -177,17 +177,17 @@ def test_cname_that_the_resolver_does_not_follow_is_reported():
 
 def test_resolv_conf_is_parsed_as_the_c_library_does():
     conf = "# c\nnameserver 10.0.0.1 # x\r\ndomain old\nsearch A.example. b\noptions rotate ndots:99\nnameserver\n"
-    assert host.parse_resolv_conf(conf, {}) == Host(("10.0.0.1",), ("a.example", "b"), 15)
-    assert host.parse_resolv_conf(conf, {"LOCALDOMAIN": "c", "RES_OPTIONS": "ndots:2"}) == Host(
+    assert collect.parse_resolv_conf(conf, {}) == Host(("10.0.0.1",), ("a.example", "b"), 15)
+    assert collect.parse_resolv_conf(conf, {"LOCALDOMAIN": "c", "RES_OPTIONS": "ndots:2"}) == Host(
         ("10.0.0.1",), ("c",), 2
     )
 
 
 def test_lookup_that_hangs_times_out(monkeypatch, tmp_path):
-    monkeypatch.setattr(host, "RESOLV_CONF", tmp_path / "absent")
+    monkeypatch.setattr(collect, "RESOLV_CONF", tmp_path / "absent")
     release = threading.Event()
     try:
-        result = host.inspect(facts_of(name="web"), lambda name: release.wait(60) and [], timeout_s=0.01)
+        result = collect.inspect_host(facts_of(name="web"), lambda name: release.wait(60) and [], timeout_s=0.01)
     finally:
         release.set()
     assert [(lookup.name, lookup.timed_out) for lookup in (result.name, result.short, result.control)] == [

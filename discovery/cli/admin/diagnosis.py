@@ -10,13 +10,14 @@ terms (eviction brake, feature level) are defined in docs/concepts.md.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from datetime import datetime
 from statistics import median_low
 from typing import Any, Final, Literal
 
 import msgspec
 
 from discovery.access import host_tokens, trust
-from discovery.cli.common import edge_diagnosis, token_findings
+from discovery.keys.agents import learns_members
 from discovery.security import rotation
 
 LAG_ENTRIES_MAX: Final = 1_000  # a smaller lag is normal under load
@@ -49,6 +50,14 @@ REPLACE_REMEDY: Final = (
     "run `discovery members remove {id}`, then `discovery join` on its host, or start it with an empty data directory "
     "and run `discovery members add {id} --raft HOST:PORT`"
 )
+TOKEN_URGENT_S: Final = 24 * 3600.0
+OVERLAP_URGENT_S: Final = 15 * 60.0
+TOKENS_SHOWN_MAX: Final = 10
+_REPAIR_EDGE: Final = (
+    "run `discovery tokens join --edge`, and the printed command on the edge's host; "
+    "or add a current node to its edge.follow and restart it"
+)
+_UPGRADE_EDGE: Final = f"upgrade the edge. Then {_REPAIR_EDGE}"
 
 Samples = Mapping[str, Sequence[tuple[Mapping[str, str], float]]]
 
@@ -485,9 +494,61 @@ def _check_tokens(view: ClusterView) -> Iterator[Finding]:
     nodes = sorted(view.reachable, key=lambda node: -node.cluster.get("revision", 0))
     expiring = max((count for node in nodes for count in node.values("tokens_expiring")), default=0)
     lists, now = [node.tokens for node in nodes if node.tokens], max((node.now for node in nodes), default=0.0)
-    return (
-        Finding(kind, "", what, remedy) for kind, what, remedy in token_findings.warnings(lists, int(expiring), now)
-    )
+    return _expiring_tokens(lists, int(expiring), now)
+
+
+def _expiring_tokens(lists: Sequence[Sequence[Mapping[str, Any]]], expiring: int, now: float) -> Iterator[Finding]:
+    """Yield the findings about tokens and old secrets that are about to expire.
+
+    Args:
+        lists: the tokens as each node lists them, because a node knows only its own clients. Only operators get them.
+        expiring: the number of expiring tokens in the metrics.
+    """
+    tokens = lists[0] if lists else ()
+    due = sorted((token for token in tokens if token.get("state") == "expiring"), key=lambda token: token["expires"])
+    for token in due[:TOKENS_SHOWN_MAX]:
+        name, left_s = token["name"], _left_s(token["expires"], now)
+        remedy = f"run `discovery tokens rotate {name}`, or `discovery tokens extend {name} --ttl TIME`"
+        yield Finding(
+            _urgency(left_s, TOKEN_URGENT_S), "", f"has a token, {name}, that expires in {_time_left(left_s)}", remedy
+        )
+    if (unnamed := len(due[TOKENS_SHOWN_MAX:]) if lists else expiring) > 0:
+        count = f"{unnamed}{' more' if lists else ''}"
+        what = f"has {count} token that expires soon" if unnamed == 1 else f"has {count} tokens that expire soon"
+        yield Finding(
+            "advice", "", what, "run `discovery tokens list` as an operator, then `discovery tokens rotate` or `extend`"
+        )
+    yield from _old_secrets(lists, now)
+
+
+def _old_secrets(lists: Sequence[Sequence[Mapping[str, Any]]], now: float) -> Iterator[Finding]:
+    secrets = [(token["name"], old) for tokens in lists for token in tokens for old in token.get("old_secrets", ())]
+    unfinished = {name for name, old in secrets if old["expires"] is None}
+    for name in sorted(unfinished)[:TOKENS_SHOWN_MAX]:
+        what = f"has a token, {name}, whose rotation was not finished, so its old secret does not expire"
+        yield Finding("advice", "", what, f"run `discovery tokens rotate {name}` again")
+    used = sorted((old["expires"], name) for name, old in secrets if old["last_used"] and name not in unfinished)
+    first_ends = {name: expires for expires, name in reversed(used)}
+    for name in sorted(first_ends, key=first_ends.__getitem__)[:TOKENS_SHOWN_MAX]:
+        left_s = _left_s(first_ends[name], now)
+        what = f"has clients that still use an old secret of the token {name}, which expires in {_time_left(left_s)}"
+        remedy = f"give them the new one, or allow more time with `discovery tokens extend {name} --overlap TIME`"
+        yield Finding(_urgency(left_s, OVERLAP_URGENT_S), "", what, remedy)
+
+
+def _urgency(left_s: float, urgent_s: float) -> Literal["problem", "advice"]:
+    return "problem" if left_s <= urgent_s else "advice"
+
+
+def _left_s(timestamp: str, now: float) -> float:
+    return datetime.fromisoformat(timestamp).timestamp() - now
+
+
+def _time_left(seconds: float) -> str:
+    for unit, length_s in (("days", 86_400), ("hours", 3600), ("minutes", 60)):
+        if seconds >= 2 * length_s:
+            return f"{round(seconds / length_s)} {unit}"
+    return "less than 2 minutes"
 
 
 def _check_host_tokens(view: ClusterView) -> Iterator[Finding]:
@@ -521,11 +582,46 @@ def _check_edges(view: ClusterView) -> Iterator[Finding]:
     for agent in view.agents:
         name, lag = agent["name"], agent["lag_revisions"] or 0
         if agent["role"] == "edge" and agent["status"] != "alive":
-            cause, remedy = edge_diagnosis.failure(agent)
+            cause, remedy = _edge_failure(agent)
             remedy += f". If its host is gone, run `discovery members remove {name}`"
             yield Finding("problem", name, f"{cause}, so the Consul services of its host are out of DNS", remedy)
         elif agent["role"] == "edge" and lag > LAG_ENTRIES_MAX:
             yield Finding("advice", name, f"is {lag} revisions behind", "check the load and the network of its host")
+
+
+def _edge_failure(edge: Mapping[str, Any]) -> tuple[str, str]:
+    """Return the cause of an edge's failure, and its remedy.
+
+    The cluster does not know an edge's ``edge.follow``. It knows which members the edge has contacted, and which had
+    joined when the edge last learned the members. Nodes of release 0.7.0 report neither.
+    """
+    if edge.get("contacted_nodes") != [] or edge["earlier_nodes"]:
+        return (
+            "has stopped contacting the cluster",
+            "start the edge. If it is running, its log names the cause, such as a blocked port or a revoked token",
+        )
+    if learns_members(edge["version"]):
+        return "follows only nodes that are gone (all were replaced while it was away)", _REPAIR_EDGE
+    return f"follows only nodes that are gone (release {edge['version']} does not learn new ones)", _UPGRADE_EDGE
+
+
+def stranding_warning(id: str, edge: Mapping[str, Any]) -> str:
+    """Return a warning if an edge may depend on the member ``id``, otherwise an empty string."""
+    contacted, earlier = set(edge["contacted_nodes"]), set(edge["earlier_nodes"])
+    if learns_members(edge["version"]) or contacted - {id} or id not in contacted | earlier:
+        return ""
+    if not earlier - {id}:
+        what = f"will probably be cut off, because all other nodes are newer than {edge['name']}"
+        return old_edge_warning(edge["name"], edge["version"], what)
+    return old_edge_warning(edge["name"], edge["version"], f"has used only {id}") if contacted else ""
+
+
+def old_edge_warning(name: str, version: str, what: str) -> str:
+    """Return a warning about an edge that does not learn the members."""
+    return (
+        f"the edge {name} {what}. Release {version} follows only the nodes in its edge.follow. "
+        f"Unless that lists a remaining node, {_UPGRADE_EDGE}"
+    )
 
 
 def _check_client_files(view: ClusterView) -> Iterator[Finding]:

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import pytest
 
-from discovery.cli.setup import origin, saved_ca
+from discovery.cli.setup import saved_ca, steps
 from discovery.cli.setup.configuration import Cluster
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout
@@ -80,7 +80,7 @@ def test_unusable_ca_is_refused(tmp_path, content, message):
 def test_ca_in_the_data_directory_is_used_and_named(layout, capsys):
     layout.ca.write_bytes(AUTHORITY.cert)
     layout.ca_key.write_bytes(AUTHORITY.key)
-    cluster = origin.choose_cluster(layout, "n1", NO_FLAGS, (), header())
+    cluster = steps.choose_cluster(layout, "n1", NO_FLAGS, (), header())
     assert (cluster.ca, cluster.zone, cluster.datacenter) == (BARE.ca, "corp.test", "dc1")
     notes = capsys.readouterr().err
     assert f"using the CA in {layout.tls_dir}" in notes
@@ -91,7 +91,7 @@ def test_flags_precede_the_backup_which_precedes_the_saved_ca(layout, tmp_path):
     saved_ca.save(SAVED, file := tmp_path / "saved")
 
     def choose(given, head):
-        cluster = origin.choose_cluster(layout, "n1", given, [file], head)
+        cluster = steps.choose_cluster(layout, "n1", given, [file], head)
         return cluster.zone, cluster.datacenter, cluster.cert_lifetime
 
     assert choose(NO_FLAGS, header()) == ("corp.test", "eu", 600)
@@ -103,4 +103,4 @@ def test_flags_precede_the_backup_which_precedes_the_saved_ca(layout, tmp_path):
 
 def test_restore_needs_a_ca(layout):
     with pytest.raises(SetupError, match="--restore needs --ca"):
-        origin.choose_cluster(layout, "n1", NO_FLAGS, (), header())
+        steps.choose_cluster(layout, "n1", NO_FLAGS, (), header())

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from discovery.cli.common.diagnosis import (
+from discovery.cli.admin.diagnosis import (
     RECOVER_REMEDY,
     REMEDIES,
     ClusterView,

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from discovery.cli.services import default_address
+from discovery.cli.services import defaults
 
 REQUIRED = (400, {"errors": [{"field": "address", "rule": "is required (or addresses)"}]})
 CLUSTER = {"node": "n1", "leader": "n1", "members": [{"id": "n1", "raft": "10.0.0.1:8300"}]}
 
 
 def test_old_server_on_loopback_gets_the_address_that_it_advertises(server, monkeypatch) -> None:
-    monkeypatch.setattr(default_address, "source_address", lambda host: host)
+    monkeypatch.setattr(defaults, "source_address", lambda host: host)
     server.respond_with(REQUIRED, (200, CLUSTER), (201, {"addresses": ["10.0.0.1"]}))
-    with default_address.RegisteringClient([server.url]) as client:
+    with defaults.RegisteringClient([server.url]) as client:
         assert client.write("PUT", "/instance", {"ttl": 5}).status == 201
     assert server.requests[-1].json() == {"ttl": 5, "addresses": ["10.0.0.1"]}
     assert client.address == "10.0.0.1"
@@ -19,13 +19,13 @@ def test_old_server_on_loopback_gets_the_address_that_it_advertises(server, monk
 
 def test_old_server_that_hides_its_members_gets_the_source_address(server) -> None:
     server.respond_with(REQUIRED, (401, {}), (201, {}))
-    with default_address.RegisteringClient([server.url]) as client:
+    with defaults.RegisteringClient([server.url]) as client:
         client.write("PUT", "/instance", {})
     assert server.requests[-1].json() == {"addresses": ["127.0.0.1"]}
 
 
 def test_invalid_address_is_not_replaced(server) -> None:
     server.respond_with((400, {"errors": [{"field": "address", "rule": "must be an IP address"}]}))
-    with default_address.RegisteringClient([server.url]) as client:
+    with defaults.RegisteringClient([server.url]) as client:
         assert client.write("PUT", "/instance", {"address": "x y"}).status == 400
     assert len(server.requests) == 1
