@@ -139,7 +139,7 @@ man: $(STAMP)
 	$(BIN)/discovery manual --configuration >docs/reference/configuration.md
 
 protos: $(STAMP)
-	$(BIN)/python -m harness.dev.protos api/xds/envoy.binpb
+	$(BIN)/python -m harness.dev.protos api/envoy/xds/envoy.binpb
 
 pictures: $(STAMP) clients
 	$(BIN)/python -m harness.dev.screenshots docs/pictures

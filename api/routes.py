@@ -9,9 +9,9 @@ from discovery.api import pages
 from discovery.api.agents import instance_checks, instance_status
 from discovery.api.agents import routes as agents
 from discovery.api.edge import renewals
+from discovery.api.envoy import rest as envoy
 from discovery.api.handlers import (
     audit,
-    envoy,
     feed,
     instances,
     kv,

@@ -60,7 +60,7 @@ from discovery.system import liveness, log, syscalls
 from discovery.system.abort import abort_process
 
 if TYPE_CHECKING:
-    from discovery.api.xds.server import Server as XdsServer
+    from discovery.api.envoy.xds.server import Server as XdsServer
 
 logger: Final = logging.getLogger("discovery.edge")
 

@@ -7,7 +7,7 @@ from typing import Final
 from discovery.access import acl
 from discovery.access.acl import Access
 from discovery.api import auth
-from discovery.api.xds.server import Server
+from discovery.api.envoy.xds.server import Server
 from discovery.config.schema import Config
 from discovery.edge.replica import Replica
 from discovery.node.frontend import Frontend

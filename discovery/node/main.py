@@ -63,7 +63,7 @@ from discovery.system import liveness, log, syscalls
 from discovery.system.abort import abort_process
 
 if TYPE_CHECKING:
-    from discovery.api.xds.server import Server as XdsServer
+    from discovery.api.envoy.xds.server import Server as XdsServer
 
 logger: Final = logging.getLogger("discovery.node")
 
@@ -236,7 +236,7 @@ class Node:
 
     def _xds_server(self) -> XdsServer:
         # imported at start-up, and only if xDS is enabled, because HTTP/2 costs memory
-        from discovery.api.xds import server
+        from discovery.api.envoy.xds import server
 
         config = self._settings.config
         authorizer = auth.make_authorizer(self._registry, config.http.anonymous, self._frontend.local_token)

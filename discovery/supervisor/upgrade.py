@@ -139,7 +139,7 @@ def is_preflight(env: Mapping[str, str] = os.environ) -> bool:
 def check_xds_packages() -> None:
     """Import the xDS server, which the children load only if it is enabled. Raises ConfigError."""
     try:
-        importlib.import_module("discovery.api.xds.server")
+        importlib.import_module("discovery.api.envoy.xds.server")
     except Exception as error:  # a protobuf version that does not fit raises other types than ImportError
         raise ConfigError(f"cannot load the xDS server ({error}); install the package protobuf") from error
 

@@ -24,9 +24,9 @@ from h2.connection import H2Connection
 from h2.events import DataReceived, StreamEnded
 from h2.settings import SettingCodes
 
-from discovery.api.xds import grpc
-from discovery.api.xds.messages import ENDPOINTS
-from discovery.api.xds.server import AGGREGATED
+from discovery.api.envoy.xds import grpc
+from discovery.api.envoy.xds.messages import ENDPOINTS
+from discovery.api.envoy.xds.server import AGGREGATED
 from discovery.drill.readers import run_readers
 from discovery.drill.report.observations import ReadCounts
 from discovery.drill.workload import running

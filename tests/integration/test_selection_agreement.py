@@ -21,7 +21,7 @@ import pytest
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 from msgspec.structs import replace
 
-from discovery.api.handlers.envoy_assignment import CACHED_INSTANCES_MIN
+from discovery.api.envoy.endpoints.assignment import CACHED_INSTANCES_MIN
 from discovery.client import Client
 from discovery.keys import sync_keys
 from discovery.model import Instance, Policy, Port

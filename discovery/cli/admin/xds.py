@@ -17,11 +17,11 @@ from click.core import ParameterSource
 
 from discovery import model
 from discovery.access import mesh
-from discovery.cli.admin import xds_bootstrap
-from discovery.cli.admin.xds_bootstrap import Connection, Tls
+from discovery.api.envoy import bootstrap as xds_bootstrap
+from discovery.api.envoy.bootstrap import Connection, Tls
+from discovery.api.envoy.documents import Address
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Group
-from discovery.cli.common.envoy import Address
 from discovery.client import profile
 from discovery.security import client_tls
 from discovery.syntax import inputs

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from discovery.access import mesh
-from discovery.cli.common.envoy import EXTENSIONS, Document, extension, http2_options, http_manager, socket_address
+from discovery.api.envoy.documents import EXTENSIONS, Document, extension, http2_options, http_manager, socket_address
 from discovery.cli.mesh.plan import Plan, Upstream
 
 LOOPBACK: Final = "127.0.0.1"

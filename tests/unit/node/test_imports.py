@@ -14,7 +14,7 @@ import pytest
 from harness.dev.tree import statements, syntax_of
 
 PACKAGE = Path(__file__).parents[3] / "discovery"
-AT_START_UP = {"discovery.api.xds.server", "discovery.edge.xds"}  # imported by the constructors
+AT_START_UP = {"discovery.api.envoy.xds.server", "discovery.edge.xds"}  # imported by the constructors
 
 
 @pytest.mark.parametrize("name", ["node", "edge", "supervisor", "config", "security", "system", "client"])

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
+from discovery.api.envoy.endpoints.assignment import AssignmentCache
+from discovery.api.envoy.endpoints.resources import ResourceName
+from discovery.api.envoy.rest import ENCODING
 from discovery.api.handlers.endpoints import FAMILIES, Owners, dual_stack_groups, preferred
-from discovery.api.handlers.envoy import ENCODING
-from discovery.api.handlers.envoy_assignment import AssignmentCache
-from discovery.api.handlers.envoy_endpoints import ResourceName
 from discovery.command import SetService
 from discovery.dns.zone.service import ServiceView
 from discovery.model import STATUSES, Instance, InstanceRecord, Port, Service

@@ -1,0 +1,422 @@
+"""Cache of the endpoints, clusters and routes that xDS clients subscribe to, encoded once for all of them.
+
+Each revision queues the services that it changed. Their cached encodings are then invalidated, and their subscribers
+woken, in small batches. Resources are encoded on demand, one at a time and in slices, so the event loop stays
+responsive however many subscriptions there are.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from typing import Final, Protocol
+
+from discovery import limits
+from discovery.api.envoy.endpoints import resources
+from discovery.api.envoy.endpoints.assignment import EncodedAssignment, cache_of
+from discovery.api.envoy.endpoints.resources import ResourceName
+from discovery.api.envoy.xds import messages
+from discovery.api.envoy.xds.clusters import ClusterOptions, encode_cluster
+from discovery.api.envoy.xds.host_names import Service
+from discovery.api.envoy.xds.messages import EncodedResource
+from discovery.api.envoy.xds.routes import Destination, RouteTable, grpc_cluster_name, has_grpc_port
+from discovery.api.http import read_budget
+from discovery.api.request.pagination import in_slices
+from discovery.errors import Overloaded
+from discovery.keys.sync_keys import stale_site
+from discovery.model import OWN_SERVICE, Group, InstanceRecord
+from discovery.naming import sites
+from discovery.registry.waiters import ChangeNotifier
+from discovery.store import Store
+from discovery.traffic import selection
+from discovery.traffic.selection import Position
+
+SERVICES_PER_TURN: Final = 200  # services invalidated per event loop iteration
+
+
+class CatalogSource(Protocol):
+    """The part of the registry that the cache uses."""
+
+    node_id: str
+
+    @property
+    def store(self) -> Store:
+        """The current store."""
+
+    @property
+    def waiting(self) -> ChangeNotifier:
+        """The source of change notifications."""
+
+
+class Subscriber(Protocol):
+    """A subscription that is notified of changes."""
+
+    def touch(self, resource: Resource | None) -> None:
+        """Note that a resource may have changed. ``None`` stands for the clusters, routes or aliases."""
+
+
+class Resource:
+    """The endpoints of a service under one resource name. It exists while it has subscribers."""
+
+    __slots__ = ("changes", "encoded", "name", "query", "subscribers")
+
+    def __init__(self, name: str, query: ResourceName) -> None:
+        self.name: Final = name
+        self.query: Final = query
+        self.encoded: EncodedAssignment | None = None
+        self.changes = 0
+        self.subscribers: Final[dict[Subscriber, None]] = {}
+
+
+class ClusterSet:
+    """One cluster per service, shared by the clients with the same options.
+
+    Attributes:
+        version: the XOR of all digests, which is the same on every node.
+        complete: whether every service has been added.
+    """
+
+    __slots__ = ("_grpc_parts", "_options", "complete", "parts", "subscribers", "version")
+
+    def __init__(self, options: ClusterOptions) -> None:
+        self._options: Final = options
+        self.parts: Final[dict[Service, EncodedResource]] = {}
+        self._grpc_parts: Final[dict[Service, EncodedResource]] = {}
+        self.version = 0
+        self.complete = False
+        self.subscribers: Final[dict[Subscriber, None]] = {}
+
+    def set(self, service: Service, present: bool) -> bool:
+        """Add or remove the cluster of a service. Return whether that changed the set."""
+        if present == (service in self.parts):
+            return False
+        if present:
+            encoded = self.parts[service] = encode_cluster(f"{service[1]}.{service[0]}", self._options)
+        else:
+            encoded = self.parts.pop(service)
+            self._grpc_parts.pop(service, None)
+        self.version ^= encoded.digest
+        return True
+
+    def grpc_cluster(self, service: Service) -> EncodedResource:
+        """Return the cluster that the gRPC route of a service names."""
+        encoded = self._grpc_parts.get(service) or encode_cluster(grpc_cluster_name(service), self._options, http2=True)
+        if service in self.parts:
+            self._grpc_parts[service] = encoded
+        return encoded
+
+    def reset(self) -> None:
+        """Remove all clusters, so that the set is rebuilt."""
+        self.parts.clear()
+        self._grpc_parts.clear()
+        self.version, self.complete = 0, False
+
+
+def service_exists(store: Store, service: Service) -> bool:
+    """Return whether the service has settings or instances."""
+    return store.service(*service) is not None or store.counts(*service)[0] > 0
+
+
+def has_cluster(store: Store, service: Service) -> bool:
+    """Return whether the service exists and can have instances."""
+    settings = store.service(*service)
+    if settings is not None:
+        return settings.spec.type != "external"
+    return store.counts(*service)[0] > 0
+
+
+def all_services(store: Store) -> list[Service]:
+    """Return the local services that have settings or instances."""
+    namespaces = [namespace for namespace in store.namespaces() if not sites.is_mirror(namespace)]
+    return [(namespace, name) for namespace in namespaces for name in store.services(namespace)]
+
+
+def has_failover(store: Store, service: Service) -> bool:
+    """Return whether the service may use the instances of other sites."""
+    settings = store.service(*service)
+    return settings is not None and bool(settings.spec.failover)
+
+
+def _with_failover_sites(store: Store, service: Service, failover: Sequence[str]) -> list[Service]:
+    """Return a local service and the mirrors that it may fail over to."""
+    order = selection.failover_order(failover, store.service_sites(*service), ())
+    return [service, *((sites.mirror_namespace(service[0], site), service[1]) for site in order)]
+
+
+class RouteCache:
+    """The route table, kept in step with one store. After :meth:`fill`, a change of an instance takes constant time.
+
+    Attributes:
+        complete: whether every service has been added.
+    """
+
+    def __init__(self, store: Store, zone: str) -> None:
+        self._store: Final = store
+        self._grpc_instances: Final[dict[Service, set[str]]] = {}
+        self.table: Final = RouteTable(zone)
+        self.complete = False
+
+    async def fill(self) -> None:
+        """Add every service. The store may change meanwhile, if :meth:`applied` and :meth:`update` are called."""
+        store = self._store
+        async for service in in_slices(all_services(store)):
+            await self._track_all(service)
+            self.update(service)
+        for namespace in filter(sites.is_mirror, store.namespaces()):  # any service may opt in to failover later
+            async for name in in_slices(list(store.services(namespace))):
+                await self._track_all((namespace, name))
+                self.update((sites.split(namespace)[0], name))
+        self.complete = True
+
+    async def _track_all(self, service: Service) -> None:
+        async for id in in_slices(list(self._store.instances(*service))):
+            self._track(service, id, self._store.instance(*service, id))
+
+    def applied(self, group: Group) -> None:
+        """Note which of the changed instances have a port for gRPC."""
+        for change in group.changes:
+            if change.resource == "instance":
+                record = change.record if isinstance(change.record, InstanceRecord) else None
+                self._track((change.namespace, change.service), change.name, record)
+
+    def _track(self, service: Service, id: str, record: InstanceRecord | None) -> None:
+        if record is not None and has_grpc_port(record.spec.ports):
+            self._grpc_instances.setdefault(service, set()).add(id)
+        elif (ids := self._grpc_instances.get(service)) is not None:
+            ids.discard(id)
+            if not ids:
+                del self._grpc_instances[service]
+
+    def update(self, service: Service) -> bool:
+        """Update the virtual host of a service. Return whether that changed the table.
+
+        The nodes' API gets no route: a node would give the clients of an Envoy on its host a local client's privileges.
+        """
+        if not service_exists(self._store, service):
+            return self.table.set(service, None)
+        aliases, has_port = tuple[str, ...](), service in self._grpc_instances
+        if (record := self._store.service(*service)) is not None:
+            aliases = record.spec.aliases
+            if failover := record.spec.failover:
+                has_port = any(
+                    map(self._grpc_instances.__contains__, _with_failover_sites(self._store, service, failover))
+                )
+            if record.spec.type == "virtual" and record.spec.ports:
+                has_port = has_grpc_port(record.spec.ports)
+        is_routed = service != OWN_SERVICE and has_cluster(self._store, service)
+        return self.table.set(service, Destination(aliases, has_port and is_routed, is_routed))
+
+
+class ResourceCache:
+    """The subscribed resources of this node.
+
+    Args:
+        zone: the DNS suffix served.
+        position: the position of this agent, and so of its clients.
+
+    Attributes:
+        alias_subscribers: these are notified when the settings of any service change.
+    """
+
+    def __init__(self, node: CatalogSource, zone: str, position: Position) -> None:
+        self._position: Final = position
+        self._node: Final = node
+        self.zone: Final = zone
+        self._resources: Final[dict[str, Resource]] = {}
+        self._by_service: Final[dict[Service, dict[Resource, None]]] = {}
+        self._clusters: Final[dict[ClusterOptions, ClusterSet]] = {}
+        self._routes: RouteCache | None = None
+        self._route_subscribers: Final[dict[Subscriber, None]] = {}
+        self._filling_routes: Final = asyncio.Lock()
+        self.alias_subscribers: Final[dict[Subscriber, None]] = {}
+        self._changed_services: Final[dict[Service, None]] = {}
+        self._settings_changed = False
+        self._scheduled = False
+        self._encoding: Final = asyncio.Lock()
+        self.subscription_count = 0
+        node.waiting.listeners.append(self)
+
+    @property
+    def ready(self) -> bool:
+        """Whether this node has joined a cluster, and so has a history ID.
+
+        Until then it sends nothing: an empty update would remove endpoints.
+        """
+        return bool(self._node.store.history)
+
+    @property
+    def store(self) -> Store:
+        """The current store."""
+        return self._node.store
+
+    async def yield_turn(self) -> None:
+        """Yield to the event loop and to the other streams that have work to do."""
+        await read_budget.wait_in_lane("xds")
+
+    # Subscriptions
+
+    def parse(self, name: str) -> ResourceName:
+        """Parse a resource name. Raises InvalidInput."""
+        resource = self._resources.get(name)
+        return resources.parse("resource_names", name, self.zone) if resource is None else resource.query
+
+    def subscribe(self, name: str, query: ResourceName, subscriber: Subscriber) -> Resource:
+        """Subscribe to the resource with this name, and return it."""
+        resource = self._resources.get(name)
+        if resource is None:
+            resource = self._resources[name] = Resource(name, query)
+            self._by_service.setdefault((query.namespace, query.service), {})[resource] = None
+        resource.subscribers[subscriber] = None
+        self.subscription_count += 1
+        return resource
+
+    def unsubscribe(self, resource: Resource, subscriber: Subscriber) -> None:
+        """Unsubscribe, and drop the resource if it has no subscribers left."""
+        del resource.subscribers[subscriber]
+        self.subscription_count -= 1
+        if resource.subscribers:
+            return
+        del self._resources[resource.name]
+        service = (resource.query.namespace, resource.query.service)
+        del self._by_service[service][resource]
+        if not self._by_service[service]:
+            del self._by_service[service]
+
+    def subscribe_clusters(self, options: ClusterOptions, subscriber: Subscriber) -> ClusterSet:
+        """Subscribe to the clusters of all services.
+
+        Raises:
+            Overloaded: if too many different sources are in use.
+        """
+        if len({options.source, *(other.source for other in self._clusters)}) > limits.XDS_SOURCES_MAX:
+            raise Overloaded(
+                f"Envoy clients already reach this node through {limits.XDS_SOURCES_MAX} differently named clusters, "
+                "which is the limit: reuse one of those names in your Envoy configuration"
+            )
+        clusters = self._clusters.setdefault(options, ClusterSet(options))
+        clusters.subscribers[subscriber] = None
+        return clusters
+
+    def unsubscribe_clusters(self, options: ClusterOptions, subscriber: Subscriber) -> None:
+        """Unsubscribe from the clusters, and drop the set if it has no subscribers left."""
+        clusters = self._clusters[options]
+        del clusters.subscribers[subscriber]
+        if not clusters.subscribers:
+            del self._clusters[options]
+
+    def subscribe_routes(self, subscriber: Subscriber) -> None:
+        """Subscribe to the routes of all services."""
+        self._route_subscribers[subscriber] = None
+
+    def unsubscribe_routes(self, subscriber: Subscriber) -> None:
+        """Unsubscribe from the routes if subscribed, and drop them if they have no subscribers left."""
+        self._route_subscribers.pop(subscriber, None)
+        if not self._route_subscribers:
+            self._routes = None
+
+    # Encoding
+
+    async def endpoints(self, resource: Resource) -> EncodedAssignment:
+        """Return the encoded endpoints. If they changed during encoding, the subscribers have been notified again."""
+        if resource.encoded is not None:
+            return resource.encoded
+        async with self._encoding:
+            if resource.encoded is not None:
+                return resource.encoded
+            changes = resource.changes
+            store = self._node.store
+            encoded = await cache_of(store).encode(
+                store, resource.name, resource.query, messages.ENCODING, self._position
+            )
+            if changes == resource.changes:
+                resource.encoded = encoded
+            return encoded
+
+    async def fill_clusters(self, clusters: ClusterSet) -> None:
+        """Add the cluster of every service to the set, unless it is already complete."""
+        async with self._encoding:
+            while not clusters.complete:
+                store = self._node.store
+                async for service in in_slices(all_services(store)):
+                    clusters.set(service, has_cluster(self.store, service))
+                clusters.complete = store is self._node.store
+
+    async def routes(self) -> RouteTable:
+        """Return the routes of all services. The caller must be subscribed to them."""
+        async with self._filling_routes:
+            while self._routes is None or not self._routes.complete:
+                self._routes = RouteCache(self.store, self.zone)
+                await self._routes.fill()
+            return self._routes.table
+
+    # Change notifications
+
+    def applied(self, group: Group) -> None:
+        """Queue the services changed by ``group``, the changes of one revision."""
+        if self._routes is not None:
+            self._routes.applied(group)
+        if self.alias_subscribers and any(change.resource == "service" for change in group.changes):
+            self._settings_changed = True
+        if self._resources or self._clusters or self._routes is not None or self._settings_changed:
+            self._queue_changes(self._affected_services(group))
+
+    def _affected_services(self, group: Group) -> dict[Service, None]:
+        """Return the local services that have changed, and those whose failover sites may have."""
+        changed: dict[Service, None] = {}
+        indirect: dict[Service, None] = {}
+        for change in group.changes:
+            if change.resource == "key":
+                if stale_site(change.name):
+                    indirect.update(dict.fromkeys(self._by_service))
+            elif sites.SEPARATOR in change.namespace:
+                indirect[sites.split(change.namespace)[0], change.service] = None
+            else:
+                changed[change.namespace, change.service] = None
+        return changed | {service: None for service in indirect if has_failover(self.store, service)}
+
+    def replaced(self) -> None:
+        """Invalidate everything after the store was replaced."""
+        for clusters in self._clusters.values():
+            clusters.reset()
+            _notify(clusters.subscribers)
+        self._routes = None
+        _notify([*self._route_subscribers, *self.alias_subscribers])
+        self._queue_changes(dict.fromkeys(self._by_service))
+
+    def closed(self) -> None:
+        """Do nothing: the server ends the streams when the node shuts down."""
+
+    def _queue_changes(self, services: dict[Service, None]) -> None:
+        self._changed_services.update(services)
+        if self._changed_services and not self._scheduled:
+            self._scheduled = True
+            asyncio.get_running_loop().call_soon(self._process_changes)
+
+    def _process_changes(self) -> None:
+        """Invalidate one batch of the changed services, and schedule the next."""
+        self._scheduled = False
+        if self._settings_changed:
+            self._settings_changed = False
+            _notify(self.alias_subscribers)
+        for _ in range(min(SERVICES_PER_TURN, len(self._changed_services))):
+            service = next(iter(self._changed_services))
+            del self._changed_services[service]
+            self._invalidate(service)
+        self._queue_changes({})
+
+    def _invalidate(self, service: Service) -> None:
+        for resource in self._by_service.get(service, ()):
+            resource.encoded = None
+            resource.changes += 1
+            for subscriber in resource.subscribers:
+                subscriber.touch(resource)
+        for clusters in self._clusters.values():
+            if clusters.set(service, has_cluster(self.store, service)):
+                _notify(clusters.subscribers)
+        if self._routes is not None and self._routes.update(service):
+            _notify(self._route_subscribers)
+
+
+def _notify(subscribers: Iterable[Subscriber]) -> None:
+    for subscriber in subscribers:
+        subscriber.touch(None)
