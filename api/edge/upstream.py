@@ -21,7 +21,8 @@ from yarl import URL
 from discovery import limits
 from discovery.errors import BY_CODE, NotApplied, OutcomeUnknown, Overloaded, RegistryError
 from discovery.registry import forwarded
-from discovery.retry.server_list import InvalidServer, ServerList, redirect_origin, retry_delay_s
+from discovery.retry.backoff import retry_delay_s
+from discovery.retry.server_list import InvalidServer, ServerList, redirect_origin
 from discovery.security import client_tls
 
 HISTORY: Final = "X-Registry-History"

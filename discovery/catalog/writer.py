@@ -36,6 +36,7 @@ from discovery.keys import consul_names, names
 from discovery.model import Lease
 from discovery.raft.protocol.types import RaftStatus
 from discovery.registry.write_locks import WriteLocks
+from discovery.retry.backoff import retry_delay_s
 from discovery.store import Store
 from discovery.store.failure_text import to_exception
 
@@ -199,7 +200,7 @@ class CatalogWriter:
     async def _commit(self, operation: Callable[[CatalogPlan], T], draft: _Draft[T] | None) -> _Draft[T]:
         """Commit one plan of an operation, starting with ``draft`` if there is one, and return that plan."""
         clock = asyncio.get_running_loop().time
-        deadline, backoff_s = clock() + limits.WRITE_TIMEOUT_S, BACKOFF_S_MIN
+        deadline, conflicts = clock() + limits.WRITE_TIMEOUT_S, 0
         draft = draft or self._plan(operation)
         locks = self._locks(draft.catalog)
         async with locks:
@@ -209,8 +210,9 @@ class CatalogWriter:
             while not await self._attempt(draft):
                 if clock() > deadline:
                     raise OutcomeUnknown("timed out waiting for concurrent writes to the same service: try again")
-                await asyncio.sleep(random.uniform(0, backoff_s))  # noqa: S311
-                backoff_s = min(2 * backoff_s, BACKOFF_S_MAX)
+                conflicts += 1
+                delay_s = retry_delay_s(conflicts, BACKOFF_S_MAX, min_s=BACKOFF_S_MIN)
+                await asyncio.sleep(random.uniform(0, delay_s))  # noqa: S311
                 await self._registry.barrier()
                 draft, started = self._plan(operation), clock()
             # Other nodes learn of this write later. Without a pause, their writes would always lose to the next one.

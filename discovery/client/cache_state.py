@@ -21,11 +21,12 @@ from discovery import limits
 from discovery.client import errors
 from discovery.client.instance import Instance
 from discovery.client.operations import SERVER_TIMEOUT_S, Operations
-from discovery.client.protocol import Operation, Response, Sleep, Stream, Unreachable, retry_delay_s
+from discovery.client.protocol import Operation, Response, Sleep, Stream, Unreachable
 from discovery.client.service_state import ServiceState, Settings, Sites, parse_position
 from discovery.client.watch_cursor import Group, WatchCursor
 from discovery.naming import sites
 from discovery.retry import server_list
+from discovery.retry.backoff import retry_delay_s
 from discovery.traffic.selection import Position
 
 QUIET_S: Final = 10.0

@@ -21,11 +21,11 @@ from discovery.client.protocol import (
     Unreachable,
     new_idempotency_key,
     path,
-    retry_delay_s,
     with_query,
 )
 from discovery.client.service_state import ServiceState, Settings, Sites, parse_position
 from discovery.naming import sites
+from discovery.retry.backoff import retry_delay_s
 from discovery.retry.server_list import ServerList
 from discovery.traffic import selection
 

@@ -13,8 +13,6 @@ from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias, TypeVar
 from urllib.parse import quote, urlencode
 
-from discovery.retry.server_list import retry_delay_s as retry_delay_s
-
 API: Final = "/api/v1/"
 ENCODING_ERRORS: Final = "surrogateescape"  # send non-UTF-8 arguments unchanged, and let the server validate them
 HEARTBEATS_PER_TTL: Final = 3

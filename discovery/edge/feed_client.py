@@ -26,7 +26,8 @@ from discovery.client.async_http import describe_error
 from discovery.edge.replica import Replica
 from discovery.errors import ConfigError, CorruptData, NotApplied, Unavailable
 from discovery.feed import edge_frames, frames
-from discovery.retry.server_list import ServerList, retry_delay_s
+from discovery.retry.backoff import retry_delay_s
+from discovery.retry.server_list import ServerList
 from discovery.security import client_tls
 from discovery.store.apply import restore
 from discovery.system import user_files

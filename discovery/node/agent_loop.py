@@ -25,6 +25,7 @@ from discovery.errors import (
     Unauthorized,
 )
 from discovery.keys.agents import HEARTBEAT_S, PERMISSION_TARGET, AgentInfo
+from discovery.retry.backoff import retry_delay_s
 
 logger: Final = logging.getLogger(__name__)
 
@@ -101,18 +102,19 @@ class AgentLoop:
 
     async def run(self) -> None:
         """Register and renew until canceled."""
-        retry_s = RETRY_S
+        failures = 0
         while True:
             self._wake.clear()
             try:
-                pause_s, retry_s = await self._step(), RETRY_S
+                pause_s, failures = await self._step(), 0
             except ClientError as error:
                 pause_s = self._on_refusal(error)
             except RegistryError as error:
                 if isinstance(error, Overloaded) and error.errors:  # only a quota names a field
                     self._on_refusal(error)
                 logger.debug("cannot renew this agent's lease, will retry: %s", error.detail)
-                pause_s, retry_s = retry_s, min(2 * retry_s, RETRY_S_MAX)
+                failures += 1
+                pause_s = retry_delay_s(failures, RETRY_S_MAX, min_s=RETRY_S)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
                     await self._wake.wait()

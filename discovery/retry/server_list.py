@@ -31,8 +31,6 @@ HEADER: Final = "X-Registry-Members"
 DEFAULT_PORT: Final = 8500
 RESTORED_REVISION: Final = 2**30
 """A restored or recovered cluster starts above this revision. A new one counts from 0."""
-RETRY_S_MIN: Final = 0.1
-RETRY_S_MAX: Final = 2.0
 SPARE_AFTER_S: Final = 1.0  # a front may only be restarting
 FORMER_AFTER_S: Final = 3.0  # longer than an election
 RETURN_S: Final = 30.0  # an attempt at a server that hangs delays one request
@@ -77,11 +75,6 @@ def redirect_origin(url: str, location: str) -> str:
             "give the edge an https:// URL with --follow, or send the request to a node"
         )
     return origin
-
-
-def retry_delay_s(failures: int, max_s: float = RETRY_S_MAX) -> float:
-    """Return the delay after ``failures`` consecutive failures: 0.1, 0.2, 0.4 … seconds, at most ``max_s``."""
-    return min(RETRY_S_MIN * 2.0 ** min(failures - 1, 10), max_s)
 
 
 def staleness_s(headers: Mapping[str, str]) -> float:

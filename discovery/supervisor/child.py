@@ -9,6 +9,8 @@ import subprocess
 from collections.abc import Callable
 from typing import Final
 
+from discovery.retry.backoff import retry_delay_s
+
 logger: Final = logging.getLogger("discovery.supervisor")
 
 RESTART_S_MIN: Final = 0.1
@@ -29,7 +31,7 @@ class Backoff:
         self.failures += 1
         if self.failures == 1:
             return 0.0
-        return min(RESTART_S_MIN * 2.0 ** (self.failures - 2), RESTART_S_MAX)
+        return retry_delay_s(self.failures - 1, RESTART_S_MAX, min_s=RESTART_S_MIN)
 
 
 class AdoptedProcess:

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from discovery.retry.backoff import retry_delay_s
+
 FAILURES_MAX: Final = 3
 BACKOFF_S_MIN: Final = 1.0
 BACKOFF_S_MAX: Final = 30.0
@@ -40,7 +42,6 @@ class Upstream:
         self.mismatches = 0
         self.rtt_s = 0.0
         self.probing = False
-        self._backoff_s = BACKOFF_S_MIN
         self._probe_at = 0.0
         self._no_edns_until = 0.0
 
@@ -58,7 +59,6 @@ class Upstream:
         """Record a response. Any RCODE shows that the upstream is alive."""
         self.responses += 1
         self.consecutive_failures = 0
-        self._backoff_s = BACKOFF_S_MIN
         self.rtt_s = rtt_s if not self.rtt_s else self.rtt_s + _RTT_WEIGHT * (rtt_s - self.rtt_s)
 
     def record_failure(self, now: float, bits: int) -> None:
@@ -66,8 +66,8 @@ class Upstream:
         self.failures_total += 1
         self.consecutive_failures += 1
         if self.is_down:
-            self._probe_at = now + self._backoff_s * (1 + (bits & 0xFF) / 1024)
-            self._backoff_s = min(BACKOFF_S_MAX, self._backoff_s * 2)
+            delay_s = retry_delay_s(self.consecutive_failures - FAILURES_MAX + 1, BACKOFF_S_MAX, min_s=BACKOFF_S_MIN)
+            self._probe_at = now + delay_s * (1 + (bits & 0xFF) / 1024)
 
     def probe_due(self, now: float) -> bool:
         """Return whether a health probe should be sent now."""

@@ -20,13 +20,13 @@ from discovery.dns.protocol import codes, tsig
 from discovery.dns.protocol.message import HEADER_BYTES
 from discovery.dns.transport.loop import READ, Loop
 from discovery.dns.zone.catalog import Origin
+from discovery.retry.backoff import retry_delay_s
 from discovery.security.tsig_keyfile import Key
 
 DELAY_S: Final = 0.1
 INTERVAL_S: Final = 0.3
 RETRY_S: Final = 1.0  # doubles with each retry
 RETRY_S_MAX: Final = 60.0
-_DOUBLINGS_MAX: Final = 10
 _REPLY_BYTES_MAX: Final = 4096
 
 
@@ -57,7 +57,7 @@ class NotifySchedule:
         if serial == self._acknowledged:
             return math.inf
         if serial == self._sent:
-            wait_s = min(RETRY_S * 2.0 ** min(self._tries - 1, _DOUBLINGS_MAX), RETRY_S_MAX)
+            wait_s = retry_delay_s(self._tries, RETRY_S_MAX, min_s=RETRY_S)
             return max(0.0, self._sent_at + wait_s - now)
         if self._changed_at is None:
             self._changed_at = now

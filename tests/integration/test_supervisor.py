@@ -130,7 +130,7 @@ def test_crashing_node_is_restarted_with_backoff(start: Start) -> None:
 
 def test_backoff_is_capped_and_resets_after_stable_uptime() -> None:
     backoff = Backoff()
-    assert [backoff.delay_s(0.0) for _ in range(10)][-1] == RESTART_S_MAX
+    assert [backoff.delay_s(0.0) for _ in range(2000)][-1] == RESTART_S_MAX
     assert backoff.delay_s(STABLE_UPTIME_S) == 0.0
     assert backoff.delay_s(0.0) > 0.0
 

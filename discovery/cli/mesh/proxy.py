@@ -18,7 +18,7 @@ import click
 from discovery.cli.mesh import envoy_config
 from discovery.cli.mesh.folder import Folder
 from discovery.client.protocol import with_query
-from discovery.retry.server_list import retry_delay_s
+from discovery.retry.backoff import retry_delay_s
 from discovery.system import process
 
 VERSION_MIN: Final = (1, 32)  # the retry condition reset-before-request

@@ -21,7 +21,7 @@ from discovery.client.instance import Instance
 from discovery.client.operations import SERVER_TIMEOUT_S
 from discovery.client.protocol import Clock, Operation, Request, Response, Sleep, Unreachable
 from discovery.errors import InvalidInput
-from discovery.retry.server_list import retry_delay_s
+from discovery.retry.backoff import retry_delay_s
 from discovery.security import ca
 from discovery.system import user_files
 

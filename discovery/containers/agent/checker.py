@@ -16,13 +16,13 @@ from msgspec.structs import replace
 
 from discovery.checks.allowlist import Allowlist, Privileges
 from discovery.checks.probes import Prober
-from discovery.client.protocol import retry_delay_s
 from discovery.containers.agent.plan import Cause
 from discovery.containers.agent.reconciler import Reconciler
 from discovery.containers.agent.tasks import BackgroundTasks
 from discovery.containers.agent.telemetry import Telemetry
 from discovery.containers.model.desired import Claim
 from discovery.model import Check, is_host_name
+from discovery.retry.backoff import retry_delay_s
 
 _STARTING_DELAY_S_MAX: Final = 30.0
 _Subject = tuple[str, Check]

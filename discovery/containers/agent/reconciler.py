@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from discovery import limits
 from discovery.client import bulk
 from discovery.client.async_http import API, AsyncClient, Response, Unreachable
-from discovery.client.protocol import instance_path, retry_delay_s
+from discovery.client.protocol import instance_path
 from discovery.client.renewal import Renewal
 from discovery.containers.agent.plan import (
     DIED,
@@ -37,6 +37,7 @@ from discovery.containers.agent.registrar import REGISTRY_ERRORS, Registrar
 from discovery.containers.agent.tasks import BackgroundTasks, wait_for_event
 from discovery.containers.agent.telemetry import ID_TAKEN, REJECTED_BY_REGISTRY, Telemetry
 from discovery.containers.model.desired import META_ENGINE, META_HOST, META_ID, META_NAME, Claim, Key
+from discovery.retry.backoff import retry_delay_s
 from discovery.traffic.health import hold_of
 
 logger: Final = logging.getLogger(__name__)

@@ -33,6 +33,7 @@ from discovery.containers.model import selection
 from discovery.containers.model.container import Container
 from discovery.containers.model.desired import Options, desired_state
 from discovery.errors import FieldError
+from discovery.retry.backoff import retry_delay_s
 
 logger: Final = logging.getLogger(__name__)
 
@@ -316,12 +317,9 @@ class EngineWatcher:
 
     def _resync_delay_s(self) -> float:
         """Return the seconds until the next resync."""
-        delay_s = (
-            INSPECT_RETRY_S * 2.0 ** min(self._incomplete_resyncs - 1, 10)
-            if self._incomplete_resyncs
-            else RESYNC_INTERVAL_S
-        )
-        return min(delay_s, RESYNC_INTERVAL_S) * random.uniform(0.8, 1.0)  # noqa: S311 -- not used for security
+        failures = self._incomplete_resyncs
+        delay_s = retry_delay_s(failures, RESYNC_INTERVAL_S, min_s=INSPECT_RETRY_S) if failures else RESYNC_INTERVAL_S
+        return delay_s * random.uniform(0.8, 1.0)  # noqa: S311 -- not used for security
 
     # Starts and exits
 

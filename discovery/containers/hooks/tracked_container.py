@@ -17,13 +17,12 @@ from discovery.client.servers import to_list
 from discovery.containers.hooks.records import Record, RecordDirectory
 from discovery.containers.linux import liveness, netns
 from discovery.containers.model import labels, services
+from discovery.retry.backoff import retry_delay_s
 from discovery.retry.server_list import ServerList
 from discovery.system import user_files
 from discovery.system.host import source_address
 
 IDLE_S: Final = 3600.0  # the delay when there is nothing to do
-ADDRESS_RETRY_S_MIN: Final = 0.05
-ADDRESS_RETRY_S_MAX: Final = 2.0
 ERROR_RETRY_S: Final = 5.0
 DEREGISTER_RETRY_S: Final = 0.5
 LogFunction = Callable[[str], None]
@@ -159,7 +158,7 @@ class TrackedContainer:
         self._address_failures += 1
         if self._address_failures == 1:
             self.log(f"no address yet: {reason}")
-        return min(ADDRESS_RETRY_S_MIN * 2.0 ** min(self._address_failures, 10), ADDRESS_RETRY_S_MAX)
+        return retry_delay_s(self._address_failures)
 
     def _new_registration(self, spec: labels.ServiceSpec, addresses: Sequence[str]) -> Registration:
         instance_path = path(

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import Final
 
 from discovery import limits
+from discovery.retry.backoff import retry_delay_s
 
 RETRY_S_MIN: Final = 0.1
 RETRY_S_MAX: Final = 1.0
@@ -34,13 +35,13 @@ class WriteRetry:
         self.cause = ""
         self.retry_at = float("-inf")
         self._min_delay_s, self._max_delay_s = min_delay_s, max_delay_s
-        self._delay_s = min_delay_s
+        self._failures = 0
 
     def failed(self, cause: str, now: float) -> None:
         """Record a failed attempt and double the delay."""
         self.cause = cause
-        self.retry_at = now + self._delay_s
-        self._delay_s = min(2 * self._delay_s, self._max_delay_s)
+        self._failures += 1
+        self.retry_at = now + retry_delay_s(self._failures, self._max_delay_s, min_s=self._min_delay_s)
 
     def reschedule(self, at: float) -> None:
         """Set the time of the next attempt without changing the backoff."""
@@ -48,7 +49,7 @@ class WriteRetry:
 
     def reset(self) -> None:
         """Record a successful write."""
-        self.cause, self.retry_at, self._delay_s = "", float("-inf"), self._min_delay_s
+        self.cause, self.retry_at, self._failures = "", float("-inf"), 0
 
 
 class DiskSpace:

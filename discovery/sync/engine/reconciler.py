@@ -21,7 +21,8 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from discovery.client import bulk
-from discovery.client.protocol import HEARTBEATS_PER_TTL, retry_delay_s
+from discovery.client.protocol import HEARTBEATS_PER_TTL
+from discovery.retry.backoff import retry_delay_s
 from discovery.sync.engine.leases import Leases
 from discovery.sync.engine.model import (
     ActualState,
@@ -297,7 +298,7 @@ class Reconciler:
         count = self._rejections.pop(key, 0)
         if problems or recheck:
             self._rejections[key] = count + 1
-            self._retry(key, min(2.0 ** min(count, 10), REJECTED_RETRY_S_MAX))
+            self._retry(key, retry_delay_s(count + 1, REJECTED_RETRY_S_MAX, min_s=1.0))
 
     # Batches
 

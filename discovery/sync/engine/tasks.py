@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
 from discovery.client.http import Client
-from discovery.client.protocol import retry_delay_s
+from discovery.retry.backoff import retry_delay_s
 from discovery.sync.engine.model import SourceUnavailable, printable
 from discovery.sync.engine.registry import ConcurrentWrite, PermanentError, TemporaryError
 from discovery.sync.engine.settings import Settings

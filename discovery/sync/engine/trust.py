@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 
 from discovery.keys.sync_keys import Settings
+from discovery.retry.backoff import retry_delay_s
 from discovery.sync.engine.model import ActualState, DesiredState, Key, SourceUnavailable, Version
 
 SUSPECT_S: Final = 30.0  # after a sign that the cache lags, every write is confirmed for this long
@@ -171,7 +172,7 @@ class _Outage(msgspec.Struct):
     """Consecutive failures, and the services that wait for their end, oldest first."""
 
     reason: str = ""
-    delay_s: float = 0.0
+    failures: int = 0
     retry_at: float = 0.0
     waiting: dict[Key, None] = {}
 
@@ -207,8 +208,8 @@ class SourceBackoff:
         """Record a failed read, and make its service wait."""
         outage = self._outages.setdefault(error.namespace, _Outage(str(error)))
         outage.reason = str(error)
-        outage.delay_s = min(max(DELAY_S_MIN, 2 * outage.delay_s), DELAY_S_MAX)
-        outage.retry_at = now + outage.delay_s
+        outage.failures += 1
+        outage.retry_at = now + retry_delay_s(outage.failures, DELAY_S_MAX, min_s=DELAY_S_MIN)
         outage.waiting[key] = None
 
     def succeeded(self, key: Key) -> list[Key]:

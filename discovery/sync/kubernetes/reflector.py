@@ -19,6 +19,7 @@ from typing import Any, Final, Protocol, TypeVar
 import msgspec
 
 from discovery.client.problem import printable
+from discovery.retry.backoff import retry_delay_s
 from discovery.sync.kubernetes.client import Item, ResourceClient
 from discovery.sync.kubernetes.objects import (
     CUSTOM_RESOURCES,
@@ -35,7 +36,6 @@ from discovery.sync.kubernetes.transport import ApiServerError as ApiServerError
 
 WATCH_S: Final = 60  # the API server then ends the watch
 RELIST_S: Final = 300.0
-RETRY_S_MIN: Final = 0.1
 RETRY_S_MAX: Final = 1.0  # after a list request that was refused, which costs the server little
 RELIST_DELAY_S_MAX: Final = 10.0  # after a list that was transferred in vain
 REPORT_INTERVAL_S: Final = 5.0
@@ -67,14 +67,14 @@ class Backoff:
 
     def after_refusal(self) -> float:
         """Return the delay after a list request that the server did not receive or did not serve."""
-        self._refusals, self._wasted_lists = min(self._refusals + 1, 10), 0
-        return min(RETRY_S_MIN * 2.0 ** (self._refusals - 1), RETRY_S_MAX)
+        self._refusals, self._wasted_lists = self._refusals + 1, 0
+        return retry_delay_s(self._refusals, RETRY_S_MAX)
 
     def after_list(self, watched_s: float) -> float:
         """Return the delay after a list whose watch lasted this long. It grows while watches end at once."""
         self._refusals = 0
-        self._wasted_lists = 0 if watched_s >= RETRY_S_MAX else min(self._wasted_lists + 1, 10)
-        return min(RETRY_S_MIN * 2.0**self._wasted_lists, RELIST_DELAY_S_MAX)
+        self._wasted_lists = 0 if watched_s >= RETRY_S_MAX else self._wasted_lists + 1
+        return retry_delay_s(self._wasted_lists + 1, RELIST_DELAY_S_MAX)
 
 
 class Reflector(threading.Thread):

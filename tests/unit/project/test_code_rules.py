@@ -46,6 +46,13 @@ BANS = [
     (r"^\s*(?:import|from)\s+(?:dns|api)\b", "code", "discovery.dns or discovery.api"),
     (r"\bip_address\([^)]*\)\.is_(?:private|global)\b", "code", "explicit networks; these vary by Python version"),
 ]
+# The pattern of a mechanism, and the one module of the product that may contain it.
+MECHANISMS = [
+    (
+        r"2(?:\.0)? ?\*\* ?(?:min\(|\(?self\.|\(?(?:fail|attempt|tries))|_s = min\(.*(?:2 \* [\w.]+_s\b|_s \* 2\b)",
+        "retry/backoff.py",
+    ),
+]
 
 
 def code_files():
@@ -75,6 +82,12 @@ def test_banned_pattern_is_absent(pattern, where, instead):
         for match in re.finditer(pattern, text_of(path), re.M)
     ]
     assert not matches, f"write {instead} instead:\n" + "\n".join(matches)
+
+
+@pytest.mark.parametrize(("pattern", "home"), MECHANISMS, ids=[home for _, home in MECHANISMS])
+def test_mechanism_has_one_copy(pattern, home):
+    copies = [relative(path) for path in product_files() if re.search(pattern, text_of(path))]
+    assert copies == [f"discovery/{home}"], f"use discovery/{home} instead"
 
 
 @pytest.mark.parametrize("name", ["dns", "api"])

@@ -20,6 +20,7 @@ from typing import Final, TypeVar
 
 from discovery import model
 from discovery.keys import sync_keys
+from discovery.retry.backoff import retry_delay_s
 from discovery.retry.server_list import RESTORED_REVISION
 from discovery.sync.cluster.follower import Follower
 from discovery.sync.cluster.remote import HISTORY, Remote
@@ -248,7 +249,7 @@ class Exporter:
         _assign(self._attempts, name, attempts := self._attempts.get(name, 0) + 1, is_open)
         if context.settings.once and is_open and attempts > ATTEMPTS_MAX and not result.problems:
             result.problems.append("another writer keeps changing its objects")
-        delay_s = min(TICK_S * 2 ** min(attempts, 10), RETRY_S_MAX) if is_open else math.inf
+        delay_s = retry_delay_s(attempts + 1, RETRY_S_MAX, min_s=TICK_S) if is_open else math.inf
         due = time.monotonic() + min(delay_s, result.expires_at - time.time())
         _assign(self._retry_at, name, due, due < math.inf and not context.settings.dry_run)
         for text in set(result.problems).difference(self.problems.get(name, ()), self._denials.values()):
