@@ -24,9 +24,6 @@ from discovery.access import acl
 from discovery.api import caller as callers
 from discovery.api.auth import Authorizer, audited, make_authorizer
 from discovery.api.consul import routes as consul
-from discovery.api.consul.protocol import paths, unsupported
-from discovery.api.consul.protocol.request import TEXT, problem_text
-from discovery.api.consul_origin import consul_view
 from discovery.api.edge.forwarder import Forwarder, Link
 from discovery.api.edge.key_reads import KeyReads, is_key_read
 from discovery.api.edge.routes import edge_routes
@@ -35,7 +32,7 @@ from discovery.api.http import problem, read_budget
 from discovery.api.http.body import Uploads, read_body
 from discovery.api.http.chunked import Transfers, is_large
 from discovery.api.http.compression import Compressor
-from discovery.api.http.problem import BadRequest, ReadRejected
+from discovery.api.http.problem import TEXT, BadRequest, ReadRejected
 from discovery.api.http.raw_response import RawEncoder, has_bytes_body, is_keep_alive
 from discovery.api.http.request_guard import RateLimiter, RequestGuard, UnknownHost
 from discovery.api.http.server import Connection, Runner, Server, client_of
@@ -59,7 +56,9 @@ from discovery.api.watch.manager import WatchManager
 from discovery.catalog.index import CatalogIndex
 from discovery.checks.allowlist import Allowlist
 from discovery.errors import Forbidden, MethodNotAllowed, NotApplied, NotFound, RegistryError, Unauthorized, Unavailable
+from discovery.keys import names
 from discovery.keys.agents import AgentInfo, Caller
+from discovery.keys.records import node_named, service_at
 from discovery.model import Instance, Token
 from discovery.registry import forwarded
 from discovery.registry.metrics import Exposition, HttpCounters, ReadCounts, XdsStats
@@ -256,7 +255,7 @@ class App:
             return self._other_method(request, route)
         is_consul = route.pattern.startswith(consul.PREFIX)
         if is_consul:  # before an edge forwards the request, or an agent accepts it without a quorum
-            unsupported.check(route.pattern, query, request.headers)
+            consul.check_supported(route.pattern, query, request.headers)
         if self.registry.removal and route.pattern.startswith(_API_PREFIXES):
             raise Unavailable(self.registry.removal)
         if not self.registry.store.history and self._is_member:  # no history ID: the node has no state yet
@@ -337,8 +336,8 @@ class App:
         if method == "OPTIONS" and path == "*":  # the server as a whole (RFC 9110 section 9.3.7)
             return self.respond(204, None, "", {hdrs.ALLOW: "DELETE, GET, HEAD, OPTIONS, POST, PUT"})
         # Like Consul, for a base URL with a trailing slash. Not for writes, because curl -f takes a 301 for success.
-        if method in ("GET", "HEAD") and (clean := paths.clean(path)) != path and clean.startswith(paths.PREFIX):
-            return self.respond(301, b"", TEXT, paths.redirect_headers(clean, query))
+        if method in ("GET", "HEAD") and (redirect := consul.redirect(path, query)):
+            return self.respond(301, b"", TEXT, redirect)
         suggestion = self._router.nearest(path)
         hint = f"did you mean {suggestion}? " if suggestion else "the API is under /api/v1. "
         raise NotFound(f"no such path; {hint}See /docs for all paths")
@@ -411,7 +410,14 @@ class App:
 
     def consul_view(self, spec: Instance) -> ConsulView | None:
         """Return the names of an instance that was registered through the Consul API."""
-        return consul_view(self.registry.store, spec)
+        store = self.registry.store
+        if spec.namespace != names.NAMESPACE:
+            return None
+        record = service_at(spec.service, spec.id, store.key(names.key(names.SERVICES, spec.service, spec.id)))
+        if record is None:
+            return None
+        node = node_named(record.node, store.key(names.key(names.NODES, record.node)))
+        return ConsulView(record.node, node.address if node else "", record.id, record.name)
 
     def problem(self, error: RegistryError) -> web.Response:
         """Return the error as problem+json."""
@@ -422,7 +428,7 @@ class App:
         if request.raw_path.startswith(consul.PREFIX):
             # Consul's 401 means that ACLs are disabled
             status = 403 if isinstance(error, Unauthorized) else error.status
-            return self.respond(status, problem_text(error), TEXT, problem.headers(error))
+            return self.respond(status, problem.plain_text(error), TEXT, problem.headers(error))
         return self.problem(error)
 
     def raw_problem(self, error: RegistryError) -> bytes:

@@ -19,8 +19,7 @@ from discovery import limits
 from discovery.access.acl import AccessTarget
 from discovery.api.agents.entries import Location, Name
 from discovery.api.auth import request_token
-from discovery.api.consul.agent import report_of
-from discovery.api.consul.protocol.request import ConsulRequest, decode_object
+from discovery.api.consul.protocol.request import ConsulRequest, decode_object, report_of
 from discovery.api.handlers import instances, registrations
 from discovery.api.http.body import read_body
 from discovery.api.http.server import Connection

@@ -1,7 +1,8 @@
 """Handlers for ``/v1/agent``.
 
 Requests act on the agent that took them, or in cluster scope on the virtual node :data:`names.CLUSTER_NODE`; see
-:mod:`.agent_scope`. The generators here yield ``None`` where a long scan may pause; responses omit those items.
+:mod:`discovery.catalog.scope`. The generators here yield ``None`` where a long scan may pause; responses omit
+those items.
 """
 
 from __future__ import annotations
@@ -15,22 +16,21 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from discovery import feature_levels, validation
-from discovery.api.consul.agent_scope import AgentScope
-from discovery.api.consul.backend.catalog_nodes import mirror_refusal
-from discovery.api.consul.backend.catalog_reads import reader_for, service_topics
-from discovery.api.consul.protocol.fence import OUTDATED_STATUS, Fence
+from discovery.api.consul.catalog_access import mirror_refusal, reader_for, scope_for, service_topics, writer_for
 from discovery.api.consul.protocol.filter import parse
 from discovery.api.consul.protocol.filter_fields import CHECK, SERVICE
-from discovery.api.consul.protocol.request import TEXT, ConsulRequest, decode_object
+from discovery.api.consul.protocol.formats import check_json, service_json
+from discovery.api.consul.protocol.request import ConsulRequest, report_of
+from discovery.api.http.problem import TEXT
+from discovery.api.request.fence import OUTDATED_STATUS, Fence
 from discovery.api.request.pagination import in_slices
 from discovery.catalog import check_definition, parsing, takeover
-from discovery.catalog.fields import CHECK_BODY, CHECK_UPDATE_BODY, SERVICE_BODY, reject, string_field
+from discovery.catalog.fields import CHECK_BODY, SERVICE_BODY, reject, string_field
 from discovery.catalog.index import ALL_CHECKS, ALL_SERVICES
 from discovery.catalog.ownership import Action, IdKind
 from discovery.catalog.plan import Plan
 from discovery.catalog.planner import CatalogPlan
-from discovery.catalog.reader import CatalogReader, ServiceEntry, check_json, service_json, stored_label
-from discovery.catalog.writer import CatalogWriter
+from discovery.catalog.reader import CatalogReader, ServiceEntry, stored_label
 from discovery.command import Register
 from discovery.errors import PreconditionFailed
 from discovery.keys import names
@@ -41,7 +41,6 @@ from discovery.keys.records import (
     CheckRecord,
     NodeRecord,
     ServiceRecord,
-    Status,
     encode,
     instance_of,
     key_of,
@@ -50,19 +49,12 @@ from discovery.lease.ids import new_lease_id
 from discovery.model import Instance, Mirror
 from discovery.traffic.health import worst
 
-OUTPUT_CHARS_MAX: Final = 4096  # same limit as Consul
-_REPORTED: Final[dict[str, Status]] = {"pass": "passing", "warn": "warning", "fail": "critical"}
 _CATALOG_FIELDS: Final = frozenset({"CreateIndex", "ModifyIndex", "Proxy", "Connect"})
-
-
-def catalog_writer(request: ConsulRequest) -> CatalogWriter:
-    """Return a writer with the identity and permissions of the client."""
-    return CatalogWriter(request.call.registry, request.call.actor, request.call.access)
 
 
 def _agent_entries(request: ConsulRequest, reader: CatalogReader) -> Iterator[ServiceEntry | None]:
     """Yield the services of the agent. An entry of its own comes last, and so hides a cluster-wide one with its ID."""
-    for node in AgentScope.of(request).nodes:
+    for node in scope_for(request).nodes:
         yield from (entry if entry and entry.record else None for entry in reader.node_entries(node))
 
 
@@ -76,7 +68,7 @@ def _admitted(request: ConsulRequest, check: CheckRecord) -> CheckRecord:
     """Assign an active check to the caller's agent. Raises ConsulError if the client may not use its target."""
     call = request.call
     level = call.registry.level
-    caller = AgentScope.of(request).caller
+    caller = scope_for(request).caller
     return check_definition.admit(check, caller, call.app.allowed, own_agent=call.app.agent.name, level=level)
 
 
@@ -84,12 +76,12 @@ def _admitted(request: ConsulRequest, check: CheckRecord) -> CheckRecord:
 
 
 def _service(request: ConsulRequest, catalog: CatalogPlan, id: str, action: Action) -> ServiceRecord:
-    record = catalog.service(AgentScope.of(request).find_service(catalog.plan, id, action), id)
+    record = catalog.service(scope_for(request).find_service(catalog.plan, id, action), id)
     return record or _reject_unknown(request, "service", id)
 
 
 def _check(request: ConsulRequest, catalog: CatalogPlan, id: str, action: Action) -> CheckRecord:
-    check = catalog.check(AgentScope.of(request).find_check(catalog.plan, id, action), id)
+    check = catalog.check(scope_for(request).find_check(catalog.plan, id, action), id)
     return check or _reject_unknown(request, "check", id)
 
 
@@ -98,7 +90,7 @@ def _reject_unknown(request: ConsulRequest, kind: IdKind, id: str) -> NoReturn:
     text = f'Unknown {kind} ID "{id}". Ensure that the {kind} ID is passed, not the {kind} name.'
     reader = reader_for(request)
     find = reader.find if kind == "service" else reader.check
-    others = AgentScope.of(request).other_nodes(Plan(request.call.store), kind, id)
+    others = scope_for(request).other_nodes(Plan(request.call.store), kind, id)
     others.sort(key=lambda node: node != request.call.caller.agent)
     node = next((node for node in others if find(node, id)), None)
     if node == names.CLUSTER_NODE:
@@ -144,7 +136,7 @@ async def service(request: ConsulRequest) -> web.Response:
 def _service_in_path(request: ConsulRequest) -> ServiceEntry:
     """Return the service whose ID is in the path, or reject the request with 404."""
     reader, id = reader_for(request), request.call.parameters["id"]
-    record = reader.find(AgentScope.of(request).find_service(Plan(request.call.store), id), id)
+    record = reader.find(scope_for(request).find_service(Plan(request.call.store), id), id)
     entry = None if record is None else reader.entry(record)
     return entry or _reject_unknown(request, "service", id)
 
@@ -153,10 +145,10 @@ async def register_service(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``PUT /v1/agent/service/register``. ``?replace-existing-checks`` removes checks that are not listed."""
     replace_checks = request.flag("replace-existing-checks")
     fields = await request.body(known=SERVICE_BODY)
-    parsed = parsing.service(AgentScope.of(request).node, fields, datacenter=request.datacenter)
+    parsed = parsing.service(scope_for(request).node, fields, datacenter=request.datacenter)
     registration = replace(parsed, checks=tuple(_admitted(request, check) for check in parsed.checks))
-    await catalog_writer(request).register(
-        lambda catalog: AgentScope.of(request).register(catalog, registration, replace_checks=replace_checks)
+    await writer_for(request).register(
+        lambda catalog: scope_for(request).register(catalog, registration, replace_checks=replace_checks)
     )
     return request.respond_empty()
 
@@ -168,17 +160,17 @@ async def deregister_service(request: ConsulRequest) -> web.StreamResponse:
         return await _hand_over(request, id, request.param("mirror"))
 
     def operation(catalog: CatalogPlan) -> None:
-        scope = AgentScope.of(request)
+        scope = scope_for(request)
         if scope.may_remove(record := _service(request, catalog, id, "disrupt")):
             scope.deregister(catalog, record)
 
-    await catalog_writer(request).request(operation)
+    await writer_for(request).request(operation)
     return request.respond_empty()
 
 
 async def _hand_over(request: ConsulRequest, id: str, sync: str) -> web.StreamResponse:
     """Replace a service with a mirrored instance. A batch cannot give that a lease, so a second command does."""
-    call, writer = request.call, catalog_writer(request)
+    call, writer = request.call, writer_for(request)
     if call.registry.level < feature_levels.SITES:
         reject(f"?mirror= needs feature level {feature_levels.SITES}: upgrade all members first")
     if errors := validation.mirror(Mirror(sync)):
@@ -227,7 +219,7 @@ async def service_maintenance(request: ConsulRequest) -> web.StreamResponse:
         else:
             catalog.remove_check(check)
 
-    await catalog_writer(request).request(operation)
+    await writer_for(request).request(operation)
     return request.respond_empty()
 
 
@@ -235,7 +227,7 @@ async def maintenance(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``PUT /v1/agent/maintenance?enable=&reason=``. It removes all services of the agent from DNS."""
 
     def operation(catalog: CatalogPlan) -> None:
-        scope = AgentScope.of(request)
+        scope = scope_for(request)
         node = scope.caller.agent
         if scope.node == names.CLUSTER_NODE and catalog.check(node, NODE_MAINTENANCE) is None:
             reject(
@@ -250,7 +242,7 @@ async def maintenance(request: ConsulRequest) -> web.StreamResponse:
         else:
             catalog.remove_check(check)
 
-    await catalog_writer(request).request(operation)
+    await writer_for(request).request(operation)
     return request.respond_empty()
 
 
@@ -267,7 +259,7 @@ async def checks(request: ConsulRequest) -> web.Response:
 
 def _checks(request: ConsulRequest) -> Iterator[dict[str, Any] | None]:
     reader = reader_for(request)
-    for node in filter(None, map(reader.node, AgentScope.of(request).nodes)):
+    for node in filter(None, map(reader.node, scope_for(request).nodes)):
         yield from (check_json(check) for check in reader.checks_of_node(node) if check.id != LIVENESS_CHECK)
     for entry in _agent_entries(request, reader):
         yield None
@@ -281,13 +273,13 @@ async def register_check(request: ConsulRequest) -> web.StreamResponse:
     id = string_field(fields, "ServiceID")
 
     def operation(catalog: CatalogPlan) -> None:
-        scope = AgentScope.of(request)
+        scope = scope_for(request)
         node = scope.find_service(catalog.plan, id, "disrupt") if id else scope.node  # a new check starts critical
         record = (catalog.service(node, id) or reject(f'ServiceID "{id}" does not exist', 404)) if id else None
         check = _admitted(request, parsing.check(node, fields, record, datacenter=request.datacenter))
         scope.register_check(catalog, check)
 
-    await catalog_writer(request).request(operation)
+    await writer_for(request).request(operation)
     return request.respond_empty()
 
 
@@ -296,19 +288,11 @@ async def deregister_check(request: ConsulRequest) -> web.StreamResponse:
     id = request.call.parameters["id"]
 
     def operation(catalog: CatalogPlan) -> None:
-        if AgentScope.of(request).may_remove(check := _check(request, catalog, id, "disrupt")):
+        if scope_for(request).may_remove(check := _check(request, catalog, id, "disrupt")):
             catalog.remove_check(check)
 
-    await catalog_writer(request).request(operation)
+    await writer_for(request).request(operation)
     return request.respond_empty()
-
-
-def report_of(request: ConsulRequest, verb: str, body: bytes) -> tuple[Status, str]:
-    """Return the status and output of a ``pass``, ``warn``, ``fail`` or ``update``. Raises ConsulError."""
-    if verb != "update":
-        return _REPORTED[verb], request.param("note")[:OUTPUT_CHARS_MAX]
-    fields = decode_object(body, CHECK_UPDATE_BODY)
-    return parsing.status(string_field(fields, "Status")), string_field(fields, "Output")[:OUTPUT_CHARS_MAX]
 
 
 async def _report(request: ConsulRequest, verb: str) -> web.StreamResponse:
@@ -324,7 +308,7 @@ async def _report(request: ConsulRequest, verb: str) -> web.StreamResponse:
         if fence is not None:
             _apply_fence(catalog, check, fence)
 
-    await catalog_writer(request).heartbeat(operation)
+    await writer_for(request).heartbeat(operation)
     return request.respond_empty()
 
 
@@ -394,14 +378,14 @@ def _predates_switch(request: ConsulRequest, entry: ServiceEntry) -> bool:
     """
     if entry.record is None or entry.node.name != names.CLUSTER_NODE:
         return False
-    return AgentScope.of(request).of_host().find_service(Plan(request.call.store), entry.id) == names.CLUSTER_NODE
+    return scope_for(request).of_host().find_service(Plan(request.call.store), entry.id) == names.CLUSTER_NODE
 
 
 async def health_by_id(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/agent/health/service/id/{id}``. With ``?format=text`` the body is only the status."""
     await request.admit()
     reader, id = reader_for(request), request.call.parameters["id"]
-    records = (reader.find(node, id) for node in reversed(AgentScope.of(request).nodes))
+    records = (reader.find(node, id) for node in reversed(scope_for(request).nodes))
     entry = next((reader.entry(record) for record in records if record is not None), None)
     if entry is None and (record := reader.find(names.CLUSTER_NODE, id)) and (earlier := reader.entry(record)):
         entry = earlier if _predates_switch(request, earlier) else None
@@ -419,7 +403,7 @@ async def health_by_id(request: ConsulRequest) -> web.Response:
 async def health_by_name(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/agent/health/service/name/{name}``. The HTTP status is that of the worst instance."""
     await request.admit()
-    reader, nodes = reader_for(request), AgentScope.of(request).nodes
+    reader, nodes = reader_for(request), scope_for(request).nodes
     name = request.call.parameters["name"]
     index, label = request.index(*service_topics(request, name)), stored_label(request.call.store, name)
     entries = reader.entries(name) if names.CLUSTER_NODE in nodes else reader.node_entries(nodes[0])

@@ -19,13 +19,19 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
-from discovery.api.consul.agent import catalog_writer
-from discovery.api.consul.backend import nearness
-from discovery.api.consul.backend.catalog_lists import CatalogLists, Format, cache_response, cached_response, listed
-from discovery.api.consul.backend.catalog_nodes import CatalogNodes, reject_if_mirrored
-from discovery.api.consul.backend.catalog_reads import list_topics, reader_for, service_topics
+from discovery.api.consul import nearness
+from discovery.api.consul.catalog_access import (
+    list_topics,
+    nodes_for,
+    reader_for,
+    reject_if_mirrored,
+    service_topics,
+    writer_for,
+)
+from discovery.api.consul.catalog_lists import CatalogLists, Format, cache_response, cached_response, listed
 from discovery.api.consul.protocol.filter import Fields, parse
 from discovery.api.consul.protocol.filter_fields import CATALOG, NODE, SERVICE
+from discovery.api.consul.protocol.formats import catalog_json, node_json, service_json
 from discovery.api.consul.protocol.request import ConsulRequest, filter_items
 from discovery.api.http import read_budget
 from discovery.api.request.pagination import SCAN_STEP, in_slices
@@ -43,11 +49,9 @@ from discovery.catalog.planner import CatalogPlan
 from discovery.catalog.reader import (
     SERVER_PORT,
     SERVER_SERVICE,
+    CatalogNodes,
     CatalogReader,
     ServiceEntry,
-    catalog_json,
-    node_json,
-    service_json,
     stored_label,
 )
 from discovery.keys import names
@@ -188,7 +192,7 @@ async def nodes(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/catalog/nodes``."""
     index = await wait_for_index(request, *list_topics(request, ALL_NODES))
     predicate = parse(request.param("filter"), NODE)
-    origin, catalog = await nearness.origin(request), await CatalogNodes.for_request(request)
+    origin, catalog = await nearness.origin(request), await nodes_for(request)
     items = (
         node_json(node, request.datacenter) if node and node_matches(request, node.meta) else None
         for node in nearness.nearest_first(catalog.nodes(), origin, nearness.node_position)
@@ -215,7 +219,7 @@ async def _node_response(request: ConsulRequest, by_id: bool) -> web.Response:
     name = request.call.parameters["name"]
     index = await wait_for_index(request, *list_topics(request, *node_topics(name, ALL_SERVICES)))
     predicate = parse(request.param("filter"), SERVICE)
-    catalog = await CatalogNodes.for_request(request)
+    catalog = await nodes_for(request)
     record = catalog.node(name)
     if record is None:
         empty = {"Node": None, "Services": None} if catalog.reader.agent_scoped and not by_id else None
@@ -293,7 +297,7 @@ async def _register_on_node(request: ConsulRequest, node: str, operation: Callab
         elif request.call.store.key(names.key(names.NODES, node)) is None:
             _NEW_NODES[name] = asyncio.Event()
             on_exit.callback(lambda: _NEW_NODES.pop(name).set())
-        await catalog_writer(request).register(operation)
+        await writer_for(request).register(operation)
 
 
 def _require_object(value: object, name: str) -> Mapping[str, Any]:
@@ -360,5 +364,5 @@ async def deregister(request: ConsulRequest) -> web.Response:
                 reject_if_mirrored(request, node)
             catalog.remove_node(node)
 
-    await catalog_writer(request).request(operation)
+    await writer_for(request).request(operation)
     return request.respond_json(True)

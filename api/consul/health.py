@@ -11,16 +11,16 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from discovery.api.consul.backend import nearness
-from discovery.api.consul.backend.catalog_nodes import CatalogNodes
-from discovery.api.consul.backend.catalog_reads import list_topics, reader_for, service_topics
+from discovery.api.consul import nearness
 from discovery.api.consul.catalog import list_service, node_matches, service_entries, wait_for_index
+from discovery.api.consul.catalog_access import list_topics, nodes_for, reader_for, service_topics
 from discovery.api.consul.protocol.filter import parse
 from discovery.api.consul.protocol.filter_fields import CHECK, HEALTH
+from discovery.api.consul.protocol.formats import check_json, node_json, service_json
 from discovery.api.consul.protocol.request import ConsulRequest, filter_items
 from discovery.catalog.fields import reject
 from discovery.catalog.index import ALL_CHECKS, node_topics
-from discovery.catalog.reader import CatalogReader, ServiceEntry, check_json, node_json, service_json
+from discovery.catalog.reader import CatalogNodes, CatalogReader, ServiceEntry
 from discovery.keys.records import STATUSES, CheckRecord, NodeRecord
 from discovery.traffic.selection import Position
 
@@ -60,7 +60,7 @@ async def checks(request: ConsulRequest) -> web.Response:
 async def _checks_response(request: ConsulRequest, items: Iterable[dict[str, Any] | None], index: int) -> web.Response:
     predicate = parse(request.param("filter"), CHECK)
     if (origin := await nearness.origin(request)) is not None:
-        catalog = await CatalogNodes.for_request(request)
+        catalog = await nodes_for(request)
 
         @functools.cache
         def node_position(name: str) -> Position:
@@ -78,7 +78,7 @@ async def node(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/health/node/{name}``: the checks of a node and of its services."""
     name = request.call.parameters["name"]
     index = await wait_for_index(request, *list_topics(request, *node_topics(name, ALL_CHECKS)))
-    catalog = await CatalogNodes.for_request(request)
+    catalog = await nodes_for(request)
     record = catalog.node(name)
     if record is None:
         return request.respond([], index=index)
@@ -99,7 +99,7 @@ async def state(request: ConsulRequest) -> web.Response:
     if state not in (ANY, *STATUSES):
         reject(f"Invalid state {state[:40]!r}: must be any, passing, warning or critical")
     index = await wait_for_index(request, *list_topics(request, ALL_CHECKS))
-    found = _all_checks(request, await CatalogNodes.for_request(request))
+    found = _all_checks(request, await nodes_for(request))
     items = (check_json(*item) if item and state in (ANY, item[0].status) else None for item in found)
     return await _checks_response(request, items, index)
 

@@ -7,7 +7,8 @@ given prefix.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from functools import partial
 from itertools import islice
 from typing import Any, Final
 
@@ -15,14 +16,14 @@ from aiohttp import web
 
 from discovery import feature_levels, limits, validation
 from discovery.access.acl import AccessTarget
-from discovery.api.consul.backend.txn_executor import execute_txn
-from discovery.api.consul.backend.txn_plan import Op, Verb
 from discovery.api.consul.protocol import paths
-from discovery.api.consul.protocol.request import TEXT, ConsulRequest
+from discovery.api.consul.protocol.request import ConsulRequest
+from discovery.api.http.problem import TEXT
 from discovery.api.request.context import BYTES
 from discovery.api.request.pagination import in_slices, one_key_per_folder
 from discovery.api.schema import codec
 from discovery.catalog.fields import reject
+from discovery.catalog.kv_txn import Op, TxnExecutor, TxnOutcome, Verb
 from discovery.command import Command, Delete, Txn
 from discovery.errors import TooLarge
 from discovery.keys import kv_entry, names
@@ -30,6 +31,7 @@ from discovery.keys.kv_entry import KVEntry
 from discovery.model import KeyRecord
 from discovery.registry import topics
 from discovery.registry.topics import Topic
+from discovery.registry.write_locks import WriteLocks
 from discovery.store import Store
 
 KEY_BYTES_MAX: Final = 4_096
@@ -242,6 +244,17 @@ async def put(request: ConsulRequest) -> web.StreamResponse:
     flags, index = request.number("flags") or 0, request.number("cas") or 0
     value = check_value(await request.raw_body(limits.CONSUL_VALUE_BYTES_MAX))
     return request.respond_bool(await _run_single(request, Op(verb, key, value, flags, index, session)))
+
+
+async def execute_txn(request: ConsulRequest, ops: Sequence[Op]) -> TxnOutcome:
+    """Execute a client's transaction.
+
+    Writes to the same key through the same node are serialized to avoid conflicts.
+    """
+    registry = request.call.registry
+    write = partial(registry.write, actor=request.call.actor)
+    async with WriteLocks(request.call.app, "key", [(op.key,) for op in ops]):
+        return await TxnExecutor(lambda: registry.store, write, registry.barrier, registry.remaining).execute(ops)
 
 
 async def _run_single(request: ConsulRequest, op: Op) -> bool:

@@ -18,9 +18,9 @@ from msgspec.structs import replace
 
 from discovery import feature_levels, limits
 from discovery.access.acl import AccessTarget
-from discovery.api.consul.backend import nearness
-from discovery.api.consul.backend.catalog_reads import reader_for, service_topics
+from discovery.api.consul import nearness
 from discovery.api.consul.catalog import server_entries
+from discovery.api.consul.catalog_access import reader_for, service_topics
 from discovery.api.consul.health import health_json
 from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.api.request.pagination import in_slices

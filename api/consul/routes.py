@@ -1,4 +1,4 @@
-"""Route table of the Consul API."""
+"""Route table of the Consul API, and all else that the server needs to mount it."""
 
 from __future__ import annotations
 
@@ -11,19 +11,27 @@ from discovery.api.consul import (
     event,
     health,
     kv,
-    mesh,
     operator,
     prepared_query,
     session,
     snapshot,
     status,
     txn,
+    unsupported,
 )
 from discovery.api.consul.protocol import paths
 from discovery.api.consul.protocol.request import Handler, with_plain_errors
 from discovery.api.request.router import Endpoint, Route, Scope
 
 PREFIX: Final = paths.PREFIX
+
+check_supported: Final = unsupported.check
+
+
+def redirect(path: str, query: str) -> dict[str, str] | None:
+    """Return the headers of the 301 that Consul sends for a raw path with ``//``, ``.`` or ``..``, or ``None``."""
+    clean = paths.clean(path)
+    return paths.redirect_headers(clean, query) if clean != path and clean.startswith(PREFIX) else None
 
 
 def _route(
@@ -50,9 +58,17 @@ def _route(
     )
 
 
-def _mesh_route(path: str, get: Handler = mesh.refuse) -> Route:
+def _mesh_route(path: str, get: Handler = unsupported.refuse_mesh) -> Route:
     """Build a route that refuses all writes. It needs no permission to write, because it changes nothing."""
-    return _route(path, "each", "read", GET=get, PUT=mesh.refuse, POST=mesh.refuse, DELETE=mesh.refuse)
+    return _route(
+        path,
+        "each",
+        "read",
+        GET=get,
+        PUT=unsupported.refuse_mesh,
+        POST=unsupported.refuse_mesh,
+        DELETE=unsupported.refuse_mesh,
+    )
 
 
 _EMPTY_MESH_LISTS: Final = (
@@ -131,8 +147,8 @@ ROUTES: Final = (
         PUT=operator.set_autopilot_configuration,
     ),
     _route("snapshot", "all", "operate", "operate", GET=snapshot.save, PUT=snapshot.restore),
-    _mesh_route("config/{path+}", mesh.config_entry),
-    *(_mesh_route(path, mesh.empty_list) for path in _EMPTY_MESH_LISTS),
+    _mesh_route("config/{path+}", unsupported.config_entry),
+    *(_mesh_route(path, unsupported.empty_mesh_list) for path in _EMPTY_MESH_LISTS),
     *map(_mesh_route, _REFUSED_MESH_PATHS),
     _route("acl/{rest*}", "each", "read", GET=status.acl, PUT=status.acl, POST=status.acl, DELETE=status.acl),
 )

@@ -15,13 +15,12 @@ import msgspec
 from aiohttp import web
 
 from discovery import feature_levels, limits
-from discovery.api.consul.agent_scope import AgentScope
-from discovery.api.consul.backend.catalog_reads import reader_for
-from discovery.api.consul.backend.txn_executor import ATTEMPTS_MAX
+from discovery.api.consul.catalog_access import reader_for, scope_for
 from discovery.api.consul.kv import wait_consistent
-from discovery.api.consul.protocol.request import ConsulRequest, fold
+from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.catalog import agent_membership, parsing
-from discovery.catalog.fields import SESSION_BODY, duration_ms, reject, string_field
+from discovery.catalog.fields import SESSION_BODY, duration_ms, fold, reject, string_field
+from discovery.catalog.kv_txn import ATTEMPTS_MAX
 from discovery.catalog.plan import Plan, commit_keys
 from discovery.catalog.reader import CatalogReader
 from discovery.catalog.sessions import SessionInvalidator
@@ -187,7 +186,7 @@ def _watched_keys(request: ConsulRequest, session: SessionRecord, *, is_node_nam
     for id in (*session.node_checks, *session.service_checks):
         if id == LIVENESS_CHECK and id in session.node_checks:
             continue
-        node = session.node if is_node_named else AgentScope.of(request).find_check(Plan(request.call.store), id)
+        node = session.node if is_node_named else scope_for(request).find_check(Plan(request.call.store), id)
         located = reader.check(node, id)
         if located is None:
             reject(f"Missing check '{id}' registration", 500)

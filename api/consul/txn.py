@@ -12,18 +12,15 @@ from aiohttp import web
 
 from discovery import limits
 from discovery.access.acl import AccessTarget
-from discovery.api.consul.backend import txn_catalog
-from discovery.api.consul.backend.txn_batch import execute_batch, needs_batch
-from discovery.api.consul.backend.txn_catalog import CatalogOp
-from discovery.api.consul.backend.txn_executor import execute_txn
-from discovery.api.consul.backend.txn_plan import READ_VERBS, VERBS, Op, OpError, OpResult, TxnPlan, Verb
 from discovery.api.consul.catalog import require_removable_node, require_writable_node
-from discovery.api.consul.kv import check_key, check_level, check_value, key_json, sort_by_name
+from discovery.api.consul.kv import check_key, check_level, check_value, execute_txn, key_json, sort_by_name
 from discovery.api.consul.protocol.request import ConsulRequest, decode_folded
+from discovery.api.consul.txn_batch import CATALOG_VERBS, KINDS, CatalogOp, Kind, execute_batch, needs_batch
 from discovery.api.http import read_budget
 from discovery.api.request.pagination import in_slices
 from discovery.catalog import parsing
 from discovery.catalog.fields import TXN_BODY, check_name, integer_field, object_field, reject, string_field, string_map
+from discovery.catalog.kv_txn import READ_VERBS, VERBS, Op, OpError, OpResult, TxnPlan, Verb
 from discovery.keys import kv_entry, names
 from discovery.keys.kv_entry import KVEntry
 
@@ -113,7 +110,7 @@ def _parse_op(item: object, datacenter: str) -> Op | CatalogOp:
         reject("Request decode failed: an operation must be an object")
     if sum(value is not None for value in item.values()) != 1:
         reject("Invalid operation: it must have exactly one of KV, Node, Service and Check")
-    for kind in txn_catalog.KINDS:
+    for kind in KINDS:
         if item.get(kind.lower()) is not None:
             return _parse_catalog_op(kind, object_field(item, kind), datacenter)
     fields = object_field(item, "KV")
@@ -121,10 +118,10 @@ def _parse_op(item: object, datacenter: str) -> Op | CatalogOp:
     return _parse_kv_op(fields)
 
 
-def _parse_catalog_op(kind: txn_catalog.Kind, fields: Mapping[str, Any], datacenter: str) -> CatalogOp:
+def _parse_catalog_op(kind: Kind, fields: Mapping[str, Any], datacenter: str) -> CatalogOp:
     verb, body = string_field(fields, "Verb").lower(), object_field(fields, kind)
-    if verb not in txn_catalog.VERBS:
-        reject(f"Unknown {kind} verb {verb[:40]!r}: must be one of {', '.join(txn_catalog.VERBS)}")
+    if verb not in CATALOG_VERBS:
+        reject(f"Unknown {kind} verb {verb[:40]!r}: must be one of {', '.join(CATALOG_VERBS)}")
     parsing.check_scope(body, datacenter)
     node = check_name("Node", string_field(fields if kind == "Service" else body, "Node"))
     id_fields = {"Node": ("Node",), "Service": ("ID", "Service"), "Check": ("CheckID", "Name")}[kind]

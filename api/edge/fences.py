@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from discovery.api.consul.protocol.fence import OUTDATED_STATUS, Fence
 from discovery.api.edge.upstream import Reply
 from discovery.api.request.context import REVISION
+from discovery.api.request.fence import OUTDATED_STATUS, Fence
 from discovery.errors import NotApplied
 from discovery.registry.write_locks import WriteLocks
 from discovery.store import Store

@@ -17,8 +17,6 @@ from discovery import feature_levels, limits
 from discovery.access import acl
 from discovery.api.auth import CONSUL_PREFIX, Authorizer, EdgeRegistry, request_token
 from discovery.api.caller import ANONYMOUS
-from discovery.api.consul.protocol.fence import Fence
-from discovery.api.consul.protocol.request import TEXT, problem_text
 from discovery.api.edge import renewals
 from discovery.api.edge.batching import Batcher, Credentials
 from discovery.api.edge.fences import CheckFences
@@ -36,8 +34,10 @@ from discovery.api.edge.upstream import (
 )
 from discovery.api.http import problem
 from discovery.api.http.body import read_body, stream_body
+from discovery.api.http.problem import TEXT
 from discovery.api.http.server import Connection
 from discovery.api.request.context import REVISION, VISIBLE, Call, Registry
+from discovery.api.request.fence import Fence
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec
 from discovery.errors import Forbidden, NotApplied, Overloaded, ServerError, Unavailable
@@ -138,7 +138,9 @@ class Forwarder:
         except ServerError as error:
             if not call.request.raw_path.startswith(CONSUL_PREFIX):
                 raise
-            return call.app.respond(500, problem_text(error), TEXT, problem.headers(error))  # Consul clients retry 500
+            return call.app.respond(
+                500, problem.plain_text(error), TEXT, problem.headers(error)
+            )  # Consul clients retry 500
         if reply.stream is not None:
             return await (self._relay_watch if route.name == "watch" else _relay_stream)(call, reply, reply.stream)
         response = _relay(call, reply)

@@ -1,4 +1,4 @@
-"""Format errors as RFC 9457 ``application/problem+json``. No I/O."""
+"""Format errors as RFC 9457 ``application/problem+json``, or as plain text for the Consul API. No I/O."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ from typing import Final
 
 from discovery.api.schema.codec import encode, excerpt
 from discovery.api.schema.responses import ProblemView
-from discovery.errors import ClientError, Overloaded, RegistryError, Unauthorized
+from discovery.errors import ClientError, Overloaded, RegistryError, TooLarge, Unauthorized
 
 CONTENT_TYPE: Final = "application/problem+json"
+TEXT: Final = "text/plain; charset=utf-8"
 
 
 class BadRequest(ClientError):
@@ -57,6 +58,15 @@ def document(error: RegistryError) -> ProblemView:
 def body(error: RegistryError) -> bytes:
     """Return the encoded problem document."""
     return encode(document(error))
+
+
+def plain_text(error: RegistryError) -> bytes:
+    """Format an error for a Consul client. Terraform and Vault recognize a 413 only by the words ``is too large``."""
+    fields = "; ".join(f"{item.field} {item.rule}" for item in error.errors)
+    text = error.detail if not fields or fields in error.detail else f"{error.detail}: {fields}"
+    if isinstance(error, TooLarge) and "is too large" not in text:
+        text = f"Request is too large: {text}"
+    return text.encode("utf-8", "replace")
 
 
 def encodable_detail(detail: str) -> str:

@@ -3,20 +3,22 @@
 The nodes are the agents, the nodes registered through ``catalog/register``, and one virtual node for the whole cluster
 (:data:`names.CLUSTER_NODE`). That node has the services with cluster-wide IDs, and the instances registered through the
 native API (``/api/v1``), each with one synthetic check for its status. A mirrored instance has the node and the checks
-that it has in its source (:mod:`discovery.keys.mirrored`); the Consul API lists those nodes.
+that it has in its source (:mod:`discovery.keys.mirrored`); :class:`CatalogNodes` lists those nodes.
 A *label* is a service's name in the registry. A *topic* is a part of the state that a blocking query can wait on.
 """
 
 from __future__ import annotations
 
 import functools
+import heapq
+import itertools
 import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
-from discovery.catalog import check_definition
+from discovery.catalog.index import MirrorIndex
 from discovery.config.addresses import split_address
 from discovery.keys import consul_names, mirrored, names
 from discovery.keys.agents import LIVENESS_CHECK
@@ -39,7 +41,7 @@ from discovery.keys.records import (
     service_at,
     service_by_id,
 )
-from discovery.model import Instance, InstanceRecord, Port, is_host_name
+from discovery.model import Instance, InstanceRecord
 from discovery.raft.protocol.types import MemberStatus
 from discovery.store import Store
 from discovery.traffic import health
@@ -410,117 +412,54 @@ class CatalogReader:
         return key_of(check), self.check_at(key_of(check)) or check
 
 
+class CatalogNodes:
+    """The nodes that catalog and health reads list: those of the catalog, and those of mirrored instances.
+
+    A name that is in both is one node. It has the local record, and the services and checks of both. Agents and
+    sessions use only the reader, so they never depend on a node that is merely mirrored.
+    """
+
+    def __init__(self, reader: CatalogReader, mirrors: MirrorIndex) -> None:
+        self.reader: Final = reader
+        self._mirrors: Final = MirrorIndex() if reader.is_hidden("") else mirrors
+
+    def node(self, name: str) -> NodeRecord | None:
+        """Find a node by name."""
+        return self.reader.node(name) or self._mirrored(name)
+
+    def _mirrored(self, name: str) -> NodeRecord | None:
+        node = self._mirrors.node(name)
+        return None if node is None else node.record()
+
+    def nodes(self) -> Iterator[NodeRecord]:
+        """Yield the current nodes in name order."""
+        if not self._mirrors:
+            return self.reader.nodes()
+        others = filter(None, map(self._mirrored, sorted(self._mirrors.names())))
+        merged = heapq.merge(self.reader.nodes(), others, key=lambda node: node.name)
+        return (next(same) for _, same in itertools.groupby(merged, key=lambda node: node.name))
+
+    def checks(self, node: NodeRecord) -> list[CheckRecord]:
+        """Return the checks of a node. A local check hides a mirrored one with its ID."""
+        other = self._mirrors.node(node.name)
+        if other is None:
+            return self.reader.checks_of_node(node)
+        own = self.reader.checks_of_node(node) if self.reader.node(node.name) else []
+        ids = {check.id for check in own}
+        return [*own, *(check for check in other.check_records() if check.id not in ids)]
+
+    def entries(self, name: str) -> Iterator[ServiceEntry | None]:
+        """Yield the services of a node, and ``None`` for instances skipped, so that a long scan can pause."""
+        others = itertools.starmap(self.reader.entry_at, sorted(self._mirrors.instances(name)))
+        if self.reader.site:
+            return others
+        own = self.reader.node_entries(name)
+        return own if name == names.CLUSTER_NODE else itertools.chain(own, others)
+
+
 def stored_label(store: Store, name: str, namespace: str = names.NAMESPACE) -> str:
     """Return the registry's name for a service: the first candidate that has instances, else the preferred one."""
     labels = consul_names.labels(name)
     if len(labels) == 1:
         return labels[0]
     return next((label for label in labels if store.counts(namespace, label)[0]), labels[0])
-
-
-# Consul's JSON representations
-
-
-def _family_tags(address: str) -> tuple[str, ...]:
-    """Return the names of the tagged addresses that a Consul agent derives from an address."""
-    if not address or is_host_name(address):
-        return ()
-    return ("lan_ipv6", "wan_ipv6") if ":" in address else ("lan_ipv4", "wan_ipv4")
-
-
-def node_json(node: NodeRecord, datacenter: str) -> dict[str, Any]:
-    """Format a node as Consul does."""
-    tags = ("lan", "wan", *(_family_tags(node.address) if node.role else ()))
-    tagged = node.tagged_addresses or ({} if node.external else dict.fromkeys(tags, node.address))
-    return {
-        "ID": node.id or (node_id(node.name) if node.role else ""),
-        "Node": node.name,
-        "Address": node.address,
-        "Datacenter": datacenter,
-        "TaggedAddresses": tagged,
-        "Meta": node.meta,
-        **({"Locality": node.locality} if node.locality else {}),
-        "CreateIndex": node.create,
-        "ModifyIndex": node.modify,
-    }
-
-
-def service_json(entry: ServiceEntry) -> dict[str, Any]:
-    """Format a service for ``agent``, ``health`` and ``catalog/node``."""
-    fields: dict[str, Any] = {
-        "ID": entry.id,
-        "Service": entry.name,
-        "Tags": entry.tags,
-        "Address": entry.address,
-        "Meta": entry.meta,
-        "Port": entry.port,
-        "Weights": entry.weights,
-        "EnableTagOverride": bool(entry.record and entry.record.enable_tag_override),
-        "Proxy": {"MeshGateway": {}, "Expose": {}},
-        "Connect": {},
-        "CreateIndex": entry.instance.create_revision,
-        "ModifyIndex": max(entry.instance.mod_revision, entry.record_revision),
-    }
-    record, mirror = entry.record, entry.instance.spec.mirror
-    if record is None and len(entry.instance.spec.ports) > 1:
-        fields["Ports"] = _ports_json(entry.instance.spec)
-    if record is None and mirror is None:
-        return fields
-    tagged = record.tagged_addresses if record else {}
-    if entry.node.role and (record is None or record.origin):
-        tagged = {tag: {"Address": entry.address, "Port": entry.port} for tag in _family_tags(entry.address)} | tagged
-    extra = record.extra if record else {"Mirror": mirror and mirror.sync}
-    return extra | fields | ({"TaggedAddresses": tagged} if tagged else {})
-
-
-def _ports_json(spec: Instance) -> list[dict[str, Any]]:
-    """Format the ports, the default one first. Consul needs unique names, so an unnamed port is named by its number."""
-    default, by_name = consul_port(spec), dict[str, Port]()
-    for port in sorted(spec.ports, key=lambda port: (port is not default, port.protocol != "tcp")):
-        by_name.setdefault(port.name or str(port.port), port)
-    return [{"Name": name, "Port": port.port, "Default": port is default} for name, port in by_name.items()]
-
-
-def catalog_json(reader: CatalogReader, entry: ServiceEntry) -> dict[str, Any]:
-    """Format a service together with its node for ``catalog/service``."""
-    node, service = node_json(entry.node, reader.datacenter), service_json(entry)
-    head = {name: node[name] for name in ("ID", "Node", "Address", "Datacenter", "TaggedAddresses")}
-    return {
-        **head,
-        "NodeMeta": node["Meta"],
-        "ServiceKind": "",
-        "ServiceID": service["ID"],
-        "ServiceName": service["Service"],
-        "ServiceTags": service["Tags"],
-        "ServiceAddress": service["Address"],
-        "ServiceTaggedAddresses": service.get("TaggedAddresses", {}),
-        "ServiceWeights": service["Weights"],
-        "ServiceMeta": service["Meta"],
-        "ServicePort": service["Port"],
-        "ServiceEnableTagOverride": service["EnableTagOverride"],
-        "ServiceProxy": service["Proxy"],
-        "ServiceConnect": service["Connect"],
-        **{f"Service{name}": service[name] for name in ("Locality", "Ports") if name in service},
-        "CreateIndex": service["CreateIndex"],
-        "ModifyIndex": service["ModifyIndex"],
-    }
-
-
-def check_json(check: CheckRecord, tags: Sequence[str] = ()) -> dict[str, Any]:
-    """Format a check as Consul does. ``tags`` are those of its service."""
-    return {
-        "Node": check.node,
-        "CheckID": check.id,
-        "Name": check.name,
-        "Status": check.status,
-        "Notes": check.notes,
-        "Output": check.output,
-        "ServiceID": check.service_id,
-        "ServiceName": check.service_name,
-        "ServiceTags": list(tags),
-        "Type": "" if check.kind == LIVENESS else check.kind,
-        **check_definition.timing(check),
-        "Definition": check_definition.shown(check),
-        "CreateIndex": check.create,
-        "ModifyIndex": check.modify,
-    }

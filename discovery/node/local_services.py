@@ -11,10 +11,10 @@ from discovery.access import acl
 from discovery.api import auth
 from discovery.api.agents import corrections
 from discovery.api.agents.entries import Correction, Name, Outcome
-from discovery.api.consul.agent_scope import AgentScope
 from discovery.catalog import check_definition, parsing
 from discovery.catalog.fields import reject
 from discovery.catalog.planner import CatalogPlan
+from discovery.catalog.scope import AgentScope
 from discovery.catalog.writer import CatalogWriter
 from discovery.checks.allowlist import Allowlist
 from discovery.definitions.model import Definition

@@ -1,1 +1,1 @@
-"""Consul's wire format: requests, blocking queries, filters and snapshot archives."""
+"""Consul's wire format: requests, blocking queries, JSON forms, filters and snapshot archives."""

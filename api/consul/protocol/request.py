@@ -14,7 +14,7 @@ import asyncio
 import contextlib
 import re
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, TypeVar
 from urllib.parse import unquote_plus
 
@@ -22,33 +22,38 @@ import msgspec
 from aiohttp import hdrs, web
 
 from discovery import limits
-from discovery.api.consul.protocol.blocking import catch_up, wait_for_change
 from discovery.api.http import problem, read_budget
 from discovery.api.http.body import read_body
 from discovery.api.http.chunked import SINGLE_WRITE_BYTES
-from discovery.api.http.problem import ReadRejected
+from discovery.api.http.problem import TEXT, BadRequest, ReadRejected
 from discovery.api.http.raw_response import is_shareable
 from discovery.api.http.server import Connection
+from discovery.api.request.blocking import wait_for_revision
 from discovery.api.request.coalescing import Flight, Key, ResponseReady
 from discovery.api.request.context import JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema.codec import has_too_many_values
-from discovery.catalog.fields import DATA_FIELDS as DATA_FIELDS
-from discovery.catalog.fields import ConsulError as ConsulError
-from discovery.catalog.fields import KnownFields
-from discovery.catalog.fields import duration_ms as duration_ms
-from discovery.catalog.fields import fold as fold
-from discovery.catalog.fields import fold_keys as fold_keys
-from discovery.catalog.fields import reject as reject
-from discovery.catalog.fields import string_field as string_field
+from discovery.catalog import parsing
+from discovery.catalog.fields import (
+    CHECK_UPDATE_BODY,
+    ConsulError,
+    KnownFields,
+    duration_ms,
+    fold_keys,
+    reject,
+    string_field,
+)
 from discovery.command import Command, Written
-from discovery.errors import RegistryError, TooLarge
+from discovery.errors import RegistryError, Unavailable
 from discovery.keys import consul_names, sync_keys
+from discovery.keys.records import (
+    Status,
+)
 from discovery.naming import sites
 from discovery.registry.topics import Topic
+from discovery.registry.waiters import Waiter, WaiterGroup
 from discovery.syntax import inputs
 
-TEXT: Final = "text/plain; charset=utf-8"
 WAIT_MS_DEFAULT: Final = 300_000
 WAIT_MS_MAX: Final = 600_000
 
@@ -60,6 +65,10 @@ _MIRRORED_PATHS: Final = ("/v1/catalog/", "/v1/health/")
 _REQUIRED_PARAMETERS: Final = {"id": "ID", "name": "name", "node": "node name", "state": "check state"}
 _BLOCKING_PARAMETERS: Final = frozenset({"index", "wait"})
 _WAIT_PARAMETERS: Final = _BLOCKING_PARAMETERS | {"consistent", "leader", "max_stale"}
+OUTPUT_CHARS_MAX: Final = 4096  # same limit as Consul
+_REPORTED: Final[dict[str, Status]] = {"pass": "passing", "warn": "warning", "fail": "critical"}
+
+
 _encode: Final = msgspec.json.Encoder().encode
 
 
@@ -429,7 +438,7 @@ def with_plain_errors(handler: Handler) -> Callable[[Call], Awaitable[web.Stream
             return call.app.respond(rejection.status, rejection.text.encode(), TEXT)
         except RegistryError as error:
             status = _STATUS.get(error.status, error.status)
-            return call.app.respond(status, problem_text(error), TEXT, problem.headers(error))
+            return call.app.respond(status, problem.plain_text(error), TEXT, problem.headers(error))
         finally:
             if request is not None:
                 call.app.coalescer.release(request.shared)
@@ -446,15 +455,6 @@ def _indent(response: web.Response) -> None:
 
 _STATUS: Final[Mapping[int, int]] = {401: 403, 503: 500, 504: 500}
 """Consul returns 500 for temporary failures, and its clients retry on that. Its 401 means that ACLs are disabled."""
-
-
-def problem_text(error: RegistryError) -> bytes:
-    """Format a registry error as one line. Terraform and Vault recognize a 413 only by the words ``is too large``."""
-    fields = "; ".join(f"{item.field} {item.rule}" for item in error.errors)
-    text = error.detail if not fields or fields in error.detail else f"{error.detail}: {fields}"
-    if isinstance(error, TooLarge) and "is too large" not in text:
-        text = f"Request is too large: {text}"
-    return text.encode("utf-8", "replace")
 
 
 # Go's conventions for queries, JSON and durations
@@ -507,8 +507,85 @@ def decode_object(data: bytes, known: KnownFields | None = None) -> dict[str, An
     return value
 
 
+def report_of(request: ConsulRequest, verb: str, body: bytes) -> tuple[Status, str]:
+    """Return the status and output of a ``pass``, ``warn``, ``fail`` or ``update``. Raises ConsulError."""
+    if verb != "update":
+        return _REPORTED[verb], request.param("note")[:OUTPUT_CHARS_MAX]
+    fields = decode_object(body, CHECK_UPDATE_BODY)
+    return parsing.status(string_field(fields, "Status")), string_field(fields, "Output")[:OUTPUT_CHARS_MAX]
+
+
 def local_address(request: ConsulRequest) -> str:
     """Return the local address on which the client reached this node."""
     connection = request.call.request.protocol
     assert isinstance(connection, Connection)
     return connection.local or "127.0.0.1"
+
+
+# Blocking queries
+
+
+async def catch_up(call: Call, index: int, wait_s: float) -> bool:
+    """Wait until this node has applied ``index``, so that a client's index never goes backwards. Return whether it has.
+
+    An index ahead of the whole cluster comes from elsewhere: from before a new bootstrap, or from Consul itself. Such a
+    client must get a response, because Consul clients reset their index when it is lower, but not after an error.
+
+    Raises:
+        Unavailable: if the cluster's revision cannot be determined.
+    """
+    if _reached(call, index):
+        return True
+    try:
+        await wait_for_revision(call, index, min(wait_s, limits.AHEAD_S_MAX))
+    except Unavailable:
+        await call.registry.barrier()
+    return _reached(call, index)
+
+
+def _reached(call: Call, index: int) -> bool:
+    return index <= max(1, call.store.revision)  # revision 0 is reported as index 1
+
+
+async def wait_for_change(
+    call: Call, watched: Sequence[Topic], index: int, wait_s: float, key: Key | None = None
+) -> bool:
+    """Wait until one of the topics exceeds ``index``. Return false after a timeout, or if one already exceeds it.
+
+    Args:
+        key: identifies the response if it can be shared with other requests.
+
+    Raises:
+        Unavailable: if this node is shutting down.
+        Overloaded: if too many requests are waiting.
+        BadRequest: if the client disconnected.
+        ResponseReady: if a shared response was sent to the client meanwhile.
+    """
+    waiting, app = call.registry.waiting, call.app
+    future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+    woken = False
+    waiters: list[Waiter] = []
+    connection = call.request.protocol
+    assert isinstance(connection, Connection)
+    if connection.transport is None:  # it disconnected while queued, so nothing would end the wait
+        raise BadRequest("the client disconnected")
+    try:
+        for topic in watched:
+            waiter = waiting.add_waiter(topic, index, future)
+            if waiter is None:
+                return False
+            waiters.append(waiter)
+        with app.long_polls.track(connection.peer), app.coalescer.subscribe(key, connection, index):
+            connection.long_poll = WaiterGroup(waiters)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(wait_s):
+                    woken = await future
+    finally:
+        connection.long_poll = None
+        for added in waiters:
+            added.close()
+    if connection.transport is None:
+        raise BadRequest("the client disconnected")
+    if waiting.closed:
+        raise Unavailable("this node is shutting down; use another node")
+    return woken

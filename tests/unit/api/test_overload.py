@@ -27,17 +27,17 @@ ENVOY = "/v3/discovery:endpoints"
 OPERATOR, OWN = tokens.generate("operator@n1", ("operate",))
 INSTANCES = 250
 FORMATTERS = {  # the function that each read calls once per instance
-    f"{NATIVE}?limit=1{{:03}}": "schema.views.instance",
-    "/api/v1/instances?limit=1{:03}": "schema.views.instance",
-    "/api/v1/events?limit=3{:02}": "schema.views.event",
-    "/api/v1/sd/prometheus?index={}": "handlers.prometheus._labels",
-    f"{ENVOY}?{{}}": "handlers.envoy_endpoints._endpoint",
-    f"{HEALTH}?passing&near={{}}": "consul.backend.catalog_reader.CatalogReader._entry",
-    "/v1/health/state/any?near={}": "consul.backend.catalog_reader.CatalogReader._entry",
-    "/v1/catalog/service/web?near={}": "consul.backend.catalog_reader.CatalogReader._entry",
-    "/v1/catalog/services?near={}": "consul.backend.catalog_reader.CatalogReader._entry",
-    "/v1/agent/health/service/name/web?near={}": "consul.backend.catalog_reader.CatalogReader._entry",
-    "/v1/query/web/execute?near={}": "consul.backend.catalog_reader.CatalogReader._entry",
+    f"{NATIVE}?limit=1{{:03}}": "api.schema.views.instance",
+    "/api/v1/instances?limit=1{:03}": "api.schema.views.instance",
+    "/api/v1/events?limit=3{:02}": "api.schema.views.event",
+    "/api/v1/sd/prometheus?index={}": "api.handlers.prometheus._labels",
+    f"{ENVOY}?{{}}": "api.handlers.envoy_endpoints._endpoint",
+    f"{HEALTH}?passing&near={{}}": "catalog.reader.CatalogReader._entry",
+    "/v1/health/state/any?near={}": "catalog.reader.CatalogReader._entry",
+    "/v1/catalog/service/web?near={}": "catalog.reader.CatalogReader._entry",
+    "/v1/catalog/services?near={}": "catalog.reader.CatalogReader._entry",
+    "/v1/agent/health/service/name/web?near={}": "catalog.reader.CatalogReader._entry",
+    "/v1/query/web/execute?near={}": "catalog.reader.CatalogReader._entry",
 }
 
 
@@ -107,7 +107,7 @@ async def responses(readers: list[Reader]) -> list[tuple[int, bytes]]:
 
 @contextlib.contextmanager
 def calls_per_iteration(*names: str) -> Iterator[Counter[int]]:
-    """Count the calls of functions in ``discovery.api`` in each iteration of the event loop."""
+    """Count the calls of functions in ``discovery`` in each iteration of the event loop."""
     calls: Counter[int] = Counter()
     iteration = 0
 
@@ -122,7 +122,7 @@ def calls_per_iteration(*names: str) -> Iterator[Counter[int]]:
 
     counting = asyncio.create_task(count_iterations())
     with pytest.MonkeyPatch.context() as patch:
-        for name in {f"discovery.api.{name}" for name in names}:
+        for name in {f"discovery.{name}" for name in names}:
             patch.setattr(name, counted(pkgutil.resolve_name(name)))
         yield calls
     counting.cancel()
@@ -154,7 +154,7 @@ async def test_burst_of_reads_is_parsed_over_several_iterations(
 ) -> None:
     add_instances(registry, 0)
     readers = await connect(client, 200)
-    with calls_per_iteration("app.App._target") as calls:
+    with calls_per_iteration("api.app.App._target") as calls:
         for reader in readers:
             reader.send(path)
         assert {status for status, _ in await responses(readers)} == {200}
@@ -178,7 +178,7 @@ async def test_held_requests_keep_their_byte_order(client: Any, connect: Any, mo
 
 @pytest.mark.parametrize("path", ["/v1/agent/services", "/v1/agent/checks"])
 async def test_scan_that_skips_every_instance_still_pauses(client: Any, web: None, path: str) -> None:
-    with calls_per_iteration("consul.backend.catalog_reader.CatalogReader._entry") as calls:
+    with calls_per_iteration("catalog.reader.CatalogReader._entry") as calls:
         assert (await client.request("GET", path)).json == {}
     assert max(calls.values()) < INSTANCES / 2
 
@@ -196,8 +196,8 @@ async def test_all_apis_share_one_budget(client: Any, web: None, connect: Any) -
 @pytest.mark.parametrize(
     ("path", "function", "calls_per_response"),
     [
-        (f"{NATIVE}?limit=1{{:03}}", "schema.views.instance", 2),
-        (f"{HEALTH}?near={{}}", "consul.catalog._json_array", 1),
+        (f"{NATIVE}?limit=1{{:03}}", "api.schema.views.instance", 2),
+        (f"{HEALTH}?near={{}}", "api.consul.catalog._json_array", 1),
     ],
 )
 async def test_woken_blocking_queries_stay_within_the_budget(
@@ -256,8 +256,8 @@ async def test_long_changed_filtered_or_strong_list_is_queued(
 @pytest.mark.parametrize(
     ("path", "function"),
     [
-        (NATIVE, "request.list_cache.CachedList.render"),
-        (HEALTH, "consul.protocol.request.ConsulRequest.respond_encoded"),
+        (NATIVE, "api.request.list_cache.CachedList.render"),
+        (HEALTH, "api.consul.protocol.request.ConsulRequest.respond_encoded"),
     ],
 )
 async def test_few_pipelined_reads_skip_the_queue_in_one_iteration(
@@ -453,7 +453,7 @@ async def test_client_that_disconnects_while_queued_does_not_start_blocking(clie
 async def test_node_list_is_decoded_over_several_iterations(client: Any, path: str) -> None:
     for number in range(100):
         await client.request("PUT", "/v1/catalog/register", {"Node": f"host-{number}", "Address": "10.0.0.7"})
-    with calls_per_iteration("consul.backend.catalog_reader.read") as calls:
+    with calls_per_iteration("catalog.reader.read") as calls:
         assert (await client.request("GET", path)).status == 200
     assert max(calls.values()) < 50
 
@@ -463,7 +463,7 @@ async def test_key_list_is_built_over_several_iterations_from_one_state(client: 
     for number in range(300):
         await registry.write(Put(f"consul/kv/{number}/a-%25", b""))
     request = ("PUT", "/v1/txn", [{"KV": {"Verb": "get-tree"}}]) if query == "txn" else ("GET", f"/v1/kv/?{query}")
-    with calls_per_iteration("consul.protocol.names.kv_name") as calls:
+    with calls_per_iteration("keys.names.kv_name") as calls:
         reading = asyncio.create_task(client.request(*request))
         await until(lambda: calls or reading.done())
         await registry.write(Put("consul/kv/later", b""))

@@ -11,12 +11,13 @@ from typing import Any
 import pytest
 
 from discovery import feature_levels, limits
-from discovery.api.consul.backend import catalog_lists
+from discovery.api.consul import catalog_lists
 from discovery.api.consul.health import health_json
 from discovery.api.consul.protocol import request
+from discovery.api.consul.protocol.formats import catalog_json
 from discovery.catalog.cache import CatalogCache
 from discovery.catalog.index import ABSENT_SERVICE, CatalogIndex
-from discovery.catalog.reader import CatalogReader, catalog_json
+from discovery.catalog.reader import CatalogReader
 from discovery.command import Put, Revoke
 from discovery.security import tokens
 from discovery.store import Store

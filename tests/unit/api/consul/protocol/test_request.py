@@ -14,12 +14,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery import errors, limits
-from discovery.api.consul import catalog
-from discovery.api.consul.backend import catalog_lists
+from discovery.api.consul import catalog, catalog_lists
 from discovery.api.consul.protocol import request
-from discovery.api.consul.protocol.request import fold
 from discovery.api.consul.routes import ROUTES
-from discovery.catalog.fields import ConsulError, duration_ms, fold_keys
+from discovery.catalog.fields import ConsulError, duration_ms, fold, fold_keys
 from discovery.catalog.index import CatalogIndex
 from discovery.command import Put
 from harness.waiting import until

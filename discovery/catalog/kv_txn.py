@@ -1,13 +1,18 @@
-"""Evaluate a Consul KV transaction against local state, yielding its results and its writes. No I/O.
+"""Evaluate and commit transactions on Consul's keys. Every write and lock of a key is such a transaction.
 
-A plan records the revision of every key that it reads, and makes its writes conditional on all of them. Each operation
-sees the effects of the earlier ones. A *tree* is all keys with a given prefix. A *lock marker* is a separate key that
-lets a session's locks be found when it ends.
+A :class:`TxnPlan` does no I/O. It records the revision of every key that it reads, and makes its writes conditional on
+all of them. Each operation sees the effects of the earlier ones. A *tree* is all keys with a given prefix. A *lock
+marker* is a separate key that lets a session's locks be found when it ends.
+
+:class:`TxnExecutor` plans on local state, which may be stale, and plans again after a conflict. An outcome that needs
+no write (the key is locked, the index differs, the value is unchanged) is returned only after a read barrier. This
+makes every transaction linearizable on any node.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+import contextlib
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence, Set
 from typing import Final, Literal, Protocol, get_args
 
 import msgspec
@@ -15,11 +20,14 @@ import msgspec
 from discovery import limits
 from discovery.catalog.fields import reject
 from discovery.catalog.plan import Plan
-from discovery.command import Compare, Delete, Get, Put, Txn, TxnOp
+from discovery.catalog.sessions import Remaining, expired_delays
+from discovery.command import Command, Compare, Delete, Get, Put, Txn, TxnDone, TxnOp, Written
+from discovery.errors import PreconditionFailed
 from discovery.keys import kv_entry, names
 from discovery.keys.kv_entry import KVEntry
 from discovery.keys.records import LockRecord, SessionRecord, encode, session_at
 from discovery.model import KeyRecord
+from discovery.store import Store
 
 Verb = Literal[
     "set", "cas", "lock", "unlock", "delete", "delete-tree", "delete-cas",
@@ -27,6 +35,9 @@ Verb = Literal[
 ]  # fmt: skip
 VERBS: Final[tuple[Verb, ...]] = get_args(Verb)
 READ_VERBS: Final = frozenset({"get", "get-or-empty", "get-tree", "check-index", "check-session", "check-not-exists"})
+
+
+ATTEMPTS_MAX: Final = 64
 
 
 class Op(msgspec.Struct, frozen=True):
@@ -338,3 +349,82 @@ _HANDLERS: Final[Mapping[Verb, Callable[[TxnPlan, Op], OpError | None]]] = {
     "check-session": TxnPlan.check_session,
     "check-not-exists": TxnPlan.check_not_exists,
 }
+
+
+class TxnOutcome(msgspec.Struct, frozen=True):
+    """The results of a transaction, or the errors that prevented it."""
+
+    results: tuple[OpResult, ...] = ()
+    errors: tuple[OpError, ...] = ()
+
+
+class TxnExecutor:
+    """The executor of KV transactions on one node.
+
+    Args:
+        store: returns the current store.
+        write: applies a command and returns once the local state includes it.
+        barrier: waits until the local state includes every acknowledged write.
+        get_remaining_ms: requests the remaining time of leases from the leader.
+    """
+
+    def __init__(
+        self,
+        store: Callable[[], Store],
+        write: Callable[[Command], Awaitable[Written | TxnDone]],
+        barrier: Callable[[], Awaitable[None]],
+        get_remaining_ms: Remaining,
+    ) -> None:
+        self._store = store
+        self._write = write
+        self._barrier = barrier
+        self._get_remaining_ms = get_remaining_ms
+
+    async def execute(self, ops: Sequence[Op]) -> TxnOutcome:
+        """Apply all operations, or none of them.
+
+        Raises:
+            ConsulError: if the transaction keeps conflicting with other writes.
+            RegistryError: if the write failed or its outcome is unknown.
+        """
+        caught_up = False
+        expired_lock_delays: set[int] = set()  # lease IDs
+        for _ in range(ATTEMPTS_MAX):
+            plan = TxnPlan(ops, self._store(), expired_lock_delays)
+            change = None if plan.errors else plan.transaction()
+            if change is not None:
+                with contextlib.suppress(PreconditionFailed):
+                    return _committed_outcome(ops, plan, await self._write(change), expired_lock_delays)
+            elif caught_up:
+                if leases := await expired_delays(plan.delays, self._get_remaining_ms):
+                    expired_lock_delays |= leases
+                    continue
+                return TxnOutcome(tuple(plan.results), tuple(plan.errors))
+            await self._barrier()
+            caught_up = True
+        reject("Cannot commit the transaction because its keys keep changing; try again", 500)
+
+
+def _committed_outcome(
+    ops: Sequence[Op], plan: TxnPlan, result: Written | TxnDone, expired_lock_delays: set[int]
+) -> TxnOutcome:
+    """Return the results with the commit revision. Raises PreconditionFailed if a guard has failed.
+
+    The results of ``get-tree`` are rebuilt from the keys that the commit read. The revision guards do not cover whole
+    prefixes, so keys may have been added since planning.
+    """
+    if isinstance(result, TxnDone) and not result.succeeded:
+        raise PreconditionFailed("a key changed after it was read")
+    if isinstance(result, TxnDone) and plan.read_prefixes:
+        trees = {prefix: item.items for prefix, item in zip(plan.read_prefixes, result.results, strict=False)}
+        plan = TxnPlan(ops, RecordedView(plan.read_keys, trees), expired_lock_delays)
+    return TxnOutcome(tuple(with_revision(item, result.revision) for item in plan.results))
+
+
+def with_revision(result: OpResult, revision: int) -> OpResult:
+    """Return a result with the revision of the commit in place of its pending indexes."""
+    entry = result.entry
+    if entry is None or entry.modify:
+        return result
+    committed = msgspec.structs.replace(entry, create=entry.create or revision, modify=revision)
+    return msgspec.structs.replace(result, entry=committed)

@@ -2,7 +2,7 @@
 
 In agent scope an ID belongs to the agent that took the request, and in cluster scope to :data:`names.CLUSTER_NODE`.
 Entries from before a change of scope stay where they are until their client registers them again.
-:mod:`.backend.ownership` has the rules for entries on other nodes.
+:mod:`.ownership` has the rules for entries on other nodes.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery import feature_levels
-from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.catalog import ownership
 from discovery.catalog.fields import reject
 from discovery.catalog.ownership import Action, Client, IdKind, Owner, OwnerIndex
@@ -20,7 +19,7 @@ from discovery.catalog.parsing import ServiceRegistration
 from discovery.catalog.plan import Plan
 from discovery.catalog.planner import CatalogPlan
 from discovery.keys import names
-from discovery.keys.agents import FILE_CLIENT, AgentInfo, Caller
+from discovery.keys.agents import AgentInfo, Caller
 from discovery.keys.records import (
     CheckRecord,
     NodeRecord,
@@ -58,15 +57,6 @@ class AgentScope:
         self._level: Final = level
         self._has_agents: Final = level >= feature_levels.AGENTS
         self._client: Final = Client(caller.agent, caller.origin, caller.is_local)
-
-    @classmethod
-    def of(cls, request: ConsulRequest) -> AgentScope:
-        """Return the scope of a request."""
-        call = request.call
-        caller = call.caller
-        if caller.address == FILE_CLIENT and caller.locality == "host":
-            caller = replace(caller, address="127.0.0.1", from_file=True)
-        return cls(caller, call.app.agent, per_agent=call.agent_scoped, level=call.registry.level)
 
     @property
     def nodes(self) -> tuple[str, ...]:

@@ -1,8 +1,8 @@
-"""Refuse the query parameters and headers that would change a result but are not implemented. No I/O.
+"""What the Consul API does not implement: some query parameters and headers, and the endpoints of the service mesh.
 
 Ignoring ``?ns=`` would let one team overwrite another's keys, and ignoring ``?peer=`` would pass local instances off
-as another cluster's. Like Consul, the API ignores parameters that it does not know. It also ignores those that cannot
-change a result here, such as ``cached`` and ``merge-central-config``.
+as another cluster's, so they are refused. Like Consul, the API ignores parameters that it does not know. It also
+ignores those that cannot change a result here, such as ``cached`` and ``merge-central-config``.
 """
 
 from __future__ import annotations
@@ -11,9 +11,13 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 from urllib.parse import unquote_plus
 
+from aiohttp import web
 from multidict import MultiMapping, istr
 
+from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.api.http.problem import BadRequest
+from discovery.catalog.fields import reject
+from discovery.registry import topics
 
 
 class _Feature(NamedTuple):
@@ -61,3 +65,31 @@ def check(route: str, raw_query: str, headers: MultiMapping[str]) -> None:
         feature = _PARAMETERS.get(name)
         if feature and feature.route in ("", route) and unquote_plus(value).lower() not in feature.harmless:
             raise BadRequest(f"The parameter {name} is not supported: {feature.reason}")
+
+
+# The service mesh: its lists are empty, and other requests are refused
+
+
+async def empty_mesh_list(request: ConsulRequest) -> web.Response:
+    """Return the empty list of a Consul cluster that does not use the mesh. A blocking query waits to its end."""
+    await request.wait(topics.NOTHING)
+    return request.respond([], topics.NOTHING)
+
+
+async def config_entry(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/config/{kind}``, which is an empty list, and ``GET /v1/config/{kind}/{name}``, which is 404."""
+    kind, _, name = request.call.parameters["path"].partition("/")
+    if not kind:
+        reject("Must provide either a kind or both kind and name")
+    if name:
+        await request.wait(topics.NOTHING)
+        reject(f'Config entry not found for "{kind[:60]}" / "{name[:60]}"', 404)
+    return await empty_mesh_list(request)
+
+
+async def refuse_mesh(request: ConsulRequest) -> web.Response:
+    """Refuse a request that only a service mesh can serve. The status is not 5xx, on which clients would retry."""
+    reject(
+        "This endpoint is not supported: Consul's service mesh, peering, namespaces and partitions are not "
+        "implemented; look services up through /v1/health/service/NAME or DNS, or see docs/guides/mesh.md"
+    )

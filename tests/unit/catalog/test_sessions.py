@@ -14,10 +14,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from discovery import errors, feature_levels
-from discovery.api.consul.backend.txn_executor import TxnExecutor
-from discovery.api.consul.backend.txn_plan import Op, Verb
 from discovery.catalog import sessions as session_reaper
 from discovery.catalog.check_reaper import CheckReaper
+from discovery.catalog.kv_txn import Op, TxnExecutor, Verb
 from discovery.catalog.sessions import BATCH_SIZE, SessionInvalidator
 from discovery.command import Batch, Delete, Evict, Failure, Grant, Meta, Put, Txn, TxnDone, encode
 from discovery.keys import kv_entry, names

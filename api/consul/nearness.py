@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, TypeVar
 
-from discovery.api.consul.backend.catalog_nodes import CatalogNodes
+from discovery.api.consul.catalog_access import nodes_for
 from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.keys.records import NodeRecord
 from discovery.traffic import placement
@@ -20,7 +20,7 @@ async def origin(request: ConsulRequest, default: str = "") -> Position | None:
     name = request.param("near") or default
     if name in _CLIENT:
         return request.call.app.agent.position
-    node = (await CatalogNodes.for_request(request)).node(name) if name else None
+    node = (await nodes_for(request)).node(name) if name else None
     return None if node is None else node_position(node)
 
 

@@ -1,1 +1,0 @@
-"""The lists and transactions of the Consul API, on top of :mod:`discovery.catalog`."""
