@@ -10,15 +10,15 @@ from typing import Annotated, Final, get_args
 import msgspec
 from aiohttp import web
 
-from discovery import limits, validation
+from discovery import feature_levels, limits, validation
 from discovery.access import acl
 from discovery.access.acl import AccessTarget
-from discovery.api.handlers.placement import place
 from discovery.api.http import read_budget
 from discovery.api.request.context import JSON, Call
 from discovery.api.request.list_cache import CachedList, build_list, list_body
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, SLICE, in_slices, names_after, page_of, take_page
 from discovery.api.schema import checks, codec, requests, resubmission, views
+from discovery.api.schema.requests import Registration
 from discovery.api.schema.responses import Heartbeats
 from discovery.api.schema.types import Body, Field, Kind, list_of
 from discovery.catalog.check_definition import require_own_targets, targets_are_limited
@@ -28,8 +28,10 @@ from discovery.keys import sync_keys
 from discovery.lease.heartbeats import Beat, Records
 from discovery.lease.ids import new_lease_id
 from discovery.model import Instance, InstanceRecord, Lease
+from discovery.registry.agent_directory import AgentDirectory
 from discovery.store import Store
 from discovery.store.tables.catalog import mirror_size
+from discovery.traffic import placement
 
 LIST_QUERY: Final = frozenset({"status", "tag", "meta"})
 REASONS: Final[tuple[DeregisterReason, ...]] = get_args(DeregisterReason)
@@ -106,7 +108,7 @@ async def register_command(
     if instance.checks is not None and targets_are_limited(call.store, call.access):
         require_own_targets((check.target for check in instance.checks.items), instance.addresses)
     return Register(
-        instance=place(call, instance, registration, is_resubmission=is_resubmission),
+        instance=_place(call, instance, registration, is_resubmission=is_resubmission),
         status_given=registration.status_given,
         ttl_ms=registration.ttl_ms,
         ttl_given=registration.ttl_given,
@@ -446,3 +448,34 @@ async def instance_views(call: Call, records: Sequence[InstanceRecord]) -> list[
             for record in records[start : start + SLICE]
         ]
     return items
+
+
+def _place(call: Call, spec: Instance, registration: Registration, *, is_resubmission: bool) -> Instance:
+    """Return the instance of a registration with what it inherits. Below feature level 10 it inherits nothing.
+
+    Neither does a mirrored instance: its host and locality are those in its source.
+
+    Args:
+        is_resubmission: the registration repeats a response.
+    """
+    if call.registry.level < feature_levels.POLICIES or spec.is_mirrored:
+        return spec
+    agents, own = AgentDirectory.of(call.registry), call.app.agent
+    record = call.store.instance(spec.namespace, spec.service, spec.id)
+    if record is not None and is_resubmission:
+        stored = record.spec
+        if completed := placement.resubmit(spec, stored, agents):
+            return completed
+        spec = placement.without_inherited(spec, stored)
+    caller = call.forwarded or call.caller  # an edge that is not registered yet can still forward registrations
+    local_agent = caller.agent if caller.is_local else ""
+    is_permanent = registration.ttl_given and registration.ttl_ms is None and not registration.join
+    if record is not None and is_permanent and placement.is_elsewhere(spec, record.spec, agents, local_agent):
+        local_agent = ""
+    return placement.inherit(
+        spec,
+        agents,
+        host_given=registration.host_given,
+        local_agent=local_agent,
+        locality=own.locality if caller.agent == own.name else agents.locality(caller.agent) or "",
+    )

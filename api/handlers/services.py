@@ -7,13 +7,14 @@ from collections.abc import Iterator
 from aiohttp import web
 
 from discovery import limits
-from discovery.api.handlers import aliases, topics
+from discovery.access.acl import permission_error
+from discovery.api.handlers import topics
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import filter_names, in_slices, names_after, page_of, take_page
 from discovery.api.schema import codec, requests, views
 from discovery.api.schema.responses import Namespaces, ServiceCount
 from discovery.command import DeleteService, SetService
-from discovery.errors import Conflict, NotFound
+from discovery.errors import Conflict, InvalidInput, NotFound, RegistryError
 from discovery.model import Service
 from discovery.registry.topics import index_of
 from discovery.store import Store
@@ -77,11 +78,11 @@ async def put(call: Call) -> web.StreamResponse:
     if _target(call.store, spec, spec.external_name, call.app.zone) is not None:
         await call.registry.barrier()
     _check_loop(call.store, spec, call.app.zone)
-    retained = await aliases.check(call, spec, if_revision)
+    retained = await _check_aliases(call, spec, if_revision)
     try:
         result = await call.write(SetService(spec, if_revision, retained, clears_callers))
     except Conflict as conflict:
-        raise aliases.with_owner(call, spec, conflict) from None
+        raise _with_alias_owner(call, spec, conflict) from None
     counts = call.store.counts(namespace, name)
     braked = call.store.braked(namespace, name)
     view = views.service(namespace, name, result.service, counts, braked, call.app.zone)
@@ -133,3 +134,74 @@ def _service_in_zone(name: str, zone: str) -> tuple[str, str] | None:
         return None
     service, _, namespace = name.removesuffix(suffix).partition(".")
     return (namespace, service) if namespace and "." not in namespace else None
+
+
+async def _check_aliases(call: Call, spec: Service, if_revision: int | None) -> tuple[str, ...]:
+    """Return the aliases that the client may keep but not add, for ``SetService.retained``.
+
+    The client's permission and this node's zones limit only the aliases that a write adds. A client can therefore
+    change the other settings of a service whose aliases it could not add. ``apply`` decides conflicts between services.
+
+    Raises:
+        Unauthorized, Forbidden, InvalidInput, Conflict: the service does not have one of them.
+        Unavailable: this node cannot find out whether it does.
+    """
+    retained = tuple(alias for alias in spec.aliases if _alias_refusal(call, spec, alias))
+    if not retained or set(retained).issubset(_stored_aliases(call, spec)[0]):
+        return retained
+    await call.registry.barrier()  # another node may just have added them
+    aliases, revision = _stored_aliases(call, spec)
+    if if_revision in (None, revision):  # otherwise `apply` reports the failed precondition, and the client reads again
+        for alias in retained:
+            if alias not in aliases and (error := _alias_refusal(call, spec, alias)):
+                raise error
+    return retained
+
+
+def _stored_aliases(call: Call, spec: Service) -> tuple[tuple[str, ...], int]:
+    """Return the aliases and the revision of the service's stored settings."""
+    record = call.store.service(spec.namespace, spec.name)
+    return ((), 0) if record is None else (record.spec.aliases, record.mod_revision)
+
+
+def _alias_refusal(call: Call, spec: Service, alias: str) -> RegistryError | None:
+    """Return the reason why the client cannot add an alias at this node, if there is one."""
+    if not call.access.allows_alias(alias):
+        return permission_error(call.access, "operate", f"alias {alias} (rule operate:alias:{alias})")
+    if rule := call.app.resolver.alias_rule(alias):
+        other = _enclosing_service(call, alias)
+        if other is None or other == (spec.namespace, spec.name):
+            return _alias_error(InvalidInput, spec, alias, rule)
+        return _alias_error(Conflict, spec, alias, f"must not shadow a name of the service {'/'.join(other)}")
+    if call.app.resolver.has_static(alias):
+        return _alias_error(
+            Conflict, spec, alias, "must not be the name of a static record; remove that from its file first"
+        )
+    return None
+
+
+def _enclosing_service(call: Call, alias: str) -> tuple[str, str] | None:
+    """Return the service at or below whose own name an alias lies, if it exists and the client may read it."""
+    suffix = f".svc.{call.app.zone}"
+    labels = alias.removesuffix(suffix).split(".")
+    if not alias.endswith(suffix) or len(labels) < 2:
+        return None
+    service = labels[-1], labels[-2]
+    exists = call.store.service(*service) is not None or bool(call.store.instances(*service))
+    return service if exists and call.can_read(*service) else None
+
+
+def _alias_error(kind: type[RegistryError], spec: Service, alias: str, rule: str) -> RegistryError:
+    field = f"aliases[{spec.aliases.index(alias)}]"
+    return kind(f"{field} {rule}", (codec.field_error(field, rule, alias),))
+
+
+def _with_alias_owner(call: Call, spec: Service, conflict: Conflict) -> Conflict:
+    """Return a conflict that names the other service with the alias, or ``conflict`` if the client may not read it."""
+    fields = {error.field for error in conflict.errors}
+    for position, alias in enumerate(spec.aliases):
+        owner = call.store.aliases.owner(alias) if f"aliases[{position}]" in fields else None
+        if owner is not None and owner != (spec.namespace, spec.name) and call.can_read(*owner):
+            remedy = "remove it there first, or use another name"
+            return Conflict(f"alias {alias} belongs to the service {'/'.join(owner)}: {remedy}", conflict.errors)
+    return conflict
