@@ -15,7 +15,7 @@ from discovery.api.schema import codec
 from discovery.api.schema.types import FLAG, TEXT, Body, Field, choice
 from discovery.errors import Unavailable
 from discovery.lease.leadership import require_level
-from discovery.security.rotation import STEP_RPC, Credential, Progress, StepRequest
+from discovery.security.rotation_plan import STEP_RPC, Credential, Progress, StepRequest
 
 STEP_TIMEOUT_S: Final = 9.0
 STEP: Final = Body(

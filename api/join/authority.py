@@ -11,7 +11,7 @@ import msgspec
 from discovery.access import trust
 from discovery.errors import Conflict, Unavailable
 from discovery.security import identity
-from discovery.security.renewer import Renewer
+from discovery.security.renewal_scheduler import Renewer
 from discovery.system import user_files
 
 OWN_CERTIFICATES: Final = (

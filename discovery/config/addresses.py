@@ -8,6 +8,7 @@ from typing import Final
 from urllib.parse import SplitResult, urlsplit
 
 from discovery.config.schema import Config
+from discovery.syntax import inputs
 
 HOST_NAME: Final = re.compile(
     r"(?=.{1,253}\Z)[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?(\.[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?)*\.?", re.I
@@ -70,3 +71,14 @@ def advertised_host(config: Config) -> str:
     """Return the host of the advertised URL, or an empty string if it is unset or invalid."""
     host = split_url(config.http.advertise).hostname or ""
     return host if parse_ip(host) or HOST_NAME.fullmatch(host) else ""
+
+
+def is_engine_url(url: str) -> bool:
+    """Return whether a container engine's URL is ``unix:///PATH`` or ``tcp://HOST:PORT``."""
+    scheme, _, rest = url.partition("://")
+    if scheme == "unix":
+        return rest.startswith("/") and rest != "/"
+    try:
+        return scheme == "tcp" and all(inputs.host_port(rest)) and rest == rest.strip()
+    except inputs.InvalidValue:
+        return False

@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 from typing import Final
 
-from discovery.security.rotation import identify
+from discovery.security.rotation_plan import identify
 from discovery.syntax import inputs
 from discovery.system import user_files
 

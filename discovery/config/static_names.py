@@ -15,14 +15,14 @@ import ipaddress
 import json
 import os
 import re
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
 import msgspec
 
 from discovery import limits
-from discovery.config import record_files, valid_changes
+from discovery.config import record_files
 from discovery.config.record_data import KEY_TYPES, quoted
 from discovery.config.record_files import Host, Record, Text
 from discovery.config.schema import Config
@@ -146,11 +146,45 @@ def reread(config: Config, contents: bytes) -> Loaded:
         return Loaded(b"", (), tuple(early)) if early else _compile(files, zones, ttl, parse)
 
     paths = {index: file.path for index, file in new.items()}
-    used, refused = valid_changes.select(paths, lambda changed: attempt(changed).errors)
+    used, refused = _valid_changes(paths, lambda changed: attempt(changed).errors)
     for index, error in refused.items():
         is_own = error.path == paths[index]
         errors.append(error if is_own else FileError(paths[index], f"conflicts with {InvalidFile(*error)}", None))
     return attempt(used)._replace(errors=tuple(errors), versions=versions, contents=_encode(files_with(used)))
+
+
+def _valid_changes(
+    paths: Mapping[int, str], check: Callable[[frozenset[int]], Sequence[FileError]]
+) -> tuple[frozenset[int], dict[int, FileError]]:
+    """Return changes that are valid together, and for each of the others the error that adding it would cause.
+
+    An error need not name the file that caused it. If one file gains a CNAME, the error may be in another, unchanged
+    file that has the same name. Some changes are valid only together, such as a zone that moves between files.
+
+    Args:
+        paths: the path of each changed file, by a number that identifies the change.
+        check: returns the errors that all files have with only the given changes. Without any, they must be valid.
+    """
+    used = frozenset(paths)
+    while used and (errors := check(used)):
+        named = {error.path for error in errors}
+        used -= {change for change in used if paths[change] in named} or _causes(errors[0], used, check)
+    while True:
+        before, refused = used, {}
+        for change in sorted(paths.keys() - used):
+            if errors := check(used | {change}):
+                refused[change] = errors[0]
+            else:
+                used |= {change}
+        if used == before:
+            return used, refused
+
+
+def _causes(
+    error: FileError, used: frozenset[int], check: Callable[[frozenset[int]], Sequence[FileError]]
+) -> frozenset[int]:
+    """Return the one change without which an error in an unchanged file disappears, or else all."""
+    return next((frozenset({change}) for change in sorted(used) if error not in check(used - {change})), used)
 
 
 def _configured_files(config: Config) -> list[_File]:

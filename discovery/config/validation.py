@@ -27,6 +27,7 @@ from discovery.config.addresses import (
     PEER_RULE,
     WILDCARDS,
     advertised_host,
+    is_engine_url,
     is_loopback,
     is_wildcard,
     listen_address,
@@ -34,7 +35,6 @@ from discovery.config.addresses import (
     split_address,
     split_url,
 )
-from discovery.config.engines import is_engine_url
 from discovery.config.schema import AUTO, OPTIONS, Config, RawConfig, value_of, with_value
 from discovery.errors import ConfigError
 from discovery.keys.agents import LOCALITY_RULE, is_locality

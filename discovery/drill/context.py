@@ -10,15 +10,12 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from discovery.drill import brake
 from discovery.drill.cluster import ClusterError, TargetCluster
-from discovery.drill.expiry_workload import ExpiringGroup, watch_removal
-from discovery.drill.fault_injector import FaultInjector, InjectionError
-from discovery.drill.faults import Fault, confirm
+from discovery.drill.expiry_workload import SERVICE_PREFIX, ExpiringGroup, exempt_from_brake, watch_removal
+from discovery.drill.faults import Fault, FaultInjector, InjectionError, confirm
 from discovery.drill.plan import UNDO, Plan
-from discovery.drill.report.edge import EdgeObservations
 from discovery.drill.report.evaluation import Observations, Removal, lateness_goal
-from discovery.drill.report.observations import LeaderTerm, Mark, ReadCounts, Span
+from discovery.drill.report.observations import EdgeObservations, LeaderTerm, Mark, ReadCounts, Span
 from discovery.drill.workload import DnsProbe, Instances, Writers, running
 
 NAMESPACE: Final = "drill"
@@ -260,9 +257,9 @@ class DrillContext:
     async def register_group(self, count: int, ttl_s: float) -> ExpiringGroup:
         """Register a group of instances, in services of their own, that will later stop sending heartbeats."""
         self._group_count += 1
-        prefix = f"{brake.PREFIX}{self.run_id}-{self._group_count}-"
+        prefix = f"{SERVICE_PREFIX}{self.run_id}-{self._group_count}-"
         group = ExpiringGroup(self.target.urls, count, ttl_s, NAMESPACE, prefix, self.target.zone)
-        await brake.exempt(self.target, NAMESPACE, [name.partition(".")[0] for name in group.names()])
+        await exempt_from_brake(self.target, NAMESPACE, [name.partition(".")[0] for name in group.names()])
         await group.register(self.target.http)
         await group.detect_max_answers({node: address.dns for node, address in self.target.nodes.items()})
         return group

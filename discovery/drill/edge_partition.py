@@ -15,12 +15,12 @@ from typing import Any, Final
 import aiohttp
 
 from discovery.config.addresses import split_address
-from discovery.drill import brake
 from discovery.drill.cluster import POLL_TIMEOUT, READ_TIMEOUT, ClusterError, RequestDenied
 from discovery.drill.context import POLL_INTERVAL_S, RECOVERY_TIMEOUT_S, DrillContext
-from discovery.drill.fault_injector import CommandInjector, InjectionError
+from discovery.drill.expiry_workload import exempt_from_brake
+from discovery.drill.faults import CommandInjector, InjectionError
 from discovery.drill.plan import Commands, Plan
-from discovery.drill.report.edge import EdgeObservations
+from discovery.drill.report.observations import EdgeObservations
 from discovery.drill.workload import DnsProbe, running
 
 NAMESPACE: Final = "default"  # the only one that the Consul API shows
@@ -122,7 +122,7 @@ class _EdgePartition:
     async def _instances(self) -> AsyncIterator[asyncio.Task[None]]:
         """Register the instances, and keep them alive. Yield the task that sends the heartbeats of ``silent``."""
         try:
-            await brake.exempt(self._context.target, NAMESPACE, [self._name])
+            await exempt_from_brake(self._context.target, NAMESPACE, [self._name])
             for role, address in (LIVE | DYING).items():
                 await self._register(role, address)
             silent = asyncio.create_task(self._edge.repeat(f"{self._instance_path('silent')}/heartbeat"))

@@ -6,17 +6,20 @@ Their heartbeats are sent in one batch, so a single timestamp, taken before send
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 import aiohttp
 
+from discovery.drill.cluster import PAGE_SIZE, ClusterError, RequestDenied, TargetCluster
 from discovery.drill.dns_client import AnswerCount, DnsClient, dns_client
 from discovery.drill.report.evaluation import Removal
+from discovery.model import DEFAULTS_SERVICE
 
 INSTANCES_PER_SERVICE: Final = 20  # as many addresses as fit in 512 bytes
 CONCURRENT_REGISTRATIONS_MAX: Final = 64
@@ -25,6 +28,8 @@ CONCURRENT_QUERIES_MAX: Final = 32
 FAST_POLL_S: Final = 0.005
 SLOW_POLL_S: Final = 0.25  # until shortly before expiry; frequent enough to detect early removals
 RETRY_S: Final = 0.05
+SERVICE_PREFIX: Final = "dead-"  # of the services whose instances stop heartbeating
+_DEFAULTS_PATH: Final = "/api/v1/namespaces/{}/services/{}".format(*DEFAULTS_SERVICE)
 
 
 @dataclass
@@ -193,3 +198,36 @@ async def watch_removal(group: ExpiringGroup, nodes: Mapping[str, tuple[str, int
             *(RemovalWatcher(node, client, group).run(until) for node, client in clients.items())
         )
     return [removal for removals in results for removal in removals]
+
+
+async def exempt_from_brake(target: TargetCluster, namespace: str, services: Iterable[str]) -> None:
+    """Set ``min_healthy`` to 0 for ``services`` if the cluster has a default. Raises :class:`ClusterError`.
+
+    The eviction brake keeps a fraction of a service's expired instances in DNS for a while, so the drill would report
+    them as evicted late.
+    """
+    try:
+        _, defaults = await target.request("GET", _DEFAULTS_PATH)
+    except RequestDenied:
+        return
+    if not defaults.get("min_healthy"):
+        return
+    try:
+        for service in services:
+            await target.write("PUT", f"/api/v1/namespaces/{namespace}/services/{service}", {"min_healthy": 0})
+    except RequestDenied as error:
+        raise ClusterError(f"cannot exempt the drill's services from the default min_healthy: {error}") from error
+
+
+async def remove_brake_exemptions(target: TargetCluster, namespace: str) -> None:
+    """Delete the service settings that :func:`exempt_from_brake` created in this drill or an earlier one.
+
+    Errors are ignored, because the next drill deletes any that remain.
+    """
+    path = f"/api/v1/namespaces/{namespace}/services"
+    with contextlib.suppress(ClusterError):
+        _, page = await target.request("GET", f"{path}?consistency=strong&limit={PAGE_SIZE}")
+        services = page.get("services")
+        for service in services if isinstance(services, list) else ():
+            if service["name"].startswith(SERVICE_PREFIX) and not service["instances"]:
+                await target.request("DELETE", f"{path}/{service['name']}")

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from discovery.drill.fault_injector import InjectionError
+from discovery.drill.faults import InjectionError
 from discovery.system import syscalls
 
 ACTIONS: Final = frozenset({"kill", "start", "stop", "pause", "resume"})

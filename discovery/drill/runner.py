@@ -19,10 +19,10 @@ from typing import Any, Final
 import aiohttp
 
 from discovery import __version__
-from discovery.drill.brake import remove_exemptions
 from discovery.drill.cluster import ClusterError, RequestDenied, TargetCluster, discover_cluster
 from discovery.drill.context import KEY_PREFIX, NAMESPACE, DrillContext, Scale
-from discovery.drill.fault_injector import CommandInjector, FaultInjector, InjectionError
+from discovery.drill.expiry_workload import remove_brake_exemptions
+from discovery.drill.faults import CommandInjector, FaultInjector, InjectionError
 from discovery.drill.local_injector import LocalInjector
 from discovery.drill.plan import InvalidPlan, Plan
 from discovery.drill.report.evaluation import Limits, evaluate, is_answer
@@ -286,7 +286,7 @@ async def _renew_lock(target: TargetCluster, path: str) -> None:
 async def _unlock(target: TargetCluster, path: str, progress: Callable[[str], None]) -> None:
     with contextlib.suppress(ClusterError):
         await _remove_writes(target, progress)
-        await remove_exemptions(target, NAMESPACE)
+        await remove_brake_exemptions(target, NAMESPACE)
         await _send(target, "DELETE", path)
 
 

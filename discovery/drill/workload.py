@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 import aiohttp
 
 from discovery.drill.dns_client import DnsClient, dns_client
-from discovery.drill.report.observations import NO_ANSWER, SERVFAIL, HeartbeatAttempt, Reply, WriteAttempt, longest_gap
+from discovery.drill.report.observations import HeartbeatAttempt, Reply, WriteAttempt, longest_gap
 from discovery.security import client_tls
 
 TIMEOUT = aiohttp.ClientTimeout(total=5.0, connect=1.0)
@@ -65,14 +65,6 @@ class Writers:
     def acknowledged(self) -> dict[str, bytes]:
         """Return the keys and values of the acknowledged writes."""
         return {attempt.key: attempt.value for attempt in self.attempts if attempt.acknowledged}
-
-    def acknowledged_since(self, moment: float) -> int:
-        """Return the number of acknowledged writes that were sent at or after ``moment``."""
-        return sum(attempt.acknowledged and attempt.sent >= moment for attempt in self.attempts)
-
-    def longest_gap(self, begin: float, end: float) -> float:
-        """Return the longest interval without an acknowledged write between two times, in seconds."""
-        return longest_gap([a.answered for a in self.attempts if a.acknowledged], begin, end)
 
 
 @dataclass
@@ -201,35 +193,6 @@ class DnsProbe:
         """Return the longest interval without a response between two times, in seconds."""
         answered = [reply.answered for replies in self.replies.values() for reply in replies if reply.rcode >= 0]
         return longest_gap(answered, begin, end)
-
-    def wrong_replies(self, name: str, expected: set[str], begin: float, end: float) -> list[Reply]:
-        """Return the responses in an interval that lack an expected address. SERVFAIL responses are excluded."""
-        return [
-            reply
-            for reply in self.replies.get(name, [])
-            if reply.rcode not in (NO_ANSWER, SERVFAIL)
-            and begin <= reply.sent
-            and reply.answered <= end
-            and not expected <= reply.addresses
-        ]
-
-    def unanswered(self, begin: float, end: float) -> list[Reply]:
-        """Return the queries sent in an interval that timed out."""
-        return [
-            reply
-            for replies in self.replies.values()
-            for reply in replies
-            if reply.rcode == NO_ANSWER and begin <= reply.sent <= end
-        ]
-
-    def servfail_replies(self, begin: float, end: float) -> list[Reply]:
-        """Return the SERVFAIL responses in an interval."""
-        return [
-            reply
-            for replies in self.replies.values()
-            for reply in replies
-            if reply.rcode == SERVFAIL and begin <= reply.sent and reply.answered <= end
-        ]
 
 
 @asynccontextmanager

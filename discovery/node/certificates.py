@@ -19,9 +19,9 @@ from discovery.node.keyrings import CaKeyring, Keyring, SecretKeyring
 from discovery.raft.transport.pool import Transport
 from discovery.security.cert_reloader import CertReloader
 from discovery.security.identity import read_former
-from discovery.security.renewal import Request
-from discovery.security.renewer import Renewer
-from discovery.security.rotation import COMMANDS, Credential
+from discovery.security.renewal_plan import Request
+from discovery.security.renewal_scheduler import Renewer
+from discovery.security.rotation_plan import COMMANDS, Credential
 from discovery.security.server_tls import TlsFiles
 
 logger: Final = logging.getLogger(__name__)

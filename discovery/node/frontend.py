@@ -38,7 +38,7 @@ from discovery.raft.protocol.status import CertificateStatus
 from discovery.registry.metrics import XdsStats
 from discovery.security import tokens
 from discovery.security.cert_reloader import CertReloader
-from discovery.security.renewer import Renewer
+from discovery.security.renewal_scheduler import Renewer
 from discovery.security.server_tls import TlsFiles, load_https
 from discovery.store import Store
 from discovery.supervisor.launch import NodeSettings

@@ -25,8 +25,8 @@ from discovery.errors import ConfigError, Unavailable
 from discovery.security import server_tls
 from discovery.security.identity import FormerCa, read_former
 from discovery.security.pem_files import in_memory
-from discovery.security.renewer import Renewer, run_module
-from discovery.security.rotation import Credential, Phase, Rotation, identify
+from discovery.security.renewal_scheduler import Renewer, run_module
+from discovery.security.rotation_plan import Credential, Phase, Rotation, identify
 from discovery.system import backup_file, user_files
 
 LINKS_MAX: Final = 3

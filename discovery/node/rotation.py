@@ -1,4 +1,4 @@
-"""Rotate the CA or the cluster secret: the leader takes the steps of :mod:`discovery.security.rotation` on request.
+"""Rotate the CA or the cluster secret: the leader takes the steps of :mod:`discovery.security.rotation_plan`.
 
 A node obeys only the leader of its current term, one request at a time. Once it has reported to a new leader, no order
 of an earlier leader can change its files.
@@ -31,9 +31,9 @@ from discovery.node.keyrings import LINKS_MAX, CaKeyring, Keyring, Material, com
 from discovery.raft.node import Raft
 from discovery.registry import audit
 from discovery.registry.service import Registry
-from discovery.security import client_tls, rotation
+from discovery.security import client_tls, rotation_plan
 from discovery.security.cert_reloader import CertReloader
-from discovery.security.rotation import ACTIONS, NAMES, Credential, Progress, Report, Step, StepRequest, Waiting
+from discovery.security.rotation_plan import ACTIONS, NAMES, Credential, Progress, Report, Step, StepRequest, Waiting
 
 logger: Final = logging.getLogger(__name__)
 
@@ -80,7 +80,7 @@ class Rotator:
         self._inactive: set[Credential] = set()  # whose files changed since the last activation
         self._files = asyncio.Lock()
         self._stepping = asyncio.Lock()
-        self._serve(rotation.STEP_RPC, StepRequest, self._step)
+        self._serve(rotation_plan.STEP_RPC, StepRequest, self._step)
         self._serve(_REPORT_RPC, _Order, self._report)
         self._serve(_ORDER_RPC, _Order, self._obey)
         self._serve(_FETCH_RPC, _Fetch, self._hand_over)
@@ -132,10 +132,10 @@ class Rotator:
             if request.distrust:
                 return await self._distrust(request, term, reports)
             if not request.replace:
-                return Progress(rotation.being_replaced(self._raft.node, reports), "begin")
+                return Progress(rotation_plan.being_replaced(self._raft.node, reports), "begin")
             agents = self._agents() if credential == "ca" else {}
             following = {name: ca for name, ca in agents.items() if ca not in (None, "", trust.UNWRITABLE)}
-            step = rotation.decide(request.replace, self._raft.node, reports, following)
+            step = rotation_plan.decide(request.replace, self._raft.node, reports, following)
             if (credential, step.action) == ("ca", "begin") and not request.force:
                 self._refuse_to_strand(agents)
             if (credential, step.action) == ("ca", "drop") and await self._revoke_join_tokens(request.actor):
@@ -151,7 +151,7 @@ class Rotator:
         return Progress(request.replace, step.action, step.waiting or self._blockers(failed), tuple(notes))
 
     async def _distrust(self, request: StepRequest, term: int, reports: Mapping[str, Report]) -> Progress:
-        step = rotation.decide_distrust(reports, force=request.force)
+        step = rotation_plan.decide_distrust(reports, force=request.force)
         results = await self._ask_all(list(step.nodes), _ORDER_RPC, _Order(term, "ca", step), str)
         if waiting := step.waiting or self._blockers(results):
             return Progress("", "drop", waiting)
@@ -271,7 +271,7 @@ class Rotator:
         material: Material = ()
         if step.action == "begin":
             material = await asyncio.to_thread(keyring.create)
-            state = replace(state, new=rotation.identify(material[0]))
+            state = replace(state, new=rotation_plan.identify(material[0]))
         elif step.action == "accept":
             material = await self._fetch(keyring.credential, state.new, step.source)
         elif own is None or own.new != state.new or ACTIONS.index(own.phase) + 1 != ACTIONS.index(step.action):
@@ -293,7 +293,7 @@ class Rotator:
         sealed = await self._ask(source, _FETCH_RPC, request, bytes, FETCH_TIMEOUT_S)
         (content,) = await self._call("unseal", sender, f"{source} {self._raft.node} {credential}".encode(), sealed)
         material = _decode(content, tuple[bytes, ...])
-        if not material or rotation.identify(material[0]) != new:
+        if not material or rotation_plan.identify(material[0]) != new:
             raise Unavailable(f"{source} sent another {NAMES[credential]} than the leader named")
         return material
 

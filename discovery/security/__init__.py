@@ -1,4 +1,10 @@
-"""Certificates, TLS contexts, API tokens and TSIG key files."""
+"""Certificates, TLS contexts, API tokens and TSIG key files.
+
+A *renewal* extends one node's certificates. A *rotation* replaces the CA or the cluster secret on all nodes.
+
+:mod:`.renewal_plan` and :mod:`.rotation_plan` decide what is due, without I/O. :mod:`.renewal_scheduler` runs in a node
+and starts each renewal. :mod:`.renew` and :mod:`.rotate` are the child processes that do the cryptography.
+"""
 
 from typing import Final
 

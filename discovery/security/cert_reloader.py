@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.security.renewer import Renewer
+from discovery.security.renewal_scheduler import Renewer
 from discovery.security.server_tls import Credentials, InvalidCertificate, TlsFiles, format_time, load
 from discovery.system.file_changes import POLL_INTERVAL_S, ChangeDetector, Versions, versions
 

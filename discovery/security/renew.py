@@ -1,7 +1,7 @@
 """The short-lived process that renews a node's certificates: ``python -m discovery.security.renew REQUEST``.
 
-It prints a :class:`discovery.security.renewal.Report` as JSON. A separate process keeps ``cryptography`` out of the
-node's memory. An old node runs the newly installed version of this module, so both formats must stay compatible.
+It prints a :class:`.renewal_plan.Report` as JSON. A separate process keeps ``cryptography`` out of the node's
+memory. An old node runs the newly installed version of this module, so both formats must stay compatible.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import msgspec
 from discovery.access import trust
 from discovery.errors import InvalidInput
 from discovery.security import ca
-from discovery.security.renewal import Managed, Report, Request, renewal_time
+from discovery.security.renewal_plan import Managed, Report, Request, renewal_time
 from discovery.security.server_tls import format_time
 from discovery.system import backup_file, user_files
 

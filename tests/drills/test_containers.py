@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from discovery.drill.report.observations import distribution
+from harness.checkers.measures import distribution
 from harness.cluster.measuring import also_measured
 from harness.cluster.nodes import Cluster
 from harness.containers.agents import ContainerEnv, running_agent

@@ -18,8 +18,8 @@ import aiohttp
 import pytest
 
 from discovery.drill.dns_client import DnsClient, dns_client
-from discovery.drill.report.observations import distribution
 from harness.checkers.guarantees import HTTP_TIMEOUT
+from harness.checkers.measures import distribution
 from harness.cluster.nodes import Cluster, Node
 from harness.waiting import eventually
 

@@ -11,9 +11,16 @@ from collections.abc import Callable
 import aiohttp
 import pytest
 
-from discovery.drill.report.observations import distribution
 from discovery.drill.workload import DnsProbe, Instances, Writers, running, session
 from harness.checkers.guarantees import BUSY_TTL_S, HTTP_TIMEOUT, TTL_S, missing_writes, register_all
+from harness.checkers.measures import (
+    acknowledged_since,
+    distribution,
+    longest_write_gap,
+    servfail_replies,
+    unanswered_queries,
+    wrong_replies,
+)
 from harness.cluster.nodes import Cluster, Node
 from harness.waiting import eventually, until
 
@@ -66,14 +73,16 @@ async def test_leader_kills_lose_no_write_instance_or_dns_answer(
                 fault_at = time.monotonic()
                 await asyncio.to_thread(leader.kill)
                 killed = time.monotonic()
-                await until(lambda killed=killed: writers.acknowledged_since(killed) > 20, what="writes after the kill")
+                await until(
+                    lambda killed=killed: acknowledged_since(writers, killed) > 20, what="writes after the kill"
+                )
                 await asyncio.sleep(1.0)  # observe the survivors' DNS for this long
                 ended = time.monotonic()
-                gaps.append(writers.longest_gap(fault_at, ended - 0.2))
+                gaps.append(longest_write_gap(writers, fault_at, ended - 0.2))
                 for name, probe in probes.items():
                     if name != leader.id:
                         silences.append(probe.longest_gap(fault_at, ended - 0.2))
-                        assert not probe.servfail_replies(fault_at, ended), (
+                        assert not servfail_replies(probe, fault_at, ended), (
                             f"{name} returned SERVFAIL while {leader.id} was dead"
                         )
                 await asyncio.to_thread(leader.restart)
@@ -81,14 +90,14 @@ async def test_leader_kills_lose_no_write_instance_or_dns_answer(
         wait_until_applied_everywhere(reused_cluster)
         lost = {node.id: await missing_writes(http, node, writers) for node in reused_cluster}
     print_result(f"write gap after kill -9 of the leader: {distribution(gaps)}")
-    unanswered = sum(len(probe.unanswered(started, ended)) for probe in probes.values())
+    unanswered = sum(len(unanswered_queries(probe, started, ended)) for probe in probes.values())
     print_result(f"longest DNS silence of a survivor, queried every 20 ms: {distribution(silences)}")
     print_result(f"unanswered queries, including those to dead nodes: {unanswered}")
     print_result(f"{len(writers.acknowledged())} writes acknowledged of {len(writers.attempts)} sent")
     assert lost == {node.id: [] for node in reused_cluster}
     for name, probe in probes.items():
         for service, expected in instances.names().items():
-            wrong = probe.wrong_replies(service, set(expected), started, ended)
+            wrong = wrong_replies(probe, service, set(expected), started, ended)
             assert not wrong, f"{name} omitted live instances: {wrong[:2]}"
     assert not instances.re_registered, "a live instance was evicted"
     if measured:
@@ -117,12 +126,12 @@ async def test_dns_keeps_answering_when_the_node_process_is_killed(
                 await asyncio.to_thread(_kill_node_process, node)
                 ended = time.monotonic()
                 silences.append(probe.longest_gap(fault_at, ended))
-                unanswered += len(probe.unanswered(fault_at, ended))
-                assert not probe.servfail_replies(fault_at, ended), (
+                unanswered += len(unanswered_queries(probe, fault_at, ended))
+                assert not servfail_replies(probe, fault_at, ended), (
                     f"{node.id} returned SERVFAIL while its node process was dead"
                 )
                 for name, expected in instances.names().items():
-                    assert not probe.wrong_replies(name, set(expected), fault_at, ended)
+                    assert not wrong_replies(probe, name, set(expected), fault_at, ended)
     print_result(f"node process killed: {unanswered} unanswered queries on that node")
     print_result(f"longest DNS silence of that node, queried every 20 ms: {distribution(silences)}")
     assert not instances.re_registered, "a live instance was evicted"
@@ -152,10 +161,10 @@ async def test_leadership_transfers_barely_delay_writes(reused_cluster: Cluster,
                 assert response.status == 200, await response.text()
             transferred = time.monotonic()
             await until(
-                lambda transferred=transferred: writers.acknowledged_since(transferred) > 50,
+                lambda transferred=transferred: acknowledged_since(writers, transferred) > 50,
                 what="writes under the new leader",
             )
-            gaps.append(writers.longest_gap(started, time.monotonic()))
+            gaps.append(longest_write_gap(writers, started, time.monotonic()))
     async with session() as http:
         wait_until_applied_everywhere(reused_cluster)
         for node in reused_cluster:
@@ -250,7 +259,7 @@ async def _pause(http: aiohttp.ClientSession, cluster: Cluster, writers: Writers
     resumed = time.monotonic()
     statuses = await asyncio.gather(*heartbeats)
     assert 200 not in statuses, f"a deposed leader acknowledged heartbeats of an evicted instance: {statuses}"
-    return writers.longest_gap(paused_at, resumed)
+    return longest_write_gap(writers, paused_at, resumed)
 
 
 def _expired(node: Node, ghost: str) -> bool:

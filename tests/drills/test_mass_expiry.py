@@ -14,9 +14,9 @@ import dnslib
 import pytest
 
 from discovery.drill.expiry_workload import ExpiringGroup
-from discovery.drill.report.observations import distribution
 from harness.bench.cpu import CpuUsage
 from harness.checkers.guarantees import HTTP_TIMEOUT
+from harness.checkers.measures import distribution
 from harness.cluster.nodes import Cluster, Node
 from harness.waiting import POLL_S, eventually
 

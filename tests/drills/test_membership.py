@@ -14,6 +14,7 @@ import pytest
 
 from discovery.drill.workload import Writers, running, session
 from harness.checkers.guarantees import missing_writes
+from harness.checkers.measures import acknowledged_since, longest_write_gap
 from harness.cluster import recovery
 from harness.cluster.measuring import also_measured
 from harness.cluster.nodes import Cluster, Node
@@ -54,13 +55,13 @@ async def under_load(cluster: Cluster, survivors: list[str], act: Callable[[], A
             start = time.monotonic()
             await act()
             changed = time.monotonic()
-            await until(lambda: writers.acknowledged_since(changed) > 25, what="writes after the change")
+            await until(lambda: acknowledged_since(writers, changed) > 25, what="writes after the change")
             end = time.monotonic()
         for id in survivors:
             node = cluster[id]
             assert node.request("GET", "kv/none?consistency=strong").status == 404
             assert not await missing_writes(http, node, writers), f"writes are lost at {id}"
-        return writers.longest_gap(start, end)
+        return longest_write_gap(writers, start, end)
 
 
 @pytest.mark.long

@@ -27,8 +27,8 @@ from h2.settings import SettingCodes
 from discovery.api.envoy.xds import grpc
 from discovery.api.envoy.xds.messages import ENDPOINTS
 from discovery.api.envoy.xds.server import AGGREGATED
-from discovery.drill.readers import run_readers
 from discovery.drill.report.observations import ReadCounts
+from discovery.drill.storm import run_readers
 from discovery.drill.workload import running
 from discovery.system.process import raise_file_limit
 from harness.cluster.nodes import Cluster, Node, free_port

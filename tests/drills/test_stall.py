@@ -10,9 +10,9 @@ import aiohttp
 import pytest
 
 from discovery.drill.expiry_workload import ExpiringGroup
-from discovery.drill.report.observations import distribution
 from discovery.drill.workload import session
 from harness.bench.cpu import CpuUsage
+from harness.checkers.measures import distribution
 from harness.cluster.nodes import Cluster
 
 PrintResult = Callable[[str], None]

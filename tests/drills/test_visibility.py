@@ -17,8 +17,8 @@ import dnslib
 import pytest
 
 from discovery.drill.dns_client import DnsClient, dns_client
-from discovery.drill.report.observations import distribution
 from harness.checkers.guarantees import BUSY_TTL_S
+from harness.checkers.measures import distribution
 from harness.cluster.nodes import HOST, Cluster, Node, free_port
 from harness.waiting import eventually
 

@@ -28,9 +28,9 @@ from discovery.node.certificates import Certificates
 from discovery.raft import Raft, RaftConfig
 from discovery.raft.protocol.types import Settings
 from discovery.registry.service import Registry
-from discovery.security import ca, identity, renew, renewal, renewer, rotate, server_tls, tokens
+from discovery.security import ca, identity, renew, renewal_plan, renewal_scheduler, rotate, server_tls, tokens
 from discovery.security.pem_files import in_memory
-from discovery.security.rotation import STEP_RPC, Progress, Rotation, Step, StepRequest, decide, identify
+from discovery.security.rotation_plan import STEP_RPC, Progress, Rotation, Step, StepRequest, decide, identify
 from discovery.system import backup_file
 from harness.cluster.cli import run_cli
 from harness.cluster.nodes import running_node
@@ -43,10 +43,12 @@ OLD_SECRET = b"the secret of the first day"
 def _no_child_processes(monkeypatch):
     def run_module(name, *arguments, stdin=b""):
         if name == "renew":
-            return msgspec.json.encode(renew.renew(msgspec.json.decode(*arguments, type=renewal.Request), time.time()))
+            return msgspec.json.encode(
+                renew.renew(msgspec.json.decode(*arguments, type=renewal_plan.Request), time.time())
+            )
         return msgspec.msgpack.encode(rotate.call(*msgspec.msgpack.decode(stdin)))
 
-    monkeypatch.setattr(renewer, "run_module", run_module)
+    monkeypatch.setattr(renewal_scheduler, "run_module", run_module)
     monkeypatch.setattr(keyrings, "run_module", run_module)
 
 
@@ -132,7 +134,7 @@ class Nodes(contextlib.AbstractAsyncContextManager):
             return Step("done") if phases == {stop_after} else decide(replace, leader, reports, agents)
 
         replace, notes = "", []
-        with mock.patch("discovery.security.rotation.decide", decide_or_stop):
+        with mock.patch("discovery.security.rotation_plan.decide", decide_or_stop):
             async with asyncio.timeout(60):
                 while True:
                     progress = await self.step(credential, replace)

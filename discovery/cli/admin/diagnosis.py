@@ -18,7 +18,7 @@ import msgspec
 
 from discovery.access import host_tokens, trust
 from discovery.keys.agents import learns_members
-from discovery.security import rotation
+from discovery.security import rotation_plan
 
 LAG_ENTRIES_MAX: Final = 1_000  # a smaller lag is normal under load
 CLOCK_SKEW_S_MAX: Final = 5.0  # the Date header has a resolution of one second, and responses take time
@@ -361,12 +361,12 @@ def _check_certificates(view: ClusterView) -> Iterator[Finding]:
 
 
 def _check_rotations(view: ClusterView) -> Iterator[Finding]:
-    for credential, name in rotation.NAMES.items():
+    for credential, name in rotation_plan.NAMES.items():
         samples = (sample for node in view.reachable for sample in node.metrics.get("discovery_rotation_phase", ()))
         if phase := max((value for labels, value in samples if labels.get("credential") == credential), default=0):
             what = f"is rotating its {name} (phase {phase:.0f} of 3), and nodes cannot join until that ends"
             yield Finding(
-                "advice", "", what, f"if no command is running, finish with `{rotation.COMMANDS[credential]}`"
+                "advice", "", what, f"if no command is running, finish with `{rotation_plan.COMMANDS[credential]}`"
             )
 
 

@@ -15,7 +15,7 @@ from discovery.cli.common import options, output
 from discovery.cli.common.command import Command, Group
 from discovery.client.http import API, Client, Unreachable
 from discovery.client.problem import format_problem, printable
-from discovery.security.rotation import COMMANDS, NAMES, Credential, Progress, Waiting
+from discovery.security.rotation_plan import COMMANDS, NAMES, Credential, Progress, Waiting
 
 PATH: Final = f"{API}cluster/rotation"
 RETRY_INTERVAL_S: Final = 0.5

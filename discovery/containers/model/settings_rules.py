@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from discovery import limits, validation
-from discovery.config.engines import is_engine_url
+from discovery.config.addresses import is_engine_url
 from discovery.containers.model.settings import Settings
 from discovery.syntax import inputs
 

@@ -13,10 +13,10 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import Final
 
-from discovery.drill.report.edge import EdgeObservations
 from discovery.drill.report.observations import (
     NO_ANSWER,
     SERVFAIL,
+    EdgeObservations,
     ReadCounts,
     Reply,
     Span,

@@ -16,6 +16,7 @@ from typing import Any, Final
 import aiohttp
 
 from discovery.drill.workload import DnsProbe, Instances, Writers, running, session
+from harness.checkers.measures import acknowledged_since, wrong_replies
 from harness.cluster.nodes import Cluster, Node
 from harness.waiting import eventually, until
 
@@ -93,7 +94,7 @@ class GuaranteeChecker:
     async def wait_for_writes(self, count: int) -> float:
         """Wait for ``count`` more acknowledged writes and return the seconds until the first."""
         since = time.monotonic()
-        await until(lambda: self.writers.acknowledged_since(since) >= count, what=f"{count} more acknowledged writes")
+        await until(lambda: acknowledged_since(self.writers, since) >= count, what=f"{count} more acknowledged writes")
         completion_times = (
             attempt.answered for attempt in self.writers.attempts if attempt.acknowledged and attempt.sent >= since
         )
@@ -102,7 +103,7 @@ class GuaranteeChecker:
     def _assert_resolved(self, ended: float) -> None:
         for node, probe in self.probes.items():
             for name, addresses in self.live_instances.names().items():
-                wrong = probe.wrong_replies(name, set(addresses), self.started, ended)
+                wrong = wrong_replies(probe, name, set(addresses), self.started, ended)
                 assert not wrong, f"{node} omitted live instances from DNS answers: {wrong[:2]}"
 
     def _assert_writes_present(self, node: Node) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.drill.fault_injector import InjectionError
+from discovery.drill.faults import InjectionError
 from discovery.drill.local_injector import LocalInjector, ProcessTable, is_node, is_runner
 
 RUNNER = ("/venv/bin/python", "/venv/bin/discovery", "dev")

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.drill.fault_injector import CommandInjector, InjectionError
+from discovery.drill.faults import CommandInjector, InjectionError
 from discovery.drill.plan import InvalidPlan, parse
 from harness.waiting import until
 

@@ -11,8 +11,8 @@ import pytest
 from discovery.security import ca, client_tls, server_tls
 from discovery.security.cert_reloader import CertReloader
 from discovery.security.renew import renew
-from discovery.security.renewal import Request
-from discovery.security.renewer import Renewer
+from discovery.security.renewal_plan import Request
+from discovery.security.renewal_scheduler import Renewer
 from discovery.security.server_tls import TlsFiles
 
 LIFETIME_S = 7200

@@ -16,8 +16,8 @@ from discovery.api.join.authority import Authority
 from discovery.command import DropToken, PutToken
 from discovery.errors import NotApplied
 from discovery.security import ca, renew, tokens
-from discovery.security.renewal import Request
-from discovery.security.renewer import Renewer
+from discovery.security.renewal_plan import Request
+from discovery.security.renewal_scheduler import Renewer
 from harness.api.server import serving
 from harness.cluster import certificates
 from harness.waiting import until

@@ -1,11 +1,13 @@
-"""Interval arithmetic and formatting of a drill's observations."""
+"""Interval arithmetic on a drill's observations, and what those of an edge's partition mean."""
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.drill.report.observations import Span, distribution, longest_gap, subtract_spans
+from discovery.drill.report.evaluation import Limits, Observations, evaluate
+from discovery.drill.report.observations import NO_ANSWER, EdgeObservations, Reply, Span, longest_gap, subtract_spans
 
 moments = st.floats(0, 100)
 spans = st.tuples(moments, moments).map(lambda pair: Span(min(pair), max(pair)))
@@ -41,6 +43,41 @@ def test_subtract_spans_keeps_exactly_the_uncovered_moments(outer: Span, holes: 
         assert not any(span.begin < moment < span.end for span in parts)
 
 
-def test_distribution_format() -> None:
-    assert distribution([]) == "no values"
-    assert distribution([0.3, 0.1, 0.2]) == "min 0.100 p50 0.200 p90 0.300 max 0.300 s (n=3)"
+def measures(edge="LD LD L L L L", node="LD - - - L L", holder_stopped=1.0):
+    """Evaluate one answer a second, with the live (L) and the dying (D) instance. The heal is at 2.5 s."""
+
+    def replies(answers):
+        return [
+            Reply(second, second, NO_ANSWER if text == "?" else 0, frozenset(text) - {"-", "?"}, 53)
+            for second, text in enumerate(answers.split())
+        ]
+
+    seen = EdgeObservations("e1", {"live": "L"}, {"dying": "D"}, {"e1": replies(edge), "n1": replies(node)})
+    seen.healing = seen.healed = 2.5
+    seen.holder_stopped, seen.rival_started = holder_stopped, 2.0
+    found = evaluate("edge-partition", Observations(Span(0, 0), edges=[seen]), Limits())
+    return {measure.key: measure for measure in found}
+
+
+def test_return_delay_ends_with_the_last_gap_at_any_server():
+    assert all(measure.ok for measure in measures().values())
+    assert measures()["return_delay"].value == 1.5
+    assert measures(node="LD - - L - L")["return_delay"].value == 2.5
+
+
+@pytest.mark.parametrize(
+    ("changes", "violated"),
+    [
+        ({"node": "LD - - - - -"}, ["return_delay"]),
+        ({"node": "LD - - ? ? ?"}, ["return_delay"]),
+        ({"edge": "LD LD L - L L"}, ["missing_at_edge"]),
+        ({"edge": "LD LD L ? L L"}, []),
+        ({"node": "LD - - LD L L"}, ["dead_instances"]),
+        ({"edge": "LD LD LD LD LD LD"}, ["dead_instances"]),
+        ({"edge": "LD LD LD LD L L"}, []),
+        ({"holder_stopped": 2.1}, ["lock_overlaps"]),
+        ({"holder_stopped": None}, ["lock_overlaps"]),
+    ],
+)
+def test_each_violation_fails_its_measure(changes, violated):
+    assert [key for key, measure in measures(**changes).items() if not measure.ok] == violated

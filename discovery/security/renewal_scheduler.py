@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from discovery.errors import Unavailable
-from discovery.security.renewal import Report, Request
+from discovery.security.renewal_plan import Report, Request
 
 _log: Final = logging.getLogger(__name__)
 POLL_INTERVAL_S: Final = 0.5
