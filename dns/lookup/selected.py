@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Any, Final
+
+import msgspec
 
 from discovery.dns.lookup import svcb
 from discovery.dns.lookup.records import LookupResult, srv_records
 from discovery.dns.protocol import codes
-from discovery.dns.protocol.sections import Planned, RRSet
+from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.catalog import ADDRESS_TYPES
 from discovery.dns.zone.instance import PublishedInstance
 from discovery.dns.zone.plan import Group, Plan
@@ -18,6 +20,19 @@ from discovery.dns.zone.service import ServiceView
 from discovery.dns.zone.settings import Settings
 
 _RECORD_HEAD_BYTES: Final = 10  # a pointer, type, class, TTL
+
+
+class Planned(msgspec.Struct):
+    """The plan that an RRset came from, and a function that builds each of its answers."""
+
+    plan: Plan[Any]
+    build: Callable[[Group[Any], list[Any]], tuple[RRSet, list[RRSet]]]
+
+    def answer(self, group: Group[Any], items: list[Any]) -> tuple[RRSet, list[RRSet]]:
+        """Return the RRset and the additional section for some items of a group."""
+        rrset, additional = self.build(group, items)
+        rrset.planned, rrset.planned_bytes = self, self.plan.answer_bytes
+        return rrset, additional
 
 
 def service(settings: Settings, view: ServiceView, pool: Pool, rtype: int) -> LookupResult:

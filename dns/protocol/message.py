@@ -222,7 +222,7 @@ class _RecordWriter:
         size = len(first) + len(repeated) * (len(rrset.data) - 1) + sum(map(len, rrset.data))
         if self._offset + size <= self._end:
             # Under a split, all groups get TC if one does. Otherwise the retries would favor the groups that fit.
-            fits = rrset.planned is None or self._offset + rrset.planned.plan.answer_bytes <= self._end
+            fits = self._offset + rrset.planned_bytes <= self._end
             self._append(first, repeated, rrset.data)
             return len(rrset.data), fits
         if atomic:

@@ -3,15 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from discovery.dns.protocol import codes
-
-if TYPE_CHECKING:
-    from discovery.dns.zone.plan import Group, Plan
-    from discovery.dns.zone.service import ServiceView
 
 
 class RRSet(msgspec.Struct, gc=False):
@@ -19,7 +14,8 @@ class RRSet(msgspec.Struct, gc=False):
 
     Each item of ``data`` is RDATA prefixed with its length. An ``owner`` of ``None`` means the query name.
     ``by_priority`` is set when ``data`` is not in priority order. It reorders the records if they do not all fit.
-    ``planned`` is set if tags or a selection policy chose the records.
+    If tags or a selection policy chose the records, ``planned`` lets the response cache build the other answers. Under
+    a split, ``planned_bytes`` is the size of the largest of them.
     """
 
     rtype: int
@@ -27,20 +23,8 @@ class RRSet(msgspec.Struct, gc=False):
     data: list[bytes]
     owner: bytes | None = None
     by_priority: Callable[[int], list[bytes]] | None = None
-    planned: Planned | None = None
-
-
-class Planned(msgspec.Struct):
-    """The plan that an RRset came from, and a function that builds each of its answers."""
-
-    plan: Plan[Any]
-    build: Callable[[Group[Any], list[Any]], tuple[RRSet, list[RRSet]]]
-
-    def answer(self, group: Group[Any], items: list[Any]) -> tuple[RRSet, list[RRSet]]:
-        """Return the RRset and the additional section for some items of a group."""
-        rrset, additional = self.build(group, items)
-        rrset.planned = self
-        return rrset, additional
+    planned: object | None = None
+    planned_bytes: int = 0
 
 
 class Response(msgspec.Struct):
@@ -48,7 +32,7 @@ class Response(msgspec.Struct):
 
     Args:
         ede: the extended DNS error (RFC 8914) for clients with EDNS, or ``None``.
-        view: the indexed service, if the response depends on only one. Other responses are not cached.
+        view: the zone's view of a service, if the response depends on only one. Other responses are not cached.
         negative: whether the authority section holds the SOA, so that the response depends on the zone's serial.
         is_free_name: whether the name is an alias or static. A wildcard has any number of those.
         truncated: whether to set TC regardless of size, because an upstream did or the client must retry over TCP.
@@ -60,7 +44,7 @@ class Response(msgspec.Struct):
     additional: list[RRSet] = []
     authoritative: bool = True
     ede: int | None = None
-    view: ServiceView | None = None
+    view: object | None = None
     negative: bool = False
     truncated: bool = False
     is_free_name: bool = False

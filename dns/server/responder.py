@@ -25,11 +25,12 @@ from typing import Any, Final, Protocol, TypeVar
 
 from discovery import limits
 from discovery.dns.lookup.answer import resolve, try_resolve
+from discovery.dns.lookup.selected import Planned
 from discovery.dns.protocol import codes, edns, message
 from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.protocol.message import Query
 from discovery.dns.protocol.name import TAG_LABEL, Labels
-from discovery.dns.protocol.sections import Planned, Response, RRSet
+from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.server.cache import TAGGED, ResponseCache, cache_key, common_form, cookie_reserve, set_size
 from discovery.dns.server.edns_options import EdnsOptions, packed_address
 from discovery.dns.server.fast_path import FastPath
@@ -37,6 +38,7 @@ from discovery.dns.zone.build import Build, IndexIncomplete
 from discovery.dns.zone.catalog import Catalog
 from discovery.dns.zone.instance import ENTIRE_SERVICE, rdata
 from discovery.dns.zone.plan import Group
+from discovery.dns.zone.service import ServiceView
 from discovery.dns.zone.settings import Settings
 
 log: Final = logging.getLogger(__name__)
@@ -439,12 +441,14 @@ class Responder:
         if response.ede is None:
             self._fast_path.add_template(body, query, opt, self._bytes_max(query))
         key, view = self._key_prefix + body, response.view
-        if view is None or key in self._cache.ready or (response.rcode != codes.NOERROR and not response.is_free_name):
+        if not isinstance(view, ServiceView) or key in self._cache.ready:
+            return
+        if response.rcode != codes.NOERROR and not response.is_free_name:
             return
         if response.is_free_name and not self._cache.admit(key, view, limits.DNS_FREE_NAME_RESPONSES_MAX):
             return
         dependency = TAGGED if TAG_LABEL in query.labels else ENTIRE_SERVICE
-        if response.answer and (planned := response.answer[0].planned) is not None:
+        if response.answer and isinstance(planned := response.answer[0].planned, Planned):
             bytes_max = self._bytes_max(query) - cookie_reserve(planned.plan, opt)
             encode = partial(_encode_planned, query, planned, bytes_max, opt)
             self._cache.put_plan(key, view, planned.plan, encode, dependency)

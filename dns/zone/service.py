@@ -15,7 +15,7 @@ from functools import lru_cache, partial
 from itertools import count, takewhile
 from sys import intern
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from msgspec.structs import replace
 
@@ -36,12 +36,11 @@ from discovery.dns.zone.instance import (
 from discovery.dns.zone.instance_index import ByPort, InstanceIndex
 from discovery.dns.zone.priority import PriorityRoundRobin
 from discovery.dns.zone.selector import Selector
+from discovery.dns.zone.settings import Settings
 from discovery.dns.zone.tag_index import TagIndex
 from discovery.model import Instance, Policy, Port, Service, host_name, is_host_name
 from discovery.traffic import health
-
-if TYPE_CHECKING:
-    from discovery.dns.zone.catalog import Origin
+from discovery.traffic.selection import Position
 
 ServiceType = tuple[bytes, bytes]
 """A DNS-SD service type: protocol and port name (RFC 6763 section 7)."""
@@ -74,6 +73,14 @@ def is_published(spec: Instance, settings: Service | None) -> bool:
 def publishes_not_ready(settings: Service | None) -> bool:
     """Return whether a service with these settings publishes instances that are not ready."""
     return settings is not None and settings.publish_not_ready
+
+
+class SelectionOrigin(Protocol):
+    """The attributes of :class:`.catalog.Origin` from which a service builds its selector."""
+
+    settings: Settings
+    position: Position
+    turns: Iterator[int]
 
 
 class ServiceView:
@@ -183,14 +190,14 @@ class ServiceView:
         settings = self.settings
         return () if settings is None or settings.policy is None else settings.policy.failover
 
-    def selector(self, origin: Origin) -> Selector:
+    def selector(self, origin: SelectionOrigin) -> Selector:
         """Return the index for tag queries and the selection policy. It is built on first use."""
         index = self._index or self._build_index()
         if index.selector is None:
             index.selector = self._new_selector(origin, self.settings.policy if self.settings is not None else None)
         return index.selector
 
-    def _new_selector(self, origin: Origin, policy: Policy | None) -> Selector:
+    def _new_selector(self, origin: SelectionOrigin, policy: Policy | None) -> Selector:
         self._turns = self._turns or count(next(origin.turns))
         charge = self._charge if self._unpublished is None else _ignore
         instances, settings = self.published.values(), origin.settings
@@ -198,14 +205,14 @@ class ServiceView:
             instances, policy, origin.position, settings.max_answers, self._turns, charge, settings.only_passing
         )
 
-    def keep_selected(self, origin: Origin) -> None:
+    def keep_selected(self, origin: SelectionOrigin) -> None:
         """Build the pool of a resident service that has a policy, so that it grows with the service."""
         for view in (self, *self.network_views.values()):
             if view._unpublished is not None:
                 view.selector(origin).start_pool()
 
     def prepare_policy(
-        self, origin: Origin, policy: Policy, has_time: Callable[[], bool]
+        self, origin: SelectionOrigin, policy: Policy, has_time: Callable[[], bool]
     ) -> Generator[None, None, list[tuple[InstanceIndex, Selector]]]:
         """Index the instances of a resident service for a new policy, in short steps while there is time.
 

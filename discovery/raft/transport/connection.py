@@ -14,17 +14,14 @@ import ipaddress
 import logging
 import socket
 import struct
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, Protocol, cast
 
 from discovery import limits
 from discovery.errors import InvalidInput
 from discovery.raft.protocol import messages
+from discovery.raft.protocol.bootstrap import Announcement
 from discovery.raft.transport.handshake import TAG_BYTES, Dialer, FrameMac, Handshake, Listener, Refused
 from discovery.raft.transport.tls import RECORD_PREFIXES, TlsStream
-
-if TYPE_CHECKING:
-    from discovery.raft.protocol.bootstrap import Announcement
-    from discovery.raft.transport.pool import Transport
 
 _log: Final = logging.getLogger(__name__)
 _LENGTH: Final = struct.Struct(">I")
@@ -33,10 +30,46 @@ _JOINED_BYTES_MAX: Final = 128 * 1024
 """Below this size, joining frames is cheaper than writing many buffers."""
 
 
+class ConnectionOwner(Protocol):
+    """What a connection needs from :class:`.pool.Transport`."""
+
+    @property
+    def is_protected(self) -> bool:
+        """Whether peers must authenticate."""
+
+    @property
+    def certificate_error(self) -> str:
+        """Why no peer may connect, or ""."""
+
+    def create_tls_stream(self, *, server: bool) -> TlsStream | None:
+        """Return a stream for a new connection, or ``None`` without TLS."""
+
+    def handshake_started(self, connection: Connection) -> None:
+        """Handle a new connection."""
+
+    def check_duplicate(self, announcement: Announcement) -> None:
+        """Raise :class:`Refused` if another connection of this peer takes precedence."""
+
+    def opened(self, connection: Connection, announcement: Announcement) -> None:
+        """Handle a completed handshake."""
+
+    def received(self, connection: Connection, message: messages.Message) -> None:
+        """Handle a message."""
+
+    def rejected_by_peer(self, announcement: Announcement) -> None:
+        """Handle a dialed peer that authenticated itself and then closed the connection."""
+
+    def lost(self, connection: Connection) -> None:
+        """Handle a closed connection."""
+
+    def log_refusal(self, peer: str, text: str) -> None:
+        """Report why a connection was refused."""
+
+
 class Connection(asyncio.Protocol):
     """An incoming or outgoing connection. ``peer`` is empty until the handshake is complete."""
 
-    def __init__(self, owner: Transport, handshake: Handshake) -> None:
+    def __init__(self, owner: ConnectionOwner, handshake: Handshake) -> None:
         self._owner = owner
         self._handshake: Handshake | None = handshake
         self._buffer = bytearray()

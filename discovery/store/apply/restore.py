@@ -227,7 +227,7 @@ def stage(ctx: ApplyContext, command: Stage) -> Result:
 
 def _loader_for(staged: StagedRestore) -> ValidatingLoader | Failure:
     """Return the loader for the staged parts, rebuilding it after a snapshot or an invalid part."""
-    if staged.loader is not None:
+    if isinstance(staged.loader, ValidatingLoader):
         return staged.loader
     loader = ValidatingLoader()
     for part in staged.parts:

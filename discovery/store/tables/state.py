@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from discovery.model import Group, Token
 from discovery.store.tables.audit import AuditTrail
 from discovery.store.tables.brakes import Brakes
@@ -17,9 +15,6 @@ from discovery.store.tables.keyspace import Keyspace
 from discovery.store.tables.leases import Leases
 from discovery.store.tables.ledger import Ledger
 
-if TYPE_CHECKING:
-    from discovery.store.apply.restore import ValidatingLoader
-
 
 class StagedRestore:
     """A backup that is being restored.
@@ -28,7 +23,8 @@ class StagedRestore:
         time_ms: log time of the latest part.
         parts: the raw parts. Snapshots store these.
         size: total bytes of all parts.
-        loader: the tables decoded from ``parts`` so far, or ``None`` if they must be rebuilt.
+        loader: the tables decoded from ``parts`` so far, or ``None`` if they must be rebuilt. Only the restore commands
+            look into it.
     """
 
     __slots__ = ("id", "loader", "parts", "size", "time_ms")
@@ -38,7 +34,7 @@ class StagedRestore:
         self.time_ms = time_ms
         self.parts: list[bytes] = []
         self.size = 0
-        self.loader: ValidatingLoader | None = None
+        self.loader: object | None = None
 
     def add(self, part: bytes, time_ms: int) -> None:
         """Append the next part."""
