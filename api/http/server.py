@@ -1,7 +1,7 @@
 """The HTTP server: aiohttp's HTTP/1.1 protocol with connection limits, timeouts and problem+json errors.
 
 It uses aiohttp's low-level ``web.Server`` without an ``Application``: raw paths need our own router anyway, and a
-heartbeat costs a fifth less. It uses no private name of aiohttp (``docs/decisions/033-aiohttp-public-api.md``).
+heartbeat costs a fifth less. It uses no private name of aiohttp (``docs/decisions/001-dependencies.md``).
 
 - A request head must be complete ``HTTP_HEADER_S_MAX`` after its first byte, or after the connection was opened. A body
   must be complete within ``HTTP_BODY_S_MAX``.

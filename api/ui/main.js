@@ -1,4 +1,6 @@
 // The entry point: state, requests and rendering. Changes are rendered at most once per animation frame.
+// The UI is plain ES modules without third-party code or a build step, so that it works offline and needs no upkeep.
+// The node's content security policy requires trusted types, so inserting HTML raises an error.
 
 import { ApiError, fetchJson, node, now, open } from "./api.js";
 import { Audit } from "./audit.js";

@@ -1,5 +1,6 @@
 // Watches the registry while the tab is visible. After a disconnect it resumes from the last complete revision, or
-// reloads the state if that revision was compacted.
+// reloads the state if that revision was compacted. It uses fetch, because EventSource cannot send the token in a header.
+// A hidden tab has no connection, because browsers allow only six per host.
 
 import { ApiError, open } from "./api.js";
 

@@ -1,7 +1,7 @@
 """Convert the names and record data of zone files to the wire format. No I/O.
 
 dnslib encodes most records. Each field is checked first, because dnslib ignores surplus fields, accepts malformed
-addresses, reads escapes as octal and leaves some relative names incomplete (``docs/decisions/040-zone-files.md``).
+addresses, reads escapes as octal and leaves some relative names incomplete (``docs/decisions/035-dns-codec.md``).
 """
 
 from __future__ import annotations

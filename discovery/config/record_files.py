@@ -1,7 +1,7 @@
 """Read the records of a hosts file as glibc does (hosts(5)), or of a zone file as BIND does (RFC 1035). No I/O.
 
 This module splits a zone file into fields itself, because dnslib rejects or misreads common syntax
-(``docs/decisions/040-zone-files.md``). Splitting is much quicker than parsing, so :func:`host_lines` and
+(``docs/decisions/035-dns-codec.md``). Splitting is much quicker than parsing, so :func:`host_lines` and
 :func:`zone_entries` also serve to measure a file before it is parsed.
 """
 

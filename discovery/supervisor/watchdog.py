@@ -3,6 +3,9 @@
 A node process or DNS worker whose loop has not run for :data:`~discovery.limits.CHILD_SILENT_S_MAX` seconds is killed
 and then restarted, with or without a service manager. A lost quorum, a full disk or a long log replay does not count as
 a hang: the loops are still running, or have not started yet.
+
+The loops write a timestamp to shared memory. With pings, a worker's reply would depend on the node process. The service
+manager's watchdog is fed only after a check that finds no silent child, so it also covers the supervisor itself.
 """
 
 from __future__ import annotations

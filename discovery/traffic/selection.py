@@ -11,7 +11,9 @@ the published instances that have the tags and the port that the client requeste
 If the local service has no candidate, ``failover`` names the sites whose mirrored instances take their place
 (:func:`failover_site`). The rules above then apply to the candidates of that one site.
 
-A rule that would leave no instance is skipped, so a policy never makes a name disappear.
+A rule that would leave no instance is skipped, so a policy never makes a name disappear. Negative caching
+therefore stays valid. ``prefer`` comes after ``split``, because zones without a canary would otherwise send it nothing.
+A client's position is that of its agent, so each process has one position and its caches need no key for it.
 
 The decision depends only on how many candidates there are of each :class:`Profile`. A caller with a large service can
 keep those counts up to date and call :func:`decide`. Other callers use :func:`select`.

@@ -12,7 +12,7 @@ networks are configured, the key starts with a byte that identifies the network
 (:mod:`discovery.dns.server.network_responder`).
 
 To withstand floods, the cache stores only common queries (:func:`common_form`) for names that exist. It is bounded in
-bytes, and holds no reference to a view. See ``docs/internals/dns-fast-path.md``.
+bytes, and holds no reference to a view. See ``docs/internals/dns.md``.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ The first three see a query in lower case and without its cookie. Both are then 
 
 ``serve`` and ``serve_slots`` take entire batches, so that counters are updated once per batch. A *slot* is the part of
 the ``recvmmsg`` buffer that holds one datagram, and a *body* is a message without its 2-byte ID. See
-``docs/internals/dns-fast-path.md``.
+``docs/internals/dns.md``.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ An instance is *published* if it appears in DNS: it is ready, or it is not ready
 
 A small service is *packed* (:mod:`discovery.dns.zone.packing`). Its indexes are built when a query needs them, and are
 dropped when the service changes or the zone's budget runs out. A large service would take too long to index during a
-query, so it is *resident*: its indexes are permanent and are updated incrementally. See ``docs/internals/dns-zone.md``.
+query, so it is *resident*: its indexes are permanent and are updated incrementally. See ``docs/internals/dns.md``.
 """
 
 from __future__ import annotations

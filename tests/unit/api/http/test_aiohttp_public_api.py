@@ -1,4 +1,4 @@
-"""The product uses no private name of aiohttp, so that it can allow a range of versions (decision 033)."""
+"""The product uses no private name of aiohttp, so that it can allow a range of versions (decision 001)."""
 
 from __future__ import annotations
 
