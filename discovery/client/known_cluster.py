@@ -17,7 +17,7 @@ from typing import Final
 
 from discovery.access import trust
 from discovery.retry import server_list
-from discovery.system import user_files
+from discovery.system import atomic_file, user_files
 
 DEPARTED_MAX: Final = 256
 
@@ -94,11 +94,11 @@ def update(ca_file: Path, members: Iterable[str], bundle: trust.Bundle | None) -
         content = _read(file)
         merged = trust.merge(content.decode("latin-1"), bundle, previous.authorities).encode("latin-1")
         if merged != content:
-            user_files.replace(file, merged, user_files.PUBLIC)
+            atomic_file.write(file, merged, atomic_file.PUBLIC)
         current = dataclasses.replace(current, authorities=trust.fingerprints(bundle.trusted))
     if current != previous:
         text = json.dumps(dataclasses.asdict(current), indent=2) + "\n"
-        user_files.replace(record_path(ca_file), text.encode(), user_files.PUBLIC)
+        atomic_file.write(record_path(ca_file), text.encode(), atomic_file.PUBLIC)
     return current
 
 

@@ -19,7 +19,7 @@ from urllib.parse import urlsplit
 from discovery.client import known_cluster
 from discovery.client.servers import DEFAULT_SERVER, server_url, split_servers
 from discovery.security import client_tls
-from discovery.system import user_files
+from discovery.system import atomic_file, user_files
 
 VARIABLE: Final = "DISCOVERY_PROFILE"
 SERVER_VARIABLE: Final = "DISCOVERY_SERVER"
@@ -126,7 +126,7 @@ def write(path: Path, profile: Profile) -> None:
     if profile.ca_file is not None:
         text = _HEADER.format(record=json.dumps(known_cluster.record_path(Path(profile.ca_file)).name)) + text
     path.parent.mkdir(parents=True, exist_ok=True)
-    user_files.replace(path, text.encode(), user_files.PUBLIC)
+    atomic_file.write(path, text.encode(), atomic_file.PUBLIC)
 
 
 def resolve(

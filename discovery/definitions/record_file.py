@@ -17,7 +17,7 @@ import msgspec
 
 from discovery.api.agents.entries import Name
 from discovery.definitions.record import Contents, HostRecord
-from discovery.system import backup_file
+from discovery.system import atomic_file
 
 log: Final = logging.getLogger(__name__)
 
@@ -82,7 +82,7 @@ class RecordFile:
     def write(self, data: bytes) -> bool:
         """Replace the file, and return whether that succeeded."""
         try:
-            backup_file.write_atomically(self._path, self._path.with_suffix(".new"), [data])
+            atomic_file.write(self._path, data, temporary=self._path.with_suffix(".new"))
         except OSError as error:
             if not self._has_failed:
                 log.warning("cannot save the record of this host's services, will retry: %s", error)

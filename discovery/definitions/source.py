@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from discovery.config.schema import Config
 from discovery.definitions import agent_settings, assembly, loader
 from discovery.definitions.model import Definition, Directory, File
-from discovery.system import backup_file
+from discovery.system import atomic_file
 
 log: Final = logging.getLogger(__name__)
 
@@ -113,7 +113,7 @@ class Source:
         data = msgspec.json.encode(replace(saved, definitions=tuple(definitions)))
         try:
             if data != self._on_disk:
-                backup_file.write_atomically(self._path, self._path.with_suffix(".new"), [data])
+                atomic_file.write(self._path, data, temporary=self._path.with_suffix(".new"))
                 self._on_disk = data
         except OSError as error:
             log.warning("cannot save the last good service definitions: %s", error)

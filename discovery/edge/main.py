@@ -56,7 +56,7 @@ from discovery.retry.server_list import Known, ServerList
 from discovery.security import client_tls
 from discovery.store import Store
 from discovery.supervisor.launch import NodeSettings
-from discovery.system import liveness, log, syscalls
+from discovery.system import atomic_file, liveness, log, syscalls
 from discovery.system.abort import abort_process
 
 if TYPE_CHECKING:
@@ -176,7 +176,7 @@ class StateFile:
             # first, so that after a crash private data is never served without a token
             await self._save_metadata(metadata)
             if snapshot is not None:
-                await asyncio.to_thread(_write_atomically, self._path, edge_frames.pack(snapshot))
+                await asyncio.to_thread(_save, self._path, edge_frames.pack(snapshot))
                 self._saved, self._saved_level = version, feature_levels.supported()
             os.utime(self._path, (current_at, current_at))
             self._path.chmod(0o600)
@@ -203,12 +203,12 @@ class StateFile:
     async def save_members(self, servers: ServerList) -> None:
         """Save the learned members if they have changed."""
         if (known := servers.known) != self._saved_members:
-            await asyncio.to_thread(_write_atomically, self._members_path, [msgspec.json.encode(known)])
+            await asyncio.to_thread(_save, self._members_path, msgspec.json.encode(known))
             self._saved_members = known
 
     async def _save_metadata(self, metadata: Metadata) -> None:
         if metadata != self._saved_metadata:
-            await asyncio.to_thread(_write_atomically, self._metadata_path, [msgspec.json.encode(metadata)])
+            await asyncio.to_thread(_save, self._metadata_path, msgspec.json.encode(metadata))
             self._saved_metadata = metadata
 
 
@@ -236,16 +236,9 @@ def _lock_directory(path: Path) -> DataDirectory:
         time.sleep(LOCK_POLL_S)
 
 
-def _write_atomically(path: Path, chunks: Iterable[bytes]) -> None:
-    """Replace a file atomically. Use mode 0600, because the state contains the values of all keys."""
-    temporary = path.with_suffix(".new")
-    temporary.unlink(missing_ok=True)  # a leftover file would keep its mode
-    with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as file:
-        for chunk in chunks:
-            file.write(chunk)
-        file.flush()
-        os.fsync(file.fileno())
-    temporary.replace(path)
+def _save(path: Path, content: bytes | Iterable[bytes]) -> None:
+    """Replace a file. It is private, because the state contains the values of all keys."""
+    atomic_file.write(path, content, temporary=path.with_suffix(".new"))
 
 
 class Edge:

@@ -23,7 +23,7 @@ from discovery.feed.frames import Sample
 from discovery.registry.service import Registry
 from discovery.store.snapshot import backup
 from discovery.store.snapshot.writer import Snapshot
-from discovery.system import backup_file
+from discovery.system import atomic_file
 
 logger: Final = logging.getLogger(__name__)
 
@@ -133,7 +133,7 @@ class BackupScheduler:
         file = self._directory / file_name(node, head.history, time_s)
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         temporary = self._directory / f".discovery-{node}-{head.history}.part"
-        backup_file.write_atomically(file, temporary, backup.write(snapshot, head))
+        atomic_file.write(file, backup.write(snapshot, head), temporary=temporary)
         logger.info("saved a scheduled backup of revision %d to %s", head.revision, file)
 
     def _prune(self, history: str) -> None:

@@ -37,7 +37,7 @@ from discovery.registry.service import Registry
 from discovery.store import Store
 from discovery.store.snapshot import backup
 from discovery.store.tables import agent_records
-from discovery.system import backup_file
+from discovery.system import atomic_file, user_files
 
 logger: Final = logging.getLogger(__name__)
 
@@ -98,7 +98,7 @@ def _parts(file: Path, splitter: backup.Splitter) -> Iterator[bytes]:
     try:
         if file.exists() and not file.is_file():  # it is read twice
             raise CorruptData("not a regular file")
-        for data in backup_file.read_blocks(file):
+        for data in user_files.read_blocks(file):
             yield from splitter.push(data)
     except OSError as error:
         raise CorruptData(error.strerror or str(error)) from error
@@ -158,7 +158,7 @@ class Bootstrap:
             if self._file is not None and is_new:
                 self._header = verify(self._file)
             if self._file is not None and (is_new or self._marker.exists()):
-                backup_file.write_atomically(self._marker, self._marker.with_suffix(".part"), [bytes(self._file)])
+                atomic_file.write(self._marker, bytes(self._file), temporary=self._marker.with_suffix(".part"))
         except OSError as error:
             raise ConfigError(f"cannot access {self._marker}: {error.strerror}; check the data directory") from error
         if self._file is not None:

@@ -27,7 +27,7 @@ from discovery.security.identity import FormerCa, read_former
 from discovery.security.pem_files import in_memory
 from discovery.security.renewal_scheduler import Renewer, run_module
 from discovery.security.rotation_plan import Credential, Phase, Rotation, identify
-from discovery.system import backup_file, user_files
+from discovery.system import atomic_file, user_files
 
 LINKS_MAX: Final = 3
 """A client can miss this many rotations of the CA and still verify the nodes."""
@@ -123,7 +123,7 @@ class Keyring(abc.ABC):
         if self.journal is not None and self.journal.pending:
             with self._file_access():
                 for path, content in self.journal.pending:
-                    backup_file.replace(Path(path), content)
+                    atomic_file.rewrite(path, content)
                 self._store(replace(self.journal, pending=()))
 
     def finish(self) -> str:
@@ -135,7 +135,7 @@ class Keyring(abc.ABC):
 
     def _store(self, journal: Journal) -> None:
         self._directory.mkdir(0o700, exist_ok=True)
-        backup_file.replace(self._path, msgspec.json.encode(journal))
+        atomic_file.rewrite(self._path, msgspec.json.encode(journal))
         self.journal = journal
 
     @contextlib.contextmanager
@@ -230,7 +230,7 @@ class CaKeyring(Keyring):
         """Make services stop trusting the former CAs."""
         if (text := "".join(trust.certificates(self.former))) != self.former:
             with self._file_access():
-                backup_file.replace(self._former_path, text.encode())
+                atomic_file.rewrite(self._former_path, text.encode())
             self.former = text
 
     def _reissue(self, key_path: str, cert_paths: Sequence[str], material: Material) -> Iterator[tuple[str, bytes]]:
@@ -284,7 +284,7 @@ class SecretKeyring(Keyring):
         configured, note = self._config.raft.secret_file, ""
         try:
             if configured:
-                backup_file.replace(Path(configured), self.journal.material[0] + b"\n", self._config.id)
+                atomic_file.rewrite(configured, self.journal.material[0] + b"\n", self._config.id)
         except OSError as error:
             stored = cluster_secret.stored_paths(self._config.data_dir)[0]
             note = (

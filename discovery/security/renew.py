@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import sys
 import time
-from pathlib import Path
 
 import msgspec
 
@@ -18,7 +17,7 @@ from discovery.errors import InvalidInput
 from discovery.security import ca
 from discovery.security.renewal_plan import Managed, Report, Request, renewal_time
 from discovery.security.server_tls import format_time
-from discovery.system import backup_file, user_files
+from discovery.system import atomic_file, user_files
 
 
 def renew(request: Request, now: float) -> Report:
@@ -57,7 +56,7 @@ def renew(request: Request, now: float) -> Report:
 def _renew_authority(path: str, bundle: bytes, authority: ca.Pair, now: float) -> tuple[ca.Pair, bytes]:
     """Add a longer certificate for the CA's key to the bundle. The old one stays, because join tokens pin it."""
     cert = ca.extend_authority(authority, now)
-    backup_file.replace(Path(path), cert + bundle)
+    atomic_file.rewrite(path, cert + bundle)
     return ca.Pair(cert, authority.key), cert + bundle
 
 
@@ -84,7 +83,7 @@ def _renew_file(path: str, authority: ca.Pair, lifetime_s: float, now: float) ->
         for link in links:  # one that expires first would count as the end of the chain
             if ca.describe(link.encode())[0].expires < ca.describe(text.encode())[0].expires:
                 text = text.replace(link, "", 1)
-        backup_file.replace(Path(path), text.encode())
+        atomic_file.rewrite(path, text.encode())
     return Managed(_public(text), due(text), renewed)
 
 

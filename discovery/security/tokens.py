@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-import os
 import re
 import secrets
 from pathlib import Path
@@ -20,6 +19,7 @@ from typing import Final
 from discovery import limits
 from discovery.model import Token
 from discovery.security import LOCAL_TOKEN_FILE
+from discovery.system import atomic_file
 
 FILE: Final = LOCAL_TOKEN_FILE
 _SECRET_BYTES: Final = 32
@@ -69,10 +69,5 @@ def write_local_token(directory: Path, node: str) -> Token:
         OSError: the file cannot be written.
     """
     text, token = generate(f"operator@{node}", ("operate",))  # names of replicated tokens cannot contain @
-    path = directory / FILE
-    temporary = directory / f"{FILE}.new"
-    temporary.unlink(missing_ok=True)
-    with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
-        file.write(text + "\n")
-    temporary.replace(path)
+    atomic_file.write(directory / FILE, f"{text}\n".encode(), temporary=directory / f"{FILE}.new", durable=False)
     return token

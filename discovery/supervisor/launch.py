@@ -25,7 +25,7 @@ from discovery.errors import ConfigError
 from discovery.model import is_host_name
 from discovery.security import LOCAL_TOKEN_FILE
 from discovery.supervisor.sockets import Sockets, bound_address, preferred_address
-from discovery.system import host, liveness, process, syscalls
+from discovery.system import atomic_file, host, liveness, process, syscalls
 
 CommandLine = tuple[Sequence[str], Sequence[int]]
 """The module and arguments of a process, and the file descriptors that it inherits."""
@@ -155,9 +155,7 @@ def spawn(arguments: Sequence[str], fds: Sequence[int]) -> subprocess.Popen[byte
 def _save(path: Path, content: bytes) -> None:
     """Replace a file that need not survive a reboot. Raises ConfigError."""
     try:
-        temporary = path.with_suffix(".new")
-        temporary.write_bytes(content)
-        temporary.replace(path)
+        atomic_file.write(path, content, mode=None, temporary=path.with_suffix(".new"), durable=False)
     except OSError as error:
         raise ConfigError(f"cannot save the static DNS records: {error}") from error
 

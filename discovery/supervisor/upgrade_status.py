@@ -18,6 +18,7 @@ import msgspec
 
 from discovery.errors import NotFound, RegistryError, Unavailable
 from discovery.supervisor.child import Child
+from discovery.system import atomic_file
 
 logger: Final = logging.getLogger("discovery.supervisor")
 
@@ -96,8 +97,7 @@ class ProgressWriter:
         self._last_written = progress
         temporary = self._path.with_suffix(".new")
         with contextlib.suppress(OSError):
-            temporary.write_bytes(msgspec.json.encode(progress))
-            temporary.replace(self._path)
+            atomic_file.write(self._path, msgspec.json.encode(progress), mode=None, temporary=temporary, durable=False)
 
 
 class Daemon(msgspec.Struct, frozen=True):

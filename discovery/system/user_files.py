@@ -1,4 +1,4 @@
-"""Read the files that users write, whichever editor or operating system saved them, and replace files atomically.
+"""Read the files that users write, whichever editor or operating system saved them.
 
 A byte order mark and CRLF line endings make no difference, and ``~`` is the home directory. This module imports no
 server code, because the client library uses it.
@@ -13,7 +13,6 @@ import itertools
 import os
 import re
 import sys
-import tempfile
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
@@ -23,8 +22,7 @@ from discovery import limits
 from discovery.syntax import inputs
 
 STDIN: Final = "-"
-PUBLIC: Final = 0o644
-PRIVATE: Final = 0o600
+BLOCK_BYTES: Final = 256 * 1024
 _BLOCK_BYTES: Final = 1024 * 1024
 _TOML_POSITION: Final = re.compile(r" \(at line (\d+), column \d+\)\Z")
 _TOML_STRING: Final = r""""(?:\\.|[^"\\\n])*+"?|'[^'\n]*+'?"""
@@ -166,24 +164,8 @@ def read_pem(path: UserPath) -> str:
     return "".join(f"{line}\n" for line in map(str.strip, text.split("\n")) if line).encode("ascii", "replace").decode()
 
 
-def replace(path: Path, content: bytes, mode: int, owner: tuple[int, int] | None = None) -> None:
-    """Replace a file atomically and durably. No other user can read it before it has its mode. Raises OSError."""
-    descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
-    try:
-        with open(descriptor, "wb") as file:
-            file.write(content)
-            file.flush()
-            if owner is not None:
-                os.fchown(descriptor, *owner)
-            os.chmod(descriptor if os.chmod in os.supports_fd else temporary, mode)
-            os.fsync(descriptor)
-        os.replace(temporary, path)
-    except BaseException:
-        Path(temporary).unlink(missing_ok=True)
-        raise
-    if hasattr(os, "O_DIRECTORY"):
-        directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+def read_blocks(file: Path) -> Iterator[bytes]:
+    """Yield the contents of a large binary file, such as a backup. Raises OSError."""
+    with file.open("rb") as source:
+        while data := source.read(BLOCK_BYTES):
+            yield data

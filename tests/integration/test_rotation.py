@@ -31,7 +31,7 @@ from discovery.registry.service import Registry
 from discovery.security import ca, identity, renew, renewal_plan, renewal_scheduler, rotate, server_tls, tokens
 from discovery.security.pem_files import in_memory
 from discovery.security.rotation_plan import STEP_RPC, Progress, Rotation, Step, StepRequest, decide, identify
-from discovery.system import backup_file
+from discovery.system import atomic_file
 from harness.cluster.cli import run_cli
 from harness.cluster.nodes import running_node
 from harness.waiting import eventually, until
@@ -303,7 +303,7 @@ class Crash(BaseException):
 
 @pytest.mark.parametrize("shares_file", [False, True], ids=["key file", "key in the certificate's file"])
 def test_files_are_valid_after_a_crash_at_any_write(tmp_path, monkeypatch, shares_file):
-    root, write = new_root(), backup_file.replace
+    root, write = new_root(), atomic_file.rewrite
     for crash_at in itertools.count():
         config, writes = configure(tmp_path / str(crash_at), "n1", root), itertools.count()
         if shares_file:
@@ -315,7 +315,7 @@ def test_files_are_valid_after_a_crash_at_any_write(tmp_path, monkeypatch, share
                 raise Crash
             write(file, content)
 
-        monkeypatch.setattr(backup_file, "replace", replace)
+        monkeypatch.setattr(atomic_file, "rewrite", replace)
         keyring = Certificates(config, None).keyrings["ca"]
         material = keyring.create()
         state = Rotation(1, keyring.current(), identify(material[0]), frozenset())

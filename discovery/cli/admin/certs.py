@@ -22,7 +22,7 @@ from discovery.cli.common.command import Group
 from discovery.cli.common.options import UserPath
 from discovery.cli.setup.commands import save_ca
 from discovery.errors import InvalidInput
-from discovery.system import user_files
+from discovery.system import atomic_file, user_files
 
 if TYPE_CHECKING:
     from discovery.security.ca import Description, Pair, Subject
@@ -244,13 +244,13 @@ def _issue(directory: Path, subject: Subject, days: int) -> Pair:
 
 def _create(files: PairFiles, pair: Pair) -> None:
     """Write both files or neither. Raises OSError if one exists or cannot be written."""
-    _write(files.key, pair.key, 0o600)
+    atomic_file.create(files.key, pair.key, atomic_file.PRIVATE)
     try:
-        _write(files.cert, pair.cert, 0o644)
+        atomic_file.create(files.cert, pair.cert, atomic_file.PUBLIC)
     except OSError:
         files.key.unlink()
         raise
-    _sync_directory(files.cert.parent)
+    atomic_file.sync_directory(files.cert.parent)
 
 
 def _replace(files: PairFiles, pair: Pair, backup: PairFiles) -> None:
@@ -260,33 +260,12 @@ def _replace(files: PairFiles, pair: Pair, backup: PairFiles) -> None:
     try:
         os.link(files.cert, backup.cert)  # the name is unique because it contains the serial number
         os.link(files.key, backup.key)
-        temporary.key.rename(files.key)
-        temporary.cert.rename(files.cert)
+        atomic_file.publish(temporary.key, files.key, durable=False)
+        atomic_file.publish(temporary.cert, files.cert, durable=False)
     finally:
         temporary.key.unlink(missing_ok=True)
         temporary.cert.unlink(missing_ok=True)
-    _sync_directory(files.cert.parent)
-
-
-def _write(path: Path, data: bytes, mode: int) -> None:
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-    with os.fdopen(descriptor, "wb") as file:
-        try:
-            file.write(data)
-            file.flush()
-            os.fchmod(descriptor, mode)
-            os.fsync(descriptor)
-        except OSError:
-            path.unlink()
-            raise
-
-
-def _sync_directory(directory: Path) -> None:
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+    atomic_file.sync_directory(files.cert.parent)
 
 
 @contextlib.contextmanager

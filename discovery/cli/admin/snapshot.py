@@ -27,8 +27,8 @@ from discovery.client.http import API, FAILOVER_STATUSES, Client, Response, Unre
 from discovery.errors import CorruptData
 from discovery.store.snapshot import backup
 from discovery.store.snapshot.backup import Header
-from discovery.system.backup_file import BLOCK_BYTES, publish
-from discovery.system.user_files import STDIN
+from discovery.system.atomic_file import publish
+from discovery.system.user_files import BLOCK_BYTES, STDIN
 
 PATH: Final = API + "snapshot"
 STALE_HINT: Final = "without a quorum, pass --stale to save this node's copy, which may lack the latest writes"

@@ -24,7 +24,7 @@ from discovery.client import http, profile
 from discovery.client.http import API, Client, Response, Unreachable
 from discovery.errors import InvalidInput, RegistryError
 from discovery.supervisor import upgrade_status
-from discovery.system import backup_file, user_files
+from discovery.system import atomic_file, user_files
 
 PATH: Final = http.API + "tokens"
 FILE: Final = "operator-token"
@@ -428,14 +428,5 @@ def _holds(file: Path, name: str) -> bool:
 
 def _replace(file: Path, text: str) -> None:
     """Replace a file atomically, keeping its owner and mode. Raises OSError."""
-    before, temporary = file.stat(), file.with_name(f".{file.name}.{os.getpid()}")
-    try:
-        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as stream:
-            stream.write(f"{text}\n")
-            stream.flush()
-            os.fchown(stream.fileno(), before.st_uid, before.st_gid)
-            os.fchmod(stream.fileno(), stat.S_IMODE(before.st_mode))
-            os.fsync(stream.fileno())
-        backup_file.publish(temporary, file)
-    finally:
-        temporary.unlink(missing_ok=True)
+    before = file.stat()
+    atomic_file.write(file, f"{text}\n".encode(), stat.S_IMODE(before.st_mode), owner=(before.st_uid, before.st_gid))

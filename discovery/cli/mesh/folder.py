@@ -17,7 +17,7 @@ import msgspec
 
 from discovery.access import mesh
 from discovery.cli.common import targets
-from discovery.system import user_files
+from discovery.system import atomic_file
 
 _NAME: Final = "discovery-mesh"
 _STATE_FILE: Final = "sidecar.json"
@@ -115,11 +115,11 @@ class Folder:
         except FileNotFoundError:
             return b""
 
-    def write(self, name: str, content: bytes, mode: int = user_files.PRIVATE) -> None:
+    def write(self, name: str, content: bytes, mode: int = atomic_file.PRIVATE) -> None:
         """Replace a file if it differs. The rename is the event that Envoy waits for. Raises OSError."""
         with self._mutex:
             if self.read(name) != content:
-                user_files.replace(self.path / name, content, mode)
+                atomic_file.write(self.path / name, content, mode)
 
     def write_json(self, name: str, document: object) -> None:
         """Like :meth:`write`, for a JSON document."""

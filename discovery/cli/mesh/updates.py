@@ -23,7 +23,7 @@ from discovery.client.protocol import Clock, Operation, Request, Response, Sleep
 from discovery.errors import InvalidInput
 from discovery.retry.backoff import retry_delay_s
 from discovery.security import ca
-from discovery.system import user_files
+from discovery.system import atomic_file
 
 CHECK_S: Final = 10.0  # the longest pause. Pauses do not count the time for which the host is suspended
 RETRY_S_MAX: Final = 3.0
@@ -140,9 +140,9 @@ class Certificate:
         # A node without a leader signs for a short time only. That must not replace a certificate that lasts longer.
         held = self._held() if version == self._folder.saved.version else None
         if held is None or held.begins > self._clock() or held.expires <= signed.expires:
-            self._folder.write(mesh.CA_FILE, authorities, user_files.PUBLIC)
+            self._folder.write(mesh.CA_FILE, authorities, atomic_file.PUBLIC)
             self._folder.write(mesh.IDENTITY_FILE, chain + key.encode())
-            self._folder.write(mesh.CHAIN_FILE, chain, user_files.PUBLIC)
+            self._folder.write(mesh.CHAIN_FILE, chain, atomic_file.PUBLIC)
             self._folder.save(version=version)
             self.expires = signed.expires
             self._on_change()

@@ -12,11 +12,11 @@ from typing import Final
 
 from discovery.cli.common import output
 from discovery.client import profile
-from discovery.system import user_files
+from discovery.system import atomic_file
 
 SYSTEM_DATA_DIR: Final = Path("/var/lib/discovery")
-PUBLIC: Final = user_files.PUBLIC
-PRIVATE: Final = user_files.PRIVATE
+PUBLIC: Final = atomic_file.PUBLIC
+PRIVATE: Final = atomic_file.PRIVATE
 
 
 @dataclass(frozen=True)
@@ -97,12 +97,12 @@ def default_layout(is_root: bool, environ: Mapping[str, str]) -> Layout:
 def rewrite(path: Path, text: str) -> None:
     """Replace a file like :func:`write`, and keep its mode, its owner and a symbolic link to it."""
     status = path.stat()
-    user_files.replace(path.resolve(), text.encode(), status.st_mode & 0o777, (status.st_uid, status.st_gid))
+    atomic_file.write(path.resolve(), text.encode(), status.st_mode & 0o777, owner=(status.st_uid, status.st_gid))
 
 
 def write(path: Path, text: str, mode: int) -> None:
     """Replace a file atomically and durably. No other user can read it before it has its mode."""
-    user_files.replace(path, text.encode(errors="surrogateescape"), mode)
+    atomic_file.write(path, text.encode(errors="surrogateescape"), mode)
 
 
 class NewFiles:

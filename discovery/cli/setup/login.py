@@ -20,7 +20,7 @@ from discovery.cli.setup.layout import set_aside
 from discovery.client import known_cluster, profile
 from discovery.client.servers import InvalidServer, server_url, split_servers
 from discovery.security import client_tls
-from discovery.system import user_files
+from discovery.system import atomic_file, user_files
 
 VARIABLE: Final = "DISCOVERY_LOGIN_TOKEN"
 OVERRIDES: Final = (
@@ -102,9 +102,9 @@ def log_in(token: JoinToken, path: Path, preferred: tuple[str, ...] = ()) -> lis
         ca = user_files.read_bytes(previous.ca_file) if previous and previous.ca_file else b""
         kept = [file for file in map(set_aside, (path, ca_file, token_file)) if file]
         known_cluster.record_path(ca_file).unlink(missing_ok=True)
-        user_files.replace(ca_file, ca, user_files.PUBLIC)
+        atomic_file.write(ca_file, ca, atomic_file.PUBLIC)
     known = known_cluster.update(ca_file, members, bundle)
-    user_files.replace(token_file, f"{token.secret}\n".encode(), user_files.PRIVATE)
+    atomic_file.write(token_file, f"{token.secret}\n".encode(), atomic_file.PRIVATE)
     servers = tuple(dict.fromkeys((*preferred, *(previous.servers if previous else known.members or token.servers))))
     if (current := profile.Profile(servers, ca_file, token_file)) != previous:
         profile.write(path, current)

@@ -32,7 +32,7 @@ from discovery.errors import InvalidInput
 from discovery.keys import agents
 from discovery.node import keyrings
 from discovery.security import ca
-from discovery.system import user_files
+from discovery.system import atomic_file, user_files
 
 CONNECT_S: Final = 5.0  # the time that an edge gets to find a node by itself
 REFUSED_S: Final = agents.TTL_MS / 1000 + 3  # the cluster refuses an ID until its lease has expired
@@ -178,7 +178,7 @@ def _write(layout: Layout, path: Path, content: bytes) -> None:
         rewrite(path, content.decode())
         return
     owner, is_public = layout.data_dir.stat(), path in (layout.ca, layout.cert, layout.former_ca)
-    user_files.replace(path, content, PUBLIC if is_public else PRIVATE, (owner.st_uid, owner.st_gid))
+    atomic_file.write(path, content, PUBLIC if is_public else PRIVATE, owner=(owner.st_uid, owner.st_gid))
 
 
 def _read(path: str) -> bytes:

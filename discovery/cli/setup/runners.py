@@ -26,7 +26,7 @@ from discovery.config.loader import load
 from discovery.errors import NotFound
 from discovery.node import client_files
 from discovery.supervisor import upgrade_status
-from discovery.system import syscalls, user_files
+from discovery.system import atomic_file, syscalls
 
 UNIT: Final = Path("/etc/systemd/system/discovery.service")
 UNIT_TEMPLATE: Final = Path(__file__).with_name(UNIT.name)
@@ -228,7 +228,7 @@ def _share_ca_file(ca_file: Path, is_running: bool) -> None:
     os.chown(directory, user.pw_uid, user.pw_gid)
     if not ca_file.is_symlink():
         shared, record = directory / ca_file.name, known_cluster.record_path(ca_file)
-        user_files.replace(shared, ca_file.read_bytes(), PUBLIC)
+        atomic_file.write(shared, ca_file.read_bytes(), PUBLIC)
         with contextlib.suppress(FileNotFoundError):
             record.replace(directory / record.name)
         link = ca_file.with_name(f".{ca_file.name}.link")

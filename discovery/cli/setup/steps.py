@@ -35,7 +35,7 @@ from discovery.node import bootstrap
 from discovery.security import ca
 from discovery.store.snapshot.backup import Header
 from discovery.syntax import inputs
-from discovery.system import backup_file, user_files
+from discovery.system import atomic_file, user_files
 from discovery.system import host as this_host
 from discovery.system.own_address import Choice
 
@@ -365,7 +365,7 @@ def _restore_files(layout: Layout) -> tuple[Path, Path, Path, Path]:
 def _stage_restore(layout: Layout, backup: Path, header: Header) -> None:
     """Make the node restore a backup when it first starts."""
     temporary, copy, pending, rebuilt = _restore_files(layout)
-    backup_file.write_atomically(copy, temporary, backup_file.read_blocks(backup))
+    atomic_file.write(copy, user_files.read_blocks(backup), temporary=temporary)
     write(pending, str(copy), PRIVATE)
     write(rebuilt, bootstrap.describe(header), PRIVATE)
 

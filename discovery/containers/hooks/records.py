@@ -26,6 +26,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from discovery.limits import INSTANCE_ID_CHARS_MAX
+from discovery.system import atomic_file
 
 DEFAULT_DIRECTORY: Final = "/run/discovery-attend"
 DIRECTORY_ENV: Final = "DISCOVERY_CONTAINERS_DIR"
@@ -137,12 +138,12 @@ class RecordDirectory:
         with self._partial_file(f"{key}.json", json.dumps(record._asdict())) as partial:
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(self.file(f"{key}.gone"))
-            os.replace(partial, self.file(f"{key}.json"))
+            atomic_file.publish(partial, self.file(f"{key}.json"), durable=False)
 
     def check_writable(self) -> None:
         """Raise :class:`OSError` if a record could not be written."""
-        with self._partial_file("probe", "probe") as partial:
-            os.unlink(partial)
+        with self._partial_file("probe", "probe"):
+            pass
 
     def exists(self, key: str) -> bool:
         """Return whether a container has a record."""
@@ -255,19 +256,16 @@ class RecordDirectory:
 
     def _write_file(self, name: str, text: str) -> None:
         with self._partial_file(name, text) as partial:
-            os.replace(partial, self.file(name))
+            atomic_file.publish(partial, self.file(name), durable=False)
 
     @contextlib.contextmanager
     def _partial_file(self, name: str, text: str) -> Iterator[str]:
-        """Write a temporary file and yield its path. After an error it is removed."""
+        """Write a temporary file and yield its path. It is removed unless the block publishes it."""
         partial = self.file(f".{name}.{os.getpid()}")
         try:
-            with open(partial, "w", encoding="utf-8") as file:
-                file.write(text)
-            yield partial
+            with atomic_file.staged(partial, text.encode(), mode=None, durable=False):
+                yield partial
         except OSError as error:
-            with contextlib.suppress(OSError):
-                os.unlink(partial)
             error.filename = error.filename or self.path  # a failed write names no file
             raise
 

@@ -23,7 +23,9 @@ from discovery.cli.cni import dispatch
 from discovery.containers.hooks import cni_commands, cni_config, cni_protocol, log, notify
 from discovery.containers.hooks.records import Record, RecordDirectory
 from discovery.containers.model import services
+from discovery.system import atomic_file
 from harness.cluster.nodes import free_port
+from harness.fakes.full_disk import open_full
 
 VERSIONS = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"]
 PREVIOUS = {
@@ -300,13 +302,13 @@ def test_command_that_hangs_is_abandoned(
 
 
 def test_full_disk_leaves_no_file_and_keeps_a_deleted_container_gone(
-    plugin: Plugin, capfd: pytest.CaptureFixture[str]
+    plugin: Plugin, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     plugin("ADD")
     plugin("DEL")
     files = set(os.listdir(plugin.records.path))
-    for command, name in (("ADD", "cni-c1-eth0.json"), ("STATUS", "probe")):
-        os.symlink("/dev/full", plugin.records.file(f".{name}.{os.getpid()}"))
+    monkeypatch.setattr(atomic_file, "open", open_full, raising=False)
+    for command in ("ADD", "STATUS"):
         assert plugin(command) == (0, PREVIOUS if command == "ADD" else None)
         assert f"No space left on device: '{plugin.records.path}'" in capfd.readouterr().err
         assert set(os.listdir(plugin.records.path)) == files

@@ -20,6 +20,8 @@ from discovery.cli.oci_hook import Options, handle
 from discovery.containers.hooks import log, notify
 from discovery.containers.hooks.records import RecordDirectory
 from discovery.containers.linux import liveness
+from discovery.system import atomic_file
+from harness.fakes.full_disk import open_full
 
 STATE: dict[str, Any] = {
     "ociVersion": "1.0.2",
@@ -130,7 +132,8 @@ def test_failure_is_logged_and_exit_code_is_0(
 ) -> None:
     state, directory, reason = FAILURES[name]
     os.unlink(records.socket_path())
-    os.symlink("/dev/full", records.file(f".oci-full.json.{os.getpid()}"))
+    if name == "full disk":
+        monkeypatch.setattr(atomic_file, "open", open_full, raising=False)
     monkeypatch.setattr(notify, "start_agent", fail)
     monkeypatch.setattr(oci_hook, "CONTAINER_HOOK_S_MAX", 600)  # the watchdog would end this process
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(state)))

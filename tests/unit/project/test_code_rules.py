@@ -52,6 +52,7 @@ MECHANISMS = [
         r"2(?:\.0)? ?\*\* ?(?:min\(|\(?self\.|\(?(?:fail|attempt|tries))|_s = min\(.*(?:2 \* [\w.]+_s\b|_s \* 2\b)",
         "retry/backoff.py",
     ),
+    (r"os\.(?:replace|rename)\(|(?:temporary|partial)[\w.]*\.(?:replace|rename)\(", "system/atomic_file.py"),
 ]
 
 

@@ -21,7 +21,7 @@ from discovery.errors import PreconditionFailed
 from discovery.feed import edge_frames
 from discovery.model import Token
 from discovery.security import tokens
-from discovery.system import backup_file
+from discovery.system import atomic_file
 from harness.api.server import serving
 from harness.waiting import until
 
@@ -126,7 +126,7 @@ async def test_old_secret_has_no_end_until_the_new_one_is_stored(closed, tmp_pat
     (file := tmp_path / "token").write_text(old := await closed.create("admin", "operate"))
     line = ("tokens", "rotate", "admin", "--overlap", "0", "--token-file", str(file))
     with monkeypatch.context() as patch:
-        patch.setattr(backup_file, "publish", fail)
+        patch.setattr(atomic_file, "publish", fail)
         assert (await closed.cli(*line)).exit_code == 1
     assert (file.read_text(), await closed.accepts(old), list(tmp_path.iterdir())) == (old, [True], [file])
     assert ["not finished" in what for _, what in await closed.findings()] == [True]
