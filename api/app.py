@@ -56,9 +56,9 @@ from discovery.api.watch.manager import WatchManager
 from discovery.catalog.index import CatalogIndex
 from discovery.checks.allowlist import Allowlist
 from discovery.errors import Forbidden, MethodNotAllowed, NotApplied, NotFound, RegistryError, Unauthorized, Unavailable
-from discovery.keys import names
+from discovery.keys import consul_names
 from discovery.keys.agents import AgentInfo, Caller
-from discovery.keys.records import node_named, service_at
+from discovery.keys.consul_records import node_named, service_at
 from discovery.model import Instance, Token
 from discovery.registry import forwarded
 from discovery.registry.metrics import Exposition, HttpCounters, ReadCounts, XdsStats
@@ -411,12 +411,13 @@ class App:
     def consul_view(self, spec: Instance) -> ConsulView | None:
         """Return the names of an instance that was registered through the Consul API."""
         store = self.registry.store
-        if spec.namespace != names.NAMESPACE:
+        if spec.namespace != consul_names.NAMESPACE:
             return None
-        record = service_at(spec.service, spec.id, store.key(names.key(names.SERVICES, spec.service, spec.id)))
+        key = consul_names.key(consul_names.SERVICES, spec.service, spec.id)
+        record = service_at(spec.service, spec.id, store.key(key))
         if record is None:
             return None
-        node = node_named(record.node, store.key(names.key(names.NODES, record.node)))
+        node = node_named(record.node, store.key(consul_names.key(consul_names.NODES, record.node)))
         return ConsulView(record.node, node.address if node else "", record.id, record.name)
 
     def problem(self, error: RegistryError) -> web.Response:

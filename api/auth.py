@@ -31,7 +31,7 @@ from discovery.api.request.token_index import TokenIndex
 from discovery.api.schema import codec
 from discovery.catalog.fields import ConsulError
 from discovery.errors import HostRemoved, RegistryError, Unauthorized, Unavailable
-from discovery.keys import edge_keys, names
+from discovery.keys import consul_names, edge_keys
 from discovery.model import Token
 from discovery.registry import host_removal
 
@@ -73,17 +73,17 @@ def _consul_key_resources(call: Call) -> Sequence[AccessTarget]:
     """Return the requested key or prefixes. A Consul key tree is stored under one or two prefixes."""
     key, request = codec.percent_decode("key", call.parameters["key"]), _consul_request(call)
     if request.has("recurse") or request.has("keys"):
-        return [AccessTarget(key=prefix, prefix=True) for prefix in names.kv_prefixes(key)]
-    return [AccessTarget(key=names.kv_key(key))]
+        return [AccessTarget(key=prefix, prefix=True) for prefix in consul_names.kv_prefixes(key)]
+    return [AccessTarget(key=consul_names.kv_key(key))]
 
 
 _RESOURCES_BY_SCOPE: Final[Mapping[Scope, Callable[[Call], Sequence[AccessTarget]]]] = {
     "path": _path_resources,
     "query": _query_resources,
     "all": lambda _: [EVERYTHING],
-    "default": lambda _: [AccessTarget(names.NAMESPACE)],
+    "default": lambda _: [AccessTarget(consul_names.NAMESPACE)],
     "consul key": _consul_key_resources,
-    "consul keys": lambda _: [AccessTarget(key=names.KV, prefix=True)],
+    "consul keys": lambda _: [AccessTarget(key=consul_names.KV, prefix=True)],
 }
 
 

@@ -20,7 +20,7 @@ from discovery.api.request.context import CLIENT, Call
 from discovery.api.request.locality import HostNetworks
 from discovery.api.request.token_access import AGENT_RULE, speaks_for
 from discovery.errors import Forbidden, NotApplied, Unauthorized
-from discovery.keys import names, records
+from discovery.keys import consul_names, consul_records
 from discovery.keys.agents import AgentInfo, Caller, Locality
 from discovery.model import is_label
 from discovery.system import netlink
@@ -129,7 +129,7 @@ async def forwarded_caller(call: Call, trusted: bool) -> Caller:
         raise missing_permission()
     if not is_label(name):
         raise BadRequest(f"{AGENT} must be the name of an edge, which is a DNS label")
-    is_reserved = name in (own.name, names.CLUSTER_NODE) or call.registry.is_member(name)
+    is_reserved = name in (own.name, consul_names.CLUSTER_NODE) or call.registry.is_member(name)
     if not is_reserved and _node_record(call, name) is None:
         await call.registry.barrier()  # the edge may just have registered at another node
     record = _node_record(call, name)
@@ -153,6 +153,6 @@ def require_registered(caller: Caller) -> Caller:
     return caller
 
 
-def _node_record(call: Call, name: str) -> records.NodeRecord | None:
-    stored = call.store.key(names.key(names.NODES, name))
-    return None if stored is None else records.read(stored, records.NodeRecord)
+def _node_record(call: Call, name: str) -> consul_records.NodeRecord | None:
+    stored = call.store.key(consul_names.key(consul_names.NODES, name))
+    return None if stored is None else consul_records.read(stored, consul_records.NodeRecord)

@@ -28,7 +28,7 @@ from discovery.api.request.router import Route
 from discovery.api.schema import codec
 from discovery.catalog.fields import ConsulError, string_field
 from discovery.errors import InvalidInput, NotApplied, NotFound, ServerError
-from discovery.keys import names
+from discovery.keys import consul_names
 from discovery.traffic.health import CheckStatus
 
 Handler = Callable[[Call], Awaitable[web.StreamResponse]]
@@ -93,7 +93,7 @@ def _require_waiting_client(host: Host, call: Call) -> None:
 def _may_speak_for(host: Host, call: Call, name: Name) -> bool:
     """Return whether the cluster would let the client change a recorded Consul entry."""
     label = host.service_of(name)
-    if label is None or not call.access.allows("register", AccessTarget(names.NAMESPACE, label or None)):
+    if label is None or not call.access.allows("register", AccessTarget(consul_names.NAMESPACE, label or None)):
         return False
     return host.knows_token(name, request_token(call))
 

@@ -19,7 +19,7 @@ from discovery.checks import live_nodes
 from discovery.checks.results import OUTPUT_CHARS_MAX, SCRIPT_OUTPUT_BYTES_MAX, ConsulResult, Renewal, Report
 from discovery.command import ReportChecks
 from discovery.errors import NotFound
-from discovery.keys.records import check_at
+from discovery.keys.consul_records import check_at
 from discovery.lease.heartbeats import HeartbeatResult
 from discovery.model import Checks, Verdict
 from discovery.store import Store

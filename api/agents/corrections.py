@@ -28,10 +28,10 @@ from discovery.catalog.planner import CatalogPlan
 from discovery.catalog.writer import CatalogWriter, Registry
 from discovery.command import Deregister, Register
 from discovery.errors import Conflict, Overloaded, PreconditionFailed
-from discovery.keys import names, records
+from discovery.keys import consul_names, consul_records
 from discovery.keys.agents import Caller
+from discovery.keys.consul_records import MAINTENANCE, CheckRecord, ServiceRecord
 from discovery.keys.mirrored import NODE_MAINTENANCE
-from discovery.keys.records import MAINTENANCE, CheckRecord, ServiceRecord
 from discovery.lease.leadership import require_level
 from discovery.model import Instance, InstanceRecord
 from discovery.traffic.health import Hold, hold_of
@@ -110,8 +110,10 @@ def _require_own(correction: Correction, agent: str) -> None:
     elif (service := entry.service) is None:
         is_valid = name == name.of_instance(*entries.location_of(entry.instance.spec))
     else:
-        is_valid = name == ("service", service.id) and service.label == names.label(service.name)
-        is_valid = is_valid and service.node in (agent, names.CLUSTER_NODE) and bool(entry.instance.spec.addresses)
+        is_valid = name == ("service", service.id) and service.label == consul_names.label(service.name)
+        is_valid = (
+            is_valid and service.node in (agent, consul_names.CLUSTER_NODE) and bool(entry.instance.spec.addresses)
+        )
     if not (is_valid and entry.belongs_to(agent)):
         codec.reject("entry", f"must be the named entry, and belong to agent {agent}")
 
@@ -230,13 +232,15 @@ def _restore_service(
         return "gone"
     service = replace(service, origin=agent.agent_address, file_agent="")
     checks = tuple(
-        _placed(check, service.node, service, agent) for check in entry.checks if not records.is_operator_check(check)
+        _placed(check, service.node, service, agent)
+        for check in entry.checks
+        if not consul_records.is_operator_check(check)
     )
     address, port = "" if service.inherits_address else spec.addresses[0], spec.ports[0].port if spec.ports else 0
     catalog.put_service(ServiceRegistration(service, address, port, checks, agent), replace_checks=True)
     for check in stored.checks if stored else ():  # its client may have ended a maintenance that the backup has
         is_ended = check.kind == MAINTENANCE and all(own.id != check.id for own in checks)
-        if is_ended and check.create <= catalog.plan.store.base and not records.is_operator_check(check):
+        if is_ended and check.create <= catalog.plan.store.base and not consul_records.is_operator_check(check):
             catalog.remove_check(check)
     hold = _operator_hold(entry) if correction.is_inherited and not (stored and _operator_hold(stored)) else None
     others = (*checks, *entries.checks_of(catalog.plan.store, "", service.node))
@@ -252,12 +256,12 @@ def _restore_service(
 def _operator_hold(entry: Entry) -> Hold | None:
     if entry.instance is not None and entry.instance.spec.status == "draining":
         return "draining"
-    return "maintenance" if any(map(records.is_operator_check, entry.checks)) else None
+    return "maintenance" if any(map(consul_records.is_operator_check, entry.checks)) else None
 
 
 def _placed(check: CheckRecord, node: str, service: ServiceRecord | None, agent: Caller) -> CheckRecord:
     """Return a check as part of the agent's service or node. One that an agent runs is critical until it passes."""
-    if check.kind == records.LIVENESS:
+    if check.kind == consul_records.LIVENESS:
         codec.reject("entry", "must not contain the agent's liveness check")
     check = replace(check, node=node, label="", instance=node, service_id="", lease=0, create=1, modify=1)
     if service is not None:

@@ -11,9 +11,9 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from discovery.keys import names, records
+from discovery.keys import consul_names, consul_records
 from discovery.keys.agents import is_loopback
-from discovery.keys.records import LIVENESS, MAINTENANCE, CheckRecord, ServiceRecord
+from discovery.keys.consul_records import LIVENESS, MAINTENANCE, CheckRecord, ServiceRecord
 from discovery.model import OWN_SERVICE, Instance, InstanceRecord
 from discovery.store import Store
 
@@ -88,10 +88,12 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         """
         if self.instance is None:
             check = self.checks[0]
-            return check.kind == MAINTENANCE or (check.kind != LIVENESS and records.is_maintained_by(check, agent))
+            return check.kind == MAINTENANCE or (
+                check.kind != LIVENESS and consul_records.is_maintained_by(check, agent)
+            )
         spec = self.instance.spec
         if self.service is not None:
-            return spec.host == agent if self.service.node == names.CLUSTER_NODE else self.service.local
+            return spec.host == agent if self.service.node == consul_names.CLUSTER_NODE else self.service.local
         if spec.host != agent or spec.is_mirrored or spec.node or (spec.namespace, spec.service) == OWN_SERVICE:
             return False
         if spec.checks is not None and spec.checks.node != agent:
@@ -126,7 +128,7 @@ def location_of(spec: Instance) -> Location:
 def read(store: Store, agent: str, name: Name) -> Entry | None:
     """Return the stored entry that an agent's clients know by a name. It may belong to another host."""
     if name.kind == "check":
-        check = records.check_by_id(store.key, agent, name.id)
+        check = consul_records.check_by_id(store.key, agent, name.id)
         return None if check is None or check.label else Entry(checks=(check,))
     if name.kind == "instance":
         namespace, service, id = [*name.id.split("/", 2), "", ""][:3]
@@ -134,17 +136,19 @@ def read(store: Store, agent: str, name: Name) -> Entry | None:
         if record is None:
             return None
         return Entry(record, _own_ttl_ms(store, record.lease), probes_host=_probes_host(store, agent, record.spec))
-    for node in (agent, names.CLUSTER_NODE):
-        found = records.service_by_id(store.key, names.service_id_key(node, name.id))
-        if found is not None and (record := store.instance(names.NAMESPACE, found.label, records.instance_of(found))):
+    for node in (agent, consul_names.CLUSTER_NODE):
+        found = consul_records.service_by_id(store.key, consul_names.service_id_key(node, name.id))
+        if found is not None and (
+            record := store.instance(consul_names.NAMESPACE, found.label, consul_records.instance_of(found))
+        ):
             return Entry(record, service=found, checks=checks_of(store, found.label, record.spec.id))
     return None
 
 
 def read_file_check(store: Store, agent: str, name: Name) -> Entry | None:
     """Return a check from an agent's files as an entry of its own, even if it belongs to a service."""
-    nodes = (agent, names.CLUSTER_NODE) if name.kind == "check" else ()
-    checks = (records.check_by_id(store.key, node, name.id) for node in nodes)
+    nodes = (agent, consul_names.CLUSTER_NODE) if name.kind == "check" else ()
+    checks = (consul_records.check_by_id(store.key, node, name.id) for node in nodes)
     return next((Entry(checks=(check,)) for check in checks if check is not None and check.file_agent == agent), None)
 
 
@@ -157,22 +161,22 @@ def _probes_host(store: Store, agent: str, spec: Instance) -> bool:
     """Return whether a check probes the agent's host. A node marks it as ``local`` only if no other node may."""
     if spec.checks is None or spec.checks.local:
         return spec.checks is not None
-    node = records.node_named(agent, store.key(names.key(names.NODES, agent)))
+    node = consul_records.node_named(agent, store.key(consul_names.key(consul_names.NODES, agent)))
     targets = {check.target or spec.addresses[check.place] for check in spec.checks.items if check.alias is None}
     return (node is not None and node.address in targets) or any(map(is_loopback, targets))
 
 
 def checks_of(store: Store, label: str, instance: str) -> tuple[CheckRecord, ...]:
     """Return the checks of an instance, or those of the node ``instance`` if ``label`` is empty."""
-    stored = store.keys(names.key(names.CHECKS, label, instance) + "/")
-    return tuple(check for key, value in stored if (check := records.check_at(key, value)) is not None)
+    stored = store.keys(consul_names.key(consul_names.CHECKS, label, instance) + "/")
+    return tuple(check for key, value in stored if (check := consul_records.check_at(key, value)) is not None)
 
 
 def name_of(store: Store, spec: Instance) -> Name:
     """Return the name of a stored instance."""
-    if spec.namespace == names.NAMESPACE:
-        stored = store.key(names.key(names.SERVICES, spec.service, spec.id))
-        if (service := records.service_at(spec.service, spec.id, stored)) is not None:
+    if spec.namespace == consul_names.NAMESPACE:
+        stored = store.key(consul_names.key(consul_names.SERVICES, spec.service, spec.id))
+        if (service := consul_records.service_at(spec.service, spec.id, stored)) is not None:
             return Name("service", service.id)
     return Name.of_instance(*location_of(spec))
 
@@ -186,5 +190,5 @@ def candidates(store: Store, agent: str) -> Iterator[Name]:
 
 def check_subject(key: str) -> tuple[str, str, str]:
     """Return the label, the instance or node, and the ID in the key of a check."""
-    label, instance, id = [*names.parts(key, names.CHECKS), "", ""][:3]
+    label, instance, id = [*consul_names.parts(key, consul_names.CHECKS), "", ""][:3]
     return label, instance, id

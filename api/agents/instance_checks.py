@@ -17,14 +17,14 @@ from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, Page, names_
 from discovery.api.schema import requests, views
 from discovery.catalog.reader import CatalogReader
 from discovery.checks import outputs, runner
-from discovery.keys import names, records
+from discovery.keys import consul_names, consul_records
 from discovery.keys.agents import LIVENESS_CHECK
 from discovery.model import Event, Instance, InstanceRecord
 from discovery.registry import topics
 
 QUERY: Final = PAGE_QUERY | {"id", "status"}
 _CHECK_BYTES: Final = 300  # the size of a result without its texts
-_CONSUL_TYPES: Final = {records.LIVENESS: "agent", "": "external"}
+_CONSUL_TYPES: Final = {consul_records.LIVENESS: "agent", "": "external"}
 
 ResultStatus = Literal["passing", "warning", "critical", "unknown"]
 
@@ -131,19 +131,21 @@ def _last_changes(events: Sequence[Event]) -> dict[str, Event]:
 
 
 def _consul_results(reader: CatalogReader, spec: Instance) -> tuple[ConsulNames | None, list[CheckResult]]:
-    record = reader.record(spec.id, spec.service) if spec.namespace == names.NAMESPACE else None
+    record = reader.record(spec.id, spec.service) if spec.namespace == consul_names.NAMESPACE else None
     if record is None:
         return None, []
-    node = None if record.node == names.CLUSTER_NODE else reader.node(record.node)
-    of_node = records.applicable(reader.checks_of_node(node), record) if node else ()
-    own = (check for check in reader.stored_checks(spec.service, spec.id) if not records.is_operator_check(check))
+    node = None if record.node == consul_names.CLUSTER_NODE else reader.node(record.node)
+    of_node = consul_records.applicable(reader.checks_of_node(node), record) if node else ()
+    own = (
+        check for check in reader.stored_checks(spec.service, spec.id) if not consul_records.is_operator_check(check)
+    )
     checks = [*own, *of_node]
     return ConsulNames(record.name, record.id, record.node), list(map(_consul_result, checks))
 
 
-def _consul_result(check: records.CheckRecord) -> CheckResult:
+def _consul_result(check: consul_records.CheckRecord) -> CheckResult:
     is_liveness = not check.label and check.id == LIVENESS_CHECK
-    kind = _CONSUL_TYPES.get(records.LIVENESS if is_liveness else check.kind, check.kind)
+    kind = _CONSUL_TYPES.get(consul_records.LIVENESS if is_liveness else check.kind, check.kind)
     scope: Literal["instance", "node"] = "instance" if check.label else "node"
     return CheckResult(
         check.id, check.name, kind, scope, check.status, check.output, check.notes, check.agent or None, None

@@ -23,8 +23,8 @@ from discovery.catalog.reader import CatalogReader
 from discovery.catalog.writer import CatalogWriter
 from discovery.command import Batch, Guards, SetStatus, Written
 from discovery.errors import NotFound, Overloaded, PreconditionFailed, RegistryError
-from discovery.keys import names
-from discovery.keys.records import ServiceRecord
+from discovery.keys import consul_names
+from discovery.keys.consul_records import ServiceRecord
 from discovery.traffic import health
 
 VERDICT_WAIT_S: Final = 1.0
@@ -49,7 +49,7 @@ async def delete(call: Call) -> web.StreamResponse:
     """Deregister an instance. Also succeeds if it does not exist."""
     namespace, service, id = requests.names(*(call.parameters[name] for name in ("namespace", "service", "id")))
     record, detail = call.store.instance(namespace, service, id), ""
-    if namespace == names.NAMESPACE and record and not record.lease and health.hold_of(record.spec.status):
+    if namespace == consul_names.NAMESPACE and record and not record.lease and health.hold_of(record.spec.status):
         detail = CatalogPlan(call.store, level=call.registry.level).hidden_failure(service, id)
     return await instances.delete(call, detail)
 
@@ -98,7 +98,7 @@ async def _resume(call: Call, command: SetStatus) -> Written:
 
 async def _consul_service(call: Call, command: SetStatus) -> ServiceRecord | None:
     """Return the Consul service that an operator's command is for, if any. The local state is then current."""
-    if command.holder or command.namespace != names.NAMESPACE or call.registry.level < feature_levels.ATOMIC:
+    if command.holder or command.namespace != consul_names.NAMESPACE or call.registry.level < feature_levels.ATOMIC:
         return None
     await call.registry.barrier()
     return CatalogReader(call.store, ()).record(command.id, command.service)

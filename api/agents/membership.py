@@ -18,9 +18,9 @@ from discovery.api.schema import codec, requests
 from discovery.api.schema.types import TEXT, Body, Field, Kind, choice, integer_range, map_of
 from discovery.catalog import agent_membership
 from discovery.errors import Conflict, NotFound
-from discovery.keys import names
+from discovery.keys import consul_names
 from discovery.keys.agents import LOCALITY_RULE, PERMISSION_TARGET, AgentInfo, Registration, is_locality, learns_members
-from discovery.keys.records import NodeRecord
+from discovery.keys.consul_records import NodeRecord
 from discovery.registry import host_removal
 from discovery.registry.agent_contacts import AgentContacts, Lag
 from discovery.store import Store
@@ -99,7 +99,9 @@ def _name(call: Call) -> str:
 async def list_all(call: Call) -> web.StreamResponse:
     """List the nodes and edges that have registered as agents, with their status and lag."""
     registry = call.registry
-    readable = call.access.allows_any_in("read", names.NAMESPACE) or call.access.allows("read", PERMISSION_TARGET)
+    readable = call.access.allows_any_in("read", consul_names.NAMESPACE) or call.access.allows(
+        "read", PERMISSION_TARGET
+    )
     lags = await registry.agents.lags() if readable and isinstance(registry, NodeRegistry) else {}
     revision = call.store.revision
     agents = agent_membership.all_agents(call.store) if readable else ()
@@ -114,7 +116,7 @@ def _view(call: Call, agent: NodeRecord, lag: Lag, members: list[NodeRecord]) ->
     return AgentView(
         name=agent.name,
         role=agent.role,
-        id=agent.id or names.node_id(agent.name),
+        id=agent.id or consul_names.node_id(agent.name),
         address=agent.address,
         locality=placement.from_consul(agent.locality),
         meta=agent.meta,

@@ -1,6 +1,6 @@
 """Handlers for ``/v1/agent``.
 
-Requests act on the agent that took them, or in cluster scope on the virtual node :data:`names.CLUSTER_NODE`; see
+Requests act on the agent that took them, or in cluster scope on the virtual node :data:`consul_names.CLUSTER_NODE`; see
 :mod:`discovery.catalog.scope`. The generators here yield ``None`` where a long scan may pause; responses omit
 those items.
 """
@@ -33,10 +33,9 @@ from discovery.catalog.planner import CatalogPlan
 from discovery.catalog.reader import CatalogReader, ServiceEntry, stored_label
 from discovery.command import Register
 from discovery.errors import PreconditionFailed
-from discovery.keys import names
+from discovery.keys import consul_names
 from discovery.keys.agents import LIVENESS_CHECK
-from discovery.keys.mirrored import NODE_MAINTENANCE, SERVICE_MAINTENANCE
-from discovery.keys.records import (
+from discovery.keys.consul_records import (
     MAINTENANCE,
     CheckRecord,
     NodeRecord,
@@ -45,6 +44,7 @@ from discovery.keys.records import (
     instance_of,
     key_of,
 )
+from discovery.keys.mirrored import NODE_MAINTENANCE, SERVICE_MAINTENANCE
 from discovery.lease.ids import new_lease_id
 from discovery.model import Instance, Mirror
 from discovery.traffic.health import worst
@@ -93,7 +93,7 @@ def _reject_unknown(request: ConsulRequest, kind: IdKind, id: str) -> NoReturn:
     others = scope_for(request).other_nodes(Plan(request.call.store), kind, id)
     others.sort(key=lambda node: node != request.call.caller.agent)
     node = next((node for node in others if find(node, id)), None)
-    if node == names.CLUSTER_NODE:
+    if node == consul_names.CLUSTER_NODE:
         text += f" Another host registered this ID on node {node}; register it at this agent too."
     elif node == request.call.caller.agent:
         text += f" This client's entry was removed, and the one on agent {node} belongs to another host."
@@ -180,7 +180,7 @@ async def _hand_over(request: ConsulRequest, id: str, sync: str) -> web.StreamRe
     def operation(catalog: CatalogPlan) -> None:
         nonlocal spec
         record = _service(request, catalog, id, "disrupt")
-        name = call.caller.agent if record.node == names.CLUSTER_NODE else record.node
+        name = call.caller.agent if record.node == consul_names.CLUSTER_NODE else record.node
         spec = catalog.hand_over(record, catalog.node(name) or NodeRecord(name, call.caller.agent_address), sync)
 
     await writer.request(operation)
@@ -229,7 +229,7 @@ async def maintenance(request: ConsulRequest) -> web.StreamResponse:
     def operation(catalog: CatalogPlan) -> None:
         scope = scope_for(request)
         node = scope.caller.agent
-        if scope.node == names.CLUSTER_NODE and catalog.check(node, NODE_MAINTENANCE) is None:
+        if scope.node == consul_names.CLUSTER_NODE and catalog.check(node, NODE_MAINTENANCE) is None:
             reject(
                 "Agent maintenance is not supported while Consul IDs are cluster-wide: "
                 "set consul_ids to agent, or use /v1/agent/service/maintenance/ID for each service"
@@ -303,7 +303,7 @@ async def _report(request: ConsulRequest, verb: str) -> web.StreamResponse:
     def operation(catalog: CatalogPlan) -> None:
         check = _check(request, catalog, id, "disrupt" if status == "critical" else "keep_alive")
         catalog.report(check, status, output)
-        if check.node not in (names.CLUSTER_NODE, request.call.caller.agent):
+        if check.node not in (consul_names.CLUSTER_NODE, request.call.caller.agent):
             catalog.detach(check)
         if fence is not None:
             _apply_fence(catalog, check, fence)
@@ -318,9 +318,9 @@ def _apply_fence(catalog: CatalogPlan, check: CheckRecord, fence: Fence) -> None
     record = plan.key(key)
     if check.modify <= fence.unsettled and record is not None and record.mod_revision:  # 0 if the plan writes it
         plan.put(key, record.value)
-        output = plan.key(names.output_key(key))
+        output = plan.key(consul_names.output_key(key))
         if output is not None and output.mod_revision >= check.modify:  # a newer record would hide it
-            plan.put(names.output_key(key), output.value)
+            plan.put(consul_names.output_key(key), output.value)
     if check.modify > fence.known and not plan.empty:
         reject("The check has changed since the edge sent this update", OUTDATED_STATUS)
 
@@ -376,9 +376,9 @@ def _predates_switch(request: ConsulRequest, entry: ServiceEntry) -> bool:
 
     A load balancer must not drop a service because its client has not registered it since the switch to agent scope.
     """
-    if entry.record is None or entry.node.name != names.CLUSTER_NODE:
+    if entry.record is None or entry.node.name != consul_names.CLUSTER_NODE:
         return False
-    return scope_for(request).of_host().find_service(Plan(request.call.store), entry.id) == names.CLUSTER_NODE
+    return scope_for(request).of_host().find_service(Plan(request.call.store), entry.id) == consul_names.CLUSTER_NODE
 
 
 async def health_by_id(request: ConsulRequest) -> web.Response:
@@ -387,7 +387,7 @@ async def health_by_id(request: ConsulRequest) -> web.Response:
     reader, id = reader_for(request), request.call.parameters["id"]
     records = (reader.find(node, id) for node in reversed(scope_for(request).nodes))
     entry = next((reader.entry(record) for record in records if record is not None), None)
-    if entry is None and (record := reader.find(names.CLUSTER_NODE, id)) and (earlier := reader.entry(record)):
+    if entry is None and (record := reader.find(consul_names.CLUSTER_NODE, id)) and (earlier := reader.entry(record)):
         entry = earlier if _predates_switch(request, earlier) else None
     if entry is None:
         if _wants_text(request):
@@ -406,14 +406,14 @@ async def health_by_name(request: ConsulRequest) -> web.Response:
     reader, nodes = reader_for(request), scope_for(request).nodes
     name = request.call.parameters["name"]
     index, label = request.index(*service_topics(request, name)), stored_label(request.call.store, name)
-    entries = reader.entries(name) if names.CLUSTER_NODE in nodes else reader.node_entries(nodes[0])
+    entries = reader.entries(name) if consul_names.CLUSTER_NODE in nodes else reader.node_entries(nodes[0])
     items = [
         _health_json(reader, entry)
         async for entry in in_slices(entries)
         if entry is not None and entry.node.name in nodes and entry.instance.spec.service == label
         if not entry.is_mirrored
     ]
-    if not items and names.CLUSTER_NODE not in nodes:
+    if not items and consul_names.CLUSTER_NODE not in nodes:
         earlier = in_slices(reader.entries(name))
         items = [_health_json(reader, entry) async for entry in earlier if _predates_switch(request, entry)]
     if not items:

@@ -1,7 +1,7 @@
 """Handlers for ``/v1/catalog``: list nodes and services, and register external ones.
 
 The catalog has three kinds of node: agents, external nodes registered here, and the virtual node
-:data:`names.CLUSTER_NODE`. That node holds the services with cluster-wide IDs and those of the native API.
+:data:`consul_names.CLUSTER_NODE`. That node holds the services with cluster-wide IDs and those of the native API.
 
 Reads also list mirrored instances with their nodes, and with ``?dc=`` those of another site.
 
@@ -54,9 +54,9 @@ from discovery.catalog.reader import (
     ServiceEntry,
     stored_label,
 )
-from discovery.keys import names
+from discovery.keys import consul_names
 from discovery.keys.consul_names import labels
-from discovery.keys.records import ServiceRecord, node_named
+from discovery.keys.consul_records import ServiceRecord, node_named
 from discovery.model import Instance, InstanceRecord, Port
 from discovery.registry.topics import Topic
 
@@ -67,7 +67,9 @@ def server_entries(reader: CatalogReader) -> list[ServiceEntry]:
     """Return the cluster members as instances of the ``consul`` service, which lists the servers in Consul."""
     entries = []
     for node in reader.servers():
-        spec = Instance(names.NAMESPACE, SERVER_SERVICE, SERVER_SERVICE, (node.address,), (Port(None, SERVER_PORT),))
+        spec = Instance(
+            consul_names.NAMESPACE, SERVER_SERVICE, SERVER_SERVICE, (node.address,), (Port(None, SERVER_PORT),)
+        )
         spec = msgspec.structs.replace(spec, inherits_address=reader.agent_scoped)
         record = ServiceRecord(node.name, SERVER_SERVICE, SERVER_SERVICE, SERVER_SERVICE, local=True)
         entries.append(ServiceEntry(node, InstanceRecord(spec, 0, 1, 1, 1), record))
@@ -235,15 +237,15 @@ async def _node_response(request: ConsulRequest, by_id: bool) -> web.Response:
 def require_writable_node(request: ConsulRequest, name: str) -> None:
     """Reject a catalog write to the cluster node, or to a member that is not registered as an agent."""
     is_member = request.call.registry.is_member(name)
-    node = node_named(name, request.call.store.key(names.key(names.NODES, name))) if is_member else None
-    if name == names.CLUSTER_NODE or (is_member and not (node and node.role)):
+    node = node_named(name, request.call.store.key(consul_names.key(consul_names.NODES, name))) if is_member else None
+    if name == consul_names.CLUSTER_NODE or (is_member and not (node and node.role)):
         reject(f"Node name {name} is reserved for the cluster: choose another name")
 
 
 def require_removable_node(request: ConsulRequest, name: str) -> None:
     """Reject the deregistration of a cluster member."""
     is_member = request.call.registry.is_member(name)
-    node = node_named(name, request.call.store.key(names.key(names.NODES, name)))
+    node = node_named(name, request.call.store.key(consul_names.key(consul_names.NODES, name)))
     if is_member and (node is None or node.role):
         reject(f"Node {name} is a member of the cluster: remove it with `discovery members remove`")
 
@@ -294,7 +296,7 @@ async def _register_on_node(request: ConsulRequest, node: str, operation: Callab
     with contextlib.ExitStack() as on_exit:
         if name in _NEW_NODES:
             await _NEW_NODES[name].wait()
-        elif request.call.store.key(names.key(names.NODES, node)) is None:
+        elif request.call.store.key(consul_names.key(consul_names.NODES, node)) is None:
             _NEW_NODES[name] = asyncio.Event()
             on_exit.callback(lambda: _NEW_NODES.pop(name).set())
         await writer_for(request).register(operation)
@@ -338,7 +340,7 @@ async def deregister(request: ConsulRequest) -> web.Response:
     request.require_own_datacenter(string_field(fields, "Datacenter"))
     if not node:
         reject("Must provide node")
-    if node == names.CLUSTER_NODE and not (service or check):
+    if node == consul_names.CLUSTER_NODE and not (service or check):
         reject(f"Cannot deregister node {node}, because it represents the whole cluster: deregister its services")
 
     def operation(catalog: CatalogPlan) -> None:

@@ -16,7 +16,7 @@ from discovery.catalog.ownership import IdKind
 from discovery.catalog.reader import CatalogNodes, CatalogReader
 from discovery.catalog.scope import AgentScope
 from discovery.catalog.writer import CatalogWriter
-from discovery.keys import consul_names, mirrored, names
+from discovery.keys import consul_names, mirrored
 from discovery.keys.agents import FILE_CLIENT
 from discovery.model import Instance
 from discovery.registry import topics
@@ -95,10 +95,10 @@ def mirror_refusal(request: ConsulRequest, node: str, kind: IdKind | None = None
     The result is empty if the node has no such mirrored entry that the client may read.
     """
     call = request.call
-    mirrors = CatalogIndex.of(call.registry.waiting).mirrors(names.NAMESPACE)
+    mirrors = CatalogIndex.of(call.registry.waiting).mirrors(consul_names.NAMESPACE)
     for label, instance in itertools.islice(mirrors.instances(node), _REFUSAL_SCAN_MAX):
-        record = call.store.instance(names.NAMESPACE, label, instance)
-        if record is None or record.spec.mirror is None or not call.can_read(names.NAMESPACE, label):
+        record = call.store.instance(consul_names.NAMESPACE, label, instance)
+        if record is None or record.spec.mirror is None or not call.can_read(consul_names.NAMESPACE, label):
             continue
         if kind is None or _has_id(record.spec, kind, id):
             subject = f'Node "{node}"' if kind is None else f'{kind.title()} ID "{id}" on node "{node}"'

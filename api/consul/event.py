@@ -18,8 +18,8 @@ from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.api.request.pagination import in_slices
 from discovery.catalog.fields import reject
 from discovery.command import Compare, Delete, Put, Txn, TxnDone
-from discovery.keys import names
-from discovery.keys.records import EventRecord, ServiceRecord, decode, encode
+from discovery.keys import consul_names
+from discovery.keys.consul_records import EventRecord, ServiceRecord, decode, encode
 from discovery.registry import topics
 from discovery.registry.topics import Topic
 from discovery.store import Store
@@ -29,13 +29,13 @@ RETAINED_EVENTS: Final = 256
 ATTEMPTS_MAX: Final = 64
 RECIPIENTS: Final = "consul/event-agents/"
 """Prefix of the keys that hold an event's ID and the agents that its service filter selected, one per line."""
-_TOPIC: Final[Topic] = topics.prefix(names.EVENTS)
+_TOPIC: Final[Topic] = topics.prefix(consul_names.EVENTS)
 _PATTERN_CHARS_MAX: Final = 128
 
 
 def _events(store: Store) -> list[EventRecord]:
     """Return the stored events, oldest first."""
-    events = (decode(record.value, EventRecord) for _, record in store.keys(names.EVENTS))
+    events = (decode(record.value, EventRecord) for _, record in store.keys(consul_names.EVENTS))
     return sorted((event for event in events if event is not None), key=lambda event: event.number)
 
 
@@ -96,7 +96,7 @@ async def _agents_with_service(request: ConsulRequest, service: str, tag: str) -
         return None
     await request.call.registry.barrier()
     agents = set()
-    async for _, stored in in_slices(request.call.store.keys(names.SERVICES)):
+    async for _, stored in in_slices(request.call.store.keys(consul_names.SERVICES)):
         record = decode(stored.value, ServiceRecord)
         if record is None or record.node in agents or not _compile(service).matches(record.name):
             continue
@@ -111,7 +111,7 @@ def _slot(event: EventRecord) -> str:
 
 async def _try_store(request: ConsulRequest, event: EventRecord, recipients: set[str] | None) -> bool:
     """Store an event in the slot of the oldest one. Return false if a concurrent write changed that slot."""
-    store, key, recipients_key = request.call.store, names.EVENTS + _slot(event), RECIPIENTS + _slot(event)
+    store, key, recipients_key = request.call.store, consul_names.EVENTS + _slot(event), RECIPIENTS + _slot(event)
     old = store.key(key)
     unchanged = Compare(key, "revision", "==", 0 if old is None else old.mod_revision)
     writes: list[Put | Delete] = [Put(key, encode(event))]

@@ -21,7 +21,7 @@ from discovery.api.consul.protocol.request import ConsulRequest, filter_items
 from discovery.catalog.fields import reject
 from discovery.catalog.index import ALL_CHECKS, node_topics
 from discovery.catalog.reader import CatalogNodes, CatalogReader, ServiceEntry
-from discovery.keys.records import STATUSES, CheckRecord, NodeRecord
+from discovery.keys.consul_records import STATUSES, CheckRecord, NodeRecord
 from discovery.traffic.selection import Position
 
 ANY: Final = "any"

@@ -1,7 +1,7 @@
 """Handlers for ``/v1/kv``: keys with flags, check-and-set and locks.
 
-A *stored* key is the registry's key for a Consul key: escaped, and under :data:`names.KV`. A *tree* is all keys with a
-given prefix.
+A *stored* key is the registry's key for a Consul key: escaped, and under :data:`consul_names.KV`. A *tree* is all keys
+with a given prefix.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from discovery.catalog.fields import reject
 from discovery.catalog.kv_txn import Op, TxnExecutor, TxnOutcome, Verb
 from discovery.command import Command, Delete, Txn
 from discovery.errors import TooLarge
-from discovery.keys import kv_entry, names
+from discovery.keys import consul_names, kv_entry
 from discovery.keys.kv_entry import KVEntry
 from discovery.model import KeyRecord
 from discovery.registry import topics
@@ -49,13 +49,13 @@ def check_key(key: str) -> str:
     """Validate a key name and return it. Raises :class:`ConsulError`."""
     if not key:
         reject("Missing key name")
-    if _stored_bytes(key) > KEY_BYTES_MAX + len(names.KV):
+    if _stored_bytes(key) > KEY_BYTES_MAX + len(consul_names.KV):
         reject(f"Key is too long: the limit is {KEY_BYTES_MAX} bytes")
     return key
 
 
 def _stored_bytes(key: str) -> int:
-    return len(names.kv_key(key).encode("utf-8", "surrogatepass"))
+    return len(consul_names.kv_key(key).encode("utf-8", "surrogatepass"))
 
 
 def check_value(value: bytes) -> bytes:
@@ -71,7 +71,7 @@ def check_level(request: ConsulRequest, key: str, value: bytes = b"") -> None:
         return
     remedy = f"until all members are upgraded to feature level {feature_levels.AGENTS}"
     if _stored_bytes(key) > limits.KEY_BYTES_MAX:
-        reject(f"Key is too long: the limit is {limits.KEY_BYTES_MAX - len(names.KV)} bytes {remedy}")
+        reject(f"Key is too long: the limit is {limits.KEY_BYTES_MAX - len(consul_names.KV)} bytes {remedy}")
     if len(value) > (limit := limits.VALUE_BYTES_MAX - _HEADER_BYTES):
         reject(f"Value is too large ({len(value)} bytes): the limit is {limit} bytes {remedy}", 413)
 
@@ -100,7 +100,7 @@ def key_json(store: Store, key: str, entry: KVEntry, *, with_value: bool = True)
     """Format a key as Consul does. ``Session`` is included only while that session exists."""
     fields: dict[str, Any] = {"LockIndex": entry.lock_index, "Key": key, "Flags": entry.flags}
     fields["Value"] = entry.value if with_value and entry.value else None
-    if entry.session and store.key(names.key(names.SESSIONS, entry.session)) is not None:
+    if entry.session and store.key(consul_names.key(consul_names.SESSIONS, entry.session)) is not None:
         fields["Session"] = entry.session
     return {**fields, "CreateIndex": entry.create, "ModifyIndex": entry.modify}
 
@@ -109,7 +109,7 @@ async def get(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/kv/{key}`` with ``?raw``, ``?recurse``, or ``?keys`` and ``?separator=``."""
     key = key_in_path(request)
     is_tree = request.present("keys") or request.present("recurse")
-    stored = names.kv_prefixes(_check_prefix(key)) if is_tree else [names.kv_key(check_key(key))]
+    stored = consul_names.kv_prefixes(_check_prefix(key)) if is_tree else [consul_names.kv_key(check_key(key))]
 
     def exists() -> bool:
         store = request.call.store
@@ -142,7 +142,7 @@ def _enclosing_folder(request: ConsulRequest, stored: str) -> list[Topic]:
     may read. The index cannot decrease, because whatever selects another folder is a change in that folder.
     """
     call, nearest = request.call, ""
-    end = len(names.KV)
+    end = len(consul_names.KV)
     while 0 < end < len(stored):
         folder = stored[:end]
         if nearest and not call.store.keys(folder, None, 1):
@@ -160,7 +160,7 @@ async def _keys_response(request: ConsulRequest, records: list[tuple[str, KeyRec
     records = await sort_by_name(records)
     if request.present("raw"):
         return request.respond_bytes(kv_entry.read(records[0][1]).value, BYTES, index=index)
-    items = (key_json(store, names.kv_name(stored), kv_entry.read(record)) for stored, record in records)
+    items = (key_json(store, consul_names.kv_name(stored), kv_entry.read(record)) for stored, record in records)
     return await request.respond_list(items, index=index)
 
 
@@ -177,7 +177,7 @@ async def sort_by_name(records: list[tuple[str, KeyRecord]]) -> list[tuple[str, 
     """Sort stored keys by their Consul names, yielding to other tasks. Only escapes make the two orders differ."""
     if not any("%" in stored for stored, _ in records):
         return records
-    name_of = {stored: names.kv_name(stored) async for stored, _ in in_slices(records)}
+    name_of = {stored: consul_names.kv_name(stored) async for stored, _ in in_slices(records)}
     return sorted(records, key=lambda item: name_of[item[0]])
 
 
@@ -201,14 +201,14 @@ async def _list_keys(request: ConsulRequest, prefix: str, watched: list[Topic]) 
     separator, index = request.param("separator") or request.param("seperator"), request.index(*watched)
     keys = [
         stored
-        for stored_prefix in names.kv_prefixes(prefix)
+        for stored_prefix in consul_names.kv_prefixes(prefix)
         for stored in _collect_keys(request.call.store, stored_prefix, folders=separator == "/")
     ]
     _check_response_size(keys)
     if prefix and not keys:
         return request.respond_bytes(b"", TEXT, *watched, status=404)
     key_names: dict[str, None] = {}
-    async for name in in_slices(map(names.kv_name, keys)):
+    async for name in in_slices(map(consul_names.kv_name, keys)):
         cut = name.find(separator, len(prefix)) if separator else -1
         key_names[name if cut < 0 else name[: cut + len(separator)]] = None
     return request.respond(sorted(key_names), index=index)
@@ -240,7 +240,7 @@ async def put(request: ConsulRequest) -> web.StreamResponse:
     if verb in ("lock", "unlock") and not session:
         reject(f"Missing session ID in {conditions[0]}")
     if verb == "lock":  # any client may own the session, and ending it may delete the key
-        request.call.require("register", AccessTarget(key=names.KV, prefix=True))
+        request.call.require("register", AccessTarget(key=consul_names.KV, prefix=True))
     flags, index = request.number("flags") or 0, request.number("cas") or 0
     value = check_value(await request.raw_body(limits.CONSUL_VALUE_BYTES_MAX))
     return request.respond_bool(await _run_single(request, Op(verb, key, value, flags, index, session)))
@@ -281,7 +281,7 @@ async def delete(request: ConsulRequest) -> web.Response:
 async def _delete_tree(request: ConsulRequest, prefix: str) -> web.Response:
     """Delete a tree in one command, or in steps if it exceeds the limits of one."""
     check_level(request, prefix)
-    stored_prefixes = names.kv_prefixes(prefix)
+    stored_prefixes = consul_names.kv_prefixes(prefix)
     deletes: list[Delete] = []
     for stored_prefix in stored_prefixes:
         if validation.key(stored_prefix, prefix=True):  # invalid as a prefix, so delete the keys one by one

@@ -17,7 +17,7 @@ from discovery.api.http import read_budget
 from discovery.catalog import agent_membership
 from discovery.catalog.fields import reject
 from discovery.errors import NotFound
-from discovery.keys.names import node_id
+from discovery.keys.consul_names import node_id
 from discovery.raft.protocol.types import MemberStatus, RaftStatus
 
 PROMETHEUS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"

@@ -42,8 +42,9 @@ from discovery.catalog.fields import (
 from discovery.catalog.plan import Plan, commit_keys
 from discovery.catalog.reader import SERVER_SERVICE, CatalogReader, ServiceEntry
 from discovery.command import Delete
-from discovery.keys import consul_names, names
-from discovery.keys.records import LockRecord, QueryRecord, decode, encode, state_of
+from discovery.keys import consul_names
+from discovery.keys.consul_records import LockRecord, QueryRecord, decode, encode, state_of
+from discovery.keys.prepared_queries import TemplateError, failover_names, failover_sites, render_template
 from discovery.registry import topics
 from discovery.registry.topics import Topic
 from discovery.store import Store
@@ -52,7 +53,7 @@ from discovery.traffic import health
 from discovery.traffic.selection import Position
 
 ATTEMPTS_MAX: Final = 16
-_TOPIC: Final[Topic] = topics.prefix(names.QUERIES)
+_TOPIC: Final[Topic] = topics.prefix(consul_names.QUERIES)
 _UNSUPPORTED_SERVICE_FIELDS: Final = ("Connect", "Peer", "SamenessGroup")
 _TEMPLATE_TYPE: Final = "name_prefix_match"
 _QUERY_BYTES_MAX: Final = 256 * 1024
@@ -61,16 +62,16 @@ _INT32_MAX: Final = 2**31 - 1
 
 
 def _key(id: str) -> str:
-    return names.key(names.QUERIES, id)
+    return consul_names.key(consul_names.QUERIES, id)
 
 
 def _has_ended(store: Store, query: QueryRecord) -> bool:
     """Return whether the query's session has ended. The leader deletes such a query together with its locks."""
-    return bool(query.session) and store.key(names.key(names.SESSIONS, query.session)) is None
+    return bool(query.session) and store.key(consul_names.key(consul_names.SESSIONS, query.session)) is None
 
 
 def _queries(store: Store) -> list[QueryRecord]:
-    queries = (decode(record.value, QueryRecord) for _, record in store.keys(names.QUERIES))
+    queries = (decode(record.value, QueryRecord) for _, record in store.keys(consul_names.QUERIES))
     return [query for query in queries if query is not None and not _has_ended(store, query)]
 
 
@@ -99,7 +100,7 @@ def _render(template: QueryRecord, name: str) -> QueryRecord:
     """Expand the placeholders of a template for a query name. Raises :class:`ConsulError`."""
     try:
         groups = Regexp(template.regexp).groups(name) if template.regexp else ()
-        render = partial(consul_names.render_template, name=name, prefix=template.name, groups=groups)
+        render = partial(render_template, name=name, prefix=template.name, groups=groups)
         return replace(
             template,
             service=render(template.service),
@@ -110,7 +111,7 @@ def _render(template: QueryRecord, name: str) -> QueryRecord:
             near=render(template.near),
             datacenters=tuple(map(render, template.datacenters)),
         )
-    except (RegexpError, consul_names.TemplateError) as error:
+    except (RegexpError, TemplateError) as error:
         reject(f"Invalid Template: {error}")
 
 
@@ -215,13 +216,14 @@ async def update(request: ConsulRequest) -> web.StreamResponse:
 async def _put(request: ConsulRequest, query: QueryRecord, *, must_exist: bool = False) -> None:
     """Store a query unless another one has its name.
 
-    Every write changes the key :data:`names.QUERY_GUARD` and is conditional on it, so no two queries get one name.
+    Every write changes the key :data:`consul_names.QUERY_GUARD` and is conditional on it, so no two queries get one
+    name.
     """
     registry = request.call.registry
     if (query.template or query.session) and registry.status().level < feature_levels.AGENTS:
         reject(f"Template and Session need feature level {feature_levels.AGENTS}: upgrade all members first")
     if query.session:
-        request.call.require("read", AccessTarget(key=names.KV, prefix=True))
+        request.call.require("read", AccessTarget(key=consul_names.KV, prefix=True))
     await registry.barrier()
     for _ in range(ATTEMPTS_MAX):
         store, plan = registry.store, Plan(registry.store)
@@ -235,9 +237,9 @@ async def _put(request: ConsulRequest, query: QueryRecord, *, must_exist: bool =
             reject(f"The limit of {limits.CONSUL_QUERIES_MAX} prepared queries is reached: delete some", 500)
         if query.session:
             _bind_to_session(plan, query)
-        plan.key(names.QUERY_GUARD)
+        plan.key(consul_names.QUERY_GUARD)
         plan.put(_key(query.id), encode(query))
-        plan.put(names.QUERY_GUARD, str(uuid.uuid4()).encode())
+        plan.put(consul_names.QUERY_GUARD, str(uuid.uuid4()).encode())
         if await commit_keys(plan, partial(registry.write, actor=request.call.actor), registry.status().level):
             return
     reject("Cannot store the query because of too many concurrent writes; try again", 500)
@@ -256,10 +258,10 @@ def _check_unique_name(query: QueryRecord, queries: list[QueryRecord]) -> None:
 
 def _bind_to_session(plan: Plan, query: QueryRecord) -> None:
     """Add the marker through which the end of the session deletes the query, as it does a locked key."""
-    if plan.key(names.key(names.SESSIONS, query.session)) is None:
+    if plan.key(consul_names.key(consul_names.SESSIONS, query.session)) is None:
         reject(f'invalid session "{query.session}"', 500)
     key = _key(query.id)
-    plan.put(names.lock_key(query.session, key), encode(LockRecord(key, query.session, "delete", 0)))
+    plan.put(consul_names.lock_key(query.session, key), encode(LockRecord(key, query.session, "delete", 0)))
 
 
 async def delete(request: ConsulRequest) -> web.StreamResponse:
@@ -268,13 +270,13 @@ async def delete(request: ConsulRequest) -> web.StreamResponse:
     query = _by_id(request.call.store, id)
     await request.write(Delete(_key(id)))
     if query is not None and query.session:
-        await request.write(Delete(names.lock_key(query.session, _key(id))))
+        await request.write(Delete(consul_names.lock_key(query.session, _key(id))))
     return request.respond_empty()
 
 
 def _shown(request: ConsulRequest, query: QueryRecord) -> dict[str, Any]:
     """Format a query. Its session is hidden from a client that may not list sessions."""
-    if not request.call.access.allows("read", AccessTarget(key=names.KV, prefix=True)):
+    if not request.call.access.allows("read", AccessTarget(key=consul_names.KV, prefix=True)):
         query = replace(query, session="")
     return query_json(request.call.store, query)
 
@@ -305,7 +307,9 @@ async def execute(request: ConsulRequest) -> web.Response:
     query = _resolve(request.call.store, request.call.parameters["id"])
     if query is None or not (
         query.service == SERVER_SERVICE
-        or request.call.can_read(names.NAMESPACE, _label(request.call.store, names.NAMESPACE, query.service))
+        or request.call.can_read(
+            consul_names.NAMESPACE, _label(request.call.store, consul_names.NAMESPACE, query.service)
+        )
     ):
         reject("Query not found", 404)
     failovers, origin = 0, await nearness.origin(request, query.near)
@@ -321,9 +325,9 @@ async def execute(request: ConsulRequest) -> web.Response:
 
 
 def _failover_sites(request: ConsulRequest, query: QueryRecord) -> list[str]:
-    datacenters = consul_names.failover_names(query.datacenters, query.targets)
+    datacenters = failover_names(query.datacenters, query.targets)
     sites = request.sites() if datacenters or query.nearest_n else []
-    return consul_names.failover_sites(query.nearest_n, datacenters, sites, request.call.store.stale_sites)
+    return failover_sites(query.nearest_n, datacenters, sites, request.call.store.stale_sites)
 
 
 async def _has_results(request: ConsulRequest, query: QueryRecord) -> bool:
@@ -340,7 +344,7 @@ def _consistency(request: ConsulRequest) -> str:
 
 def _publishes_not_ready(store: Store, namespace: str, label: str) -> bool:
     """Return the setting ``publish_not_ready``, which does not apply to other sites."""
-    settings = store.service(namespace, label) if namespace == names.NAMESPACE else None
+    settings = store.service(namespace, label) if namespace == consul_names.NAMESPACE else None
     return settings is not None and settings.spec.publish_not_ready
 
 

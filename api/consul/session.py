@@ -26,9 +26,9 @@ from discovery.catalog.reader import CatalogReader
 from discovery.catalog.sessions import SessionInvalidator
 from discovery.command import Command
 from discovery.errors import DiskFull, NotFound, Overloaded
-from discovery.keys import names
+from discovery.keys import consul_names
 from discovery.keys.agents import LIVENESS_CHECK
-from discovery.keys.records import LOCK_DELAY_MS_MAX, SessionRecord, encode, session_at
+from discovery.keys.consul_records import LOCK_DELAY_MS_MAX, SessionRecord, encode, session_at
 from discovery.lease.ids import new_lease_id
 from discovery.model import KeyRecord
 from discovery.registry import topics
@@ -39,12 +39,12 @@ LOCK_DELAY_MS_DEFAULT: Final = 15_000
 TTL_MS_MAX: Final = limits.LEASE_TTL_MS_MAX
 TTL_MULTIPLIER: Final = 2  # as in Consul; Patroni relies on it and requests half the time it needs
 _SECONDS_BELOW: Final = 1_000  # a numeric LockDelay below this is in seconds, otherwise in nanoseconds
-_TOPIC: Final[Topic] = topics.prefix(names.SESSIONS)
+_TOPIC: Final[Topic] = topics.prefix(consul_names.SESSIONS)
 
 
 def find(store: Store, id: str) -> SessionRecord | None:
     """Return the session with this ID, if it exists."""
-    key = names.key(names.SESSIONS, id)
+    key = consul_names.key(consul_names.SESSIONS, id)
     return session_at(key, store.key(key))
 
 
@@ -88,7 +88,7 @@ async def create(request: ConsulRequest) -> web.Response:
 def _on_callers_node(request: ConsulRequest, session: SessionRecord) -> SessionRecord:
     """Place a session that names no node. A remote client outlives the agent that it happened to call."""
     if not request.call.agent_scoped:
-        return msgspec.structs.replace(session, node=names.CLUSTER_NODE)
+        return msgspec.structs.replace(session, node=consul_names.CLUSTER_NODE)
     caller = request.call.caller
     checks = tuple(id for id in session.node_checks if caller.is_local or id != LIVENESS_CHECK)
     return msgspec.structs.replace(session, node=caller.agent, node_checks=checks)
@@ -107,7 +107,7 @@ async def _put(request: ConsulRequest, plan: Plan, id: str, value: bytes, lifeti
     lease = new_lease_id() if lifetime_ms else 0
     if lease:
         plan.grant(lease, lifetime_ms)
-    plan.put(names.key(names.SESSIONS, id), value, lease)
+    plan.put(consul_names.key(consul_names.SESSIONS, id), value, lease)
     return await commit_keys(plan, partial(_write, request), request.call.registry.level)
 
 
@@ -209,9 +209,9 @@ def _node_keys(request: ConsulRequest, reader: CatalogReader, session: SessionRe
             yield agent_membership.check_key(agent.name)
         elif node.left:
             reject(f"Missing check '{LIVENESS_CHECK}' registration", 500)
-    cluster_nodes = {names.CLUSTER_NODE, *(server.name for server in reader.servers())}
+    cluster_nodes = {consul_names.CLUSTER_NODE, *(server.name for server in reader.servers())}
     if agent is None and not node.left and node.name not in cluster_nodes:
-        yield names.key(names.NODES, node.name)
+        yield consul_names.key(consul_names.NODES, node.name)
 
 
 # Renew, destroy and read
@@ -223,7 +223,7 @@ def _id_in_path(request: ConsulRequest) -> str:
 
 async def renew(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/session/renew/{id}``: restart the TTL and return the session in a one-element list."""
-    key = names.key(names.SESSIONS, _id_in_path(request))
+    key = consul_names.key(consul_names.SESSIONS, _id_in_path(request))
     for attempt in range(ATTEMPTS_MAX):
         record = request.call.store.key(key)
         session = session_at(key, record)
@@ -242,7 +242,7 @@ async def _renew_lease(request: ConsulRequest, session: SessionRecord, record: K
     """Renew the lease, and replace one that an older version made too short. Return false if the record is stale."""
     lifetime_ms = _lifetime_ms(request, duration_ms("TTL", session.ttl or "0"))
     plan = Plan(request.call.store)
-    plan.key(names.key(names.SESSIONS, session.id))
+    plan.key(consul_names.key(consul_names.SESSIONS, session.id))
     try:
         lease = await request.call.registry.renew_lease(record.lease)
     except NotFound:
@@ -264,14 +264,14 @@ async def destroy(request: ConsulRequest) -> web.Response:
 
 async def info(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/session/info/{id}``: a list with the session, or an empty list."""
-    watched = topics.key(names.key(names.SESSIONS, _id_in_path(request)))
+    watched = topics.key(consul_names.key(consul_names.SESSIONS, _id_in_path(request)))
     await wait_consistent(request, watched)
     session = find(request.call.store, _id_in_path(request))
     return request.respond([] if session is None else [_session_json(session)], watched)
 
 
 def _all_sessions(store: Store) -> Iterator[SessionRecord]:
-    sessions = (session_at(key, record) for key, record in store.keys(names.SESSIONS))
+    sessions = (session_at(key, record) for key, record in store.keys(consul_names.SESSIONS))
     return (session for session in sessions if session is not None)
 
 

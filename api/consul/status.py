@@ -1,7 +1,7 @@
 """Handlers that describe the cluster: agent, members, leader, peers, datacenters, coordinates and ACLs.
 
 Nodes are Consul servers, and edges are Consul clients. With cluster-wide IDs, every one of them describes itself as the
-virtual node :data:`names.CLUSTER_NODE`, which owns those IDs.
+virtual node :data:`consul_names.CLUSTER_NODE`, which owns those IDs.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from discovery.api.request.pagination import in_slices
 from discovery.catalog import agent_membership
 from discovery.catalog.fields import reject
 from discovery.config.addresses import is_loopback, split_address
-from discovery.keys import names
-from discovery.keys.names import node_id
-from discovery.keys.records import NodeRecord
+from discovery.keys import consul_names
+from discovery.keys.consul_names import node_id
+from discovery.keys.consul_records import NodeRecord
 from discovery.raft.protocol.types import MemberStatus
 from discovery.registry import topics
 
@@ -83,7 +83,7 @@ def _member_json(
 def _own_node(request: ConsulRequest) -> NodeRecord:
     """Return the node that owns the IDs which this agent's clients register."""
     if not request.call.agent_scoped:
-        return NodeRecord(names.CLUSTER_NODE, local_address(request), node_id(names.CLUSTER_NODE))
+        return NodeRecord(consul_names.CLUSTER_NODE, local_address(request), node_id(consul_names.CLUSTER_NODE))
     agent = request.call.app.agent
     return NodeRecord(agent.name, agent.address, agent.id or node_id(agent.name), meta=agent.meta, role=agent.role)
 
@@ -100,7 +100,9 @@ async def members(request: ConsulRequest) -> web.Response:
     if request.flag("wan"):
         wan = ({**item, "Name": f"{name}.{request.datacenter}"} for name, item in servers.items())
         return request.respond_json(list(filter(predicate, wan)))
-    agents = agent_membership.all_agents(call.store) if call.access.allows_any_in("read", names.NAMESPACE) else ()
+    agents = (
+        agent_membership.all_agents(call.store) if call.access.allows_any_in("read", consul_names.NAMESPACE) else ()
+    )
     clients = [
         _client_member(request, agent, alive=agent_membership.is_alive(call.store, agent.name))
         async for agent in in_slices(agents)

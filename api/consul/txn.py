@@ -21,7 +21,7 @@ from discovery.api.request.pagination import in_slices
 from discovery.catalog import parsing
 from discovery.catalog.fields import TXN_BODY, check_name, integer_field, object_field, reject, string_field, string_map
 from discovery.catalog.kv_txn import READ_VERBS, VERBS, Op, OpError, OpResult, TxnPlan, Verb
-from discovery.keys import kv_entry, names
+from discovery.keys import consul_names, kv_entry
 from discovery.keys.kv_entry import KVEntry
 
 _TREE_VERBS: Final = ("get-tree", "delete-tree")
@@ -38,7 +38,7 @@ async def transact(request: ConsulRequest) -> web.Response:
     ops = [_parse_op(item, request.datacenter) for item in body]
     key_ops = [op for op in ops if isinstance(op, Op)]
     if key_ops or not ops:
-        request.call.require("register", AccessTarget(key=names.KV, prefix=True))
+        request.call.require("register", AccessTarget(key=consul_names.KV, prefix=True))
     for op in key_ops:
         check_level(request, op.key, op.value)
     if needs_batch(ops):
@@ -70,7 +70,8 @@ async def _read(request: ConsulRequest, ops: Sequence[Op]) -> web.Response:
     meta = request.query_meta(store.revision)
     prefixes = {op.key for op in ops if op.verb == "get-tree"}
     trees = {
-        prefix: [item for stored in names.kv_prefixes(prefix) for item in store.keys(stored)] for prefix in prefixes
+        prefix: [item for stored in consul_names.kv_prefixes(prefix) for item in store.keys(stored)]
+        for prefix in prefixes
     }
     plans = {position: TxnPlan([op], store) for position, op in enumerate(ops) if op.verb != "get-tree"}
     if errors := [OpError(position, error.text) for position, plan in plans.items() for error in plan.errors]:
@@ -83,7 +84,7 @@ async def _read(request: ConsulRequest, ops: Sequence[Op]) -> web.Response:
             items = singles[position]
         else:
             tree = await sort_by_name(trees[op.key])
-            items = (key_json(store, names.kv_name(stored), kv_entry.read(record)) for stored, record in tree)
+            items = (key_json(store, consul_names.kv_name(stored), kv_entry.read(record)) for stored, record in tree)
         results += [msgspec.Raw(msgspec.json.encode({"KV": item})) async for item in in_slices(items)]
         await read_budget.checkpoint()
     return _response(request, results, (), **meta)

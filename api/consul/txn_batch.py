@@ -28,8 +28,8 @@ from discovery.catalog.sessions import expired_delays
 from discovery.catalog.writer import CatalogWriter
 from discovery.command import Register, SetStatus
 from discovery.errors import RegistryError, TooLarge
-from discovery.keys import names
-from discovery.keys.records import CheckRecord, NodeRecord, ServiceRecord, instance_of, key_of
+from discovery.keys import consul_names
+from discovery.keys.consul_records import CheckRecord, NodeRecord, ServiceRecord, instance_of, key_of
 from discovery.model import Instance, InstanceRecord, KeyRecord, Port
 from discovery.store.apply.batch import target
 
@@ -71,7 +71,7 @@ class CatalogTxn:
 
     def __init__(self, catalog: CatalogPlan, request: ConsulRequest) -> None:
         self._request = request
-        self._can_read_nodes = request.call.access.allows_any_in("read", names.NAMESPACE)
+        self._can_read_nodes = request.call.access.allows_any_in("read", consul_names.NAMESPACE)
         self._catalog = catalog
         self._plan = catalog.plan
         self._datacenter = request.datacenter
@@ -109,7 +109,7 @@ class CatalogTxn:
 
     def _service_indexes(self, record: ServiceRecord) -> tuple[int, int]:
         instance = self._plan.instance(record.label, instance_of(record))
-        stored = self._plan.key(names.key(names.SERVICES, record.label, instance_of(record)))
+        stored = self._plan.key(consul_names.key(consul_names.SERVICES, record.label, instance_of(record)))
         if instance is None or stored is None:
             return 0, 0
         return instance.create_revision, stored.mod_revision and max(stored.mod_revision, instance.mod_revision)
@@ -136,7 +136,7 @@ class CatalogTxn:
         record = self._catalog.service(op.node, op.id) if self._has_removed else None
         if record is not None and (stored := self._plan.instance(record.label, instance_of(record))):
             # This replaces a planned removal of the instance, which would stay if nothing else about it differs.
-            self._plan.change(SetStatus(names.NAMESPACE, record.label, instance_of(record), stored.spec.status))
+            self._plan.change(SetStatus(consul_names.NAMESPACE, record.label, instance_of(record), stored.spec.status))
 
     def _bound(self, check: CheckRecord, service_id: str) -> CheckRecord:
         """Return a node check as a check of the service ``service_id``, if that is given."""
@@ -172,10 +172,10 @@ class CatalogTxn:
             record = self._catalog.service(op.node, op.id)
             return None if record is None else self._service_result(record)
         if op.kind == "Node" and (node := self._node(op.node)):
-            return self._key_result(node_json(node, self._datacenter), names.key(names.NODES, node.name))
+            return self._key_result(node_json(node, self._datacenter), consul_names.key(consul_names.NODES, node.name))
         if op.kind == "Check" and (check := self._catalog.check(op.node, op.id)):
             service = self._catalog.service(op.node, check.service_id) if check.service_id else None
-            output = self._plan.key(names.output_key(key_of(check)))
+            output = self._plan.key(consul_names.output_key(key_of(check)))
             check = check if output is None else replace(check, output=output.value.decode(errors="replace"))
             return self._key_result(check_json(check, service.tags if service else ()), key_of(check))
         return None
@@ -186,7 +186,7 @@ class CatalogTxn:
         return lambda revision: fields | {"CreateIndex": created or revision, "ModifyIndex": modified or revision}
 
     def _service_result(self, record: ServiceRecord) -> Result | None:
-        location = (names.NAMESPACE, record.label, instance_of(record))
+        location = (consul_names.NAMESPACE, record.label, instance_of(record))
         stored, registration = self._plan.instance(*location[1:]), self._registered.get((record.node, record.id))
         if registration is not None:
             node = self._catalog.node(record.node)

@@ -16,8 +16,8 @@ from discovery.catalog.writer import CatalogWriter, Registry
 from discovery.checks.results import OUTPUT_CHARS_MAX, ConsulCheck, ConsulResult, Outcome
 from discovery.command import ReportChecks
 from discovery.errors import ClientError
-from discovery.keys import mirrored, names
-from discovery.keys.records import CheckRecord, check_at, key_of
+from discovery.keys import consul_names, mirrored
+from discovery.keys.consul_records import CheckRecord, check_at, key_of
 from discovery.model import InstanceRecord, Verdict
 from discovery.store import Store
 from discovery.traffic.health import worst
@@ -33,20 +33,20 @@ _HAS_AGENT: Final = b'"agent"'
 class StoredChecks:
     """The :class:`discovery.checks.runner.ConsulSource` of nodes and edges."""
 
-    prefix = names.CHECKS
+    prefix = consul_names.CHECKS
 
     def affected_by(self, key: str) -> str | None:
         """Return the key of the check whose record or output is at ``key``, if any."""
-        if key.startswith(names.OUTPUTS):
-            return names.CHECKS + key.removeprefix(names.OUTPUTS)
-        return key if key.startswith(names.CHECKS) else None
+        if key.startswith(consul_names.OUTPUTS):
+            return consul_names.CHECKS + key.removeprefix(consul_names.OUTPUTS)
+        return key if key.startswith(consul_names.CHECKS) else None
 
     def load(self, store: Store, key: str) -> ConsulCheck | None:
         """Return the check at a key, if there is one that an agent runs."""
         stored = store.key(key)
         if stored is None or _HAS_AGENT not in stored.value:  # avoids decoding TTL checks
             return None
-        record = check_at(key, stored, store.key(names.output_key(key)))
+        record = check_at(key, stored, store.key(consul_names.output_key(key)))
         return None if record is None else check_definition.runnable(record)
 
     def alias(self, store: Store, key: str) -> Outcome:
@@ -75,9 +75,11 @@ def _aliased_checks(store: Store, reader: CatalogReader, alias: CheckRecord) -> 
         instances = store.mirrored_nodes.get(node_name)
         return mirrored.node(next(iter(instances.values()))).check_records() if instances else None
     service = reader.find(node_name, service_id)
-    if service is None and alias.node == names.CLUSTER_NODE:  # with cluster-wide IDs, no service is on an agent's node
-        service = reader.find(names.CLUSTER_NODE, service_id)
-    host = alias.agent if node_name == names.CLUSTER_NODE else node_name
+    if (
+        service is None and alias.node == consul_names.CLUSTER_NODE
+    ):  # with cluster-wide IDs, no service is on an agent's node
+        service = reader.find(consul_names.CLUSTER_NODE, service_id)
+    host = alias.agent if node_name == consul_names.CLUSTER_NODE else node_name
     entry = _mirrored_entry(store, reader, host, service_id) if service is None else reader.entry(service)
     return None if entry is None else reader.effective_checks(entry)
 
@@ -123,9 +125,9 @@ def _braked_instance(store: Store, result: ConsulResult) -> InstanceRecord | Non
     check = check_at(result.key, store.key(result.key)) if result.status == "critical" else None
     if check is None or check.modify != result.revision or check.status == "critical" or not check.label:
         return None
-    if store.brake_timeout_ms(names.NAMESPACE, check.label) is None:
+    if store.brake_timeout_ms(consul_names.NAMESPACE, check.label) is None:
         return None
-    instance = store.instance(names.NAMESPACE, check.label, check.instance)
+    instance = store.instance(consul_names.NAMESPACE, check.label, check.instance)
     return instance if instance is not None and instance.spec.status == "ready" else None
 
 

@@ -14,9 +14,9 @@ from discovery.access import host_tokens
 from discovery.catalog.planner import CatalogPlan
 from discovery.catalog.writer import CatalogWriter, Registry
 from discovery.errors import Conflict, NotFound
-from discovery.keys import names
+from discovery.keys import consul_names
 from discovery.keys.agents import LIVENESS_CHECK, TTL_MS, AgentInfo, is_loopback, liveness_key
-from discovery.keys.records import NodeRecord, encode, node_named
+from discovery.keys.consul_records import NodeRecord, encode, node_named
 from discovery.lease.leadership import require_level
 from discovery.registry import host_removal
 from discovery.store import Store
@@ -24,20 +24,20 @@ from discovery.traffic import placement
 
 REAP_AFTER_S: Final = 72 * 3600.0
 """The same as Consul's ``reconnect_timeout``."""
-_NODE_CHECKS: Final = names.key(names.CHECKS, "") + "/"
+_NODE_CHECKS: Final = consul_names.key(consul_names.CHECKS, "") + "/"
 _LIVENESS_SUFFIX: Final = f"/{LIVENESS_CHECK}"
 
 
 def find(store: Store, name: str) -> NodeRecord | None:
     """Return the record of an agent, or ``None`` if there is none or it is an ordinary catalog node."""
-    node = node_named(name, store.key(names.key(names.NODES, name)))
+    node = node_named(name, store.key(consul_names.key(consul_names.NODES, name)))
     return node if node is not None and node.role else None
 
 
 def all_agents(store: Store) -> Iterator[NodeRecord]:
     """Yield the agents in name order. Only they have a liveness check, so other nodes are not decoded."""
-    for key, stored in store.keys(names.NODES):
-        name = key.removeprefix(names.NODES)
+    for key, stored in store.keys(consul_names.NODES):
+        name = key.removeprefix(consul_names.NODES)
         if store.key(check_key(name)) is not None and (node := node_named(name, stored)) is not None and node.role:
             yield node
 
@@ -49,12 +49,12 @@ def is_alive(store: Store, name: str) -> bool:
 
 def check_key(name: str) -> str:
     """Return the key of an agent's ``serfHealth`` check."""
-    return names.key(names.CHECKS, "", name, LIVENESS_CHECK)
+    return consul_names.key(consul_names.CHECKS, "", name, LIVENESS_CHECK)
 
 
 def lease_of(store: Store, name: str, registration: str) -> int:
     """Return the lease that an agent's heartbeat renews. Raises NotFound if the agent must register again."""
-    record, alive = store.key(names.key(names.NODES, name)), store.key(liveness_key(name))
+    record, alive = store.key(consul_names.key(consul_names.NODES, name)), store.key(liveness_key(name))
     if record is None or alive is None or not alive.lease or _digest(record.value) != registration:
         raise NotFound(f"agent {name} has failed, or its registration was removed or replaced: register it again")
     return alive.lease
@@ -76,7 +76,7 @@ def refusal(node: NodeRecord, holder: NodeRecord | None, *, alive: bool, members
         members: the IDs of the cluster members.
     """
     rename = "start it with another --id"
-    if node.name == names.CLUSTER_NODE:
+    if node.name == consul_names.CLUSTER_NODE:
         return f"the name {node.name} is reserved for the cluster's virtual node: {rename}"
     if node.role == "edge" and node.name in members:
         return f"the name {node.name} belongs to a cluster member: {rename}"
@@ -112,7 +112,7 @@ def plan_registration(catalog: CatalogPlan, node: NodeRecord, members: Collectio
         False if the plan only prepares the registration. It removes the local services of the name's previous host, or
         withdraws the check results from before a failure or a reboot. Neither must come back to life with the agent.
     """
-    holder = node_named(node.name, catalog.plan.key(names.key(names.NODES, node.name)))
+    holder = node_named(node.name, catalog.plan.key(consul_names.key(consul_names.NODES, node.name)))
     alive = catalog.plan.key(liveness_key(node.name)) is not None
     if text := refusal(node, holder, alive=alive, members=members):
         raise Conflict(text)
@@ -141,7 +141,7 @@ async def register(registry: Registry, agent: AgentInfo, actor: str) -> str:
         ServerError: the request may be repeated.
     """
     address = validation.canonical_host(agent.address)
-    id = agent.id or names.node_id(agent.name)
+    id = agent.id or consul_names.node_id(agent.name)
     node = NodeRecord(
         agent.name, address, id, meta=agent.meta, role=agent.role, url=agent.url, version=agent.version,
         locality=placement.to_consul(agent.locality), record=agent.record, boot=agent.boot, ca=agent.ca,
@@ -160,7 +160,7 @@ async def register(registry: Registry, agent: AgentInfo, actor: str) -> str:
 
 def plan_removal(catalog: CatalogPlan, name: str) -> None:
     """Plan the removal of a failed agent with its local services. Raises NotFound or Conflict."""
-    node = node_named(name, catalog.plan.key(names.key(names.NODES, name)))
+    node = node_named(name, catalog.plan.key(consul_names.key(consul_names.NODES, name)))
     if node is None or not node.role:
         raise NotFound(f"there is no agent named {name}")
     if catalog.plan.key(liveness_key(name)) is not None:

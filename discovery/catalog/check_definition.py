@@ -25,7 +25,7 @@ from discovery.checks.redaction import HIDDEN
 from discovery.checks.results import ConsulCheck, Script
 from discovery.errors import Forbidden
 from discovery.keys.agents import Caller, stored_settings
-from discovery.keys.records import ACTIVE_KINDS, CheckRecord, Status, key_of
+from discovery.keys.consul_records import ACTIVE_KINDS, CheckRecord, Status, key_of
 from discovery.model import Check, KeyRecord
 
 SCRIPT_OUTPUT: Final = (

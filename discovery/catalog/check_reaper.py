@@ -22,8 +22,8 @@ from discovery.catalog.reader import CatalogReader
 from discovery.catalog.sessions import SessionReaper
 from discovery.command import Command, TxnDone, Written
 from discovery.errors import ClientError, Conflict, NotFound, RegistryError
-from discovery.keys import names
-from discovery.keys.records import CheckRecord, ServiceRecord
+from discovery.keys import consul_names
+from discovery.keys.consul_records import CheckRecord, ServiceRecord
 from discovery.lease.leadership import Leadership
 from discovery.model import Change, Group, InstanceRecord
 from discovery.raft.protocol.types import RaftStatus
@@ -84,30 +84,30 @@ class CheckReaper:
     def applied(self, group: Group) -> None:
         """Queue the checks, instances and sessions affected by ``group``, the changes of one revision."""
         for change in group.changes:
-            if change.resource == "key" and change.name.startswith(names.CHECKS):
+            if change.resource == "key" and change.name.startswith(consul_names.CHECKS):
                 self._agents.key_changed(self._registry.store, change.name, self._clock())
         if not self._registry.lead.ready:
             return
         if self._sessions.applied(group):
             self._wake.set()
         for change in group.changes:
-            if change.resource == "key" and change.name.startswith((names.ALIVE, names.CHECKS)):
+            if change.resource == "key" and change.name.startswith((consul_names.ALIVE, consul_names.CHECKS)):
                 self._queue_check(change.name, change.kind == "delete", group.revision)
-            elif change.resource == "instance" and change.namespace == names.NAMESPACE:
+            elif change.resource == "instance" and change.namespace == consul_names.NAMESPACE:
                 self._queue_instance(change, group.revision)
 
     def _queue_check(self, key: str, deleted: bool, revision: int) -> None:
-        if key.startswith(names.CHECKS):
-            label, instance, *_ = [*names.parts(key, names.CHECKS), ""]
+        if key.startswith(consul_names.CHECKS):
+            label, instance, *_ = [*consul_names.parts(key, consul_names.CHECKS), ""]
             self._due[key] = self._due.get(key, False) or not self._is_registration(label, instance, revision)
         elif deleted:
-            self._due[names.CHECKS + key.removeprefix(names.ALIVE)] = True
+            self._due[consul_names.CHECKS + key.removeprefix(consul_names.ALIVE)] = True
         self._wake.set()
 
     def _queue_instance(self, change: Change, revision: int) -> None:
         """Queue a Consul service whose instance was removed or became ready, perhaps through ``/api/v1``."""
         is_ready = isinstance(change.record, InstanceRecord) and change.record.spec.status == "ready"
-        key = names.key(names.SERVICES, change.service, change.name)
+        key = consul_names.key(consul_names.SERVICES, change.service, change.name)
         if self._registry.store.key(key) is None:
             return
         if change.kind == "delete" or (is_ready and not self._is_registration(change.service, change.name, revision)):
@@ -117,10 +117,10 @@ class CheckReaper:
     def _is_registration(self, label: str, instance_id: str, revision: int) -> bool:
         """Return whether one command wrote a service with its instance, whose status then matches the checks."""
         store = self._registry.store
-        record = store.key(names.key(names.SERVICES, label, instance_id))
+        record = store.key(consul_names.key(consul_names.SERVICES, label, instance_id))
         if record is None or record.mod_revision != revision:
             return False
-        instance = store.instance(names.NAMESPACE, label, instance_id)
+        instance = store.instance(consul_names.NAMESPACE, label, instance_id)
         return instance is not None and instance.mod_revision == revision
 
     def replaced(self) -> None:
@@ -162,7 +162,7 @@ class CheckReaper:
 
     async def _scan(self) -> None:
         self._level = self._registry.level
-        for prefix in (names.CHECKS, names.SERVICES):
+        for prefix in (consul_names.CHECKS, consul_names.SERVICES):
             last: str | None = ""
             while last is not None:
                 page = self._registry.store.keys(prefix, last or None, PAGE_SIZE)
@@ -213,9 +213,9 @@ class CheckReaper:
         """Process a queued key. It leaves the queue first, so that a concurrent change queues it again."""
         with_services = self._due.pop(key, False)
         try:
-            if key.startswith(names.CHECKS):
+            if key.startswith(consul_names.CHECKS):
                 await self._evaluate_check(key)
-            if with_services or key.startswith(names.SERVICES):
+            if with_services or key.startswith(consul_names.SERVICES):
                 await self._reconcile(key)
         except RegistryError as error:
             if not isinstance(error, ClientError):
@@ -224,8 +224,8 @@ class CheckReaper:
 
     async def _reconcile(self, key: str) -> None:
         """Make instances match their checks, and remove the records of those that are gone."""
-        prefix = names.CHECKS if key.startswith(names.CHECKS) else names.SERVICES
-        label, instance, *_ = [*names.parts(key, prefix), ""]
+        prefix = consul_names.CHECKS if key.startswith(consul_names.CHECKS) else consul_names.SERVICES
+        label, instance, *_ = [*consul_names.parts(key, prefix), ""]
 
         def reconcile(catalog: CatalogPlan) -> None:
             catalog.instances.affected.add((label, instance))

@@ -20,9 +20,8 @@ from typing import Final
 
 from discovery import limits
 from discovery.catalog.cache import CatalogCache, cache_key
-from discovery.keys import agents, consul_names, mirrored, names
-from discovery.keys.mirrored import MirroredNode
-from discovery.keys.records import (
+from discovery.keys import agents, consul_names, mirrored
+from discovery.keys.consul_records import (
     NodeRecord,
     ServiceRecord,
     decode,
@@ -32,6 +31,7 @@ from discovery.keys.records import (
     service_at,
     service_pointer,
 )
+from discovery.keys.mirrored import MirroredNode
 from discovery.model import Change, Group, Instance, InstanceRecord, KeyRecord
 from discovery.naming import sites
 from discovery.registry import topics
@@ -41,7 +41,7 @@ from discovery.store import Store
 from discovery.store.tables.catalog import mirrored_node
 
 _KIND: Final = "consul"
-_SITE_PREFIX: Final = sites.mirror_namespace(names.NAMESPACE, "")
+_SITE_PREFIX: Final = sites.mirror_namespace(consul_names.NAMESPACE, "")
 _SYNC_KEYS: Final = "sync/"
 ALL_NODES: Final[Topic] = (_KIND, "nodes")
 ALL_SERVICES: Final[Topic] = (_KIND, "services")
@@ -66,7 +66,10 @@ def node_topics(name: str, fallback: Topic) -> tuple[Topic, ...]:
     Only the key of its service ID shows which node a removed service was on. If those keys do not start with the name
     of the node, as for the cluster node, the query must also wait on ``fallback``.
     """
-    is_named = name != names.CLUSTER_NODE and names.service_ids_prefix(name) == f"{names.SERVICE_IDS}{name}."
+    is_named = (
+        name != consul_names.CLUSTER_NODE
+        and consul_names.service_ids_prefix(name) == f"{consul_names.SERVICE_IDS}{name}."
+    )
     return (_KIND, "node", name), SETTINGS if is_named else fallback
 
 
@@ -231,7 +234,7 @@ class CatalogIndex:
 
     def _add_site(self, namespace: str) -> MirrorIndex:
         for unused in [name for name, index in self._mirrors.items() if index.is_loaded and not index]:
-            if unused != names.NAMESPACE:
+            if unused != consul_names.NAMESPACE:
                 del self._mirrors[unused]
         return self._mirrors.setdefault(namespace, MirrorIndex())
 
@@ -246,7 +249,7 @@ class CatalogIndex:
 
     def track(self, record: ServiceRecord) -> None:
         """Make changes to a node reach this service of it, even if its service ID key was deleted or edited by hand."""
-        pointer = self._store().key(names.service_id_key(record.node, record.id))
+        pointer = self._store().key(consul_names.service_id_key(record.node, record.id))
         if pointer is None or pointer.value != service_pointer(record):
             self._unindexed.setdefault(record.node, set()).add((record.label, instance_of(record)))
 
@@ -292,9 +295,9 @@ class CatalogIndex:
         self._history = store.history
         self._revision = start
         self._lists = dict.fromkeys((ALL_NODES, ALL_SERVICES, ALL_CHECKS, SETTINGS), start)
-        self._services = _LastChanges(start, lambda label: current().counts(names.NAMESPACE, label)[0] > 0)
+        self._services = _LastChanges(start, lambda label: current().counts(consul_names.NAMESPACE, label)[0] > 0)
         local = MirrorIndex.copy_of(store.mirrored_nodes)
-        self._mirrors = {names.NAMESPACE: local}
+        self._mirrors = {consul_names.NAMESPACE: local}
         self._nodes = _LastChanges(start, lambda name: name in local.names() or bool(_stored_node(current(), name)))
         # The log does not show which node a mirrored instance had before a change, so older changes count for all.
         self._unplaced_until = store.revision if local or store.keys(_SYNC_KEYS, None, 1) else 0
@@ -310,7 +313,7 @@ class CatalogIndex:
         for change in group.changes:
             if change.resource == "key":
                 self._key_changed(store, change, revision, instances)
-            elif change.namespace == names.NAMESPACE:
+            elif change.namespace == consul_names.NAMESPACE:
                 instances.add((change.service, change.name))
                 self._mark_lists(revision, ALL_SERVICES)
                 if change.resource == "instance":
@@ -326,7 +329,7 @@ class CatalogIndex:
             self._unplaced = revision
             self._mark_lists(revision, ALL_NODES, ALL_CHECKS)
             return
-        record, mirrors = change.record, self._mirrors[names.NAMESPACE]
+        record, mirrors = change.record, self._mirrors[consul_names.NAMESPACE]
         spec = record.spec if isinstance(record, InstanceRecord) and mirrored_node(record.spec) else None
         if spec is None and not mirrors:
             return
@@ -350,34 +353,40 @@ class CatalogIndex:
         if key == consul_names.SETTINGS:
             self._mark_service(consul_names.SERVER_SERVICE, revision)
             self._mark_lists(revision, *self._lists)
-        folder = key[: key.find("/", len(names.ALL)) + 1]
-        if folder == names.SERVICE_IDS and change.record is None:
+        folder = key[: key.find("/", len(consul_names.ALL)) + 1]
+        if folder == consul_names.SERVICE_IDS and change.record is None:
             self._service_left(store, key.removeprefix(folder), revision)
-        if folder not in (names.SERVICES, names.CHECKS, names.OUTPUTS, names.NODES, names.ALIVE):
+        if folder not in (
+            consul_names.SERVICES,
+            consul_names.CHECKS,
+            consul_names.OUTPUTS,
+            consul_names.NODES,
+            consul_names.ALIVE,
+        ):
             return
-        match folder, names.parts(key, folder):
-            case names.SERVICES, [label, id]:
+        match folder, consul_names.parts(key, folder):
+            case consul_names.SERVICES, [label, id]:
                 instances.add((label, id))
                 self._mark_lists(revision, ALL_SERVICES)
-            case names.CHECKS, ["", node, _]:
+            case consul_names.CHECKS, ["", node, _]:
                 self._node_changed(node, node_named(node, _stored_node(store, node)), revision)
                 self._mark_lists(revision, ALL_CHECKS)
-            case names.CHECKS, [label, id, _]:
+            case consul_names.CHECKS, [label, id, _]:
                 instances.add((label, id))
                 self._mark_lists(revision, ALL_CHECKS)
-            case names.OUTPUTS, ["", node, _]:  # a new output is visible at once, but changes no index
+            case consul_names.OUTPUTS, ["", node, _]:  # a new output is visible at once, but changes no index
                 self._nodes_due.setdefault(node, 0)
-            case names.OUTPUTS, [label, id, _]:
+            case consul_names.OUTPUTS, [label, id, _]:
                 self._cache.drop_instance(label, id)
-            case names.ALIVE, [label, id, agents.LIVENESS_CHECK] if label:  # the brake hides its agent's failure
+            case consul_names.ALIVE, [label, id, agents.LIVENESS_CHECK] if label:  # the brake hides its agent's failure
                 instances.add((label, id))
-            case names.NODES, [node]:
+            case consul_names.NODES, [node]:
                 self._node_record_changed(node, change, revision)
 
     def _instance_changed(self, store: Store, label: str, id: str, revision: int) -> None:
         self._cache.drop_instance(label, id)
         self._mark_service(label, revision)
-        stored = store.key(names.key(names.SERVICES, label, id))
+        stored = store.key(consul_names.key(consul_names.SERVICES, label, id))
         record = None if stored is None else decode(stored.value, ServiceRecord)
         if stored is not None and record is not None:
             self._mark_node(record.node, revision)
@@ -398,13 +407,13 @@ class CatalogIndex:
         self._records_due[name] = revision
         self._mark_lists(revision, ALL_NODES)
         is_empty = node is not None and node.external and node.create == revision  # a new node has nothing to list
-        if not is_empty or name in self._mirrors[names.NAMESPACE].names():
+        if not is_empty or name in self._mirrors[consul_names.NAMESPACE].names():
             self._mark_lists(revision, ALL_SERVICES, ALL_CHECKS)
 
     def _node_changed(self, name: str, node: NodeRecord | None, revision: int) -> None:
         self._mark_node(name, revision)
         self._nodes_due[name] = revision
-        if name != names.CLUSTER_NODE and (node is None or not (node.external or node.role == "edge")):
+        if name != consul_names.CLUSTER_NODE and (node is None or not (node.external or node.role == "edge")):
             self._mark_service(consul_names.SERVER_SERVICE, revision)  # it may be a member, or have been one
 
     def _mark_services_on(self, store: Store, node: str, revision: int) -> None:
@@ -412,7 +421,7 @@ class CatalogIndex:
             self._cache.drop_instance(label, id)
             if revision and revision > self._services.index(label) and _is_on(store, label, id, node):
                 self._mark_service(label, revision)
-        for label, id in self._mirrors[names.NAMESPACE].instances(node) if node in self._records_due else ():
+        for label, id in self._mirrors[consul_names.NAMESPACE].instances(node) if node in self._records_due else ():
             self._cache.drop_instance(label, id)
             self._mark_service(label, max(self._records_due[node], self._services.index(label)))
         self._records_due.pop(node, None)
@@ -425,7 +434,7 @@ class CatalogIndex:
         self._notifier.wake(service_topic(label), revision)
 
     def _mark_node(self, name: str, revision: int) -> None:
-        if name != names.CLUSTER_NODE:
+        if name != consul_names.CLUSTER_NODE:
             self._nodes.record(name, revision)
             self._notifier.wake((_KIND, "node", name), revision)
 
@@ -437,23 +446,23 @@ class CatalogIndex:
 
 
 def _stored_node(store: Store, name: str) -> KeyRecord | None:
-    return store.key(names.key(names.NODES, name))
+    return store.key(consul_names.key(consul_names.NODES, name))
 
 
 def _edits_service_ids(group: Group) -> bool:
     """Return whether a revision deletes or overwrites service ID keys without changing as many service records."""
     excess = 0
     for change in group.changes:
-        if change.name.startswith(names.SERVICES):
+        if change.name.startswith(consul_names.SERVICES):
             excess -= 1
-        elif change.name.startswith(names.SERVICE_IDS):
+        elif change.name.startswith(consul_names.SERVICE_IDS):
             excess += not isinstance(change.record, KeyRecord) or change.record.create_revision != group.revision
     return excess > 0
 
 
 def _is_new(store: Store, stored: KeyRecord, label: str, id: str, revision: int) -> bool:
     """Return whether a revision created a Consul service that has no synthetic check, but only those with keys."""
-    instance = store.instance(names.NAMESPACE, label, id)
+    instance = store.instance(consul_names.NAMESPACE, label, id)
     if instance is None or instance.spec.status == "draining":
         return False
     return instance.create_revision == stored.create_revision == revision
@@ -464,10 +473,10 @@ def _instances_on(store: Store, node: str) -> Iterator[tuple[str, str]]:
 
     No instance shows the stored records of the cluster node.
     """
-    for key, pointer in () if node == names.CLUSTER_NODE else store.keys(names.service_ids_prefix(node)):
+    for key, pointer in () if node == consul_names.CLUSTER_NODE else store.keys(consul_names.service_ids_prefix(node)):
         yield pointer_target(key, pointer)
 
 
 def _is_on(store: Store, label: str, id: str, node: str) -> bool:
-    record = service_at(label, id, store.key(names.key(names.SERVICES, label, id)))
+    record = service_at(label, id, store.key(consul_names.key(consul_names.SERVICES, label, id)))
     return record is not None and record.node == node

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from discovery import feature_levels, model, validation
 from discovery.catalog.plan import CatalogView, Plan
 from discovery.command import Register, SetStatus
-from discovery.keys import consul_names, names
+from discovery.keys import consul_names
 from discovery.keys.agents import Caller
-from discovery.keys.records import (
+from discovery.keys.consul_records import (
     CheckRecord,
     NodeRecord,
     ServiceRecord,
@@ -77,7 +77,7 @@ class InstancePlan:
             if label:
                 self._reconcile(label, instance)
         for label, node in affected:
-            if not label and node != names.CLUSTER_NODE:
+            if not label and node != consul_names.CLUSTER_NODE:
                 self._reconcile_node(node)
 
     def state(self, record: ServiceRecord) -> health.State:
@@ -107,13 +107,13 @@ class InstancePlan:
             service = scratch._service(record)
             if scratch._instance_change(service, node_checks, stored) or service.ends_brake(node_checks):
                 self._reconcile(*service.location)
-                self.resume_after[node] = names.service_id_key(node, record.id)
+                self.resume_after[node] = consul_names.service_id_key(node, record.id)
 
     def _reconcile(self, label: str, instance: str) -> None:
         record = self._view.service_at(label, instance)
         if record is None:
             return
-        node = None if record.node == names.CLUSTER_NODE else self._view.node(record.node)
+        node = None if record.node == consul_names.CLUSTER_NODE else self._view.node(record.node)
         service, node_checks = self._service(record), self._node_checks(record.node)
         if service.ends_brake(node_checks):
             self._plan.delete(consul_names.brake_key(label, instance))
@@ -123,7 +123,9 @@ class InstancePlan:
 
     def _node_checks(self, node: str) -> list[CheckRecord]:
         """Return the checks that apply to all services of a node. The cluster node has none: it covers many hosts."""
-        return [] if node == names.CLUSTER_NODE else list(map(self._view.current, self._view.checks_of("", node)))
+        return (
+            [] if node == consul_names.CLUSTER_NODE else list(map(self._view.current, self._view.checks_of("", node)))
+        )
 
     def _instance_change(
         self, service: _Service, node_checks: Sequence[CheckRecord], node: NodeRecord | None
@@ -141,13 +143,15 @@ class InstancePlan:
             spec = replace(spec, warning=warning)
             # An instance from an earlier level gets its node only if DNS can select it by that, and there is space.
             if spec.node or location in self.specs or (node and (node.meta or node.locality) and self._has_space):
-                spec = replace(spec, node="" if record.node == names.CLUSTER_NODE else record.node, local=record.local)
+                spec = replace(
+                    spec, node="" if record.node == consul_names.CLUSTER_NODE else record.node, local=record.local
+                )
         if self._level >= feature_levels.POLICIES and (self._has_space or location in self.specs):
             spec = located(spec, record, node)
             spec = spec if stored is None else placement.keep(spec, stored.spec, same_client=True)
         if stored is None or replace(stored.spec, status=status) != spec or (stored.lease and location in self.specs):
             return Register(spec, status_given=True, ttl_ms=None, ttl_given=True, join=0, holder=0, new_lease=0)
-        return None if stored.spec.status == status else SetStatus(names.NAMESPACE, *location, status)
+        return None if stored.spec.status == status else SetStatus(consul_names.NAMESPACE, *location, status)
 
 
 # Addresses, host and locality

@@ -23,9 +23,9 @@ from discovery.catalog.plan import Plan
 from discovery.catalog.sessions import Remaining, expired_delays
 from discovery.command import Command, Compare, Delete, Get, Put, Txn, TxnDone, TxnOp, Written
 from discovery.errors import PreconditionFailed
-from discovery.keys import kv_entry, names
+from discovery.keys import consul_names, kv_entry
+from discovery.keys.consul_records import LockRecord, SessionRecord, encode, session_at
 from discovery.keys.kv_entry import KVEntry
-from discovery.keys.records import LockRecord, SessionRecord, encode, session_at
 from discovery.model import KeyRecord
 from discovery.store import Store
 
@@ -136,7 +136,7 @@ class TxnPlan:
         return self.read_keys[key]
 
     def _get(self, key: str) -> KVEntry | None:
-        stored = names.kv_key(key)
+        stored = consul_names.kv_key(key)
         if stored not in self._entries:
             record = self._record(stored)
             deleted = stored.startswith(tuple(self._deleted_prefixes))
@@ -145,34 +145,34 @@ class TxnPlan:
 
     def _tree(self, prefix: str) -> dict[str, KVEntry]:
         entries: dict[str, KVEntry] = {}
-        for stored_prefix in names.kv_prefixes(prefix):
+        for stored_prefix in consul_names.kv_prefixes(prefix):
             self.read_prefixes[stored_prefix] = None
             for stored, record in self._view.keys(stored_prefix):
                 if stored not in self._entries and not any(
                     stored.startswith(deleted) for deleted in self._deleted_prefixes
                 ):
-                    entries[names.kv_name(stored)] = kv_entry.read(record)
+                    entries[consul_names.kv_name(stored)] = kv_entry.read(record)
         for stored, pending in self._entries.items():
-            if pending is not None and names.kv_name(stored).startswith(prefix):
-                entries[names.kv_name(stored)] = pending
+            if pending is not None and consul_names.kv_name(stored).startswith(prefix):
+                entries[consul_names.kv_name(stored)] = pending
         return dict(sorted(entries.items(), key=lambda item: item[0].encode()))
 
     # Operations
 
     def _put(self, op: Op, old: KVEntry | None, new: KVEntry) -> None:
         if old is None or not old.same(new):
-            stored = names.kv_key(op.key)
+            stored = consul_names.kv_key(op.key)
             record = self._record(stored)  # a key that is deleted and set again is only overwritten
             new = msgspec.structs.replace(new, create=record.create_revision if record else 0, modify=0)
             self._entries[stored] = new
         self.results.append(OpResult(op.key, new, with_value=False))
 
     def _remove(self, op: Op) -> None:
-        old, stored = self._get(op.key), names.kv_key(op.key)
+        old, stored = self._get(op.key), consul_names.kv_key(op.key)
         if old is not None:
             self._entries[stored] = None
             if old.session:
-                self._lock_markers[names.lock_key(old.session, stored)] = None
+                self._lock_markers[consul_names.lock_key(old.session, stored)] = None
 
     def set(self, op: Op) -> OpError | None:
         """Write the key unconditionally."""
@@ -189,7 +189,7 @@ class TxnPlan:
 
     def _session(self, id: str) -> SessionRecord | None:
         """Return the session with this ID, if it exists."""
-        key = names.key(names.SESSIONS, id)
+        key = consul_names.key(consul_names.SESSIONS, id)
         return session_at(key, self._record(key)) if id else None
 
     def lock(self, op: Op) -> OpError | None:
@@ -197,15 +197,15 @@ class TxnPlan:
         session = self._session(op.session)
         if session is None:
             return OpError(0, f'invalid session "{op.session}"', invalid_session=True)
-        stored, old = names.kv_key(op.key), self._get(op.key)
+        stored, old = consul_names.kv_key(op.key), self._get(op.key)
         new = kv_entry.locked(old, op.session, op.value, op.flags)
         if new is None:
             return _error(f'failed to lock key "{op.key}", lock is already held')
-        delay = self._record(names.delay_key(stored)) if old is None or not old.session else None
+        delay = self._record(consul_names.delay_key(stored)) if old is None or not old.session else None
         if delay is not None and delay.lease not in self._expired_lock_delays:
             self.delays.append(delay)
             return _error(f'failed to lock key "{op.key}", lock is under its lock-delay')
-        self._lock_markers[names.lock_key(op.session, stored)] = LockRecord(
+        self._lock_markers[consul_names.lock_key(op.session, stored)] = LockRecord(
             stored, op.session, session.behavior, session.lock_delay_ms
         )
         self._put(op, old, new)
@@ -217,7 +217,7 @@ class TxnPlan:
         new = kv_entry.unlocked(old, op.session, op.value, op.flags)
         if new is None:
             return _error(f'failed to unlock key "{op.key}", lock isn\'t held, or is held by another session')
-        self._lock_markers[names.lock_key(op.session, names.kv_key(op.key))] = None
+        self._lock_markers[consul_names.lock_key(op.session, consul_names.kv_key(op.key))] = None
         self._put(op, old, new)
         return None
 
@@ -236,9 +236,9 @@ class TxnPlan:
     def delete_tree(self, op: Op) -> OpError | None:
         """Delete all keys with this prefix."""
         for stored in self._entries:
-            if names.kv_name(stored).startswith(op.key):
+            if consul_names.kv_name(stored).startswith(op.key):
                 self._entries[stored] = None
-        self._deleted_prefixes.update(dict.fromkeys(names.kv_prefixes(op.key)))
+        self._deleted_prefixes.update(dict.fromkeys(consul_names.kv_prefixes(op.key)))
         return None
 
     def get(self, op: Op) -> OpError | None:
@@ -324,7 +324,7 @@ class TxnPlan:
         match ops:
             case [Put(key, value)] if revisions.keys() == {key} and not self.read_prefixes:
                 return Put(key, value, if_revision=revisions[key])
-        if all(op.key.startswith(names.LOCKS) for op in ops):  # lock markers only mirror the keys
+        if all(op.key.startswith(consul_names.LOCKS) for op in ops):  # lock markers only mirror the keys
             return None
         compares = tuple(Compare(key, "revision", "==", revision) for key, revision in revisions.items())
         return Txn(compares, (*(Get(prefix, prefix=True) for prefix in self.read_prefixes), *ops), ())

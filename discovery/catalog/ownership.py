@@ -16,8 +16,8 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery.catalog.plan import Plan
-from discovery.keys import names
-from discovery.keys.records import encode
+from discovery.keys import consul_names
+from discovery.keys.consul_records import encode
 from discovery.model import KeyRecord
 
 Action = Literal["keep_alive", "read", "disrupt"]
@@ -119,14 +119,14 @@ class OwnerIndex:
     def __init__(self, plan: Plan, kind: IdKind, id: str) -> None:
         self._plan = plan
         self._id = (kind, hashlib.sha256(id.encode()).hexdigest()[:32])
-        self._prefix = names.key(names.OWNERS, *self._id) + "/"
+        self._prefix = consul_names.key(consul_names.OWNERS, *self._id) + "/"
 
     def _key(self, origin: str, node: str) -> str:
-        return names.key(self._prefix, origin or "-", node)
+        return consul_names.key(self._prefix, origin or "-", node)
 
     def former_key(self, origin: str) -> str:
         """Return the key that exists for a while after the entry of a remote client was removed."""
-        return names.key(names.FORMER_OWNERS, *self._id, origin)
+        return consul_names.key(consul_names.FORMER_OWNERS, *self._id, origin)
 
     def _owners(self, keys: Iterable[tuple[str, KeyRecord | None]]) -> list[Owner]:
         decoded = ((key, _read(record)) for key, record in keys)

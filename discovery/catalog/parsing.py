@@ -28,9 +28,9 @@ from discovery.catalog.fields import (
     string_list,
     string_map,
 )
-from discovery.keys import consul_names, names
+from discovery.keys import consul_names
 from discovery.keys.agents import Caller
-from discovery.keys.records import STATUSES, CheckRecord, NodeRecord, ServiceRecord, Status, instance_of
+from discovery.keys.consul_records import STATUSES, CheckRecord, NodeRecord, ServiceRecord, Status, instance_of
 from discovery.traffic.default_port import PREFERRED_NAME
 
 _WEIGHT_MAX: Final = 65_535
@@ -77,7 +77,7 @@ def service(
     record = ServiceRecord(
         node=node,
         id=check_name("ID", id),
-        label=names.label(check_name("Name", name)),
+        label=consul_names.label(check_name("Name", name)),
         name=name,
         meta=string_map(fields, "Meta"),
         tags=tuple(string_list(fields, "Tags")),

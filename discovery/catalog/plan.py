@@ -31,8 +31,8 @@ from discovery.command import (
     Written,
 )
 from discovery.errors import ClientError, NotFound, Overloaded, PreconditionFailed
-from discovery.keys import names
-from discovery.keys.records import (
+from discovery.keys import consul_names
+from discovery.keys.consul_records import (
     EXPIRED,
     LIVENESS,
     LIVENESS_OUTPUT,
@@ -102,7 +102,7 @@ class Plan:
     @property
     def has_inherited(self) -> bool:
         """Whether a takeover may have stored the status of a check. A node that lags behind still has the mirror."""
-        return self.has_mirrors or bool(self._store.keys(names.INHERITED, None, 1))
+        return self.has_mirrors or bool(self._store.keys(consul_names.INHERITED, None, 1))
 
     @property
     def empty(self) -> bool:
@@ -149,9 +149,9 @@ class Plan:
 
     def instance(self, label: str, instance_id: str) -> InstanceRecord | None:
         """Read an instance as it is stored."""
-        record = self._store.instance(names.NAMESPACE, label, instance_id)
+        record = self._store.instance(consul_names.NAMESPACE, label, instance_id)
         self._count(label + instance_id)
-        self._instance_guards[names.NAMESPACE, label, instance_id] = record.mod_revision if record else 0
+        self._instance_guards[consul_names.NAMESPACE, label, instance_id] = record.mod_revision if record else 0
         return record
 
     def put(self, key: str, value: bytes, lease: int = 0) -> None:
@@ -202,20 +202,20 @@ class CatalogView:
 
     def node(self, name: str) -> NodeRecord | None:
         """Find a stored node."""
-        return node_named(name, self.plan.key(names.key(names.NODES, name)))
+        return node_named(name, self.plan.key(consul_names.key(consul_names.NODES, name)))
 
     def service(self, node: str, id: str) -> ServiceRecord | None:
         """Find a service by its node and ID."""
-        record = service_by_id(self.plan.key, names.service_id_key(node, id))
+        record = service_by_id(self.plan.key, consul_names.service_id_key(node, id))
         return record if record is not None and (record.node, record.id) == (node, id) else None
 
     def service_at(self, label: str, instance: str) -> ServiceRecord | None:
         """Find the service of an instance."""
-        return service_at(label, instance, self.plan.key(names.key(names.SERVICES, label, instance)))
+        return service_at(label, instance, self.plan.key(consul_names.key(consul_names.SERVICES, label, instance)))
 
     def services_of(self, node: str, after: str = "") -> Iterator[ServiceRecord]:
         """Yield the stored services of a node, without adding guards. Start behind the service ID key ``after``."""
-        keys = [key for key, _ in self.plan.store.keys(names.service_ids_prefix(node))]
+        keys = [key for key, _ in self.plan.store.keys(consul_names.service_ids_prefix(node))]
         start = bisect_right(keys, after)
         for key in keys[start:] + keys[:start]:
             record = service_by_id(self.plan.store.key, key)
@@ -232,7 +232,7 @@ class CatalogView:
 
     def checks_of(self, label: str, instance: str) -> list[CheckRecord]:
         """Return the checks of an instance, or those of the node ``instance`` if ``label`` is empty."""
-        records = self.plan.keys(names.key(names.CHECKS, label, instance) + "/")
+        records = self.plan.keys(consul_names.key(consul_names.CHECKS, label, instance) + "/")
         return [check for key, record in records if (check := check_at(key, record)) is not None]
 
     def current(self, check: CheckRecord) -> CheckRecord:
@@ -253,7 +253,7 @@ def needs_lease(check: CheckRecord) -> bool:
 
 def lease_key(check: CheckRecord) -> str:
     """Return the key that is attached to the lease of a check."""
-    return names.key(names.ALIVE, check.label, check.instance, check.id)
+    return consul_names.key(consul_names.ALIVE, check.label, check.instance, check.id)
 
 
 # Committing
@@ -284,7 +284,7 @@ def separate_commands(batch: Batch) -> Iterator[Command]:
 
 def _guarded_key(key: str) -> str:
     """Return the key whose revision guards a write to ``key``: an output depends on its check."""
-    return names.CHECKS + key.removeprefix(names.OUTPUTS) if key.startswith(names.OUTPUTS) else key
+    return consul_names.CHECKS + key.removeprefix(consul_names.OUTPUTS) if key.startswith(consul_names.OUTPUTS) else key
 
 
 async def commit_keys(plan: Plan, write: Write, level: int) -> bool:

@@ -26,8 +26,8 @@ from discovery.catalog.ownership import IdKind, Owner, OwnerIndex, endpoint, is_
 from discovery.catalog.parsing import ServiceRegistration
 from discovery.catalog.plan import CatalogView, Plan, lease_key, needs_lease
 from discovery.command import Deregister, DeregisterReason, Register
-from discovery.keys import agents, consul_names, names
-from discovery.keys.records import (
+from discovery.keys import agents, consul_names
+from discovery.keys.consul_records import (
     ACTIVE_KINDS,
     LIVENESS,
     MAINTENANCE,
@@ -89,7 +89,7 @@ class CatalogPlan:
 
     def _authorize(self, label: str, subject: str = "") -> None:
         """Require permission for a service, or for nodes if ``label`` is empty. The error names only ``subject``."""
-        target = AccessTarget(names.NAMESPACE, label or None)
+        target = AccessTarget(consul_names.NAMESPACE, label or None)
         if not self._access.allows("register", target):
             raise permission_error(self._access, "register", subject or str(target))
 
@@ -125,12 +125,12 @@ class CatalogPlan:
         The ID may exist in a service that the client cannot see. Success would then be false, and a different error
         would reveal it.
         """
-        if not self._access.allows("read", AccessTarget(names.NAMESPACE)):
+        if not self._access.allows("read", AccessTarget(consul_names.NAMESPACE)):
             raise permission_error(self._access, "register", f"{subject}, or that ID does not exist")
 
     def reject_if_native_instance(self, node: str, kind: IdKind, id: str) -> None:
         """Reject the service or check ID of a readable instance that was registered through ``/api/v1``."""
-        if node != names.CLUSTER_NODE or (kind == "check" and not id.startswith("service:")):
+        if node != consul_names.CLUSTER_NODE or (kind == "check" and not id.startswith("service:")):
             return
         service_id = id.removeprefix("service:") if kind == "check" else id
         label, _, instance = service_id.partition(":")
@@ -142,8 +142,8 @@ class CatalogPlan:
 
     def _visible(self, label: str) -> bool:
         if label:
-            return self._access.allows("read", AccessTarget(names.NAMESPACE, label))
-        return self._access.allows_any_in("read", names.NAMESPACE)
+            return self._access.allows("read", AccessTarget(consul_names.NAMESPACE, label))
+        return self._access.allows_any_in("read", consul_names.NAMESPACE)
 
     # Lookups
 
@@ -193,7 +193,9 @@ class CatalogPlan:
 
     def _write_node(self, node: NodeRecord, stored: NodeRecord | None) -> bool:
         """Return whether the record changes. Services that inherit the node's address or locality follow it."""
-        changed = self.plan.ensure(names.key(names.NODES, node.name), encode(replace(node, create=1, modify=1)))
+        changed = self.plan.ensure(
+            consul_names.key(consul_names.NODES, node.name), encode(replace(node, create=1, modify=1))
+        )
         if changed and stored is not None and self.level >= feature_levels.AGENTS:
             self.instances.affected.add(("", node.name))
         return changed
@@ -209,12 +211,12 @@ class CatalogPlan:
             )
         if not (self._remove_services(name) and self._delete_checks("", name)):
             self.remainder = lambda catalog: catalog.remove_node(name)
-        elif self.plan.key(key := names.key(names.NODES, name)) is not None:
+        elif self.plan.key(key := consul_names.key(consul_names.NODES, name)) is not None:
             self.plan.delete(key)
 
     def _remove_services(self, node: str, *, only_local: bool = False) -> bool:
         """Return whether all removals fit into the plan."""
-        self.plan.keys(names.service_ids_prefix(node))  # guards against a concurrent registration on this node
+        self.plan.keys(consul_names.service_ids_prefix(node))  # guards against a concurrent registration on this node
         records = (record for record in self._view.services_of(node) if record.local or not only_local)
         # The agent may yet return with its record, so its services must not count as deregistered.
         cause: tuple[DeregisterReason, str] = ("check_failed", AGENT_GONE) if only_local else ("deregistered", "")
@@ -224,7 +226,7 @@ class CatalogPlan:
 
     def put_agent(self, node: NodeRecord, ttl_ms: int = agents.TTL_MS) -> None:
         """Register an agent with a passing ``serfHealth``. If nothing has changed, this only renews the lease."""
-        if node.name == names.CLUSTER_NODE:
+        if node.name == consul_names.CLUSTER_NODE:
             reject(f"Agent name {node.name} is reserved for the cluster: choose another name")
         self._write_node(node, self.node(node.name))
         check = replace(liveness_check(node.name, alive=True), ttl_ms=ttl_ms)
@@ -257,7 +259,7 @@ class CatalogPlan:
         failed_at = liveness.modify if liveness and liveness.status == "critical" else self.plan.store.revision
         services = ((record.label, instance_of(record)) for record in stored.services_of(name) if record.local)
         for location in (("", name), *services):
-            instance = self.plan.store.instance(names.NAMESPACE, *location)
+            instance = self.plan.store.instance(consul_names.NAMESPACE, *location)
             if instance is not None and instance.spec.status == "ready" and not has_rebooted:
                 continue
             for check in stored.checks_of(*location):
@@ -273,9 +275,11 @@ class CatalogPlan:
         node = self.node(name)
         if node is None or not node.left:
             return
-        remaining = dict(self.plan.keys(names.service_ids_prefix(name)))
-        if not any(names.service_id_key(name, record.id) in remaining for record in self._view.services_of(name)):
-            self.plan.delete(names.key(names.NODES, name))
+        remaining = dict(self.plan.keys(consul_names.service_ids_prefix(name)))
+        if not any(
+            consul_names.service_id_key(name, record.id) in remaining for record in self._view.services_of(name)
+        ):
+            self.plan.delete(consul_names.key(consul_names.NODES, name))
 
     # Services
 
@@ -307,10 +311,10 @@ class CatalogPlan:
         instance = self._new_instance_id(registration, spec) if previous is None else instance_of(previous)
         record = replace(
             record,
-            instance="" if instance == names.instance_id(record.node, record.id) else instance,
+            instance="" if instance == consul_names.instance_id(record.node, record.id) else instance,
             inherits_address=spec.inherits_address,
         )
-        if record.node == names.CLUSTER_NODE and registration.caller and self.level >= feature_levels.POLICIES:
+        if record.node == consul_names.CLUSTER_NODE and registration.caller and self.level >= feature_levels.POLICIES:
             spec = instance_plan.at_caller(spec, registration.caller, self.node(registration.caller.agent))
         self.instances.specs[record.label, instance] = replace(spec, id=instance)
         self.instances.affected.add((record.label, instance))
@@ -381,7 +385,7 @@ class CatalogPlan:
                 "upgrade all nodes or use an IP address"
             )
         return Instance(
-            namespace=names.NAMESPACE,
+            namespace=consul_names.NAMESPACE,
             service=record.label,
             id="",
             addresses=addresses,
@@ -394,19 +398,19 @@ class CatalogPlan:
     def _new_instance_id(self, registration: ServiceRegistration, spec: Instance) -> str:
         """Return the instance ID of the mirror that a new service replaces, or else a free one."""
         record, caller = registration.record, registration.caller
-        node = caller.agent if caller and record.node == names.CLUSTER_NODE else record.node
+        node = caller.agent if caller and record.node == consul_names.CLUSTER_NODE else record.node
         mirror_id = takeover.mirror_instance_id(self._view, record, node) if self.plan.has_mirrors else ""
         return mirror_id or self._free_instance_id(record, spec)
 
     def _free_instance_id(self, record: ServiceRecord, spec: Instance) -> str:
         """Choose the instance ID of a new service. The first agent with a service ID gets it without a qualifier."""
-        if record.origin or record.node == names.CLUSTER_NODE:
-            plain = names.instance_id(names.CLUSTER_NODE, record.id)
+        if record.origin or record.node == consul_names.CLUSTER_NODE:
+            plain = consul_names.instance_id(consul_names.CLUSTER_NODE, record.id)
             if self._view.service_at(record.label, plain) is None:
-                native = None if record.node == names.CLUSTER_NODE else self.plan.instance(record.label, plain)
+                native = None if record.node == consul_names.CLUSTER_NODE else self.plan.instance(record.label, plain)
                 if native is None or native.spec.addresses == spec.addresses:
                     return plain
-        qualified = (names.qualified_id(record.node, record.id, attempt) for attempt in count())
+        qualified = (consul_names.qualified_id(record.node, record.id, attempt) for attempt in count())
         return next(instance for instance in qualified if self._view.service_at(record.label, instance) is None)
 
     def _write_service(self, record: ServiceRecord, previous: ServiceRecord | None) -> None:
@@ -414,7 +418,7 @@ class CatalogPlan:
         instance = instance_of(record)
         moves = previous is not None and previous.node != record.node
         if previous is not None and moves:
-            self.plan.delete(names.service_id_key(previous.node, previous.id))
+            self.plan.delete(consul_names.service_id_key(previous.node, previous.id))
         if previous is not None and not record.origin:
             record = replace(record, origin=previous.origin, local=previous.local, file_agent=previous.file_agent)
         else:
@@ -423,8 +427,10 @@ class CatalogPlan:
             spec = self.instances.specs[record.label, instance]
             owner = Owner(record.node, record.origin, record.local, endpoint=endpoint(spec.addresses[0], _port(spec)))
             self._claim("service", record.id, replace(owner, private=self._has_default_id(record)))
-        self.plan.ensure(names.service_id_key(record.node, record.id), service_pointer(record))
-        self.changes_definitions |= self.plan.ensure(names.key(names.SERVICES, record.label, instance), encode(record))
+        self.plan.ensure(consul_names.service_id_key(record.node, record.id), service_pointer(record))
+        self.changes_definitions |= self.plan.ensure(
+            consul_names.key(consul_names.SERVICES, record.label, instance), encode(record)
+        )
         if previous is not None and moves:
             for check in self._view.checks_of(record.label, instance):
                 self._move_check(check, record)
@@ -441,7 +447,10 @@ class CatalogPlan:
         """Make the service of a check independent of its agent's life, because its client reports elsewhere."""
         record = self._view.service_at(check.label, check.instance) if check.label else None
         if record is not None and record.local:
-            self.plan.put(names.key(names.SERVICES, check.label, check.instance), encode(replace(record, local=False)))
+            self.plan.put(
+                consul_names.key(consul_names.SERVICES, check.label, check.instance),
+                encode(replace(record, local=False)),
+            )
             self.instances.affected.add((check.label, check.instance))
 
     def remember_owner(self, record: ServiceRecord) -> None:
@@ -465,7 +474,7 @@ class CatalogPlan:
         """
         liveness = self._view.check(node, agents.LIVENESS_CHECK)
         has_failed = liveness is not None and liveness.kind == LIVENESS and not self._view.current(liveness).lease
-        may_write = self._access.allows("register", AccessTarget(names.NAMESPACE)) and self._store_outputs
+        may_write = self._access.allows("register", AccessTarget(consul_names.NAMESPACE)) and self._store_outputs
         if has_failed and may_write and self.level >= feature_levels.CONVERGENCE:
             lease = new_lease_id()
             self.plan.grant(lease, DEREGISTRATION_TTL_MS)
@@ -517,11 +526,11 @@ class CatalogPlan:
             return True
         if not self._is_orphan(record.label, instance):
             detail = detail or self.hidden_failure(record.label, instance)
-            self.plan.change(Deregister(names.NAMESPACE, record.label, instance, reason=reason, detail=detail))
+            self.plan.change(Deregister(consul_names.NAMESPACE, record.label, instance, reason=reason, detail=detail))
         if not self._delete_checks(record.label, instance):
             return False
-        self.plan.delete(names.key(names.SERVICES, record.label, instance))
-        self.plan.delete(names.service_id_key(record.node, record.id))
+        self.plan.delete(consul_names.key(consul_names.SERVICES, record.label, instance))
+        self.plan.delete(consul_names.service_id_key(record.node, record.id))
         if stored.local and self.plan.key(brake := consul_names.brake_key(record.label, instance)) is not None:
             self.plan.delete(brake)
         self._release("service", stored)
@@ -543,19 +552,19 @@ class CatalogPlan:
         if self.level < feature_levels.AGENTS:
             return
         index = OwnerIndex(self.plan, kind, id)
-        if owner.node == names.CLUSTER_NODE:
+        if owner.node == consul_names.CLUSTER_NODE:
             if index.sample():
-                index.put(Owner(names.CLUSTER_NODE))
+                index.put(Owner(consul_names.CLUSTER_NODE))
         elif owner.origin:
             find = self._view.service if kind == "service" else self._view.check
             is_new = index.get(owner.origin, owner.node) is None
-            if is_new and find(names.CLUSTER_NODE, id) is not None:
-                index.put(Owner(names.CLUSTER_NODE))
+            if is_new and find(consul_names.CLUSTER_NODE, id) is not None:
+                index.put(Owner(consul_names.CLUSTER_NODE))
             index.put(owner)
 
     def _release(self, kind: IdKind, entry: ServiceRecord | CheckRecord) -> None:
         """Remove an entry from the index of owners."""
-        if entry.node == names.CLUSTER_NODE and self.level >= feature_levels.AGENTS:
+        if entry.node == consul_names.CLUSTER_NODE and self.level >= feature_levels.AGENTS:
             OwnerIndex(self.plan, kind, entry.id).remove("", entry.node)
         elif entry.origin:
             OwnerIndex(self.plan, kind, entry.id).remove(entry.origin, entry.node)
@@ -612,7 +621,7 @@ class CatalogPlan:
         """Move a check to the node of its service. It keeps its key, status and lease."""
         self._release("check", check)
         self.plan.delete(_id_key(check))
-        indexed = record.node != names.CLUSTER_NODE and check.kind != MAINTENANCE
+        indexed = record.node != consul_names.CLUSTER_NODE and check.kind != MAINTENANCE
         moved = replace(check, node=record.node, origin=record.origin if indexed else "", output=self._output(check))
         if check.kind not in ACTIVE_KINDS:  # the locality of an active check decides which targets it may probe
             moved = replace(moved, locality="host" if record.local else "remote")
@@ -668,12 +677,12 @@ class CatalogPlan:
             return
         self._enforce(check)
         if self._store_outputs and self._output(check) != output:
-            self.plan.put(names.output_key(key_of(check)), output.encode())
+            self.plan.put(consul_names.output_key(key_of(check)), output.encode())
 
     def _output(self, check: CheckRecord) -> str:
         """Return the latest output of a stored check."""
         key = key_of(check)
-        return (check_at(key, self.plan.key(key), self.plan.store.key(names.output_key(key))) or check).output
+        return (check_at(key, self.plan.key(key), self.plan.store.key(consul_names.output_key(key))) or check).output
 
     def expire(self, key: str) -> None:
         """Mark the check at ``key`` critical if its lease has expired."""
@@ -699,7 +708,7 @@ class CatalogPlan:
         location = (check.label, check.instance)
         if check.status != "critical" or location in self.instances.affected:
             return
-        instance = self.plan.store.instance(names.NAMESPACE, *location)
+        instance = self.plan.store.instance(consul_names.NAMESPACE, *location)
         if not check.label or (instance and instance.spec.status == "ready"):
             self.instances.affected.add(location)
 
@@ -720,13 +729,13 @@ class CatalogPlan:
             self.plan.ensure(lease_key(check), b"", check.lease)
         if self.plan.ensure(key, _encoded(check)):
             self.instances.affected.add((check.label, check.instance))
-            self.plan.delete(names.output_key(key))
+            self.plan.delete(consul_names.output_key(key))
             if not check.lease:
                 self.plan.delete(lease_key(check))
         self.plan.ensure(_id_key(check), key.encode())
 
     def _delete_check(self, check: CheckRecord) -> None:
-        for key in (key_of(check), _id_key(check), lease_key(check), names.output_key(key_of(check))):
+        for key in (key_of(check), _id_key(check), lease_key(check), consul_names.output_key(key_of(check))):
             self.plan.delete(key)
         self._release("check", check)
 
@@ -753,7 +762,7 @@ def _ports(registration: ServiceRegistration) -> tuple[Port, ...]:
     """Return the default port, followed by the other entries of ``Ports`` whose names can be SRV labels."""
     named = ((item["Name"], item["Port"]) for item in registration.record.extra.get("Ports", ()))
     ordered = from_consul(registration.port, named)
-    if registration.record.node == names.CLUSTER_NODE:
+    if registration.record.node == consul_names.CLUSTER_NODE:
         ordered = pin_first(ordered)
     return ordered[: limits.PORTS_PER_INSTANCE_MAX]
 
@@ -768,11 +777,11 @@ def _reject_liveness(check: CheckRecord) -> None:
 
 
 def _deregistration_key(node: str, id: str) -> str:
-    return names.key(names.FORMER_OWNERS, "agent", names.qualified_id(node, id))
+    return consul_names.key(consul_names.FORMER_OWNERS, "agent", consul_names.qualified_id(node, id))
 
 
 def _id_key(check: CheckRecord) -> str:
-    return names.key(names.CHECK_IDS, check.node, check.id)
+    return consul_names.key(consul_names.CHECK_IDS, check.node, check.id)
 
 
 def _definition(check: CheckRecord) -> bytes:

@@ -1,9 +1,10 @@
 """Read-only view of the registry as a Consul catalog: nodes, their services, and the checks of both.
 
 The nodes are the agents, the nodes registered through ``catalog/register``, and one virtual node for the whole cluster
-(:data:`names.CLUSTER_NODE`). That node has the services with cluster-wide IDs, and the instances registered through the
-native API (``/api/v1``), each with one synthetic check for its status. A mirrored instance has the node and the checks
-that it has in its source (:mod:`discovery.keys.mirrored`); :class:`CatalogNodes` lists those nodes.
+(:data:`consul_names.CLUSTER_NODE`). That node has the services with cluster-wide IDs, and the instances registered
+through the native API (``/api/v1``), each with one synthetic check for its status. A mirrored instance has the node and
+the checks that it has in its source (:mod:`discovery.keys.mirrored`); :class:`CatalogNodes` lists those nodes.
+
 A *label* is a service's name in the registry. A *topic* is a part of the state that a blocking query can wait on.
 """
 
@@ -20,10 +21,10 @@ import msgspec
 
 from discovery.catalog.index import MirrorIndex
 from discovery.config.addresses import split_address
-from discovery.keys import consul_names, mirrored, names
+from discovery.keys import consul_names, mirrored
 from discovery.keys.agents import LIVENESS_CHECK
-from discovery.keys.names import node_id
-from discovery.keys.records import (
+from discovery.keys.consul_names import node_id
+from discovery.keys.consul_records import (
     LIVENESS,
     MAINTENANCE,
     CheckRecord,
@@ -173,7 +174,7 @@ class CatalogReader:
 
     def agent(self) -> NodeRecord:
         """Return the virtual node that represents the whole cluster."""
-        return NodeRecord(names.CLUSTER_NODE, self._address, node_id(names.CLUSTER_NODE))
+        return NodeRecord(consul_names.CLUSTER_NODE, self._address, node_id(consul_names.CLUSTER_NODE))
 
     def servers(self) -> list[NodeRecord]:
         """Return the cluster members as nodes."""
@@ -186,13 +187,17 @@ class CatalogReader:
         return NodeRecord(member.id, (split_address(member.raft) or ("", 0))[0], node_id(member.id))
 
     def _stored_node(self, name: str) -> NodeRecord | None:
-        return None if self.is_hidden("") else node_named(name, self._store.key(names.key(names.NODES, name)))
+        return (
+            None
+            if self.is_hidden("")
+            else node_named(name, self._store.key(consul_names.key(consul_names.NODES, name)))
+        )
 
     def node(self, name: str) -> NodeRecord | None:
         """Find a node by name."""
         if self.site:
             return None
-        if name == names.CLUSTER_NODE:
+        if name == consul_names.CLUSTER_NODE:
             return self.agent()
         if (stored := self._stored_node(name)) is not None:
             return stored
@@ -205,12 +210,12 @@ class CatalogReader:
             return
         virtual = () if self.agent_scoped else (self.agent(),)
         cluster_nodes = {member.name: member for member in (*virtual, *self.servers())}
-        stored = {} if self.is_hidden("") else dict(self._store.keys(names.NODES))
-        unstored = (key for name in cluster_nodes if (key := names.key(names.NODES, name)) not in stored)
-        for key in sorted([*stored, *unstored], key=names.unescape):
+        stored = {} if self.is_hidden("") else dict(self._store.keys(consul_names.NODES))
+        unstored = (key for name in cluster_nodes if (key := consul_names.key(consul_names.NODES, name)) not in stored)
+        for key in sorted([*stored, *unstored], key=consul_names.unescape):
             node = read(stored[key], NodeRecord) if key in stored else None
-            if node is None or names.key(names.NODES, node.name) != key:
-                node = cluster_nodes.get(key.removeprefix(names.NODES))
+            if node is None or consul_names.key(consul_names.NODES, node.name) != key:
+                node = cluster_nodes.get(key.removeprefix(consul_names.NODES))
             if node is not None:
                 yield node
 
@@ -219,7 +224,7 @@ class CatalogReader:
         return (node for node in self.nodes() if node.role)
 
     def _node_of(self, record: ServiceRecord | None) -> NodeRecord | None:
-        name = record.node if record else names.CLUSTER_NODE
+        name = record.node if record else consul_names.CLUSTER_NODE
         if name not in self._nodes:
             node = self.node(name)
             if node is None:
@@ -231,11 +236,13 @@ class CatalogReader:
 
     def record(self, instance_id: str, label: str) -> ServiceRecord | None:
         """Return the Consul record of an instance of the service ``label``."""
-        return service_at(label, instance_id, self._store.key(names.key(names.SERVICES, label, instance_id)))
+        return service_at(
+            label, instance_id, self._store.key(consul_names.key(consul_names.SERVICES, label, instance_id))
+        )
 
     def find(self, node: str, id: str) -> ServiceRecord | None:
         """Find a service registered through the Consul API by its node and service ID."""
-        record = service_by_id(self._store.key, names.service_id_key(node, id))
+        record = service_by_id(self._store.key, consul_names.service_id_key(node, id))
         return (
             record if record and (record.node, record.id) == (node, id) and not self.is_hidden(record.label) else None
         )
@@ -282,9 +289,9 @@ class CatalogReader:
             return None
         if self.site:
             return ServiceEntry(mirrored.node(spec).record(), instance, None, is_mirrored=True)
-        stored = self._store.key(names.key(names.SERVICES, spec.service, spec.id))
+        stored = self._store.key(consul_names.key(consul_names.SERVICES, spec.service, spec.id))
         record = service_at(spec.service, spec.id, stored)
-        if record is None and self._store.instance(names.NAMESPACE, spec.service, spec.id) is None:
+        if record is None and self._store.instance(consul_names.NAMESPACE, spec.service, spec.id) is None:
             return None  # deregistered while a long list was being built
         if record is None and spec.mirror is not None:
             return self._mirrored_entry(instance)
@@ -295,7 +302,7 @@ class CatalogReader:
         """Return a mirrored instance of this datacenter, unless its node and ID are also registered here."""
         spec = instance.spec
         name = mirrored.node_name(spec)
-        node = self.agent() if name == names.CLUSTER_NODE else self._stored_node(name)
+        node = self.agent() if name == consul_names.CLUSTER_NODE else self._stored_node(name)
         if node is not None and (own := self.find(name, mirrored.service_id(spec))) and own.label == spec.service:
             return None
         return ServiceEntry(node or mirrored.node(spec).record(), instance, None, is_mirrored=True)
@@ -307,9 +314,9 @@ class CatalogReader:
 
     def node_entries(self, name: str) -> Iterator[ServiceEntry | None]:
         """Yield the current services of a node, and ``None`` for instances skipped, so that a long scan can pause."""
-        if name == names.CLUSTER_NODE:
+        if name == consul_names.CLUSTER_NODE:
             return (entry if entry.node.name == name else None for entry in self.all_entries())
-        keys = [key for key, _ in self._store.keys(names.service_ids_prefix(name))]
+        keys = [key for key, _ in self._store.keys(consul_names.service_ids_prefix(name))]
         records = (service_by_id(self._store.key, key) for key in keys)
         return (self.entry(record) if record is not None and record.node == name else None for record in records)
 
@@ -317,18 +324,22 @@ class CatalogReader:
 
     def liveness(self, node: NodeRecord) -> CheckRecord | None:
         """Return the ``serfHealth`` check of a node. Only that of an agent is stored, and external nodes have none."""
-        stored = self.check_at(names.key(names.CHECKS, "", node.name, LIVENESS_CHECK)) if node.role else None
+        stored = (
+            self.check_at(consul_names.key(consul_names.CHECKS, "", node.name, LIVENESS_CHECK)) if node.role else None
+        )
         if stored is not None and stored.kind == LIVENESS:
             return stored
         if node.external or node.left:
             return None
-        member = None if node.name == names.CLUSTER_NODE else self._member(node.name)
+        member = None if node.name == consul_names.CLUSTER_NODE else self._member(node.name)
         return liveness_check(node.name, alive=member is None or member.alive, kind="")
 
     def checks_of_node(self, node: NodeRecord) -> list[CheckRecord]:
         """Return the node's own checks. If it has a liveness check, that is the first."""
         if node.name not in self._node_checks:
-            checks = [] if self.is_hidden("") else self._checks(names.key(names.CHECKS, "", node.name) + "/")
+            checks = (
+                [] if self.is_hidden("") else self._checks(consul_names.key(consul_names.CHECKS, "", node.name) + "/")
+            )
             if (liveness := self.liveness(node)) is not None:
                 checks = [liveness, *(check for check in checks if check.kind != LIVENESS)]
             self._node_checks[node.name] = checks
@@ -347,7 +358,7 @@ class CatalogReader:
         if entry.is_mirrored:
             return mirrored.node(entry.instance.spec).check_records()
         node = self.checks_of_node(entry.node)
-        node = node[:1] if entry.node.name == names.CLUSTER_NODE else node
+        node = node[:1] if entry.node.name == consul_names.CLUSTER_NODE else node
         return applicable(node, entry.record, braked=self.is_braked(entry.instance.spec))
 
     def is_braked(self, spec: Instance) -> bool:
@@ -394,11 +405,11 @@ class CatalogReader:
 
     def stored_checks(self, label: str, instance: str) -> list[CheckRecord]:
         """Return the stored checks of an instance."""
-        return self._checks(names.key(names.CHECKS, label, instance) + "/")
+        return self._checks(consul_names.key(consul_names.CHECKS, label, instance) + "/")
 
     def check_at(self, key: str) -> CheckRecord | None:
         """Return the check stored at a key, with its latest output."""
-        return check_at(key, self._store.key(key), self._store.key(names.output_key(key)))
+        return check_at(key, self._store.key(key), self._store.key(consul_names.output_key(key)))
 
     def _checks(self, prefix: str) -> list[CheckRecord]:
         checks = (self.check_at(key) for key, _ in self._store.keys(prefix))
@@ -454,10 +465,10 @@ class CatalogNodes:
         if self.reader.site:
             return others
         own = self.reader.node_entries(name)
-        return own if name == names.CLUSTER_NODE else itertools.chain(own, others)
+        return own if name == consul_names.CLUSTER_NODE else itertools.chain(own, others)
 
 
-def stored_label(store: Store, name: str, namespace: str = names.NAMESPACE) -> str:
+def stored_label(store: Store, name: str, namespace: str = consul_names.NAMESPACE) -> str:
     """Return the registry's name for a service: the first candidate that has instances, else the preferred one."""
     labels = consul_names.labels(name)
     if len(labels) == 1:

@@ -1,8 +1,8 @@
 """Map the service and check IDs of a request to nodes. No I/O.
 
-In agent scope an ID belongs to the agent that took the request, and in cluster scope to :data:`names.CLUSTER_NODE`.
-Entries from before a change of scope stay where they are until their client registers them again.
-:mod:`.ownership` has the rules for entries on other nodes.
+In agent scope an ID belongs to the agent that took the request, and in cluster scope to
+:data:`consul_names.CLUSTER_NODE`. Entries from before a change of scope stay where they are until their client
+registers them again. :mod:`.ownership` has the rules for entries on other nodes.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from discovery.catalog.ownership import Action, Client, IdKind, Owner, OwnerInde
 from discovery.catalog.parsing import ServiceRegistration
 from discovery.catalog.plan import Plan
 from discovery.catalog.planner import CatalogPlan
-from discovery.keys import names
+from discovery.keys import consul_names
 from discovery.keys.agents import AgentInfo, Caller
-from discovery.keys.records import (
+from discovery.keys.consul_records import (
     CheckRecord,
     NodeRecord,
     ServiceRecord,
@@ -34,7 +34,7 @@ from discovery.model import Instance
 from discovery.store import Store
 from discovery.traffic import placement
 
-CLUSTER: Final = names.CLUSTER_NODE
+CLUSTER: Final = consul_names.CLUSTER_NODE
 NOWHERE: Final = ""
 """The result of a lookup if the agent has the ID, but the client must not use that entry. No node has this name."""
 
@@ -257,12 +257,14 @@ class AgentScope:
 
 
 def _service(plan: Plan, node: str, id: str) -> ServiceRecord | None:
-    record = service_by_id(plan.key, names.service_id_key(node, id))
+    record = service_by_id(plan.key, consul_names.service_id_key(node, id))
     return record if record is not None and (record.node, record.id) == (node, id) else None
 
 
 def _service_of(plan: Plan, check: CheckRecord) -> ServiceRecord | None:
-    return service_at(check.label, check.instance, plan.key(names.key(names.SERVICES, check.label, check.instance)))
+    return service_at(
+        check.label, check.instance, plan.key(consul_names.key(consul_names.SERVICES, check.label, check.instance))
+    )
 
 
 def _entry(plan: Plan, kind: IdKind, id: str, node: str) -> ServiceRecord | CheckRecord | None:
@@ -284,7 +286,7 @@ def _has_shared_service(plan: Plan, node: str, check_id: str) -> bool:
 
 
 def _spec(store: Store, record: ServiceRecord) -> Instance | None:
-    instance = store.instance(names.NAMESPACE, record.label, instance_of(record))
+    instance = store.instance(consul_names.NAMESPACE, record.label, instance_of(record))
     return None if instance is None else instance.spec
 
 
@@ -294,4 +296,4 @@ def _is_loopback(address: str) -> bool:
 
 def _is_agent_address(store: Store, address: str) -> bool:
     needle = b'"address":' + encode(address)  # faster than decoding every node
-    return any(needle in node.value and b'"role":' in node.value for _, node in store.keys(names.NODES))
+    return any(needle in node.value and b'"role":' in node.value for _, node in store.keys(consul_names.NODES))

@@ -24,9 +24,9 @@ from discovery.catalog import agent_membership
 from discovery.catalog.plan import Plan, Write, commit_keys
 from discovery.command import Command, Delete, Revoke, TxnDone, Written
 from discovery.errors import ClientError, Overloaded, PreconditionFailed, RegistryError, TooLarge
-from discovery.keys import kv_entry, names
+from discovery.keys import consul_names, kv_entry
 from discovery.keys.agents import LIVENESS_CHECK, TTL_MS
-from discovery.keys.records import (
+from discovery.keys.consul_records import (
     LOCK_DELAY_MS_MAX,
     LockRecord,
     QueryRecord,
@@ -79,20 +79,20 @@ class SessionInvalidator:
         if self._level() >= feature_levels.ATOMIC and (plan := _plan_destroy(self._store(), session)) is not None:
             with contextlib.suppress(PreconditionFailed, TooLarge, Overloaded):
                 await self._write(plan.batch())
-        key = names.key(names.SESSIONS, session)
+        key = consul_names.key(consul_names.SESSIONS, session)
         while (record := self._store().key(key)) is not None:  # a renewal may move it to another lease
             await self._write(Revoke(record.lease) if record.lease else Delete(key))
 
     async def release_locks(self, session: str) -> bool:
         """Release one batch of the locks of an ended session. Return whether none are left."""
-        markers = self._store().keys(names.locks_prefix(session), None, BATCH_SIZE)
+        markers = self._store().keys(consul_names.locks_prefix(session), None, BATCH_SIZE)
         released = await asyncio.gather(*(self._release_lock(session, marker) for marker, _ in markers))
         return all(released) and len(markers) < BATCH_SIZE
 
     async def _release_lock(self, session: str, marker: str) -> bool:
         """Release one lock. Return false if the session still exists or a concurrent write interfered."""
         plan = Plan(self._store())
-        if plan.key(names.key(names.SESSIONS, session)) is not None:
+        if plan.key(consul_names.key(consul_names.SESSIONS, session)) is not None:
             return False
         _plan_release(plan, marker)
         return await commit_keys(plan, self._write, self._level())
@@ -100,14 +100,14 @@ class SessionInvalidator:
 
 def _plan_destroy(store: Store, session: str) -> Plan | None:
     """Plan the end of a session with all its locks; return ``None`` if it is gone or needs several commands."""
-    plan, key = Plan(store), names.key(names.SESSIONS, session)
+    plan, key = Plan(store), consul_names.key(consul_names.SESSIONS, session)
     record = plan.key(key)
     if record is None or (record.lease and not store.lease_terms()[record.lease].implicit):
         return None  # a separately granted lease would outlive the key and still accept renewals
-    if len(store.keys(names.locks_prefix(session), None, limits.TXN_OPS_MAX + 1)) > limits.TXN_OPS_MAX:
+    if len(store.keys(consul_names.locks_prefix(session), None, limits.TXN_OPS_MAX + 1)) > limits.TXN_OPS_MAX:
         return None
     plan.delete(key)
-    for marker, _ in plan.keys(names.locks_prefix(session)):
+    for marker, _ in plan.keys(consul_names.locks_prefix(session)):
         if plan.full:
             return None
         _plan_release(plan, marker)
@@ -121,7 +121,7 @@ def _plan_release(plan: Plan, marker: str) -> None:
     lock = None if record is None else decode(record.value, LockRecord)
     if lock is None or not _is_valid_marker(marker, lock) or (stored := plan.key(lock.key)) is None:
         return
-    if lock.key.startswith(names.QUERIES):  # a prepared query that is bound to the session
+    if lock.key.startswith(consul_names.QUERIES):  # a prepared query that is bound to the session
         if (query := decode(stored.value, QueryRecord)) is not None and query.session == lock.session:
             plan.delete(lock.key)
         return
@@ -139,8 +139,8 @@ def _plan_release(plan: Plan, marker: str) -> None:
 
 def _is_valid_marker(marker: str, lock: LockRecord) -> bool:
     """Return whether a marker matches its lock. Clients of ``/api/v1`` can write arbitrary values to these keys."""
-    is_consul_key = lock.key.startswith((names.KV, names.QUERIES)) and not validation.key(lock.key)
-    return is_consul_key and marker == names.lock_key(lock.session, lock.key)
+    is_consul_key = lock.key.startswith((consul_names.KV, consul_names.QUERIES)) and not validation.key(lock.key)
+    return is_consul_key and marker == consul_names.lock_key(lock.session, lock.key)
 
 
 # Lock delays
@@ -151,7 +151,7 @@ def _start_delay(plan: Plan, key: str, delay_ms: int) -> None:
     plan.use_reserve = True  # allowed in a full store, because a lock cannot be released without its delay
     lease = new_lease_id()
     plan.grant(lease, max(limits.LEASE_TTL_MS_MIN, delay_ms))
-    plan.put(names.delay_key(key), b"%d" % delay_ms, lease)
+    plan.put(consul_names.delay_key(key), b"%d" % delay_ms, lease)
 
 
 async def expired_delays(delays: Sequence[KeyRecord], get_remaining_ms: Remaining) -> set[int]:
@@ -207,10 +207,10 @@ class SessionReaper:
 
     async def load(self) -> None:
         """Queue all sessions and lock holders. Changes before this term were only tracked by the previous leader."""
-        async for key, record in self._scan(names.SESSIONS):
+        async for key, record in self._scan(consul_names.SESSIONS):
             self._on_session_change(key, record)
-        async for key, _ in self._scan(names.LOCKS):
-            self.due[names.parts(key, names.LOCKS)[0]] = None
+        async for key, _ in self._scan(consul_names.LOCKS):
+            self.due[consul_names.parts(key, consul_names.LOCKS)[0]] = None
 
     async def _scan(self, prefix: str) -> AsyncIterator[tuple[str, KeyRecord]]:
         last: str | None = None
@@ -235,11 +235,11 @@ class SessionReaper:
     def _on_key_change(self, change: Change) -> None:
         for id in self._watchers.get(change.name, ()):
             self.due[id] = None
-        if change.name.startswith(names.SESSIONS):
+        if change.name.startswith(consul_names.SESSIONS):
             self._on_session_change(change.name, change.record if isinstance(change.record, KeyRecord) else None)
 
     def _on_session_change(self, key: str, record: KeyRecord | None) -> None:
-        [id, *_] = names.parts(key, names.SESSIONS)
+        [id, *_] = consul_names.parts(key, consul_names.SESSIONS)
         session = session_at(key, record)
         self._unwatch(id)
         if session is not None:
@@ -248,7 +248,7 @@ class SessionReaper:
 
     def _watch(self, session: SessionRecord) -> None:
         keys, liveness = session.watched, agent_membership.check_key(session.node)
-        if session.node != names.CLUSTER_NODE and LIVENESS_CHECK in session.node_checks and liveness not in keys:
+        if session.node != consul_names.CLUSTER_NODE and LIVENESS_CHECK in session.node_checks and liveness not in keys:
             self._nodes[session.id] = session.node
             keys = (*keys, liveness)
         self._watched[session.id] = keys
@@ -306,7 +306,7 @@ class SessionReaper:
 
     def _has_ended(self, id: str) -> bool:
         """Return whether a session is gone or no longer valid."""
-        key = names.key(names.SESSIONS, id)
+        key = consul_names.key(consul_names.SESSIONS, id)
         record = self._store().key(key)
         session = session_at(key, record)
         if session is None:
@@ -339,7 +339,7 @@ class SessionReaper:
             record = store.key(key)
             if record is None:
                 return f"{key} was deregistered"
-            check = check_at(key, record) if key.startswith(names.CHECKS) else None
+            check = check_at(key, record) if key.startswith(consul_names.CHECKS) else None
             if check is not None and check.status == "critical":
                 return f"check {check.id} is critical"
         if session.id not in self._nodes:

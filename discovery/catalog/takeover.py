@@ -14,9 +14,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.catalog.plan import CatalogView, Plan
-from discovery.keys import consul_names, mirrored, names
+from discovery.keys import consul_names, mirrored
 from discovery.keys.agents import LIVENESS_CHECK
-from discovery.keys.records import (
+from discovery.keys.consul_records import (
     MAINTENANCE,
     STATUSES,
     CheckRecord,
@@ -90,7 +90,7 @@ def waiting_node_checks(view: CatalogView, node: str, mirror: Instance) -> Itera
         check = view.check(node, id)
         if check is None or check.label or check.status != "critical" or not expects_result(check):
             continue
-        if check.create == check.modify and view.plan.key(names.output_key(key_of(check))) is None:
+        if check.create == check.modify and view.plan.key(consul_names.output_key(key_of(check))) is None:
             yield replace(check, status=status, output=_OUTPUT)
 
 
@@ -139,4 +139,4 @@ def handed_over(spec: Instance, record: ServiceRecord, node: NodeRecord, sync: s
 
 
 def _key(node: str, id: str) -> str:
-    return names.INHERITED + consul_names.qualified_id(node, id)
+    return consul_names.INHERITED + consul_names.qualified_id(node, id)

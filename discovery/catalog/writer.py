@@ -32,7 +32,7 @@ from discovery.errors import (
     PreconditionFailed,
     TooLarge,
 )
-from discovery.keys import consul_names, names
+from discovery.keys import consul_names
 from discovery.model import Lease
 from discovery.raft.protocol.types import RaftStatus
 from discovery.registry.write_locks import WriteLocks
@@ -296,7 +296,9 @@ def _size_remedy(batch: Batch) -> str:
     """Name the largest part of a batch. Tags and metadata are stored twice: in the instance and in its record."""
     specs = [change.instance for change in batch.instances if isinstance(change, Register)]
     sizes = {
-        "send fewer checks at once": sum(len(put.value) for put in batch.puts if put.key.startswith(names.CHECKS)),
+        "send fewer checks at once": sum(
+            len(put.value) for put in batch.puts if put.key.startswith(consul_names.CHECKS)
+        ),
         "send fewer or shorter tags": 2 * sum(len(msgspec.json.encode(spec.tags)) for spec in specs),
         "send less metadata": 2 * sum(len(msgspec.json.encode(spec.meta)) for spec in specs),
     }

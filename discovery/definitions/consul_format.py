@@ -20,7 +20,7 @@ from discovery.catalog.fields import (
 )
 from discovery.checks.results import Script
 from discovery.definitions.model import DEFINITIONS_MAX, Definition, File, InvalidFile
-from discovery.keys import names
+from discovery.keys import consul_names
 from discovery.keys.agents import LIVENESS_CHECK
 
 _KINDS: Final[dict[str, Kind]] = {"service": "service", "services": "service", "check": "check", "checks": "check"}
@@ -206,13 +206,13 @@ def _definition(kind: Kind, fields: object, file: str, datacenter: str) -> Defin
     if kind == "service":
         if (weights := body.get("weights")) and isinstance(weights, dict):
             body["weights"] = {"warning": 1, **weights}  # only Consul's API takes a missing one as 0
-        registration = parsing.service(names.CLUSTER_NODE, body, datacenter=datacenter)
+        registration = parsing.service(consul_names.CLUSTER_NODE, body, datacenter=datacenter)
         id = service_id = registration.record.id
         label, address = registration.record.label, registration.address
         ports = (registration.port, *(item["Port"] for item in registration.record.extra.get("Ports", ())))
         check_ids = tuple(check.id for check in registration.checks)
     else:
-        id = parsing.check(names.CLUSTER_NODE, body, None, datacenter=datacenter).id
+        id = parsing.check(consul_names.CLUSTER_NODE, body, None, datacenter=datacenter).id
         service_id, check_ids, label = string_field(body, "ServiceID"), (id,), ""
         if body.get("servicename") and not service_id:
             reject('"service_name" does not attach a check to a service: use "service_id"')

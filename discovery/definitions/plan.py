@@ -14,8 +14,8 @@ import msgspec
 from discovery.api.agents import entries
 from discovery.api.agents.entries import Correction, Entry, Location, Name
 from discovery.definitions.model import Definition, Directory
-from discovery.keys import agents, consul_names, names, records
-from discovery.keys.records import CheckRecord, ServiceRecord
+from discovery.keys import agents, consul_names, consul_records
+from discovery.keys.consul_records import CheckRecord, ServiceRecord
 from discovery.model import KeyRecord
 from discovery.store import Store
 
@@ -45,12 +45,12 @@ class View(msgspec.Struct, frozen=True):
 
 def _entry(store: Store, node: str, name: Name) -> ServiceRecord | CheckRecord | None:
     if name.kind == "check":
-        return records.check_by_id(store.key, node, name.id)
-    return records.service_by_id(store.key, names.service_id_key(node, name.id))
+        return consul_records.check_by_id(store.key, node, name.id)
+    return consul_records.service_by_id(store.key, consul_names.service_id_key(node, name.id))
 
 
 def _own_entry(store: Store, view: View, name: Name) -> ServiceRecord | CheckRecord | None:
-    found = (_entry(store, node, name) for node in (view.agent, names.CLUSTER_NODE))
+    found = (_entry(store, node, name) for node in (view.agent, consul_names.CLUSTER_NODE))
     return next((entry for entry in found if entry is not None and entry.file_agent == view.agent), None)
 
 
@@ -68,7 +68,9 @@ def why_held(store: Store, view: View, directory: Directory, id: str) -> str:
 
 def _is_from_client(store: Store, view: View, id: str) -> bool:
     """Return whether a client on the agent's host has registered a service."""
-    entry = _entry(store, view.agent if view.per_agent else names.CLUSTER_NODE, Name("service", id)) if id else None
+    entry = (
+        _entry(store, view.agent if view.per_agent else consul_names.CLUSTER_NODE, Name("service", id)) if id else None
+    )
     return (
         isinstance(entry, ServiceRecord) and not entry.file_agent and (view.per_agent or entry.origin == view.address)
     )
@@ -92,7 +94,11 @@ def released(store: Store, view: View, definitions: Iterable[Definition]) -> set
         item.service_id
         for item in definitions
         if item.label
-        and (stored := store.instance(names.NAMESPACE, item.label, consul_names.mirror_id(view.agent, item.service_id)))
+        and (
+            stored := store.instance(
+                consul_names.NAMESPACE, item.label, consul_names.mirror_id(view.agent, item.service_id)
+            )
+        )
         and stored.spec.mirror is not None
     }
 
@@ -131,7 +137,7 @@ def conflict(store: Store, view: View, definition: Definition) -> str:
     if not definition.service_id:
         return f"Consul IDs are cluster-wide, so a node check would affect every host: give it a service_id, {_SWITCH}"
     for name in sorted({*definition.names, Name("service", definition.service_id)}, reverse=True):
-        entry = _entry(store, names.CLUSTER_NODE, name)
+        entry = _entry(store, consul_names.CLUSTER_NODE, name)
         if entry is not None and not _is_own(entry, view, definition) and not is_registered(store, view, name):
             owner = f"agent {entry.file_agent}" if entry.file_agent else "another client"
             return f"Consul IDs are cluster-wide, and {owner} has registered {name}: use a unique id, {_SWITCH}"
@@ -148,8 +154,8 @@ def _is_own(entry: ServiceRecord | CheckRecord, view: View, definition: Definiti
 
 def registered_names(store: Store, agent: str) -> Iterator[list[Name]]:
     """Yield the entries from an agent's files, in pages. The store may change between two pages."""
-    marker = b'"file_agent":' + records.encode(agent)  # faster than decoding every record
-    for prefix in (names.SERVICES, names.CHECKS):
+    marker = b'"file_agent":' + consul_records.encode(agent)  # faster than decoding every record
+    for prefix in (consul_names.SERVICES, consul_names.CHECKS):
         last = None
         while page := store.keys(prefix, last, KEYS_PER_PAGE):
             last = page[-1][0]
@@ -158,8 +164,8 @@ def registered_names(store: Store, agent: str) -> Iterator[list[Name]]:
 
 def _names(prefix: str, values: Iterable[KeyRecord], agent: str) -> Iterator[Name]:
     for stored in values:
-        if prefix == names.SERVICES:
-            if (service := records.decode(stored.value, ServiceRecord)) and service.file_agent == agent:
+        if prefix == consul_names.SERVICES:
+            if (service := consul_records.decode(stored.value, ServiceRecord)) and service.file_agent == agent:
                 yield Name("service", service.id)
-        elif (check := records.decode(stored.value, CheckRecord)) and check.file_agent == agent:
+        elif (check := consul_records.decode(stored.value, CheckRecord)) and check.file_agent == agent:
             yield Name("check", check.id)

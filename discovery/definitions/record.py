@@ -20,8 +20,8 @@ from discovery import limits
 from discovery.api.agents import entries
 from discovery.api.agents.entries import Correction, Entry, Location, Name, Outcome
 from discovery.checks.subjects import Key, consul_key
-from discovery.keys import agents, names, records
-from discovery.keys.records import EXPIRED, LIVENESS, UNPROVEN, CheckRecord
+from discovery.keys import agents, consul_names, consul_records
+from discovery.keys.consul_records import EXPIRED, LIVENESS, UNPROVEN, CheckRecord
 from discovery.model import Change, Group, InstanceRecord
 from discovery.store import Store
 from discovery.store.tables.departures import INVOLUNTARY
@@ -124,7 +124,7 @@ class HostRecord:
         self._history, self._revision, self._joined = saved.history, saved.revision, saved.joined
         self._index: Final[dict[Location | str | int, Name]] = {}  # by location, check ID and lease
         self._doubts: Final[dict[Name, _Doubt]] = {}
-        self._own_keys: Final = (names.key(names.NODES, agent), agents.liveness_key(agent))
+        self._own_keys: Final = (consul_names.key(consul_names.NODES, agent), agents.liveness_key(agent))
         self._needs_scan = True
         self._is_following = True
         self._contact_s: float | None = None  # since when; None while there is no contact
@@ -180,7 +180,7 @@ class HostRecord:
     def is_alive_in(self, store: Store) -> bool:
         """Return whether a store shows this agent alive, and not another of its name or itself before a reboot."""
         node_key, liveness_key = self._own_keys
-        node = records.node_named(self.agent, store.key(node_key))
+        node = consul_records.node_named(self.agent, store.key(node_key))
         return node is not None and (node.record, node.boot) == (self.id, self.boot) and bool(store.key(liveness_key))
 
     def regain_contact(self, store: Store, now: float) -> bool:
@@ -222,7 +222,7 @@ class HostRecord:
             return
         self._revision = group.revision
         if any(change.name in self._own_keys for change in group.changes):
-            node = records.node_named(self.agent, store.key(self._own_keys[0]))
+            node = consul_records.node_named(self.agent, store.key(self._own_keys[0]))
             if node is None or node.record != self.id or _joined(store, self.agent) != self._joined:
                 self._is_following = False  # the entries under this name may now be another host's
             if not self._is_following or store.key(self._own_keys[1]) is None:
@@ -243,15 +243,15 @@ class HostRecord:
                 yield known
             elif isinstance(record, InstanceRecord) and record.spec.agent == self.agent:
                 yield entries.name_of(store, record.spec)
-        elif change.name.startswith(names.CHECKS):
+        elif change.name.startswith(consul_names.CHECKS):
             label, instance, id = entries.check_subject(change.name)
             if not label and instance == self.agent:
                 yield Name("check", id)
-            elif known := index.get((names.NAMESPACE, label, instance)):
+            elif known := index.get((consul_names.NAMESPACE, label, instance)):
                 yield known
-        elif change.name.startswith(names.SERVICES):
-            label, _, instance = change.name.removeprefix(names.SERVICES).partition("/")
-            stored = store.instance(names.NAMESPACE, label, instance)
+        elif change.name.startswith(consul_names.SERVICES):
+            label, _, instance = change.name.removeprefix(consul_names.SERVICES).partition("/")
+            stored = store.instance(consul_names.NAMESPACE, label, instance)
             if stored is not None and stored.spec.agent == self.agent:
                 yield entries.name_of(store, stored.spec)
         if known := index.get(getattr(record, "lease", 0)):  # the lease may now be shared
@@ -546,7 +546,7 @@ class HostRecord:
         """Call ``prove`` for the active checks that need a new probe. It returns whether that is under way."""
         for name, doubt in self._doubts.items():
             item = self.items[name]
-            keys = {check.id: consul_key(records.key_of(check)) for check in item.entry.checks}
+            keys = {check.id: consul_key(consul_records.key_of(check)) for check in item.entry.checks}
             for id, (stored, revision) in _stored_results(item.entry, self.agent).items():
                 own = item.results[id]
                 is_due = own.output == UNPROVEN or (self.in_contact and own.status != stored.status)
@@ -596,13 +596,13 @@ class HostRecord:
             status, warning = health.state([item.results[NATIVE].status], hold=health.hold_of(spec.status))
         else:
             checks = [*self._checks(item, now), *(node_checks if service.local else ())]
-            status, warning = records.state_of(checks, draining=spec.status == "draining")
+            status, warning = consul_records.state_of(checks, draining=spec.status == "draining")
             spec = replace(spec, weight=service.warning if warning else service.passing)
         return replace(record, spec=replace(spec, status=status, warning=warning))
 
 
 def _joined(store: Store, agent: str) -> int:
-    check = store.key(names.key(names.CHECKS, "", agent, agents.LIVENESS_CHECK))
+    check = store.key(consul_names.key(consul_names.CHECKS, "", agent, agents.LIVENESS_CHECK))
     return 0 if check is None else check.create_revision
 
 
@@ -631,7 +631,7 @@ def _stored_results(entry: Entry, agent: str) -> dict[str, tuple[Result, int]]:
     if record is not None and entry.service is None and record.spec.checks is not None:
         status = "not_ready" if record.spec.status == "not_ready" else "ready"  # a hold hides the result
         return {NATIVE: (Result(health.as_check(status, record.spec.warning)), record.mod_revision)}
-    own = (check for check in entry.checks if records.is_maintained_by(check, agent))
+    own = (check for check in entry.checks if consul_records.is_maintained_by(check, agent))
     return {check.id: (Result(check.status, check.output), check.modify) for check in own}
 
 

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from discovery.definitions.model import DEFINITIONS_MAX, InvalidFile
 from discovery.keys.agents import LOCALITY_RULE, is_locality
-from discovery.keys.names import NAMESPACE
+from discovery.keys.consul_names import NAMESPACE
 from discovery.syntax import inputs
 from discovery.system import user_files
 from discovery.traffic import placement

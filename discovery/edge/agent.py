@@ -24,7 +24,7 @@ from discovery.access import trust
 from discovery.api.edge.upstream import Reply, Request, Upstream
 from discovery.edge.replica import Replica
 from discovery.errors import NotApplied, RegistryError
-from discovery.keys import names, records
+from discovery.keys import consul_names, consul_records
 from discovery.keys.agents import AgentInfo, Registration
 from discovery.model import is_host_name
 from discovery.retry.server_list import ServerList
@@ -188,8 +188,10 @@ async def _node_addresses(replica: Replica) -> list[str]:
     polls = round(NODE_WAIT_S / NODE_POLL_S)
     while True:
         status = replica.status()
-        stored = (replica.store.key(names.key(names.NODES, member.id)) for member in status.members)
-        nodes = [node for key in stored if key is not None and (node := records.read(key, records.NodeRecord))]
+        stored = (replica.store.key(consul_names.key(consul_names.NODES, member.id)) for member in status.members)
+        nodes = [
+            node for key in stored if key is not None and (node := consul_records.read(key, consul_records.NodeRecord))
+        ]
         polls -= bool(status.members)
         if nodes or polls <= 0 or (status.members and status.level < feature_levels.AGENTS):
             return [node.address for node in nodes]

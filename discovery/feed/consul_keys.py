@@ -11,9 +11,10 @@ from typing import Final
 import msgspec
 
 from discovery import model, validation
-from discovery.keys import consul_names, sync_keys
+from discovery.keys import sync_keys
 from discovery.keys.agents import read_settings
 from discovery.keys.consul_names import NODES, QUERIES, SETTINGS
+from discovery.keys.prepared_queries import failover_names
 from discovery.keys.sync_keys import SITE_ROOT
 from discovery.naming.zones import CONSUL_ZONE
 
@@ -151,7 +152,7 @@ def _query(key: str, value: bytes) -> model.Instance:
         criteria.append(("refused", ""))
     if query.nearest_n:
         criteria.append(("nearest_n", str(query.nearest_n)))
-    criteria += [("datacenter", site) for site in consul_names.failover_names(query.datacenters, query.targets)]
+    criteria += [("datacenter", site) for site in failover_names(query.datacenters, query.targets)]
     name = query.name.lower() or key.removeprefix(QUERIES)
     if query.template:
         name = TEMPLATE_MARK + query.name.lower()

@@ -1,1 +1,6 @@
-"""The reserved keys of the store: the names and records of Consul clients, agents and syncs. No I/O."""
+"""The reserved keys of the store: their names and records. No I/O.
+
+- Consul clients: :mod:`.consul_names`, :mod:`.consul_records`, :mod:`.kv_entry` and :mod:`.prepared_queries`.
+- Agents and the cluster settings: :mod:`.agents`. :mod:`.edge_keys` says which keys stay off edges.
+- Syncs: :mod:`.sync_keys`. :mod:`.mirrored` describes their instances in Consul's terms.
+"""

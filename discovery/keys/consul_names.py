@@ -1,10 +1,15 @@
-"""Names, key prefixes and query templates shared by the Consul API and the Consul DNS zone. No I/O."""
+"""Map Consul's names to the registry's names and keys, and back. No I/O.
+
+Consul accepts almost any text as a service name, node name or ID. In the registry, a service name is an RFC 1123 label
+and an instance ID has a restricted alphabet. A valid name is used unchanged, so that both APIs and DNS agree on it. Any
+other name becomes its valid characters plus a stable digest, and the original is stored in the record.
+"""
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import re
-from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 from urllib.parse import unquote
 
@@ -20,47 +25,42 @@ CLUSTER_NODE: Final = "discovery"
 """The virtual node that represents the whole cluster. It owns the services registered through any member."""
 SERVER_SERVICE: Final = "consul"
 """The name of the service that lists Consul's servers. Here it lists the cluster members."""
-ALL: Final = "consul/"
-"""Prefix of every key that the Consul API writes."""
-KV: Final = "consul/kv/"
-"""Prefix of the clients' key-value data. All other keys under :data:`ALL` are the API's own records."""
-NODES: Final = "consul/node/"
-"""Prefix of the agents, and of the nodes registered through ``catalog/register``."""
-QUERIES: Final = "consul/query/"
-"""Prefix of the prepared queries."""
-ALIVE: Final = "consul/alive/"
-"""Prefix of the keys ``SERVICE/INSTANCE/CHECK`` that exist while the lease of a TTL check lives."""
-SETTINGS: Final = "consul/settings"
-"""The key of :class:`.agents.ClusterSettings`."""
 SPELLING_META: Final = "container.service"
 """The metadata key with the Consul name of a native instance whose service name is a :func:`label` with a digest."""
+
+
+# Key prefixes. They are a stored format; :mod:`.consul_records` describes the values.
+ALL: Final = "consul/"  # every key that the Consul API writes
+KV: Final = "consul/kv/"  # the clients' key-value data; all other keys are the API's own records
+NODES: Final = "consul/node/"  # agents, and the nodes registered through catalog/register
+SERVICES: Final = "consul/service/"
+SERVICE_IDS: Final = "consul/service-id/"  # index: node and service ID -> service label, and "/INSTANCE" if stored
+CHECKS: Final = "consul/check/"
+CHECK_IDS: Final = "consul/check-id/"  # index: node and check ID -> key of the check
+OWNERS: Final = "consul/owner/"  # index: service or check ID -> the nodes that have it
+FORMER_OWNERS: Final = "consul/former-owner/"  # on a lease: a remote client's replica of a shared ID was removed
+ALIVE: Final = "consul/alive/"  # SERVICE/INSTANCE/CHECK, which exists while the lease of a TTL check lives
+OUTPUTS: Final = "consul/says/"  # not longer than CHECKS, so that any valid check key has a valid output key
+INHERITED: Final = "consul/inherited/"  # on a lease: the mirrored status of a check that is not registered yet
+SESSIONS: Final = "consul/session/"
+LOCKS: Final = "consul/lock/"
+DELAYS: Final = "consul/lock-delay/"
+EVENTS: Final = "consul/event/"
+QUERIES: Final = "consul/query/"  # prepared queries
+QUERY_GUARD: Final = "consul/query-count"  # a single key, rewritten with every prepared query to detect conflicts
+SETTINGS: Final = "consul/settings"  # a single key with the cluster settings
+
 
 _DIGEST_CHARS: Final = 8
 _INVALID_LABEL_CHARS: Final = re.compile(r"[^a-z0-9]+")
 _INVALID_ID_CHARS: Final = re.compile(r"[^A-Za-z0-9._:-]+")
-_PLACEHOLDER: Final = re.compile(r"\$\$\{|\$\{([^}]*)(\}?)")
-_MATCH_CALL: Final = re.compile(r"match\(\s*([0-9]{1,4})\s*\)")
 
 
-class TemplateError(ValueError):
-    """A template that cannot be rendered. The message is meant for the client that sent it."""
+_ESCAPE_SEQUENCE: Final = re.compile(r"%(25|2F|00|2E)")
+_DOT_SEGMENT: Final = re.compile(r"\.(?<![^/]\.)(?=\.?(?:/|\Z))")  # the first dot of a segment "." or ".."
 
 
-def checked_instance(key: str) -> tuple[str, str, str] | None:
-    """Return the namespace, service and instance ID of a TTL check's liveness key, or ``None`` for other keys."""
-    if not key.startswith(ALIVE):
-        return None
-    parts = key.removeprefix(ALIVE).split("/")
-    return (NAMESPACE, parts[0], unquote(parts[1])) if len(parts) == 3 else None
-
-
-def brake_key(label: str, instance_id: str) -> str:
-    """Return the key that exists while the eviction brake keeps an instance whose agent has failed.
-
-    It is the instance's own copy of the agent's liveness key, so its lease is braked like that of a TTL check.
-    """
-    segment = f"%2E{instance_id[1:]}" if instance_id in (".", "..") else instance_id
-    return f"{ALIVE}{label}/{segment}/serfHealth"
+# Names and IDs
 
 
 def site_namespace(site: str) -> str:
@@ -91,17 +91,31 @@ def labels(name: str) -> tuple[str, ...]:
     return (own, native) if own != native and model.is_name(native) else (own,)
 
 
+def instance_id(node: str, id: str) -> str:
+    """Return the instance ID of a service whose record stores none. On the cluster node a valid ID is unchanged."""
+    return plain_id(id) if node == CLUSTER_NODE else qualified_id(node, id)
+
+
+def plain_id(id: str) -> str:
+    """Return the instance ID that the first owner of a service ID gets. A valid ID is unchanged."""
+    return id if model.is_instance_id(id) else _qualified_id(CLUSTER_NODE, id)
+
+
 def qualified_id(node: str, id: str, attempt: int = 0) -> str:
     """Return an instance ID that differs for each node, service ID and attempt. This is a stored format."""
+    is_short = len(node) + len(id) <= limits.INSTANCE_ID_CHARS_MAX  # bounds the size of the cache
+    return (_recent_qualified_id if is_short else _qualified_id)(node, id, attempt)
+
+
+def _qualified_id(node: str, id: str, attempt: int = 0) -> str:
     text = id if node == CLUSTER_NODE else f"{node}.{id}"
     suffix = digest(f"{node}/{id}" + "\0" * attempt)
     stem = _INVALID_ID_CHARS.sub("-", text)[: limits.INSTANCE_ID_CHARS_MAX - len(suffix) - 1]
     return f"{stem}-{suffix}"
 
 
-def plain_id(id: str) -> str:
-    """Return the instance ID that the first owner of a service ID gets. A valid ID is unchanged."""
-    return id if model.is_instance_id(id) else qualified_id(CLUSTER_NODE, id)
+# One write needs its ID many times, and again after its commit. Many others may be planned in between.
+_recent_qualified_id: Final = functools.lru_cache(maxsize=256)(_qualified_id)
 
 
 def mirror_id(node: str, id: str) -> str:
@@ -110,56 +124,119 @@ def mirror_id(node: str, id: str) -> str:
     A registration on the agent of that name replaces the copy and keeps this ID. One that is older than the copy has
     either this ID or :func:`plain_id`.
     """
-    return qualified_id(node, id)
+    return _qualified_id(node, id)
 
 
-def failover_sites(
-    nearest_n: int, datacenters: Iterable[str], mirrored: Collection[str], stale: Collection[str]
-) -> list[str]:
-    """Return the sites that a prepared query tries, in order, if it finds no local instance. Stale sites come last.
+def node_id(name: str) -> str:
+    """Return a stable UUID for a node name. Every Consul node has one."""
+    digest = hashlib.sha256(f"node {name}".encode()).hexdigest()
+    return "-".join((digest[:8], digest[8:12], digest[12:16], digest[16:20], digest[20:32]))
 
-    Args:
-        nearest_n: how many sites to try before ``datacenters``. Distances are unknown, so they are taken by name.
-        datacenters: the result of :func:`failover_names`.
-        mirrored: the mirrored sites. Other names are skipped.
+
+# Keys of records
+
+
+def escape(part: str) -> str:
+    """Escape text for use as one key segment, which cannot contain a slash or NUL, or be ``.`` or ``..``."""
+    if "/" in part or "%" in part or "\0" in part:
+        return _escape_chars(part)
+    return f"%2E{part[1:]}" if part in (".", "..") else part
+
+
+def _escape_chars(text: str) -> str:
+    return text.replace("%", "%25").replace("/", "%2F").replace("\0", "%00")
+
+
+def unescape(segment: str) -> str:
+    """Reverse :func:`escape`."""
+    return _ESCAPE_SEQUENCE.sub(lambda match: chr(int(match[1], 16)), segment) if "%" in segment else segment
+
+
+def key(prefix: str, *parts: str) -> str:
+    """Build a key under ``prefix`` with one escaped segment per part."""
+    text = "".join(parts)
+    is_plain = not ("/" in text or "%" in text or "\0" in text or "." in parts or ".." in parts)
+    return prefix + "/".join(parts if is_plain else map(escape, parts))
+
+
+def parts(key: str, prefix: str) -> list[str]:
+    """Reverse :func:`key`."""
+    return list(map(unescape, key.removeprefix(prefix).split("/")))
+
+
+def service_id_key(node: str, id: str) -> str:
+    """Return the index key of a service ID on a node."""
+    return key(SERVICE_IDS, instance_id(node, id))
+
+
+def service_ids_prefix(node: str) -> str:
+    """Return a key prefix that covers the service IDs of a node, and possibly those of similar node names."""
+    return SERVICE_IDS + instance_id(node, "").rpartition("-")[0]
+
+
+def output_key(check: str) -> str:
+    """Return the key of a check's latest output, given the key of the check."""
+    return OUTPUTS + check.removeprefix(CHECKS)
+
+
+def checked_instance(key: str) -> tuple[str, str, str] | None:
+    """Return the namespace, service and instance ID of a TTL check's liveness key, or ``None`` for other keys."""
+    if not key.startswith(ALIVE):
+        return None
+    parts = key.removeprefix(ALIVE).split("/")
+    return (NAMESPACE, parts[0], unquote(parts[1])) if len(parts) == 3 else None
+
+
+def brake_key(label: str, instance_id: str) -> str:
+    """Return the key that exists while the eviction brake keeps an instance whose agent has failed.
+
+    It is the instance's own copy of the agent's liveness key, so its lease is braked like that of a TTL check.
     """
-    nearest = sorted(mirrored, key=lambda site: (site in stale, site))[:nearest_n]
-    listed = dict.fromkeys([*nearest, *(name for name in map(str.lower, datacenters) if name in mirrored)])
-    return sorted(listed, key=lambda site: site in stale)
+    segment = f"%2E{instance_id[1:]}" if instance_id in (".", "..") else instance_id
+    return f"{ALIVE}{label}/{segment}/serfHealth"
 
 
-def failover_names(datacenters: Iterable[str], targets: Iterable[Mapping[str, str]]) -> tuple[str, ...]:
-    """Return the datacenters that the ``Datacenters`` and ``Targets`` of a prepared query name."""
-    return (*datacenters, *(target.get("Datacenter", "") for target in targets if not target.get("Peer")))
+# Keys of clients, and their locks
 
 
-def render_template(text: str, *, name: str, prefix: str, groups: Sequence[str]) -> str:
-    """Expand the placeholders in one field of a prepared query template. ``$${`` stands for ``${``.
+def kv_key(name: str) -> str:
+    """Return the stored key for a Consul key. Only text that the store does not allow is escaped."""
+    return KV + _DOT_SEGMENT.sub("%2E", name.replace("%", "%25").replace("\0", "%00"))
 
-    Args:
-        name: the query name that the client used.
-        prefix: the template's own name, with which ``name`` starts.
-        groups: the match of the template's regular expression in ``name``, followed by its groups.
 
-    Raises:
-        TemplateError: for an unknown placeholder.
+def kv_name(key: str) -> str:
+    """Reverse :func:`kv_key`."""
+    return "/".join(unescape(segment) for segment in key.removeprefix(KV).split("/"))
+
+
+def kv_prefixes(prefix: str) -> list[str]:
+    """Return the one or two disjoint stored prefixes that cover the Consul keys starting with ``prefix``.
+
+    Two are needed if the last segment is ``.`` or ``..``: it is escaped as a complete segment, but not as the start of
+    a longer one.
     """
-    variables = {"name.full": name, "name.prefix": prefix, "name.suffix": name[len(prefix) :], "agent.segment": ""}
+    *parents, last = prefix.split("/")
+    head = KV + "".join(f"{escape(segment)}/" for segment in parents)
+    plain = head + _escape_chars(last)
+    return [plain, head + escape(last)] if last in (".", "..") else [plain]
 
-    def expand(placeholder: re.Match[str]) -> str:
-        if placeholder[1] is None:
-            return "${"
-        expression = placeholder[1].strip() if placeholder[2] else ""
-        if call := _MATCH_CALL.fullmatch(expression):
-            return groups[int(call[1])] if int(call[1]) < len(groups) else ""
-        if expression not in variables:
-            raise TemplateError(
-                f"invalid placeholder {placeholder[0][:60]!r}: "
-                "use ${name.full}, ${name.prefix}, ${name.suffix} or ${match(N)}"
-            )
-        return variables[expression]
 
-    return _PLACEHOLDER.sub(expand, text)
+def locks_prefix(session: str) -> str:
+    """Return the prefix of a session's lock markers."""
+    return f"{LOCKS}{escape(session)}/"
+
+
+def lock_key(session: str, stored: str) -> str:
+    """Return the marker key that records a session's lock on ``stored``, so that it can be released when it ends."""
+    return f"{locks_prefix(session)}{hashlib.sha256(stored.encode()).hexdigest()[:32]}"
+
+
+def delay_key(stored: str) -> str:
+    """Return the key whose presence puts ``stored`` under a lock delay."""
+    return f"{DELAYS}{hashlib.sha256(stored.encode()).hexdigest()[:32]}"
+
+
+# Permissions
 
 
 def is_internal(key: str, prefix: bool) -> bool:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from discovery.keys import consul_names, names
+from discovery.keys import consul_names
 from discovery.keys.agents import LIVENESS_CHECK
-from discovery.keys.records import LIVENESS_OUTPUT, MAINTENANCE, CheckRecord, NodeRecord, Status
+from discovery.keys.consul_records import LIVENESS_OUTPUT, MAINTENANCE, CheckRecord, NodeRecord, Status
 from discovery.model import Instance, Mirror
 from discovery.naming import sites
 
@@ -58,7 +58,7 @@ def node_name(spec: Instance) -> str:
         return spec.mirror.node
     site = sites.split(spec.namespace)[1]
     host = spec.host.removesuffix(f".{site}") if site else spec.host  # the sync of a site appends its name
-    return host or names.CLUSTER_NODE
+    return host or consul_names.CLUSTER_NODE
 
 
 def node(spec: Instance) -> MirroredNode:

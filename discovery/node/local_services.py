@@ -21,7 +21,7 @@ from discovery.definitions.model import Definition
 from discovery.definitions.plan import View
 from discovery.errors import NotApplied
 from discovery.keys.agents import AgentInfo, Caller
-from discovery.keys.records import CheckRecord
+from discovery.keys.consul_records import CheckRecord
 from discovery.node.frontend import LOOPBACK
 from discovery.registry.service import Registry
 from discovery.store import Store

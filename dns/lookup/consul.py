@@ -31,6 +31,7 @@ from discovery.dns.zone.service import ServiceView
 from discovery.dns.zone.tag_index import PASSING, PASSING_TAG, Criteria, InstanceGroup, lower_tags
 from discovery.feed import consul_keys
 from discovery.keys import consul_names
+from discovery.keys.prepared_queries import failover_sites
 from discovery.model import OWN_SERVICE, Instance
 from discovery.traffic.default_port import consul_port
 
@@ -393,7 +394,7 @@ def _prepared_query(catalog: Catalog, zone: Origin, labels: Labels, rtype: int) 
 def _first_match(catalog: Catalog, selection: prepared_query.Selection) -> tuple[ServiceView, InstanceGroup] | None:
     """Return the local instances that match a prepared query, or else those of its first failover site that has any."""
     service, criteria, mirrors = selection.service.lower().encode(), selection.criteria, catalog.mirrors
-    sites = consul_names.failover_sites(selection.nearest_n, selection.datacenters, mirrors.all_sites, mirrors.stale)
+    sites = failover_sites(selection.nearest_n, selection.datacenters, mirrors.all_sites, mirrors.stale)
     for site in ("", *sites):
         view = _find_service(catalog, service, site)
         group = None if view is None else view.index().matching(criteria.at_other_site() if site else criteria)

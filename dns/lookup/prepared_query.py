@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from discovery.dns.zone.service import ServiceView
 from discovery.dns.zone.tag_index import PASSING, Criteria
 from discovery.feed import consul_keys
-from discovery.keys import consul_names
+from discovery.keys.prepared_queries import TemplateError, render_template
 from discovery.model import Instance
 from discovery.syntax.regexp import Regexp, RegexpError
 
@@ -39,7 +39,7 @@ def evaluate(query: Instance, name: str, nodes: ServiceView | None) -> Selection
     """
     try:
         (_, service), *pairs = _render(query, name)
-    except (consul_names.TemplateError, RegexpError):
+    except (TemplateError, RegexpError):
         return None
     nearest_n = sum(int(text) for kind, text in pairs if kind == "nearest_n")
     datacenters = [text for kind, text in pairs if kind == "datacenter"]
@@ -70,6 +70,6 @@ def _render(query: Instance, name: str) -> _Pairs:
     options = {kind: text for kind, text in query.meta if kind in _OPTIONS}
     groups = Regexp(options["regexp"]).groups(name) if options.get("regexp") else ()
     prefix = hostname.removeprefix(consul_keys.TEMPLATE_MARK)
-    render = partial(consul_names.render_template, name=name, prefix=prefix, groups=groups)
+    render = partial(render_template, name=name, prefix=prefix, groups=groups)
     pairs = [(kind, render(text)) for kind, text in query.meta if kind not in _OPTIONS]
     return [pair for pair in pairs if pair != ("tag", "")] if "remove_empty_tags" in options else pairs

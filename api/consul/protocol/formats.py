@@ -7,8 +7,8 @@ from typing import Any
 
 from discovery.catalog import check_definition
 from discovery.catalog.reader import CatalogReader, ServiceEntry
-from discovery.keys.names import node_id
-from discovery.keys.records import (
+from discovery.keys.consul_names import node_id
+from discovery.keys.consul_records import (
     LIVENESS,
     CheckRecord,
     NodeRecord,

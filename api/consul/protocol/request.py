@@ -46,7 +46,7 @@ from discovery.catalog.fields import (
 from discovery.command import Command, Written
 from discovery.errors import RegistryError, Unavailable
 from discovery.keys import consul_names, sync_keys
-from discovery.keys.records import (
+from discovery.keys.consul_records import (
     Status,
 )
 from discovery.naming import sites

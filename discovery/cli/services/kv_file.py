@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from discovery import limits, validation
+from discovery.keys import consul_names
 from discovery.syntax import inputs
 
 CONSUL_PREFIX: Final = "consul/"
@@ -262,9 +263,7 @@ def _validate_native(entry: Entry) -> None:
 
 
 def _validate_consul(entry: Entry) -> None:
-    from discovery.keys import names  # loads the HTTP server, which only --consul needs
-
-    if len(names.kv_key(entry.key).encode()) - len(names.KV) > CONSUL_KEY_BYTES_MAX:
+    if len(consul_names.kv_key(entry.key).encode()) - len(consul_names.KV) > CONSUL_KEY_BYTES_MAX:
         raise InvalidExport(f"key must be at most {CONSUL_KEY_BYTES_MAX} bytes")
 
 

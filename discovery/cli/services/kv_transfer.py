@@ -65,17 +65,14 @@ def export(prefix: str, consul: bool, stale: bool, as_json: bool, **connection: 
 
 
 def _export_consul(prefix: str, stale: bool, connection: Mapping[str, Any]) -> list[Entry]:
-    from discovery.keys import (
-        kv_entry,
-        names,  # loads the HTTP server, which only --consul needs
-    )
+    from discovery.keys import consul_names, kv_entry
 
     entries = []
-    stored_prefix, *others = names.kv_prefixes(prefix)
+    stored_prefix, *others = consul_names.kv_prefixes(prefix)
     if others:
         stored_prefix = stored_prefix[: stored_prefix.rindex("/") + 1]  # they differ only in their last segment
     for stored, (value, _) in _read_keys(stored_prefix, stale, connection).items():
-        if (key := names.kv_name(stored)).startswith(prefix):
+        if (key := consul_names.kv_name(stored)).startswith(prefix):
             entry = kv_entry.read(KeyRecord(value, 0, 0, 0, 0))
             entries.append(Entry(key, entry.value, entry.flags))
     return entries

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from discovery.access import acl
 from discovery.definitions import hcl
-from discovery.keys import consul_names, names
+from discovery.keys import consul_names
 
 _DENY, _READ, _WRITE = range(3)
 _LEVELS: Final = {"deny": _DENY, "read": _READ, "list": _READ, "write": _WRITE}
@@ -153,7 +153,7 @@ def _levels_within(
 def _scope(resource: str, name: str, is_prefix: bool) -> str:
     """Return the scope of the rule for a name or prefix, or an empty string if there is none."""
     if resource == "key":
-        scope = f"key:{names.kv_prefixes(name)[0]}*" if is_prefix else f"key:{names.kv_key(name)}"
+        scope = f"key:{consul_names.kv_prefixes(name)[0]}*" if is_prefix else f"key:{consul_names.kv_key(name)}"
         return scope if is_prefix or not name.endswith("*") else ""
     if not is_prefix:
         return f"{consul_names.NAMESPACE}/{consul_names.label(name)}" if name else ""

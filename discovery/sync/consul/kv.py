@@ -20,7 +20,7 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery import limits
-from discovery.keys import kv_entry, names, sync_keys
+from discovery.keys import consul_names, kv_entry, sync_keys
 from discovery.model import KeyRecord
 from discovery.sync.consul import kv_plan
 from discovery.sync.consul.client import ConsulClient, Response
@@ -209,7 +209,9 @@ class _Pass:
         for prefix in _stored_prefixes(prefixes):
             for item in self._registry.items(f"kv/{quote(prefix)}", "items", prefix="true"):
                 entry = kv_entry.read(KeyRecord(base64.b64decode(item["value_base64"]), 0, 0, 0, 0))
-                values[names.kv_name(item["key"])] = Value(entry.value, entry.flags, entry.session, item["revision"])
+                values[consul_names.kv_name(item["key"])] = Value(
+                    entry.value, entry.flags, entry.session, item["revision"]
+                )
         return values
 
     def _read_consul(self, prefix: str) -> tuple[dict[str, Value], int]:
@@ -328,7 +330,7 @@ class _Pass:
         yield base_key, change.base_revision, None if is_empty else msgspec.json.encode(change.base)
         if change.action == "import":
             value = change.consul and kv_entry.KVEntry(change.consul.data, change.consul.flags).encoded()
-            yield names.kv_key(change.key), change.local.revision if change.local else 0, value
+            yield consul_names.kv_key(change.key), change.local.revision if change.local else 0, value
 
 
 def _refusal(response: Response) -> _Refused:
@@ -360,7 +362,7 @@ def _drain(changes: queue.SimpleQueue[Exception | None]) -> bool:
 
 
 def _stored_prefixes(prefixes: Sequence[str]) -> list[str]:
-    return [stored for prefix in prefixes for stored in names.kv_prefixes(prefix)]
+    return [stored for prefix in prefixes for stored in consul_names.kv_prefixes(prefix)]
 
 
 def _path(key: str) -> str:

@@ -40,7 +40,7 @@ from discovery.edge.replica import Replica
 from discovery.errors import NotApplied, NotFound, RegistryError
 from discovery.feed.edge_frames import LEVEL_HEADER
 from discovery.feed.server import FeedHub
-from discovery.keys import records
+from discovery.keys import consul_records
 from discovery.keys.agents import FILE_CLIENT, HEARTBEAT_S, AgentInfo, Registration
 from discovery.node.agent_loop import AgentLoop
 from discovery.system import user_files
@@ -192,7 +192,7 @@ class SimulatedEdge:
                 correction = Correction("report", name, store.history, entry.created, report)
                 await self._send("POST", f"{path}/corrections", correction, self._on_behalf_of(FILE_CLIENT))
             else:
-                result = ConsulResult(records.key_of(check), check.modify, "passing", "TCP connect: Success")
+                result = ConsulResult(consul_records.key_of(check), check.modify, "passing", "TCP connect: Success")
                 await self._send("POST", f"{path}/checks", Report(consul=(result,)))
         return False
 

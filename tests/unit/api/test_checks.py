@@ -13,7 +13,7 @@ from discovery.checks.evaluator import Evaluator
 from discovery.checks.results import ConsulResult, ProbeResult, Report
 from discovery.checks.scheduler import Scheduler
 from discovery.command import Delete
-from discovery.keys import names
+from discovery.keys import consul_names
 from discovery.keys.agents import ClusterSettings, liveness_key
 from discovery.model import Verdict
 
@@ -40,7 +40,7 @@ async def consul(client, id="a", name="web", **check):
 
 
 def active(registry, id="a"):
-    (key,) = (key for key, _ in registry.store.keys(names.CHECKS) if key.endswith(f"/service:{id}"))
+    (key,) = (key for key, _ in registry.store.keys(consul_names.CHECKS) if key.endswith(f"/service:{id}"))
     return SOURCE.load(registry.store, key)
 
 
@@ -159,7 +159,7 @@ async def test_failing_node_check_takes_out_the_services_of_its_agent(client, ed
     assert (
         await edge.request("PUT", "/v1/agent/check/register", {"Name": "ssh", "Status": "passing", **TCP})
     ).status == 200
-    check = SOURCE.load(registry.store, names.key(names.CHECKS, "", "e1", "ssh"))
+    check = SOURCE.load(registry.store, consul_names.key(consul_names.CHECKS, "", "e1", "ssh"))
     assert ready(registry) == 2
     await post(client, consul=(ConsulResult(check.key, check.revision, "critical", "refused"),))
     assert ready(registry) == 1

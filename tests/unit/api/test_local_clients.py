@@ -19,7 +19,7 @@ from discovery.definitions.host import Host
 from discovery.definitions.reconciler import Reconciler
 from discovery.definitions.record_file import FILE, RecordFile
 from discovery.errors import NotApplied
-from discovery.keys import records
+from discovery.keys import consul_records
 from discovery.keys.agents import AgentInfo, liveness_key
 from discovery.node.local_services import NodeTransport
 from harness.api.server import serving
@@ -197,7 +197,7 @@ async def test_check_that_ran_out_during_a_cut_stays_critical_in_the_next(agent:
     agent.heal()
     [check] = agent.host.record.items["service", "web"].entry.checks
     await agent.registry.write(Evict(1, ((check.lease, agent.registry.store.lease(check.lease).version, None),)))
-    await CatalogWriter(agent.registry, "").run(lambda catalog: catalog.expire(records.key_of(check)))
+    await CatalogWriter(agent.registry, "").run(lambda catalog: catalog.expire(consul_records.key_of(check)))
     await agent.run_for(2)
     assert (agent.status("web"), agent.host.is_settled) == ("not_ready", True)
     agent.cut()

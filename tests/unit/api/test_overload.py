@@ -463,7 +463,7 @@ async def test_key_list_is_built_over_several_iterations_from_one_state(client: 
     for number in range(300):
         await registry.write(Put(f"consul/kv/{number}/a-%25", b""))
     request = ("PUT", "/v1/txn", [{"KV": {"Verb": "get-tree"}}]) if query == "txn" else ("GET", f"/v1/kv/?{query}")
-    with calls_per_iteration("keys.names.kv_name") as calls:
+    with calls_per_iteration("keys.consul_names.kv_name") as calls:
         reading = asyncio.create_task(client.request(*request))
         await until(lambda: calls or reading.done())
         await registry.write(Put("consul/kv/later", b""))

@@ -17,7 +17,7 @@ from discovery.definitions.host import Host
 from discovery.definitions.reconciler import Reconciler
 from discovery.definitions.record_file import RecordFile
 from discovery.errors import ConfigError, NotApplied
-from discovery.keys import records
+from discovery.keys import consul_records
 from discovery.keys.agents import AgentInfo
 from discovery.node.local_services import NodeTransport
 from harness.api.server import serving
@@ -286,7 +286,7 @@ async def test_agent_removes_its_own_entries_without_their_token(agent):
     await agent.reload(a={"services": [DB, {"name": "b"}], "checks": [CHECK, {"name": "disk", "ttl": "1m"}]})
     agent.transport.deregister = refuse
     assert await agent.reload(a={"service": DB}) == {"db"}
-    assert records.check_by_id(agent.registry.store.key, "n1", "serfHealth") is not None
+    assert consul_records.check_by_id(agent.registry.store.key, "n1", "serfHealth") is not None
 
 
 WEB = {"name": "web", "id": "w", "address": "FD00::0:1", "ports": [{"name": "a", "port": 1}, {"name": "b", "port": 2}]}

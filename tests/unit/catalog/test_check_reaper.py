@@ -14,7 +14,7 @@ from discovery import errors, feature_levels
 from discovery.catalog.check_reaper import BATCH_SIZE, CheckReaper
 from discovery.command import Batch, Deregister, Evict, Register, SetStatus, Txn
 from discovery.feature_levels import ATOMIC, LEVEL
-from discovery.keys import names
+from discovery.keys import consul_names
 from discovery.registry import write_locks
 from harness.scale import scaled
 
@@ -196,7 +196,7 @@ async def test_interrupted_node_check_change_is_reconciled(
     client: Any, registry: Any, reaper: CheckReaper, removed: bool, new_term: bool
 ) -> None:
     """The request that adds or removes a node check fails before it has updated the node's services."""
-    name = names.instance_id("router", "dns1")
+    name = consul_names.instance_id("router", "dns1")
     service = {"Service": "dns", "ID": "dns1", "Port": 53}
     assert (await client.request("PUT", "/v1/catalog/register", {**ROUTER, "Service": service})).status == 200
     if removed:
@@ -345,4 +345,4 @@ async def test_invalid_record_under_any_key_is_ignored(
 @pytest.mark.parametrize("level", [feature_levels.LEVEL], indirect=True)
 async def test_atomic_registration_is_not_reconciled_again(client: Any, reaper: CheckReaper) -> None:
     await add_checked(client, Status="passing")
-    assert reaper._due == {names.key(names.CHECKS, "web", "web-1", "c"): False}
+    assert reaper._due == {consul_names.key(consul_names.CHECKS, "web", "web-1", "c"): False}

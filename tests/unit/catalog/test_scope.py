@@ -15,9 +15,9 @@ from discovery.catalog.planner import CatalogPlan
 from discovery.catalog.reader import CatalogReader
 from discovery.catalog.writer import CatalogWriter
 from discovery.command import Batch, Register, Revoke
-from discovery.keys import names
+from discovery.keys import consul_names
 from discovery.keys.agents import AgentInfo, ClusterSettings, liveness_key
-from discovery.keys.records import NodeRecord
+from discovery.keys.consul_records import NodeRecord
 from discovery.model import Instance
 from discovery.security import tokens
 from harness.api.server import serving
@@ -37,7 +37,7 @@ async def start_edge(registry: Any, name: str, address: str) -> None:
 async def kill(registry: Any, name: str) -> None:
     """End an agent's lease, and do what the leader does then."""
     await registry.write(Revoke(registry.store.key(liveness_key(name)).lease))
-    await plan(registry, lambda catalog: catalog.expire(names.key(names.CHECKS, "", name, "serfHealth")))
+    await plan(registry, lambda catalog: catalog.expire(consul_names.key(consul_names.CHECKS, "", name, "serfHealth")))
 
 
 @pytest.fixture
@@ -203,7 +203,7 @@ async def test_id_is_not_shared_after_its_last_owner_left(hosts: Any, registry: 
         await add_checked(client, ID="unique")
     for client in (hosts.h2, hosts.h3):
         await put(client, "agent/service/deregister/unique")
-    assert not registry.store.keys(names.OWNERS)
+    assert not registry.store.keys(consul_names.OWNERS)
     await add_checked(hosts.h2, ID="unique")
     assert await put(hosts.h3, "agent/check/pass/service:unique") == 200
     assert await put(hosts.h3, "agent/service/deregister/unique") == 404
@@ -316,7 +316,7 @@ async def test_removed_agent_leaves_its_node_to_remote_services(hosts: Any, regi
         await plan(registry, lambda catalog, name=name: catalog.remove_agent(name))
     assert (ready(registry), await nodes_of(hosts.n1, "?passing")) == (["10.0.0.9"], ["h2"])
     assert await put(hosts.n1.remote("10.0.0.9"), "agent/service/deregister/far") == 200
-    assert [key for key, _ in registry.store.keys(names.ALL)] == ["consul/settings"]
+    assert [key for key, _ in registry.store.keys(consul_names.ALL)] == ["consul/settings"]
 
 
 # Addresses
@@ -429,12 +429,14 @@ async def test_random_requests_keep_indexes_and_instances_consistent(hosts: Any,
         else:
             paths = [f"service/deregister/{id}", f"service/maintenance/{id}?enable=true", "check/pass/alive"]
             assert await put(client, f"agent/{rng.choice(paths)}") in (200, 404)
-        count = {prefix: len(registry.store.keys(prefix)) for prefix in (names.SERVICES, names.SERVICE_IDS)}
+        count = {
+            prefix: len(registry.store.keys(prefix)) for prefix in (consul_names.SERVICES, consul_names.SERVICE_IDS)
+        }
         assert set(count.values()) == {registry.store.totals().instances}
-        assert len(registry.store.keys(names.CHECKS)) == len(registry.store.keys(names.CHECK_IDS))
+        assert len(registry.store.keys(consul_names.CHECKS)) == len(registry.store.keys(consul_names.CHECK_IDS))
     for entry in list(CatalogReader(registry.store, ()).all_entries()):
         assert await put(hosts.n1, "catalog/deregister", {"Node": entry.node.name, "ServiceID": entry.id}) == 200
-    assert not registry.store.keys(names.OWNERS) + registry.store.keys(names.SERVICE_IDS)
+    assert not registry.store.keys(consul_names.OWNERS) + registry.store.keys(consul_names.SERVICE_IDS)
 
 
 # Active checks

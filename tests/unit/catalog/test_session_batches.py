@@ -7,7 +7,7 @@ import pytest
 
 from discovery.catalog.check_reaper import CheckReaper
 from discovery.command import Evict
-from discovery.keys import names
+from discovery.keys import consul_names
 
 SESSIONS = 100
 
@@ -55,15 +55,15 @@ async def commits(client, registry):
 async def test_many_sessions_end_in_a_few_commits(registry, commits):
     for _ in range(8):
         await commits()
-    assert registry.store.keys(names.SESSIONS) == registry.store.keys(names.LOCKS) == []
+    assert registry.store.keys(consul_names.SESSIONS) == registry.store.keys(consul_names.LOCKS) == []
 
 
 async def test_expired_check_does_not_wait_for_all_sessions(registry, commits):
-    while len(registry.store.keys(names.SESSIONS)) == SESSIONS:
+    while len(registry.store.keys(consul_names.SESSIONS)) == SESSIONS:
         await commits()
     expire(registry, 60_000)
     for _ in range(2):
         await commits()
-    [(_, check)] = registry.store.keys(names.key(names.CHECKS, "web") + "/")
+    [(_, check)] = registry.store.keys(consul_names.key(consul_names.CHECKS, "web") + "/")
     assert b"TTL expired" in check.value
-    assert registry.store.keys(names.SESSIONS)
+    assert registry.store.keys(consul_names.SESSIONS)

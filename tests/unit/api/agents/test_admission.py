@@ -15,7 +15,7 @@ from discovery.api.agents import entries
 from discovery.api.agents.entries import Correction, Entry, Name
 from discovery.catalog import agent_membership
 from discovery.checks.results import ConsulResult, Report
-from discovery.keys import records
+from discovery.keys import consul_records
 from discovery.keys.agents import FILE_CLIENT, AgentInfo
 from discovery.registry import write_locks
 from harness.waiting import until
@@ -58,7 +58,9 @@ class Site:
 
     def results(self, name: str, count: int = 1) -> Awaitable[Any]:
         checks = [check for check in entries.read(self.registry.store, name, WEB).checks if check.kind == "tcp"]
-        results = tuple(ConsulResult(records.key_of(check), check.modify, "passing", "") for check in checks[:count])
+        results = tuple(
+            ConsulResult(consul_records.key_of(check), check.modify, "passing", "") for check in checks[:count]
+        )
         return self.client.request("POST", f"/api/v1/agents/{name}/checks", msgspec.json.encode(Report(consul=results)))
 
 

@@ -17,7 +17,7 @@ from discovery.catalog.agent_membership import REAP_AFTER_S
 from discovery.catalog.check_reaper import CheckReaper
 from discovery.command import Evict
 from discovery.keys.agents import AgentInfo, liveness_key
-from discovery.keys.records import NodeRecord
+from discovery.keys.consul_records import NodeRecord
 from discovery.registry.agent_contacts import Lag
 from harness.scale import scaled
 from harness.waiting import until

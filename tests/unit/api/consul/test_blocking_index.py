@@ -10,7 +10,7 @@ import pytest
 from discovery import limits
 from discovery.catalog import index as catalog_index
 from discovery.command import Delete, Put
-from discovery.keys import names
+from discovery.keys import consul_names
 from discovery.store import Store
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
@@ -159,7 +159,7 @@ async def test_index_does_not_go_backwards_after_a_response_of_a_restarted_node(
 async def test_node_change_reaches_a_service_whose_id_key_was_edited(client: Any, registry: Any, edit: str) -> None:
     paths = ["health/service/web", "catalog/service/web"]
     await indexes(client, [*paths, "catalog/services"])
-    key = names.service_id_key("h1", "web1")
+    key = consul_names.service_id_key("h1", "web1")
     await registry.write(Delete(key) if edit == "DELETE" else Put(key, b"other"))
     queries = await block(client, await indexes(client, paths))
     await put(client, "catalog/register", NODE | {"NodeMeta": {"rack": "7"}})
@@ -167,13 +167,13 @@ async def test_node_change_reaches_a_service_whose_id_key_was_edited(client: Any
         assert b'"rack":"7"' in (await client.request("GET", f"/v1/{path}")).body
     assert await asyncio.wait_for(asyncio.gather(*queries), 30) == [registry.store.revision] * len(paths)
     assert "web" in (await client.request("GET", "/v1/catalog/services")).json
-    await registry.write(Delete(names.key(names.NODES, "h1")))
+    await registry.write(Delete(consul_names.key(consul_names.NODES, "h1")))
     assert "web" not in (await client.request("GET", "/v1/catalog/services")).json
 
 
 async def test_edited_id_key_wakes_queries(client: Any, registry: Any) -> None:
     queries = await block(client, await indexes(client, OF_SERVICE))
-    await registry.write(Delete(names.service_id_key("h1", "web1")))
+    await registry.write(Delete(consul_names.service_id_key("h1", "web1")))
     assert await asyncio.wait_for(asyncio.gather(*queries), 30) == [registry.store.revision] * len(queries)
 
 

@@ -7,7 +7,7 @@ import pytest
 from discovery import feature_levels, limits
 from discovery.catalog.sessions import SessionInvalidator
 from discovery.command import PutToken
-from discovery.keys import names
+from discovery.keys import consul_names
 from discovery.security import tokens
 from harness.api.server import serving
 
@@ -93,4 +93,4 @@ async def test_lock_is_released_with_its_delay_when_leases_are_full(registry, pu
     else:
         fill()
         await put(f"session/destroy/{session}")
-    assert (len(registry.store.keys(names.LOCKS)), len(registry.store.keys(names.DELAYS))) == (0, 1)
+    assert (len(registry.store.keys(consul_names.LOCKS)), len(registry.store.keys(consul_names.DELAYS))) == (0, 1)

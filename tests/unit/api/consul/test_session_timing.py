@@ -7,8 +7,8 @@ import pytest
 from discovery import feature_levels, limits
 from discovery.command import Failure, Grant, Meta, Put, Revoke, Stage
 from discovery.command import encode as encode_command
-from discovery.keys import names
-from discovery.keys.records import SessionRecord, encode
+from discovery.keys import consul_names
+from discovery.keys.consul_records import SessionRecord, encode
 from discovery.store import Store
 
 pytestmark = pytest.mark.usefixtures("level")
@@ -23,7 +23,7 @@ async def acquire(client, session: str) -> bool:
 
 
 def lifetime_ms(store, session: str) -> int:
-    return store.lease(store.key(names.SESSIONS + session).lease).ttl_ms
+    return store.lease(store.key(consul_names.SESSIONS + session).lease).ttl_ms
 
 
 def set_lease_age(registry, age_ms: int) -> None:
@@ -37,7 +37,9 @@ def set_lease_age(registry, age_ms: int) -> None:
 async def old_session(registry) -> str:
     """A session as 0.1.0 stores it."""
     await registry.write(Grant(7, 15_000))
-    await registry.write(Put(names.SESSIONS + "old", encode(SessionRecord("old", names.CLUSTER_NODE, ttl="15s")), 7))
+    await registry.write(
+        Put(consul_names.SESSIONS + "old", encode(SessionRecord("old", consul_names.CLUSTER_NODE, ttl="15s")), 7)
+    )
     return "old"
 
 
@@ -90,6 +92,6 @@ async def test_lock_delay_ends_to_the_millisecond(client, registry, delay_ms: in
 
 async def test_old_lock_delay_lasts_as_long_as_its_lease(client, registry) -> None:
     await registry.write(Grant(7, 5_000))
-    await registry.write(Put(names.delay_key(names.kv_key("leader")), b"", 7))
+    await registry.write(Put(consul_names.delay_key(consul_names.kv_key("leader")), b"", 7))
     set_lease_age(registry, 4_999)
     assert not await acquire(client, await create(client))

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from discovery.access import acl
-from discovery.keys import consul_names, names
+from discovery.keys import consul_names
 from discovery.sync.consul.acl_rules import Grant, parse, translate
 from discovery.sync.consul.acl_tokens import ConsulToken, TokenReader
 from discovery.sync.consul.client import Response
@@ -107,7 +107,7 @@ def test_translation_never_allows_more_than_consul(resource: str, alphabet: str)
         access = acl.Access(map(acl.parse_rule, translate(grants).rules))
         for name in texts[1:]:
             if resource == "key":
-                target = acl.AccessTarget(key=names.kv_key(name))
+                target = acl.AccessTarget(key=consul_names.kv_key(name))
             else:
                 target = acl.AccessTarget("default", consul_names.label(name))
             level = access.allows("read", target) + access.allows("register", target)

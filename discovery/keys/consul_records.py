@@ -12,7 +12,7 @@ from uuid import UUID
 import msgspec
 
 from discovery import limits
-from discovery.keys import names
+from discovery.keys import consul_names
 from discovery.keys.agents import LIVENESS_CHECK, Locality
 from discovery.model import KeyRecord
 from discovery.traffic import health
@@ -41,7 +41,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         left: the agent was removed. Its node lasts as long as it has services of remote clients.
         external: ``catalog/register`` created it at feature level 8. Older nodes show a passing ``serfHealth``.
         locality: in Consul's JSON form.
-        record, boot, ca: as in :class:`.agents.AgentInfo`.
+        record, boot, ca: as in :class:`discovery.keys.agents.AgentInfo`.
         create, modify: the revisions of the key, filled in by :func:`read`.
     """
 
@@ -73,7 +73,7 @@ class ServiceRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         tagged_addresses: in Consul's JSON form.
         inherits_address: the registration had no address, so the instance follows that of its node.
         local: a local client of the agent registered it, so it fails with the agent's liveness check.
-        origin: the host of the client that registered it (:attr:`.agents.Caller.origin`).
+        origin: the host of the client that registered it (:attr:`discovery.keys.agents.Caller.origin`).
         instance: the instance ID, if it differs from the one that follows from the node and the ID.
         file_agent: the agent whose files define the service; empty if a client registered it.
         extra: ``Ports``, ``SocketPath`` and ``Locality``, in Consul's JSON form.
@@ -240,7 +240,7 @@ def read(stored: KeyRecord, kind: type[_Versioned]) -> _Versioned | None:
 
 def instance_of(record: ServiceRecord) -> str:
     """Return the instance ID of a service."""
-    return record.instance or names.instance_id(record.node, record.id)
+    return record.instance or consul_names.instance_id(record.node, record.id)
 
 
 def service_pointer(record: ServiceRecord) -> bytes:
@@ -251,7 +251,7 @@ def service_pointer(record: ServiceRecord) -> bytes:
 def pointer_target(id_key: str, pointer: KeyRecord) -> tuple[str, str]:
     """Return the label and the instance ID that a key in the index of service IDs points to."""
     label, _, instance = pointer.value.decode("utf-8", "replace").partition("/")
-    return label, instance or names.unescape(id_key.removeprefix(names.SERVICE_IDS))
+    return label, instance or consul_names.unescape(id_key.removeprefix(consul_names.SERVICE_IDS))
 
 
 def service_by_id(get: Callable[[str], KeyRecord | None], id_key: str) -> ServiceRecord | None:
@@ -260,13 +260,13 @@ def service_by_id(get: Callable[[str], KeyRecord | None], id_key: str) -> Servic
     if pointer is None:
         return None
     label, instance = pointer_target(id_key, pointer)
-    record = service_at(label, instance, get(names.key(names.SERVICES, label, instance)))
-    return record if record is not None and names.service_id_key(record.node, record.id) == id_key else None
+    record = service_at(label, instance, get(consul_names.key(consul_names.SERVICES, label, instance)))
+    return record if record is not None and consul_names.service_id_key(record.node, record.id) == id_key else None
 
 
 def check_by_id(get: Callable[[str], KeyRecord | None], node: str, id: str) -> CheckRecord | None:
     """Find a check by its node and ID, without its latest output. ``get`` reads a key."""
-    pointer = get(names.key(names.CHECK_IDS, node, id))
+    pointer = get(consul_names.key(consul_names.CHECK_IDS, node, id))
     if pointer is None:
         return None
     key = pointer.value.decode("utf-8", "replace")
@@ -324,7 +324,7 @@ def service_at(label: str, instance: str, stored: KeyRecord | None) -> ServiceRe
 
 def key_of(check: CheckRecord) -> str:
     """Return the key of a check."""
-    return names.key(names.CHECKS, check.label, check.instance, check.id)
+    return consul_names.key(consul_names.CHECKS, check.label, check.instance, check.id)
 
 
 def check_at(key: str, stored: KeyRecord | None, output: KeyRecord | None = None) -> CheckRecord | None:
@@ -340,7 +340,7 @@ def check_at(key: str, stored: KeyRecord | None, output: KeyRecord | None = None
 def session_at(key: str, stored: KeyRecord | None) -> SessionRecord | None:
     """Decode a session; ``None`` if it is absent, invalid or belongs to another key."""
     session = None if stored is None else read(stored, SessionRecord)
-    return session if session is not None and names.key(names.SESSIONS, session.id) == key else None
+    return session if session is not None and consul_names.key(consul_names.SESSIONS, session.id) == key else None
 
 
 def liveness_check(node: str, *, alive: bool, kind: str = LIVENESS) -> CheckRecord:
