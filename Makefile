@@ -59,7 +59,7 @@ help:
 	@echo 'make bench        Run the benchmarks. BENCHMARKS=dns selects some, PAGE=docs/performance.md publishes them.'
 	@echo 'make soak         Check that memory, descriptors and disk use level off under churn. SOAK_MINUTES is $(SOAK_MINUTES).'
 	@echo 'make fmt          Format the code and sort imports.'
-	@echo 'make man          Regenerate the man page and the configuration reference.'
+	@echo 'make man          Regenerate the man page and the references of options and permissions.'
 	@echo 'make protos       Extract the descriptors of the xDS messages from the package xds-protos.'
 	@echo 'make pictures     Regenerate the screenshots of the web UI.'
 	@echo 'make lock         Update the lock files in requirements/ (needs uv and npm).'
@@ -137,6 +137,7 @@ fmt: $(STAMP)
 man: $(STAMP)
 	$(BIN)/discovery manual >docs/discovery.1
 	$(BIN)/discovery manual --configuration >docs/reference/configuration.md
+	$(BIN)/python -m harness.dev.permissions
 
 protos: $(STAMP)
 	$(BIN)/python -m harness.dev.protos api/envoy/xds/envoy.binpb

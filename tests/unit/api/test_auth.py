@@ -1,10 +1,9 @@
-"""The API enforces the permissions that SECURITY.md lists for each route."""
+"""The API enforces the permissions that docs/reference/permissions.md lists for each route."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 from typing import Any, Final
 
 import pytest
@@ -17,36 +16,17 @@ from discovery.api.routes import ROUTES
 from discovery.command import DropToken, PutToken
 from discovery.security import tokens
 from harness.api.server import serving
-
-PAGE: Final = Path(__file__).parents[3] / "SECURITY.md"
-_ROW: Final = re.compile(r"\| `(/[^`]*)` \| ([A-Z, ]+) \| (\w+) \| ([\w ]+|—) \|")
-Row = tuple[str, str, str, str]
+from harness.dev import permissions
 
 
 def endpoints() -> Iterator[tuple[Route, str, Endpoint]]:
     return ((route, method, endpoint) for route in (*ROUTES, *CONSUL) for method, endpoint in route.methods.items())
 
 
-def table() -> set[Row]:
-    """Return (path, method, permission, scope) for each method in the table of SECURITY.md."""
-    return {
-        (path, method.strip(), permission, scope)
-        for path, methods, permission, scope in _ROW.findall(PAGE.read_text(encoding="utf-8"))
-        for method in methods.split(",")
-    }
-
-
-def test_security_md_lists_the_permission_of_every_route() -> None:
-    served = {
-        (route.pattern, method, endpoint.permission, "—" if endpoint.permission == "open" else endpoint.scope)
-        for route, method, endpoint in endpoints()
-    }
-    lines = [
-        f"| `{path}` | {method} | {permission} | {scope} |"
-        for path, method, permission, scope in sorted(served - table())
-    ]
-    assert not lines, "SECURITY.md lacks\n" + "\n".join(lines)
-    assert table() == served, "SECURITY.md lists routes that do not exist"
+def test_permissions_page_is_current() -> None:
+    page = permissions.PAGE.read_text()
+    assert page == permissions.with_routes(page), "run `make man`"
+    assert all(f" {route.pattern}\n" in page for route, _, _ in endpoints())
 
 
 def requested(path: str) -> str:
@@ -55,7 +35,7 @@ def requested(path: str) -> str:
 
 
 def allowed(permission: str, scope: str, rules: Sequence[str]) -> bool:
-    """Return whether SECURITY.md allows a token with ``rules`` a request in which every name is ``web``."""
+    """Return whether the manual allows a token with ``rules`` a request in which every name is ``web``."""
     if permission == "open":
         return True
     if scope == "exact":
@@ -86,7 +66,8 @@ async def test_routes_enforce_the_documented_permissions(caller: str, registry: 
     )
     wrong = []
     async with serving(registry, "none") as client:
-        for path, method, permission, scope in sorted(table()):
+        for route, method, endpoint in endpoints():
+            path, permission, scope = route.pattern, endpoint.permission, endpoint.scope
             is_for_agents = path.startswith("/api/v1/agents/")  # the handler requires system/agents
             expected = allowed(permission, "all" if is_for_agents else scope, CALLERS[caller])
             if path == "/api/v1/watch" and expected:

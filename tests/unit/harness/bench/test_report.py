@@ -84,7 +84,7 @@ def test_page_without_markers_is_refused_before_the_measurement(tmp_path: Path) 
 
 
 def test_only_edited_code_marks_the_commit_as_dirty(tmp_path: Path) -> None:
-    page, code = tmp_path / "docs/page.md", tmp_path / "tests/code.py"
+    page, code = tmp_path / "docs/performance.md", tmp_path / "tests/code.py"
     for path in (page, code):
         path.parent.mkdir()
         path.touch()
