@@ -1,4 +1,4 @@
-"""The commands of the etcd and ZooKeeper guides move three instances, which keep their names and equal shares."""
+"""The commands of the etcd and ZooKeeper guide move three instances, which keep their names and equal shares."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from harness.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-GUIDES = Path(__file__).parents[2] / "docs/guides"
+GUIDE = (Path(__file__).parents[2] / "docs/guides/etcd-zookeeper.md").read_text()
 ADDRESSES = {f"x{number}": f"127.79.0.{number}" for number in (1, 2, 3)}
 PICKS = 10_000  # a share is then within 0.03 with a certainty of six standard deviations
 WAIT_S = 60
@@ -33,12 +33,14 @@ class Migration:
     """An operator and three hosts that follow a guide. The test listens on the port of each application.
 
     Args:
+        section: the heading of the steps in the guide.
         srv_name: the name that the clients query for SRV records.
     """
 
-    def __init__(self, guide, service, srv_name, folder, replacements, stack):
+    def __init__(self, section, service, srv_name, folder, replacements, stack):
         require_tool("dig", "bind9-dnsutils")
-        self.page, self.service, self.srv_name = (GUIDES / guide).read_text(), service, srv_name
+        self.page = GUIDE.partition(f"\n## {section}\n")[2].partition("\n## ")[0]
+        self.service, self.srv_name = service, srv_name
         self.port = free_port()
         self.node = node = stack.enter_context(
             running_cluster(folder, 1, options=["--dns-extra-zone", "corp.internal"])
@@ -180,7 +182,7 @@ def test_etcd_guide(tmp_path: Path, stack: contextlib.ExitStack) -> None:
     etcd.start()
     host, port = stack.enter_context(running_coredns(etcd, tmp_path, "corp.internal"))
     replacements = {"10.0.0.2:2379": etcd.url, "@10.0.0.2": f"@{host} -p {port}"}
-    migration = Migration("etcd.md", "api", "api.default", tmp_path, replacements, stack)
+    migration = Migration("Move from etcd", "api", "api.default", tmp_path, replacements, stack)
     etcd.write({f"/skydns/internal/corp/api/{id}": {"host": a, "port": migration.port} for id, a in ADDRESSES.items()})
     key = "/skydns/internal/corp/Pay/x1"
     malformed = lambda: etcd.write({key: {"host": "10.0.2.9"}}), lambda: etcd.write({key: None})
@@ -189,7 +191,8 @@ def test_etcd_guide(tmp_path: Path, stack: contextlib.ExitStack) -> None:
 
 def test_zookeeper_guide(tmp_path: Path, stack: contextlib.ExitStack, zookeeper: ZooKeeper) -> None:
     replacements = {"10.0.0.2:2181": zookeeper.address}
-    migration = Migration("zookeeper.md", "orders", "_service._tcp.orders.default", tmp_path, replacements, stack)
+    srv_name = "_service._tcp.orders.default"
+    migration = Migration("Move from ZooKeeper", "orders", srv_name, tmp_path, replacements, stack)
     with zookeeper.curator("orders", migration.port, ADDRESSES), zookeeper.session() as client:
         path = "/services/orders/thrift"
         malformed = lambda: client.create(path, b"\x0c\x00\x01"), lambda: client.delete(path)
