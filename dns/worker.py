@@ -55,8 +55,7 @@ from discovery.system.socket_keeper import Depositor
 
 if TYPE_CHECKING:
     from discovery.dns.forward.handler import ForwardHandler
-    from discovery.dns.primary.handler import TsigHandler
-    from discovery.dns.primary.keyring import KeyFiles
+    from discovery.dns.primary.handler import KeyFiles, TsigHandler
     from discovery.dns.primary.notify import Notifier
     from discovery.dns.transport.encrypted import EncryptedListeners
 
@@ -133,8 +132,7 @@ class Worker:
         """Set up zone transfers, dynamic updates and NOTIFY."""
         from random import SystemRandom
 
-        from discovery.dns.primary.handler import TsigHandler
-        from discovery.dns.primary.keyring import KeyFiles
+        from discovery.dns.primary.handler import KeyFiles, TsigHandler
         from discovery.dns.primary.notify import Notifier
 
         self.keys = KeyFiles(settings.tsig_keys)

@@ -17,7 +17,7 @@ from discovery.api.watch import encoding
 from discovery.api.watch.encoding import Chunk, Format
 from discovery.checks.redaction import public_value
 from discovery.errors import Compacted, Overloaded
-from discovery.feed import edge_compat, edge_frames, frames
+from discovery.feed import edge_frames, frames
 from discovery.keys import edge_keys
 from discovery.model import Group, Token
 from discovery.raft.protocol.types import RaftStatus
@@ -30,7 +30,7 @@ BLOCK: Final = 32  # a frame ends at each multiple of this revision, so that edg
 REUSE_S: Final = 5.0  # how long a state file or a frame is reused for other edges
 _OVERSIZED: Final = "revision {} is too large to be sent as changes; read the state again"
 # An edge of release 0.1.0 runs no checks, and would show their secrets to its readers.
-_DOWNGRADE: Final = Converter(edge_compat.downgrade, public_value, tokens=secrets_of)
+_DOWNGRADE: Final = Converter(edge_frames.downgrade, public_value, tokens=secrets_of)
 _FOR_EDGES: Final = Converter(lambda record: record, tokens=secrets_of)
 OLD_EDGE: Final = "this cluster keeps keys off edges, which needs release 0.8.0: upgrade this edge"
 

@@ -25,7 +25,7 @@ import msgspec
 from discovery import feature_levels, limits
 from discovery.errors import REPLACE_MEMBER, ConfigError, CorruptData, NotApplied, OutcomeUnknown, Unavailable
 from discovery.raft import status_report
-from discovery.raft.admin import Admin
+from discovery.raft.admin import Admin, Relocation
 from discovery.raft.core.engine import Engine
 from discovery.raft.driver import Driver
 from discovery.raft.membership import Membership, format_ids
@@ -33,7 +33,6 @@ from discovery.raft.peers import PeerManager
 from discovery.raft.pending_calls import PendingCalls
 from discovery.raft.protocol.configuration import Change, Configuration
 from discovery.raft.protocol.types import Machine, RaftStatus, Settings
-from discovery.raft.relocation import Relocation
 from discovery.raft.storage.data_dir import DataDirectory
 from discovery.raft.storage.snapshots import SnapshotStore
 from discovery.raft.storage.wal import Wal

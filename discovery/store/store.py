@@ -25,7 +25,7 @@ from discovery.model import Event, Group, Instance, InstanceRecord, KeyRecord, L
 from discovery.naming.sites import is_mirror
 from discovery.naming.zones import AliasIndex
 from discovery.store import replica
-from discovery.store.apply import audit, catalog, check_results, kv, leases, quotas, relocation, restore, tokens
+from discovery.store.apply import audit, catalog, check_results, kv, leases, quotas, restore, tokens
 from discovery.store.apply import batch as batches
 from discovery.store.apply.context import ApplyContext
 from discovery.store.snapshot import reader
@@ -58,7 +58,7 @@ _HANDLERS: Final[dict[type, Callable[[ApplyContext, Any], Result]]] = {
     commands.Batch: batches.apply,
     commands.SetStatus: catalog.set_status,
     commands.ReportChecks: check_results.report_checks,
-    commands.Relocate: relocation.relocate,
+    commands.Relocate: catalog.relocate,
     commands.SetService: catalog.set_service,
     commands.DeleteService: catalog.delete_service,
     commands.Grant: leases.grant,

@@ -39,7 +39,7 @@ WORKER_STOP_TIMEOUT_S: Final = 5.0
 STOP_SIGNAL: Final = signal.SIGTERM
 MODULES: Final = (  # the children, and what they import only if they need it
     "discovery.node.main", "discovery.edge.main", "discovery.dns.worker", "discovery.dns.forward.handler",
-    "discovery.dns.primary.handler", "discovery.dns.primary.keyring", "discovery.dns.primary.notify", "h2.connection",
+    "discovery.dns.primary.handler", "discovery.dns.primary.notify", "h2.connection",
 )  # fmt: skip
 
 

@@ -24,7 +24,8 @@ from discovery.dns.server.deferred import DeferredHandler, Send, handle_stream_m
 from discovery.dns.server.responder import Responder
 from discovery.dns.transport.tcp import Connection, ReplyChannel
 from discovery.dns.zone.catalog import Origin, Zone
-from discovery.security.tsig_keyfile import Key
+from discovery.security.tsig_keyfile import InvalidKeyFile, Key, load
+from discovery.system import file_changes
 
 log: Final = logging.getLogger(__name__)
 
@@ -35,6 +36,40 @@ _QR_OPCODE_MASK: Final = 0xF8  # in the third byte of the header
 _UPDATE: Final = 5 << 3
 UpdateCallback = Callable[[bytes, bytes, str, Callable[[int], None]], None]
 """Takes the message without its TSIG record, the MAC, the key name, and a callback for the RCODE."""
+
+
+class KeyFiles:
+    """A worker's TSIG keys, which are reloaded when their files change.
+
+    Args:
+        files: paths by key name.
+
+    Attributes:
+        keys: the loaded keys by lower-case name without the final dot. If a file becomes invalid, the error is logged
+            and the previous key stays in use.
+    """
+
+    def __init__(self, files: Mapping[str, str]) -> None:
+        self.keys: dict[str, Key] = {}
+        self._files = {name.removesuffix(".").lower(): path for name, path in files.items()}
+        self._versions: dict[str, file_changes.Version | None] = {}
+        self.reload()
+
+    def reload(self) -> bool:
+        """Reload the files that have changed. Return whether any key changed."""
+        before = dict(self.keys)
+        for key_name, path in self._files.items():
+            version = file_changes.version(path)
+            if key_name not in self._versions or version != self._versions[key_name]:
+                self._versions[key_name] = version
+                self._read(key_name, path)
+        return self.keys != before
+
+    def _read(self, name: str, path: str) -> None:
+        try:
+            self.keys[name] = load(name, path)
+        except InvalidKeyFile as error:
+            log.error("cannot load TSIG key file", extra={"key": name, "path": path, "error": str(error)})
 
 
 class ActiveTransfer:

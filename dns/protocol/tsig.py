@@ -123,13 +123,13 @@ class Keys:
         """
         key = self._keys.get(record.name)
         if key is None or name.to_wire(name.from_text(key.algorithm)) != record.algorithm:
-            raise VerificationFailed(BADKEY, Signer(None, record, now_s))
+            raise VerificationFailed(BADKEY, Signer(None, record))
         expected = _mac(key, record.message, _variables(record))
         if not max(MAC_BYTES_MIN, len(expected) // 2) <= len(record.mac) <= len(expected):
             raise MalformedTsig("invalid MAC length (RFC 8945 section 5.2.2.1)")
         if not hmac.compare_digest(expected[: len(record.mac)], record.mac):
-            raise VerificationFailed(BADSIG, Signer(None, record, now_s))
-        signer = Signer(key, record, now_s)
+            raise VerificationFailed(BADSIG, Signer(None, record))
+        signer = Signer(key, record)
         if abs(now_s - record.signed_s) > min(record.fudge_s, FUDGE_S):
             raise VerificationFailed(BADTIME, signer)
         if len(record.mac) < len(expected):
@@ -144,10 +144,9 @@ class Signer:
         key: the key that signed the request. If ``None``, the request is not authentic and the MAC stays empty.
     """
 
-    def __init__(self, key: Key | None, request: Record, now_s: int) -> None:
+    def __init__(self, key: Key | None, request: Record) -> None:
         self.key = key
         self.request = request
-        self._now_s = now_s
         self._prior_mac = request.mac  # the MAC of the request or of the previous response
         self._is_first = True
 

@@ -15,8 +15,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from discovery.dns.protocol import codes
 from discovery.dns.server.feed_client import SLICE_S
 from discovery.dns.server.responder import Responder
-from discovery.dns.transport.mmsg import Slots
-from discovery.dns.transport.sockaddr import decode_sender
+from discovery.dns.transport.mmsg import Slots, decode_sender
 from discovery.dns.transport.tcp import ReplyChannel
 from discovery.dns.zone import build
 

@@ -17,7 +17,10 @@ import functools
 import mmap
 import select
 import socket
-from typing import Final
+import struct
+import sys
+from collections.abc import Iterator
+from typing import Any, Final
 
 from discovery import limits
 
@@ -29,6 +32,8 @@ _NAME_BYTES: Final = {socket.AF_INET: 16, socket.AF_INET6: 28}  # struct sockadd
 _NAME_STRIDE: Final = 32
 _ADDRESS: Final = {socket.AF_INET: (4, 8), socket.AF_INET6: (8, 24)}  # start and end of the IP address in the sockaddr
 _PROBE_WAIT_MS: Final = 200
+_CONTROL: Final = struct.Struct("@Nii")  # struct cmsghdr: length, level, type; each padded to 8 bytes
+_PORT: Final = struct.Struct("!H")
 
 
 class _Iovec(ctypes.Structure):
@@ -275,3 +280,34 @@ def _self_test() -> bool:
             slots.lengths[slot] = length
         slots.send(3, gaps=True)
         return [client.recv(100), client.recv(100)] == [b"first", b"sec"] and not slots.lost
+
+
+def decode_sender(address: bytes, control: bytes) -> Any:
+    """Return the destination for a response to a datagram, in the form that Python sockets use.
+
+    Args:
+        address: a ``sockaddr_in`` or ``sockaddr_in6``.
+        control: the control messages, which may be empty.
+
+    Returns:
+        ``(host, port, ...)``, or a pair of the control messages and that tuple if there are any.
+    """
+    port = _PORT.unpack_from(address, 2)[0]
+    sender: tuple[Any, ...]
+    if int.from_bytes(address[:2], sys.byteorder) == socket.AF_INET:
+        sender = (socket.inet_ntop(socket.AF_INET, address[4:8]), port)
+    else:
+        scope = int.from_bytes(address[24:28], sys.byteorder)
+        sender = (socket.inet_ntop(socket.AF_INET6, address[8:24]), port, 0, scope)
+    messages = list(_control_messages(control))
+    return (messages, sender) if messages else sender
+
+
+def _control_messages(control: bytes) -> Iterator[tuple[int, int, bytes]]:
+    offset = 0
+    while offset + _CONTROL.size <= len(control):
+        length, level, kind = _CONTROL.unpack_from(control, offset)
+        if length < _CONTROL.size:
+            break
+        yield level, kind, control[offset + _CONTROL.size : offset + length]
+        offset += (length + 7) & ~7

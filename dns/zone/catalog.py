@@ -493,11 +493,6 @@ class Zone:
         self.set_service(spec.namespace, spec.name, spec)
         deque(self.republish(), 0)
 
-    def drop_service(self, namespace: str, service: str) -> None:
-        """Remove a service's settings in one step."""
-        self.set_service(namespace, service, None)
-        deque(self.republish(), 0)
-
     def set_service(self, namespace: str, service: str, spec: Service | None) -> None:
         """Set or remove a service's settings, except in a mirror namespace. Call :meth:`republish` afterward."""
         if not sites.is_mirror(namespace):

@@ -1,4 +1,4 @@
-"""Catalog commands: register, deregister, set status, and service settings.
+"""Catalog commands: register, deregister, set status, relocate, and service settings.
 
 The *holder* of an instance is the lease with which its client registered it. An *implicit* lease was created by a
 registration and ends with its last instance. A *drain* is a ``draining`` or ``maintenance`` status set by an operator,
@@ -12,7 +12,18 @@ from __future__ import annotations
 import msgspec
 
 from discovery import feature_levels, limits, validation
-from discovery.command import DeleteService, Deregister, Failure, Guarded, Register, Result, SetService, SetStatus
+from discovery.command import (
+    DeleteService,
+    Deregister,
+    Failure,
+    Guarded,
+    Register,
+    Relocate,
+    Relocation,
+    Result,
+    SetService,
+    SetStatus,
+)
 from discovery.errors import FieldError
 from discovery.model import OWN_SERVICE, Instance, InstanceRecord, Service, ServiceRecord, Status, lease_text
 from discovery.store.apply.context import ApplyContext, check_revision, invalid, limit_reached, unknown_lease
@@ -404,3 +415,30 @@ def delete_service(ctx: ApplyContext, command: DeleteService) -> Result:
         return Failure("conflict", text, "allow_from", "must be empty")
     ctx.remove_service(command.namespace, command.service)
     return ctx.written(deleted=1)
+
+
+def relocate(ctx: ApplyContext, command: Relocate) -> Result:
+    """Give instances the host and locality that they inherit. Skip those that are no longer at the given revision.
+
+    No quota applies: an agent's locality must reach all its instances, and each grows by a bounded amount.
+    """
+    if len(command.moves) > limits.RELOCATIONS_PER_COMMAND_MAX:
+        return invalid([FieldError("moves", f"must be at most {limits.RELOCATIONS_PER_COMMAND_MAX} entries")])
+    for move in command.moves:
+        record = ctx.tables.catalog.instance(move.namespace, move.service, move.id)
+        if record is not None and record.mod_revision == move.revision:
+            _move(ctx, move, record)
+    return ctx.written()
+
+
+def _move(ctx: ApplyContext, move: Relocation, record: InstanceRecord) -> None:
+    errors: list[FieldError] = []
+    host = move.host and ctx.tables.interner.agents.intern(move.host, errors)
+    locality = move.locality and ctx.tables.interner.localities.intern(move.locality, errors)
+    if errors or (host, locality) == (record.spec.host, record.spec.locality):
+        return
+    spec = placement.relocated(record.spec, host, locality)
+    moved = InstanceRecord(spec, record.lease, record.create_revision, ctx.revision, record.version + 1)
+    ctx.put_instance(moved, "updated", f"host {spec.agent or 'unknown'}, locality {locality or 'unknown'}")
+    if record.lease:
+        ctx.attach(record.lease, spec)  # the lease references the specification, so replace the old one

@@ -36,22 +36,22 @@ def upgrade(*more: str) -> Any:
 def test_each_step_prints_a_line(supervisor: list[Any]) -> None:
     supervisor += [
         Progress("0.1", "trying", 1, node=10, workers=(11, 12)),
-        Progress("0.2", "replacing", 1, node=10, workers=(11, 12)),
-        Progress("0.2", "replacing", 1, node=20, workers=(11, 12)),
-        Progress("0.2", "replacing", 1, node=20, workers=(21, 12)),
-        Progress("0.2", "steady", 1, node=20, workers=(21, 22)),
+        Progress("0.8", "replacing", 1, node=10, workers=(11, 12)),
+        Progress("0.8", "replacing", 1, node=20, workers=(11, 12)),
+        Progress("0.8", "replacing", 1, node=20, workers=(21, 12)),
+        Progress("0.8", "steady", 1, node=20, workers=(21, 22)),
     ]
     result = upgrade()
     assert result.exit_code == 0
     *lines, last = result.stdout.splitlines()
     assert lines == [
         "running the preflight check of the installed version",
-        "the supervisor now runs version 0.2; replacing the node process and DNS workers",
+        "the supervisor now runs version 0.8; replacing the node process and DNS workers",
         "started node process 20",
         "started DNS worker 0 (process 21)",
         "started DNS worker 1 (process 22)",
     ]
-    assert last.endswith("switched from version 0.1 to 0.2")
+    assert last.endswith("switched from version 0.1 to 0.8")
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from discovery.dns.forward.handler import ForwardHandler
 from discovery.dns.protocol import codes
 from discovery.dns.server.responder import Responder
 from discovery.dns.transport.loop import Loop
-from discovery.dns.transport.sockaddr import decode_sender
+from discovery.dns.transport.mmsg import decode_sender
 from discovery.dns.zone.catalog import Origin
 from discovery.dns.zone.settings import Settings
 from harness.fakes.dns_case import Registry, query_packet, responder

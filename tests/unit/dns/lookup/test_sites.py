@@ -184,7 +184,8 @@ def change(rng: random.Random, registry: Registry, zone: Zone) -> None:
         zone.put_service(settings)
     else:
         registry.settings.pop(("default", "web"), None)
-        zone.drop_service("default", "web")
+        zone.set_service("default", "web", None)
+        list(zone.republish())
 
 
 @pytest.mark.parametrize("variant", ["packed", "resident", "networks"])

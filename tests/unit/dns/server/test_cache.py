@@ -73,7 +73,8 @@ def test_cached_response_equals_new_response(steps: list[tuple[object, ...]]) ->
                 zone.put_instance(spec)
                 registry.put(spec)
             case ("settings", "none", _):
-                zone.drop_service("default", "web")
+                zone.set_service("default", "web", None)
+                list(zone.republish())
                 registry.settings.clear()
             case ("settings", kind, ttl):
                 virtual = ("10.9.0.1",) if kind == "virtual" else ()

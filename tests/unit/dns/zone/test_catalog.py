@@ -97,7 +97,8 @@ def apply(zone: Zone, registry: Registry, step: Instance | Service | tuple[str, 
         zone.drop_instance(*step)
         registry.specs.pop(step, None)
     else:
-        zone.drop_service(step[0], step[1])
+        zone.set_service(step[0], step[1], None)
+        list(zone.republish())
         registry.settings.pop(step[:2], None)
 
 

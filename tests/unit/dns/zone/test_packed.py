@@ -81,7 +81,8 @@ def apply_random_change(rng: random.Random, registry: Registry, zones: list[Zone
     else:
         registry.settings.pop(("default", svc), None)
         for zone in zones:
-            zone.drop_service("default", svc)
+            zone.set_service("default", svc, None)
+            list(zone.republish())
 
 
 def loaded(registry: Registry, frame_size: int) -> JournaledZone:
