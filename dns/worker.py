@@ -45,7 +45,7 @@ from discovery.dns.transport.tcp import TcpServer
 from discovery.dns.transport.udp import Server, UdpSocket
 from discovery.dns.zone import static_file
 from discovery.dns.zone.catalog import Origin, Zone
-from discovery.dns.zone.settings import FORWARD_CLIENTS, Settings
+from discovery.dns.zone.settings import FORWARD_CLIENTS, DnsSettings
 from discovery.errors import ConfigError
 from discovery.feed import frames
 from discovery.naming.private_names import SHARED_RANGE
@@ -82,7 +82,7 @@ class Worker:
         self.options = options
         self._parent = os.getppid()
         self._liveness = liveness.LivenessSlot(options.pulse)
-        settings = msgspec.json.decode(options.settings, type=Settings)
+        settings = msgspec.json.decode(options.settings, type=DnsSettings)
         logs.setup(settings.log_format, settings.log_level, process=f"dns-{options.index}")
         self.responder = make_responder(settings, discovery.__version__, _cookies(settings.cookie_fd))
         self._limiter = RateLimiter(settings.rate_limit, settings.rate_slip, settings.rate_exempt, time.monotonic)
@@ -128,7 +128,7 @@ class Worker:
             self.feed.bound, self.feed.on_full_sync = True, self._start_listening
         self._wakeup_read, self._wakeup_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
-    def _start_primary(self, settings: Settings, origin: Origin) -> None:
+    def _start_primary(self, settings: DnsSettings, origin: Origin) -> None:
         """Set up zone transfers, dynamic updates and NOTIFY."""
         from random import SystemRandom
 
@@ -306,7 +306,7 @@ class Worker:
         )
 
 
-def _zone_class(settings: Settings) -> type[Zone]:
+def _zone_class(settings: DnsSettings) -> type[Zone]:
     """Return the class of the zone. Only zone transfers need a journal."""
     if not settings.tsig_keys:
         return Zone

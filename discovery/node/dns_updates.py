@@ -18,7 +18,7 @@ from discovery import feature_levels, limits
 from discovery.command import Command, Guarded, Idempotency, Register, Txn, Written
 from discovery.dns.primary import records, update
 from discovery.dns.protocol import codes
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.errors import ClientError, PreconditionFailed, RegistryError
 from discovery.feed import frames
 from discovery.feed.connection import WorkerConnection
@@ -41,7 +41,7 @@ class UpdateHandler:
         settings: the DNS server's settings.
     """
 
-    def __init__(self, registry: Registry, zone: str, settings: Settings) -> None:
+    def __init__(self, registry: Registry, zone: str, settings: DnsSettings) -> None:
         self._registry = registry
         self._origin = records.transfer_origin(zone, settings)
         self._running: set[asyncio.Task[None]] = set()

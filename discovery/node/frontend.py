@@ -30,7 +30,7 @@ from discovery.config.addresses import WILDCARDS, advertised_host, is_wildcard, 
 from discovery.config.schema import Config
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.zone import static_file
-from discovery.dns.zone.settings import Settings as DnsSettings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.keys.agents import AgentInfo
 from discovery.model import Token
 from discovery.node.self_registration import own_names

@@ -33,7 +33,7 @@ from discovery.config.schema import Config
 from discovery.definitions import record_file
 from discovery.definitions.host import Host
 from discovery.definitions.service import LocalServices
-from discovery.dns.zone.settings import Settings as DnsSettings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.errors import ConfigError, CorruptData, DiskFull, RegistryError
 from discovery.feature_levels import UnsupportedFeatureLevel, supported
 from discovery.feed.connection import reject_update

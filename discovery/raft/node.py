@@ -32,7 +32,7 @@ from discovery.raft.membership import Membership, format_ids
 from discovery.raft.peers import PeerManager
 from discovery.raft.pending_calls import PendingCalls
 from discovery.raft.protocol.configuration import Change, Configuration
-from discovery.raft.protocol.types import Machine, RaftStatus, Settings
+from discovery.raft.protocol.types import Machine, RaftSettings, RaftStatus
 from discovery.raft.storage.data_dir import DataDirectory
 from discovery.raft.storage.snapshots import SnapshotStore
 from discovery.raft.storage.wal import Wal
@@ -70,7 +70,7 @@ class RaftConfig(msgspec.Struct, frozen=True):
     keeper: CertReloader | None = None
     version: str = ""
     level: int = feature_levels.LEVEL
-    settings: Settings = Settings()
+    settings: RaftSettings = RaftSettings()
     segment_bytes: int = limits.WAL_SEGMENT_BYTES
     retained_bytes: int = limits.LOG_RETAINED_BYTES
 

@@ -14,7 +14,7 @@ from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.catalog import ADDRESS_SIZES, ADDRESS_TYPES
 from discovery.dns.zone.instance import Addresses, HostGroup, PublishedInstance, srv_rdata
 from discovery.dns.zone.service import ServiceView
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 
 Instances = Callable[[], list[PublishedInstance]]
 """Returns one answer's worth of the instances that a name stands for."""
@@ -59,7 +59,7 @@ def instance_addresses(instance: PublishedInstance, rtype: int, ttl_cap: int, ow
 
 
 def address_records(
-    settings: Settings, addresses: Addresses, rtype: int, ttl_cap: int, view: ServiceView | None,
+    settings: DnsSettings, addresses: Addresses, rtype: int, ttl_cap: int, view: ServiceView | None,
     instances: Instances | None = None,
 ) -> LookupResult:  # fmt: skip
     """Return the A or AAAA records in ``addresses``, or NODATA for any other type.
@@ -79,7 +79,7 @@ def address_records(
     return LookupResult(rrset=rrset, view=view)
 
 
-def some_instances(settings: Settings, view: ServiceView | None) -> list[PublishedInstance]:
+def some_instances(settings: DnsSettings, view: ServiceView | None) -> list[PublishedInstance]:
     """Return the next ``max_answers`` instances of a service, best priority first."""
     group = None if view is None else view.index().with_tag(b"")
     return [] if group is None else group.instances.select_by_priority(settings.max_answers)
@@ -91,7 +91,7 @@ def external_cname(target: str, ttl: int) -> LookupResult:
 
 
 def host_records(
-    settings: Settings, host: PublishedInstance | HostGroup, rtype: int, ttl_cap: int, view: ServiceView
+    settings: DnsSettings, host: PublishedInstance | HostGroup, rtype: int, ttl_cap: int, view: ServiceView
 ) -> LookupResult:
     """Return the A or AAAA records or the CNAME of an instance, or of all instances that share a hostname."""
     if isinstance(host, HostGroup):

@@ -29,7 +29,7 @@ from discovery.dns.zone.networks import Networks
 from discovery.dns.zone.ptr_index import relative_name
 from discovery.dns.zone.reverse import Prefix, PtrNames
 from discovery.dns.zone.service import ServiceType, ServiceView, is_published
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.errors import FieldError, InvalidInput
 from discovery.feed import consul_keys
 from discovery.keys import sync_keys
@@ -365,7 +365,7 @@ class Resolver:
     def __init__(
         self,
         zone: str,
-        settings: Settings,
+        settings: DnsSettings,
         source: Callable[[], Source | None],
         stale: Callable[[], bool],
         static: StaticRecords = static_records.NONE,
@@ -375,7 +375,7 @@ class Resolver:
         self._stale = stale
         self.set_settings(settings, static)
 
-    def set_settings(self, settings: Settings, static: StaticRecords = static_records.NONE) -> None:
+    def set_settings(self, settings: DnsSettings, static: StaticRecords = static_records.NONE) -> None:
         """Use new settings and static records for later queries."""
         self._origin = Origin(self._zone, settings, static=static)
         self._networks = Networks(settings.networks)

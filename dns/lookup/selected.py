@@ -17,7 +17,7 @@ from discovery.dns.zone.plan import Group, Plan
 from discovery.dns.zone.rotation import T
 from discovery.dns.zone.selector import Pool
 from discovery.dns.zone.service import ServiceView
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 
 _RECORD_HEAD_BYTES: Final = 10  # a pointer, type, class, TTL
 
@@ -35,7 +35,7 @@ class Planned(msgspec.Struct):
         return rrset, additional
 
 
-def service(settings: Settings, view: ServiceView, pool: Pool, rtype: int) -> LookupResult:
+def service(settings: DnsSettings, view: ServiceView, pool: Pool, rtype: int) -> LookupResult:
     """Look up the name of a service, or that name with tags."""
     if rtype == codes.SRV and (plan := pool.instances(rtype, "any")) is not None:
         return _port_records(settings, view, plan, rtype, None)
@@ -46,13 +46,13 @@ def service(settings: Settings, view: ServiceView, pool: Pool, rtype: int) -> Lo
     return addresses(settings, view, pool, rtype)
 
 
-def port(settings: Settings, view: ServiceView, pool: Pool, rtype: int, key: tuple[bytes, bytes]) -> LookupResult:
+def port(settings: DnsSettings, view: ServiceView, pool: Pool, rtype: int, key: tuple[bytes, bytes]) -> LookupResult:
     """Look up the name of a port that an instance in ``pool`` has."""
     plan = pool.instances(rtype, key) if rtype in (codes.SRV, codes.SVCB) else None
     return LookupResult(view=view) if plan is None else _port_records(settings, view, plan, rtype, key)
 
 
-def addresses(settings: Settings, view: ServiceView, pool: Pool, rtype: int) -> LookupResult:
+def addresses(settings: DnsSettings, view: ServiceView, pool: Pool, rtype: int) -> LookupResult:
     """Return A or AAAA records, or NODATA for any other type. If only host names are selected, return a CNAME."""
     ttl_cap = view.ttl_cap(settings.ttl)
     if (names := pool.addresses(codes.CNAME)) is not None:
@@ -75,7 +75,7 @@ def _next_instances(pool: Pool) -> list[PublishedInstance]:
 
 
 def _port_records(
-    settings: Settings, view: ServiceView, plan: Plan[PublishedInstance], rtype: int, key: tuple[bytes, bytes] | None
+    settings: DnsSettings, view: ServiceView, plan: Plan[PublishedInstance], rtype: int, key: tuple[bytes, bytes] | None
 ) -> LookupResult:
     """Return the SRV, SVCB or HTTPS records for the port ``key``, or for all ports."""
     ttl_cap = view.ttl_cap(settings.ttl)

@@ -25,7 +25,7 @@ from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.catalog import ADDRESS_TYPES, Origin, Zone
 from discovery.dns.zone.instance import Addresses, HostGroup, PublishedInstance, rdata, srv_rdata
 from discovery.dns.zone.service import DNSSD_PROTOCOLS, ServiceType, ServiceView
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Service
 from discovery.naming.zones import is_within
 from discovery.traffic import selection
@@ -55,7 +55,7 @@ class SingleServiceZone(Zone):
         return self._service
 
 
-def transfer_origin(zone_text: str, settings: Settings) -> Origin:
+def transfer_origin(zone_text: str, settings: DnsSettings) -> Origin:
     """Return the origin to use for transfers, which has no limit on records per RRset and only the main zone."""
     plain = replace(settings, max_answers=_UNLIMITED, consul_zone="", consul_auto=False, extra_zones=())
     return Origin(zone_text, plain)

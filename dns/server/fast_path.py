@@ -30,7 +30,7 @@ from discovery.dns.zone.instance import ENTIRE_SERVICE, Addresses, Dependency, P
 from discovery.dns.zone.plan import Group, Plan
 from discovery.dns.zone.selector import Pool
 from discovery.dns.zone.service import ServiceView
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 
 TEMPLATES_MAX: Final = 4096
 NAMESPACES_MAX: Final = 4096
@@ -87,7 +87,7 @@ class _Request(NamedTuple):
     template: Template
     labels: list[bytes]  # relative to the apex
     view: ServiceView
-    settings: Settings
+    settings: DnsSettings
 
 
 class FastPath:

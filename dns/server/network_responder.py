@@ -17,13 +17,13 @@ from discovery.dns.server.edns_options import packed_address
 from discovery.dns.server.responder import SLOT_BYTES, Responder, Slots
 from discovery.dns.zone.catalog import Catalog, Zone
 from discovery.dns.zone.networks import NetworkCatalog, Networks
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 
 _V4_BYTES: Final = 4
 _NO_NETWORK: Final = b"\0"  # the tag of clients on no known network
 
 
-def make_responder(settings: Settings, version: str, cookies: Cookies | None = None) -> Responder:
+def make_responder(settings: DnsSettings, version: str, cookies: Cookies | None = None) -> Responder:
     """Create the responder that ``settings`` require."""
     return NetworkResponder(settings, version, cookies) if settings.networks else Responder(settings, version, cookies)
 
@@ -34,7 +34,7 @@ class NetworkResponder(Responder):
     Every cache key has a tag, even for clients on no network, so no query can imitate another network's key.
     """
 
-    def __init__(self, settings: Settings, *args: Any) -> None:
+    def __init__(self, settings: DnsSettings, *args: Any) -> None:
         super().__init__(settings, *args)
         self._networks = Networks(settings.networks)
         self._tags: dict[int | bytes, bytes] = {}  # keyed by client address; an IPv4 address may be an integer

@@ -39,7 +39,7 @@ from discovery.dns.zone.catalog import Catalog
 from discovery.dns.zone.instance import ENTIRE_SERVICE, rdata
 from discovery.dns.zone.plan import Group
 from discovery.dns.zone.service import ServiceView
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 
 log: Final = logging.getLogger(__name__)
 
@@ -119,7 +119,7 @@ class Responder:
 
     def __init__(
         self,
-        settings: Settings,
+        settings: DnsSettings,
         version: str = "",
         cookies: Cookies | None = None,
         wall_clock: Callable[[], float] = time.time,

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from discovery.dns.transport.loop import Loop, NestedLoop
 from discovery.dns.transport.tcp import TcpServer
 from discovery.dns.transport.tls import Certificate, TlsTransport
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.feed import frames
 
 
@@ -24,7 +24,7 @@ class EncryptedListeners:
     """
 
     def __init__(
-        self, loop: Loop, clock: Callable[[], float], settings: Settings, tls: Sequence[int], https: Sequence[int]
+        self, loop: Loop, clock: Callable[[], float], settings: DnsSettings, tls: Sequence[int], https: Sequence[int]
     ) -> None:
         nested = NestedLoop(loop, clock)
         self._certificate = Certificate(settings.tls_cert, settings.tls_key)

@@ -31,7 +31,7 @@ from discovery.dns.zone.ptr_index import PtrIndex
 from discovery.dns.zone.reverse import Prefix, PtrNames
 from discovery.dns.zone.rotation import RoundRobin
 from discovery.dns.zone.service import ServiceType, ServiceView, is_published, publishes_not_ready
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.feed import consul_keys
 from discovery.feed.frames import InstanceKey
 from discovery.keys import consul_names, sync_keys
@@ -96,7 +96,7 @@ class Origin:
     def __init__(
         self,
         zone: str,
-        settings: Settings,
+        settings: DnsSettings,
         server: Labels = name.NS_LABELS,
         static: StaticRecords = static_records.NONE,
     ) -> None:

@@ -36,7 +36,7 @@ from discovery.dns.zone.instance import (
 from discovery.dns.zone.instance_index import ByPort, InstanceIndex
 from discovery.dns.zone.priority import PriorityRoundRobin
 from discovery.dns.zone.selector import Selector
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.tag_index import TagIndex
 from discovery.model import Instance, Policy, Port, Service, host_name, is_host_name
 from discovery.traffic import health
@@ -78,7 +78,7 @@ def publishes_not_ready(settings: Service | None) -> bool:
 class SelectionOrigin(Protocol):
     """The attributes of :class:`.catalog.Origin` from which a service builds its selector."""
 
-    settings: Settings
+    settings: DnsSettings
     position: Position
     turns: Iterator[int]
 

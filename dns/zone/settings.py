@@ -17,7 +17,7 @@ FORWARD_CLIENTS: Final = (
 RATE_EXEMPT: Final = FORWARD_CLIENTS
 
 
-class Settings(msgspec.Struct, frozen=True):
+class DnsSettings(msgspec.Struct, frozen=True):
     """The options of the DNS server. Unknown keys are ignored, so that supervisor and worker can differ in version.
 
     Args:

@@ -7,14 +7,14 @@ from typing import Final
 
 import msgspec
 
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.naming import static_records
 from discovery.naming.static_records import StaticRecords
 
 log: Final = logging.getLogger(__name__)
 
 
-def read(settings: Settings) -> StaticRecords:
+def read(settings: DnsSettings) -> StaticRecords:
     """Return the static records. If they cannot be read, return none, so that the registry is still served."""
     if not settings.static_file:
         return static_records.NONE

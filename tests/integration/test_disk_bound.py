@@ -15,14 +15,14 @@ from discovery import limits
 from discovery.command import Deregister, Meta, Register, StartHistory, encode
 from discovery.model import Instance
 from discovery.raft.core.engine import Engine
-from discovery.raft.protocol.types import Job, Settings, run_job
+from discovery.raft.protocol.types import Job, RaftSettings, run_job
 from discovery.raft.storage.disk import RealDisk
 from discovery.raft.storage.snapshots import SnapshotStore
 from discovery.raft.storage.wal import Wal
 from discovery.store import Store
 
 PER_PASS = 2_000
-SMALL = Settings(snapshot_bytes=256 * 1024, window_bytes=256 * 1024, entry_bytes=128 * 1024)
+SMALL = RaftSettings(snapshot_bytes=256 * 1024, window_bytes=256 * 1024, entry_bytes=128 * 1024)
 
 
 class Machine:
@@ -54,7 +54,7 @@ class Machine:
 class SingleNode:
     """A single-node cluster without sockets. It measures its directory after every engine pass."""
 
-    def __init__(self, folder: Path, settings: Settings, **sizes: int) -> None:
+    def __init__(self, folder: Path, settings: RaftSettings, **sizes: int) -> None:
         self.folder = folder
         self.disk = RealDisk(folder)
         self.wal = Wal.open(self.disk, b"salt", **sizes)
@@ -134,7 +134,7 @@ def churn(count: int, instances: int) -> Iterator[list[bytes]]:
         yield commands
 
 
-def bound(settings: Settings, retained_bytes: int, segment_bytes: int, snapshot_bytes: int) -> int:
+def bound(settings: RaftSettings, retained_bytes: int, segment_bytes: int, snapshot_bytes: int) -> int:
     """Return the bound of docs/internals/storage.md: retained log, growth until the next snapshot, two snapshots."""
     growth = max(settings.snapshot_bytes, snapshot_bytes)
     batch = settings.window_bytes + settings.entry_bytes
@@ -147,7 +147,12 @@ def bound(settings: Settings, retained_bytes: int, segment_bytes: int, snapshot_
     [
         (40_000, 1_000, SMALL, 512 * 1024, 128 * 1024),
         pytest.param(
-            1_000_000, 20_000, Settings(), limits.LOG_RETAINED_BYTES, limits.WAL_SEGMENT_BYTES, marks=pytest.mark.long
+            1_000_000,
+            20_000,
+            RaftSettings(),
+            limits.LOG_RETAINED_BYTES,
+            limits.WAL_SEGMENT_BYTES,
+            marks=pytest.mark.long,
         ),
     ],
     ids=["small sizes", "a million changes"],

@@ -13,7 +13,7 @@ from typing import Any
 import dnslib
 
 from discovery.dns.server.network_responder import make_responder
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Service
 from harness.bench import dns_peers
 from harness.cluster.dns_query import query_dns
@@ -136,7 +136,7 @@ def test_random_trees_of_aliases_and_static_records_answer_like_nsd(
                 target = f"{rng.choice(['a.b', 'c', 'b.c'])}.{rng.choice(trees[trees.index(tree) + 1 :] or ['end'])}"
                 target = target if target.endswith("internal") else f"{target}.corp.internal"
                 static += f"{owner}. 5 {rng.choice([f'A {address}', 'TXT text', f'CNAME {target}.'])}\n"
-    settings = Settings(extra_zones=("corp.internal",), ns_addresses=("10.0.0.53",))
+    settings = DnsSettings(extra_zones=("corp.internal",), ns_addresses=("10.0.0.53",))
     responder = make_responder(settings, "")
     responder.install(Registry().put(*specs).zone(settings, static=load_static(static)))
     nsd = dns_peers.REFERENCE_SERVERS[0]

@@ -13,7 +13,7 @@ import pytest
 from discovery import limits
 from discovery.errors import ConfigError, CorruptData, NotApplied, OutcomeUnknown, Unavailable
 from discovery.raft import Raft, RaftConfig, pending_calls
-from discovery.raft.protocol.types import Settings
+from discovery.raft.protocol.types import RaftSettings
 from discovery.raft.storage.data_dir import DataDirectory
 from discovery.raft.storage.disk import RealDisk
 from discovery.raft.storage.wal import Wal
@@ -219,7 +219,7 @@ async def test_lagging_member_gets_a_snapshot_after_compaction(tmp_path, secret)
 
     With a secret, each needs exactly one tag.
     """
-    settings = Settings(snapshot_bytes=2_000_000)
+    settings = RaftSettings(snapshot_bytes=2_000_000)
     async with Members(
         tmp_path, settings=settings, segment_bytes=500_000, retained_bytes=1_000_000, secret=secret
     ) as members:
@@ -329,7 +329,7 @@ async def test_requests_time_out_when_wal_write_hangs(tmp_path, monkeypatch):
             async with asyncio.timeout(5):
                 with pytest.raises(OutcomeUnknown):
                     await raft.propose(b"one", 0.1)
-                await until(lambda: raft.driver.pending_sync_s > Settings().sync_rounds_s)
+                await until(lambda: raft.driver.pending_sync_s > RaftSettings().sync_rounds_s)
                 with pytest.raises(NotApplied):
                     await raft.confirm()
                 with pytest.raises(Unavailable):

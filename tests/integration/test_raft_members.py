@@ -13,13 +13,13 @@ import pytest
 
 from discovery.errors import Conflict, NotFound, RegistryError
 from discovery.raft import Raft
-from discovery.raft.protocol.types import Settings
+from discovery.raft.protocol.types import RaftSettings
 from harness.cluster.measuring import also_measured
 from harness.cluster.raft_members import Members
 from harness.fakes.raft_member import ItemsMachine
 from harness.waiting import until
 
-SMALL = {"segment_bytes": 2**20, "retained_bytes": 2**21, "settings": Settings(snapshot_bytes=2**21)}
+SMALL = {"segment_bytes": 2**20, "retained_bytes": 2**21, "settings": RaftSettings(snapshot_bytes=2**21)}
 """Limits under which a lagging member needs a snapshot after a few MiB."""
 
 

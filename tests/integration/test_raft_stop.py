@@ -11,12 +11,12 @@ import pytest
 
 from discovery.errors import DiskFull
 from discovery.raft import Raft, RaftConfig, driver
-from discovery.raft.protocol.types import Settings
+from discovery.raft.protocol.types import RaftSettings
 from discovery.raft.storage import snapshots
 from harness.fakes.raft_member import ItemsMachine
 from harness.waiting import until
 
-SETTINGS = Settings(snapshot_bytes=80_000, startup_retained_bytes=5_000)
+SETTINGS = RaftSettings(snapshot_bytes=80_000, startup_retained_bytes=5_000)
 COMMANDS = [b"%04d" % number * 250 for number in range(20)]  # a quarter of the snapshot interval
 
 

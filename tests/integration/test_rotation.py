@@ -26,7 +26,7 @@ from discovery.node import keyrings
 from discovery.node import rotation as node_rotation
 from discovery.node.certificates import Certificates
 from discovery.raft import Raft, RaftConfig
-from discovery.raft.protocol.types import Settings
+from discovery.raft.protocol.types import RaftSettings
 from discovery.registry.service import Registry
 from discovery.security import ca, identity, renew, renewal_plan, renewal_scheduler, rotate, server_tls, tokens
 from discovery.security.pem_files import in_memory
@@ -97,7 +97,7 @@ class Nodes(contextlib.AbstractAsyncContextManager):
         certificates = self.certificates[id] = Certificates(config, registry.lead)
         raft_config = RaftConfig(
             id, config.zone, Path(config.data_dir), self.peers, self.peers[id], secret=certificates.secret(),
-            keeper=certificates.peer, settings=Settings(transfer_s=0.2),
+            keeper=certificates.peer, settings=RaftSettings(transfer_s=0.2),
         )  # fmt: skip
         raft = self.rafts[id] = Raft(raft_config, registry, fatal=lambda name, error: pytest.fail(f"{name}: {error}"))
         self.registries[id] = registry

@@ -31,7 +31,7 @@ from discovery.raft.protocol.configuration import (
 )
 from discovery.raft.protocol.entries import NO_CALLER
 from discovery.raft.protocol.messages import Campaign, Item
-from discovery.raft.protocol.types import Settings
+from discovery.raft.protocol.types import RaftSettings
 
 _SILENT_PERIODS: Final = 3
 """The leader does not wait for a peer that has not responded for this many heartbeat periods."""
@@ -39,7 +39,7 @@ _REPLACEMENT_WAIT_S: Final = 2.0
 """Time for the replacement of a removed member to connect; it was rejected until the removal."""
 
 
-def _is_in_sync(core: Core, settings: Settings, peer: str) -> bool:
+def _is_in_sync(core: Core, settings: RaftSettings, peer: str) -> bool:
     """Return whether a voter responds and needs no snapshot, so that it could lead or complete a quorum at once."""
     if peer not in core.voters:
         return False
@@ -56,7 +56,7 @@ class ConfChanges:
         stamp: packs commands into a regular entry with the current time.
     """
 
-    def __init__(self, core: Core, settings: Settings, stamp: Callable[[list[Item]], bytes]) -> None:
+    def __init__(self, core: Core, settings: RaftSettings, stamp: Callable[[list[Item]], bytes]) -> None:
         self._core, self._settings, self._stamp = core, settings, stamp
         self._waiting: list[tuple[Hashable, int]] = []
         self._catch_up_rounds: dict[str, tuple[int, float]] = {}  # per learner: (index to reach, start time)
@@ -243,7 +243,7 @@ class ConfChanges:
 class LeadershipTransfer:
     """A leadership transfer: the leader pauses writes until the target has the full log, then tells it to campaign."""
 
-    def __init__(self, core: Core, settings: Settings) -> None:
+    def __init__(self, core: Core, settings: RaftSettings) -> None:
         self._core, self._settings = core, settings
         self._target: tuple[str, float, bool] | None = None  # (peer, deadline, whether Campaign was sent)
 

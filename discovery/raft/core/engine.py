@@ -53,9 +53,9 @@ from discovery.raft.protocol.types import (
     Machine,
     Output,
     PeerStatus,
+    RaftSettings,
     Role,
     SaveSnapshot,
-    Settings,
     SnapshotFile,
     SnapshotStore,
     load_snapshot,
@@ -91,7 +91,7 @@ class Engine:
         clock: Callable[[], float],
         wall_ms: Callable[[], int],
         random: Random,
-        settings: Settings | None = None,
+        settings: RaftSettings | None = None,
         core_class: type[Core] = Core,
         incarnation: str = "",
         members: Configuration | None = None,
@@ -106,7 +106,7 @@ class Engine:
         self._freeze_time()
         self._leaderless_since: float | None = frozen.now
         seed = members or initial_configuration({node: Member("", "") for node in (node_id, *peers)})
-        settings = settings or Settings()
+        settings = settings or RaftSettings()
         self._settings, self._machine, self._wall_ms = settings, machine, wall_ms
         configurations = ConfigurationHistory(seed, level)
         snapshot = snapshots.latest()

@@ -12,7 +12,7 @@ from __future__ import annotations
 from discovery.raft.core.syncobj import LEADER, Core
 from discovery.raft.core.syncobj_patch import frozen
 from discovery.raft.protocol.messages import PreVote, PreVoteResponse
-from discovery.raft.protocol.types import Settings
+from discovery.raft.protocol.types import RaftSettings
 
 _EXPIRED_DEADLINE = -1.0
 """An election deadline in the past, which makes PySyncObj campaign in this pass."""
@@ -24,7 +24,7 @@ _TIE_BREAK_S = 0.05
 class PreVoter:
     """A node's numbered pre-vote attempts. Any append or change of term cancels the current one (hazard 16)."""
 
-    def __init__(self, core: Core, settings: Settings) -> None:
+    def __init__(self, core: Core, settings: RaftSettings) -> None:
         self._core = core
         self._settings = settings
         self._attempt = 0

@@ -25,7 +25,7 @@ import msgspec
 from discovery.errors import NotApplied, OutcomeUnknown, Overloaded, TooLarge
 from discovery.raft.protocol.entries import ITEM_BYTES
 from discovery.raft.protocol.messages import Item
-from discovery.raft.protocol.types import Settings
+from discovery.raft.protocol.types import RaftSettings
 
 NO_LEADER: Final = "timed out waiting for a leader"
 _SLOT_S: Final = 0.05
@@ -56,7 +56,7 @@ class Proposal(msgspec.Struct, eq=False):
 class Proposals:
     """The commands proposed on this node that have no outcome yet. Results collect in :attr:`resolved`."""
 
-    def __init__(self, process_id: bytes, settings: Settings) -> None:
+    def __init__(self, process_id: bytes, settings: RaftSettings) -> None:
         """Prefix wire ids with ``process_id``, 8 random bytes, so that a previous process's entries match no caller."""
         self._process_id = process_id
         self._settings = settings
@@ -255,7 +255,7 @@ def _slot(proposal: Proposal) -> int:
 class ForwardedProposals:
     """Commands that followers forwarded to this leader and that are not in the log yet."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: RaftSettings) -> None:
         self._settings = settings
         self._queue: deque[tuple[str, Item]] = deque()
         self._highest_ids: dict[bytes, bytes] = {}

@@ -19,7 +19,7 @@ from discovery.errors import CorruptData
 from discovery.raft.core.syncobj import Core
 from discovery.raft.core.syncobj_patch import frozen
 from discovery.raft.protocol.messages import AppendEntries, NextIndex, SnapshotAck, SnapshotChunk
-from discovery.raft.protocol.types import Settings, SnapshotFile, SnapshotStore
+from discovery.raft.protocol.types import RaftSettings, SnapshotFile, SnapshotStore
 
 _TRANSFER_TIMEOUT_S = 10.0
 """A snapshot transfer restarts if the follower does not respond for this long."""
@@ -108,7 +108,7 @@ class Replication:
         announce_at: the time at which ``commit`` must catch up; ``inf`` if it is current.
     """
 
-    def __init__(self, core: Core, snapshots: SnapshotStore, settings: Settings) -> None:
+    def __init__(self, core: Core, snapshots: SnapshotStore, settings: RaftSettings) -> None:
         self._core = core
         self._snapshots = snapshots
         self._settings = settings

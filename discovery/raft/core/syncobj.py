@@ -31,7 +31,7 @@ from discovery.raft.core.syncobj_patch import NoPoller, Outbox, frozen
 from discovery.raft.protocol.configuration import ConfigurationHistory, MemberRole
 from discovery.raft.protocol.entries import NO_OP
 from discovery.raft.protocol.messages import AppendEntries, Entry, NextIndex, RequestVote, ResponseVote
-from discovery.raft.protocol.types import Log, Settings
+from discovery.raft.protocol.types import Log, RaftSettings
 
 FOLLOWER: Final = 0
 CANDIDATE: Final = 1
@@ -39,7 +39,7 @@ LEADER: Final = 2
 _NEVER: Final = 10**9
 
 
-def syncobj_conf(settings: Settings) -> SyncObjConf:
+def syncobj_conf(settings: RaftSettings) -> SyncObjConf:
     """Return PySyncObj's configuration: our timeouts, and no thread, files or built-in membership changes."""
     return SyncObjConf(
         autoTick=False,
@@ -82,7 +82,7 @@ class Core(SyncObj):  # type: ignore[misc]
     """
 
     def __init__(
-        self, node_id: str, incarnation: str, configurations: ConfigurationHistory, wal: Log, settings: Settings
+        self, node_id: str, incarnation: str, configurations: ConfigurationHistory, wal: Log, settings: RaftSettings
     ) -> None:
         if len(wal) == 0:
             wal.add(NO_OP, 1, 0)

@@ -291,7 +291,7 @@ class Output(msgspec.Struct, eq=False):
     readable: list[tuple[Hashable, int | Exception]] = []
 
 
-class Settings(msgspec.Struct, frozen=True):
+class RaftSettings(msgspec.Struct, frozen=True):
     """Raft timeouts in seconds and sizes in bytes. Double the timeouts for slow disks or loaded hosts.
 
     Args:
@@ -342,7 +342,7 @@ class EngineAPI(Protocol):
 
         Engine(*, node_id: str, peers: Sequence[str], wal: Log, snapshots: SnapshotStore, machine: Machine,
                clock: Callable[[], float], wall_ms: Callable[[], int], random: random.Random,
-               settings: Settings = Settings(), incarnation: str = "", members: Configuration | None = None,
+               settings: RaftSettings = RaftSettings(), incarnation: str = "", members: Configuration | None = None,
                level: int = LEVEL)
 
     The constructor loads the newest snapshot (blocking) and may raise CorruptData.

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from discovery.dns.zone.catalog import Zone
 from discovery.dns.zone.service import PACKED_UPDATES_MAX
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.model import InstanceRecord, Policy, Service, ServiceRecord
 from harness.bench.dns_peers import Server
 from harness.bench.dns_sample import INSTANCES, QUERIES, SERVICES, SUFFIX, address
@@ -70,7 +70,7 @@ class PolicyCase(NamedTuple):
         """
         instances, settings = self.contents()
         registry = Registry().put(*[record.spec for record in instances], *[record.spec for record in settings])
-        server = responder(registry, Settings(locality=str(POSITION["locality"])))
+        server = responder(registry, DnsSettings(locality=str(POSITION["locality"])))
         zone = server.catalog
         assert isinstance(zone, Zone)
         changed = [record.spec for record in instances if record.spec.id == "i0"][:_CHANGED_SERVICES]

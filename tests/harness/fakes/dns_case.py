@@ -13,7 +13,7 @@ import dnslib
 from discovery.dns.server import network_responder
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.catalog import Origin, Zone
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.feed import consul_keys
 from discovery.keys import consul_names, sync_keys
 from discovery.model import Instance, InstanceRecord, KeyRecord, Port, Service, ServiceRecord
@@ -57,10 +57,10 @@ class Registry:
         return self
 
     def zone(
-        self, settings: Settings | None = None, zone: str = ZONE, static: StaticRecords = static_records.NONE
+        self, settings: DnsSettings | None = None, zone: str = ZONE, static: StaticRecords = static_records.NONE
     ) -> Zone:
         """Build a new worker zone from the current contents."""
-        result = Zone(Origin(zone, settings or Settings(), static=static))
+        result = Zone(Origin(zone, settings or DnsSettings(), static=static))
         result.serial = self.serial
         for service in self.settings.values():
             result.put_service(service)
@@ -223,8 +223,8 @@ def rows(text: str) -> list[str]:
     return sorted(" ".join(line.split()) for line in text.strip().splitlines() if line.strip())
 
 
-def responder(registry: Registry, settings: Settings | None = None, zone: str = ZONE) -> Responder:
+def responder(registry: Registry, settings: DnsSettings | None = None, zone: str = ZONE) -> Responder:
     """Return a responder that serves the contents of ``registry``."""
-    server = network_responder.make_responder(settings or Settings(), "0.1.0")
+    server = network_responder.make_responder(settings or DnsSettings(), "0.1.0")
     server.install(registry.zone(settings, zone))
     return server

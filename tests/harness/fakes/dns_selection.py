@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 import dnslib
 
 from discovery.dns.protocol import name
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Instance, Service
 from discovery.traffic.selection import Position
 from harness.fakes.dns_case import ZONE, Registry, query_packet, responder
@@ -39,7 +39,7 @@ def selected_groups(
         specs: at most 12 instances of the service. Each needs its own IPv4 address and its own label.
         port: the name of a TCP port to query with SRV. Without it, the query is for A.
     """
-    server = responder(Registry().put(service, *specs), Settings(node=position.agent, locality=position.locality))
+    server = responder(Registry().put(service, *specs), DnsSettings(node=position.agent, locality=position.locality))
     labels = [f"_{port}", "_tcp"] if port else []
     labels += [*tags, "_tag"] if tags else []
     domain = f"{service.name}.{service.namespace}.svc.{ZONE}"

@@ -23,7 +23,7 @@ from discovery import limits
 from discovery.command import Meta, Note, decode
 from discovery.errors import CorruptData, RegistryError
 from discovery.raft import Raft, RaftConfig
-from discovery.raft.protocol.types import Role, Settings
+from discovery.raft.protocol.types import RaftSettings, Role
 from discovery.raft.storage.disk import RealDisk
 
 _LINE_BYTES_MAX: Final = 1 << 24
@@ -197,7 +197,7 @@ async def _main(options: dict[str, Any]) -> None:
         directory=Path(options["directory"]),
         peers=options["peers"],
         raft=options["peers"][options["node"]],
-        settings=msgspec.convert(options.get("settings", {}), Settings),
+        settings=msgspec.convert(options.get("settings", {}), RaftSettings),
         **options.get("log", {}),
     )
     if options.get("lying_disk"):  # syncs do nothing, which the power-loss test must detect

@@ -16,12 +16,12 @@ from discovery.raft.core.engine import Engine
 from discovery.raft.core.syncobj import Core
 from discovery.raft.protocol.configuration import Change, Configuration, Member, initial_configuration
 from discovery.raft.protocol.messages import RaftMessage, decode, encode
-from discovery.raft.protocol.types import EngineStatus, Job, Output, Role, Settings, run_job
+from discovery.raft.protocol.types import EngineStatus, Job, Output, RaftSettings, Role, run_job
 from discovery.raft.storage.snapshots import SnapshotStore
 from discovery.raft.storage.wal import Wal
 from harness.sim.disk import SimDisk
 
-SMALL = Settings(snapshot_bytes=1 << 40, batch_bytes=2048, window_bytes=8192, chunk_bytes=256)
+SMALL = RaftSettings(snapshot_bytes=1 << 40, batch_bytes=2048, window_bytes=8192, chunk_bytes=256)
 
 
 class ListMachine:
@@ -175,7 +175,7 @@ class FakeNetwork:
         count: int = 3,
         *,
         core_class: type[Core] = Core,
-        settings: Settings = SMALL,
+        settings: RaftSettings = SMALL,
         retained_bytes: int = 1 << 30,
         voters: int | None = None,
         levels: dict[str, int] | None = None,

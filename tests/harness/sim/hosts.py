@@ -33,7 +33,7 @@ from discovery.definitions.reconciler import Reconciler, Transport
 from discovery.definitions.record_file import RecordFile
 from discovery.definitions.service import LocalServices
 from discovery.dns.lookup.resolver import Resolver
-from discovery.dns.zone.settings import Settings as DnsSettings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.edge import main as edge_main
 from discovery.edge.agent import ClusterClient
 from discovery.edge.feed_client import FeedClient

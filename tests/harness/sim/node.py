@@ -13,7 +13,7 @@ from discovery.raft.core.engine import Engine
 from discovery.raft.core.syncobj import Core
 from discovery.raft.protocol.configuration import Configuration
 from discovery.raft.protocol.messages import AppRequest, AppResponse, Message, RaftMessage
-from discovery.raft.protocol.types import Job, Output, Settings, run_job
+from discovery.raft.protocol.types import Job, Output, RaftSettings, run_job
 from discovery.raft.storage.snapshots import SnapshotStore
 from discovery.raft.storage.wal import Wal
 from harness.sim.disk import SimDisk
@@ -24,7 +24,7 @@ from harness.sim.probes import ProbedRegistry
 from harness.sim.raft import SimRaft
 from harness.sim.store_invariants import FeedSubscriber
 
-SETTINGS = Settings(
+SETTINGS = RaftSettings(
     snapshot_bytes=24 * 1024, window_bytes=16 * 1024, batch_bytes=4 * 1024, chunk_bytes=2 * 1024, announce_period_s=0.1
 )
 """Settings with which compaction, transfers, full windows and delayed commit announcements happen in every run."""

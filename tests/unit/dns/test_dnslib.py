@@ -23,12 +23,12 @@ from discovery.dns.protocol.message import TCP_BYTES_MAX, encode_response, parse
 from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.server.deferred import DeferringServer
 from discovery.dns.zone.instance import address_rdata, rdata, srv_rdata
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.security.tsig_keyfile import Key
 from harness.fakes.dns_case import Registry, instance, query_packet, responder
 from tests.unit.dns.test_fuzz import Mutator
 
-ORIGIN = records.transfer_origin("cluster.local", Settings())
+ORIGIN = records.transfer_origin("cluster.local", DnsSettings())
 WEB = "web.default.svc.cluster.local"
 SEEDS = pytest.mark.parametrize("seed", range(5))
 

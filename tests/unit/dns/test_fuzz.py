@@ -18,7 +18,7 @@ from discovery import limits
 from discovery.dns.protocol import codes
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.catalog import Zone
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Service
 from harness.fakes.dns_case import Registry, content, instance, responder
 
@@ -140,7 +140,7 @@ class Rig:
     """Three responders with the same catalog: one with all paths, one without the cache, one with neither."""
 
     def __init__(self) -> None:
-        registry, settings = sample_registry(), Settings(node="n1")
+        registry, settings = sample_registry(), DnsSettings(node="n1")
         self.cached, self.fast, self.slow = (responder(registry, settings) for _ in range(3))
         self.fast._cache.put = lambda *rest: None  # type: ignore[method-assign]
         self.fast._cache.put_all = lambda *rest: None  # type: ignore[method-assign]

@@ -8,7 +8,7 @@ import pytest
 
 from discovery.dns import worker
 from discovery.dns.zone.catalog import Origin, Zone
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from harness.fakes.dns_case import instance
 
 
@@ -31,7 +31,7 @@ def test_invalid_command_line_exits_with_2(arguments: list[str], capsys: pytest.
 
 def test_change_takes_microseconds() -> None:
     """A change takes about 5 us. The bound allows for a loaded machine and for coverage measurement."""
-    zone = Zone(Origin("cluster.local", Settings()))
+    zone = Zone(Origin("cluster.local", DnsSettings()))
     specs = [instance(f"s{n // 50}", f"web-{n}", f"10.0.{n >> 8}.{n & 255}", ports={"http": 80}) for n in range(5000)]
     best = 1e9
     for _ in range(3):
@@ -46,7 +46,7 @@ def test_change_takes_microseconds() -> None:
 
 
 def test_change_cost_is_independent_of_service_size() -> None:
-    zone = Zone(Origin("cluster.local", Settings()))
+    zone = Zone(Origin("cluster.local", DnsSettings()))
     for number in range(10_000):
         zone.put_instance(instance("web", f"w{number}", f"10.0.{number >> 8}.{number & 255}", ports={"http": 80}))
     started = time.process_time()

@@ -16,7 +16,7 @@ from discovery.dns.server.responder import Responder
 from discovery.dns.transport.loop import Loop
 from discovery.dns.zone import service
 from discovery.dns.zone.catalog import Origin
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.feed import frames
 from discovery.feed.server import FeedHub
 from discovery.model import Policy, Service
@@ -48,7 +48,7 @@ class Host:
 
     def __init__(self, path):
         self.path, self.loop, self.hub = str(path), Loop(), None
-        settings = Settings(consul_zone="consul", locality="eu/a")
+        settings = DnsSettings(consul_zone="consul", locality="eu/a")
         self.responder = Responder(settings)
         origin = Origin("cluster.local", settings)
         self.feed = SteppingClient(self.loop, self.path, 0, origin, self.responder, time.monotonic)

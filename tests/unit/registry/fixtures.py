@@ -16,14 +16,14 @@ from discovery import feature_levels
 from discovery.feed import frames
 from discovery.feed.server import FeedHub
 from discovery.raft import Raft, RaftConfig
-from discovery.raft.protocol.types import Settings
+from discovery.raft.protocol.types import RaftSettings
 from discovery.registry.service import Registry
 from harness.waiting import until
 
 __all__ = ["_followers", "_leader", "member", "start_members", "worker"]
 
 # Generous timeouts, so that a late timer on a busy machine does not cause an election.
-SETTINGS = Settings(election_min_s=1.0, election_max_s=2.0, fallback_s=2.0)
+SETTINGS = RaftSettings(election_min_s=1.0, election_max_s=2.0, fallback_s=2.0)
 
 
 class SkewedClock:

@@ -11,7 +11,7 @@ import pytest
 from discovery import feature_levels
 from discovery.command import SINCE, Guarded, Register
 from discovery.dns.protocol import codes
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.feed import frames
 from discovery.model import Instance
 from discovery.node.dns_updates import UpdateHandler
@@ -25,7 +25,7 @@ CONCURRENT = 40
 async def send(member):
     """Return a function that adds a host by dynamic update, with prerequisites, and returns the response code."""
     await until(lambda: member.registry.status().level >= feature_levels.EXACT)
-    updates = UpdateHandler(member.registry, "cluster.local", Settings())
+    updates = UpdateHandler(member.registry, "cluster.local", DnsSettings())
     number = itertools.count()
 
     def send(host, *, absent=(), present=()):

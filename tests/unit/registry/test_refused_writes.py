@@ -22,7 +22,7 @@ from discovery.api.consul.routes import ROUTES as CONSUL_ROUTES
 from discovery.api.routes import ROUTES
 from discovery.command import PutToken
 from discovery.dns.protocol import codes
-from discovery.dns.zone.settings import Settings as DnsSettings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.feed import frames
 from discovery.node.dns_updates import UpdateHandler
 from discovery.security import tokens

@@ -2,7 +2,7 @@
 
 import pytest
 
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Port
 from discovery.sync.consul import copies, objects
 from discovery.sync.consul.convert import Selection
@@ -21,7 +21,7 @@ async def assert_port(client, registry, port):
     case = Case(
         "web.service.consul SRV", f"web.service.consul. 5 IN SRV 1 1 {port} {target}", extra=f"{target} 5 IN A 10.0.0.7"
     )
-    check(responder(Registry().put(record.spec), Settings(consul_zone="consul")), case)
+    check(responder(Registry().put(record.spec), DnsSettings(consul_zone="consul")), case)
 
 
 def native(name, port, protocol="tcp"):

@@ -17,7 +17,7 @@ from discovery.api.handlers import instances
 from discovery.api.request import pagination
 from discovery.command import DropToken, Put, PutToken
 from discovery.dns.lookup.resolver import Resolver
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.errors import NotApplied
 from discovery.model import Service, Token
 from discovery.security import tokens
@@ -418,7 +418,7 @@ async def test_resolve_authorizes_an_alias_as_its_service(closed: Any, monkeypat
     web = bearer(await create_token(closed, "web", "read:a/web"))
     specs = [Service("a", "web", aliases=("www.cluster.local",)), Service("a", "hidden", aliases=("db.cluster.local",))]
     registry, static = DnsRegistry().put(*specs), load_static("$ORIGIN cluster.local.\nwww TXT x\nnas A 10.0.0.5")
-    resolver = Resolver("cluster.local", Settings(), lambda: registry, lambda: False, static)
+    resolver = Resolver("cluster.local", DnsSettings(), lambda: registry, lambda: False, static)
     monkeypatch.setattr(closed.server.app.resolver, "query", resolver.query)
     monkeypatch.setattr(closed.server.app.resolver, "service_of_alias", resolver.service_of_alias)
     for label, rtype, status in (("WWW", "A", 200), ("www", "txt", 403), ("db", "A", 403), ("nas", "A", 403)):

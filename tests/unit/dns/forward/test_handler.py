@@ -17,7 +17,7 @@ from discovery.dns.server.responder import Responder
 from discovery.dns.transport.loop import Loop
 from discovery.dns.transport.mmsg import decode_sender
 from discovery.dns.zone.catalog import Origin
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from harness.fakes.dns_case import Registry, query_packet, responder
 
 
@@ -76,7 +76,7 @@ def test_own_address_is_recognized(entry: str, own: tuple[str, int], is_own: boo
 
 
 def make_handler(*entries: str) -> ForwardHandler:
-    settings = Settings(forward=entries)
+    settings = DnsSettings(forward=entries)
     return ForwardHandler(
         Loop(), responder(Registry(), settings), Registry().zone().origin, [("127.0.0.1", 53)], lambda: 0.0
     )
@@ -132,7 +132,7 @@ def test_reload_preserves_upstream_health(tmp_path: Path) -> None:
 
 
 def test_automatic_consul_zone_is_not_forwarded_before_first_sync() -> None:
-    settings = Settings(forward=("127.0.0.2",), consul_auto=True)
+    settings = DnsSettings(forward=("127.0.0.2",), consul_auto=True)
     server = Responder(settings)
     ForwardHandler(Loop(), server, Origin("cluster.local", settings), [("127.0.0.1", 53)], lambda: 0.0)
     reply = server.handle_datagram(query_packet("web.service.consul", rd=True))

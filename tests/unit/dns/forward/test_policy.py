@@ -13,7 +13,7 @@ from discovery.dns.protocol.name import Labels
 from discovery.dns.server.edns_options import packed_address
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.catalog import Zone
-from discovery.dns.zone.settings import FORWARD_CLIENTS, Settings
+from discovery.dns.zone.settings import FORWARD_CLIENTS, DnsSettings
 from discovery.model import Service
 from harness.fakes.dns_case import Registry, instance, query_packet
 
@@ -100,7 +100,7 @@ def test_zone_ancestors_are_forwarded() -> None:
     ],
 )
 def test_reverse_names_are_not_denied_before_first_sync(text: str, expected: str | None) -> None:
-    server = Responder(Settings(), "")  # has no catalog yet
+    server = Responder(DnsSettings(), "")  # has no catalog yet
     query = message.parse_query(query_packet(text, "PTR", rd=True))
     assert query is not None
     local = server.resolve_locally(query)
@@ -181,4 +181,4 @@ def test_quota_key_groups_ipv6_by_64() -> None:
 
 
 def test_forwarding_is_off_by_default() -> None:
-    assert Settings().forward == ()
+    assert DnsSettings().forward == ()

@@ -9,7 +9,7 @@ import pytest
 
 from discovery.config.loader import load_with_warnings
 from discovery.dns.forward import handler as forward_handler
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.errors import ConfigError
 from discovery.model import Service
 from harness.fakes.dns_case import Registry, instance, query_packet, responder
@@ -33,7 +33,7 @@ class Server:
     def __init__(self, monkeypatch, *entries, **options):
         self.attempts, self.asked = [], set()
         monkeypatch.setattr(forward_handler, "SocketTransport", lambda *_: self)
-        self.responder = responder(REGISTRY, Settings(forward=entries, **options))
+        self.responder = responder(REGISTRY, DnsSettings(forward=entries, **options))
         origin = self.responder.catalog.origin
         self.handler = forward_handler.ForwardHandler(None, self.responder, origin, [("127.0.0.1", 53)], lambda: 0.0)
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Port, Service
 from harness.fakes.dns_case import Case, Registry, check, instance, responder
 
-SETTINGS = Settings(ns_addresses=("192.0.2.53", "2001:db8::53"))
+SETTINGS = DnsSettings(ns_addresses=("192.0.2.53", "2001:db8::53"))
 SOA = "cluster.local. 1 IN SOA ns.dns.cluster.local. hostmaster.cluster.local. 7 7200 1800 86400 1"
 SOA_10 = "10.in-addr.arpa. 1 IN SOA ns.dns.cluster.local. hostmaster.cluster.local. 7 7200 1800 86400 1"
 SOA_FD = "d.f.ip6.arpa. 1 IN SOA ns.dns.cluster.local. hostmaster.cluster.local. 7 7200 1800 86400 1"

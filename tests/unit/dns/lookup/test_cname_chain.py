@@ -8,13 +8,13 @@ import dnslib
 import pytest
 
 from discovery.dns.lookup.resolver import Resolver
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.feed.consul_keys import dns_instance
 from discovery.keys import consul_names
 from discovery.model import Mirror, Policy, Service
 from harness.fakes.dns_case import Case, Registry, check, instance, query_packet, responder
 
-SETTINGS = Settings(consul_zone="consul")
+SETTINGS = DnsSettings(consul_zone="consul")
 SVC = "default.svc.cluster.local"
 NODES = {"n1": "10.9.0.1", "n2": "10.9.0.2", "named": "host.example", "odd": "vault.service.consul"}
 

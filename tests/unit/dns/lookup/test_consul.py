@@ -13,7 +13,7 @@ from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.protocol.name import to_text
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.catalog import Zone
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.tag_index import Criteria
 from discovery.feed.consul_keys import dns_instance
 from discovery.keys import consul_names
@@ -21,7 +21,7 @@ from discovery.model import Instance, Port, Service
 from harness.fakes.dns_case import Case, Registry, check, content, instance, query_packet, responder
 from harness.scale import scaled
 
-SETTINGS = Settings(consul_zone="consul", ns_addresses=("192.0.2.53",), udp_max=4096)
+SETTINGS = DnsSettings(consul_zone="consul", ns_addresses=("192.0.2.53",), udp_max=4096)
 SOA = "consul. 1 IN SOA ns.consul. hostmaster.consul. 7 7200 1800 86400 1"
 NODATA = {"authority": SOA}
 NXDOMAIN = {"authority": SOA, "rcode": "NXDOMAIN"}
@@ -187,7 +187,7 @@ def test_resolver_matches_table(case: Case) -> None:
 
 
 def test_consul_zone_is_refused_unless_configured() -> None:
-    server = responder(sample_registry(), Settings())
+    server = responder(sample_registry(), DnsSettings())
     check(server, Case("web.service.consul A", rcode="REFUSED", authoritative=False))
 
 
@@ -206,19 +206,19 @@ def test_only_services_that_need_a_tag_index_get_one() -> None:
 @pytest.mark.parametrize(
     ("options", "zone", "setting", "served"),
     [
-        (Settings(consul_auto=True), "cluster.local", True, True),
-        (Settings(consul_auto=True), "cluster.local", False, False),
-        (Settings(), "cluster.local", True, False),
-        (Settings(consul_zone="consul"), "cluster.local", False, True),
-        (Settings(consul_auto=True), "main.consul", True, False),
-        (Settings(consul_auto=True, forward=("Consul.=127.0.0.2",)), "cluster.local", True, False),
-        (Settings(consul_auto=True, forward=("dc2.consul=127.0.0.2",)), "cluster.local", True, True),
-        (Settings(consul_auto=True, forward=("DC1.consul=127.0.0.2",)), "cluster.local", True, False),
-        (Settings(consul_auto=True, forward=("db.service.consul=127.0.0.2",)), "cluster.local", True, False),
-        (Settings(consul_auto=True, forward=("127.0.0.2", "myconsul=127.0.0.2")), "cluster.local", True, True),
+        (DnsSettings(consul_auto=True), "cluster.local", True, True),
+        (DnsSettings(consul_auto=True), "cluster.local", False, False),
+        (DnsSettings(), "cluster.local", True, False),
+        (DnsSettings(consul_zone="consul"), "cluster.local", False, True),
+        (DnsSettings(consul_auto=True), "main.consul", True, False),
+        (DnsSettings(consul_auto=True, forward=("Consul.=127.0.0.2",)), "cluster.local", True, False),
+        (DnsSettings(consul_auto=True, forward=("dc2.consul=127.0.0.2",)), "cluster.local", True, True),
+        (DnsSettings(consul_auto=True, forward=("DC1.consul=127.0.0.2",)), "cluster.local", True, False),
+        (DnsSettings(consul_auto=True, forward=("db.service.consul=127.0.0.2",)), "cluster.local", True, False),
+        (DnsSettings(consul_auto=True, forward=("127.0.0.2", "myconsul=127.0.0.2")), "cluster.local", True, True),
     ],
 )
-def test_automatic_zone_follows_cluster_setting(options: Settings, zone: str, setting: bool, served: bool) -> None:
+def test_automatic_zone_follows_cluster_setting(options: DnsSettings, zone: str, setting: bool, served: bool) -> None:
     registry = sample_registry()
     registry.consul_zone = setting
     rcode = "NOERROR" if served else "REFUSED"
@@ -229,7 +229,7 @@ def test_automatic_zone_follows_cluster_setting(options: Settings, zone: str, se
 
 # Agents, in another datacenter
 
-AGENT_SETTINGS = Settings(consul_zone="consul", datacenter="eu-west")
+AGENT_SETTINGS = DnsSettings(consul_zone="consul", datacenter="eu-west")
 LONG_NODE = "n" * 64
 
 

@@ -9,12 +9,12 @@ import pytest
 
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.zone import service
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Policy, Service
 from harness.fakes.dns_case import Case, Registry, check, instance, query_packet, responder
 
-PASSING = Settings(consul_zone="consul", only_passing=True)
-TWO_ZONES = Settings(consul_zone="consul,consul.example.com")
+PASSING = DnsSettings(consul_zone="consul", only_passing=True)
+TWO_ZONES = DnsSettings(consul_zone="consul,consul.example.com")
 
 
 def ask(server, name, rtype="A"):
@@ -33,7 +33,7 @@ def test_only_passing_applies_to_the_services_of_the_consul_zone() -> None:
     assert ask(server, "_web._tcp.consul", "SRV") == ("NOERROR", ["1 1 80 0a000001.addr.dc1.consul."])
     assert ask(server, "v2.web.service.consul") == ("NXDOMAIN", [])
     assert ask(server, "web.default.svc.cluster.local") == ask(server, "q.query.consul") == both
-    assert ask(responder(registry, Settings(consul_zone="consul")), "web.service.consul") == both
+    assert ask(responder(registry, DnsSettings(consul_zone="consul")), "web.service.consul") == both
     query = Resolver("cluster.local", PASSING, lambda: registry, bool).query
     resolved = query("web.service.consul", "A")
     assert ([record["data"] for record in resolved["answers"]], resolved["only_passing"]) == (["10.0.0.1"], True)

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from discovery.dns.lookup.dnssd import TXT_BYTES_MAX, txt_rdata
 from discovery.dns.server.responder import Responder
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Port, Service
 from harness.fakes.dns_case import Case, Registry, check, instance, query_packet, responder
 from harness.scale import scaled
@@ -131,7 +131,7 @@ def test_listing_of_one_service_is_updated_when_second_appears() -> None:
 
 def test_large_listing_is_limited_and_rotates() -> None:
     specs = [instance(f"s{n % 30}", f"i{n}", f"10.0.{n}.1", ports={"http": 80}) for n in range(120)]
-    server = responder(Registry().put(*specs), Settings(max_answers=10))
+    server = responder(Registry().put(*specs), DnsSettings(max_answers=10))
     seen: set[str] = set()
     for _ in range(60):
         names = pointers(server, f"_http._tcp.{NS}")

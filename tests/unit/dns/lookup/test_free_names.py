@@ -15,7 +15,7 @@ from discovery.dns.lookup.answer import resolve
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.protocol import codes, name
 from discovery.dns.server.network_responder import make_responder
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Instance, Policy, Port, Service
 from discovery.naming import static_records
 from discovery.naming.static_records import StaticRecords
@@ -23,7 +23,7 @@ from harness.fakes.dns_case import Registry, instance, lines, query_packet
 from harness.fakes.static_names import load_static
 from tests.unit.dns.zone.test_catalog import apply
 
-SETTINGS = Settings(extra_zones=("corp.internal",), ns_addresses=("10.0.0.53",))
+SETTINGS = DnsSettings(extra_zones=("corp.internal",), ns_addresses=("10.0.0.53",))
 WEB = instance("web", "web-0", "10.0.0.1", "fd00::1", ports={"http": 80, "https": 443})
 DB = instance("db", "db-0", "10.0.0.2", ports={"sql": 5432})
 EMPTY, MISSING = ("NOERROR", []), ("NXDOMAIN", [])
@@ -37,7 +37,7 @@ class Server:
     """A worker's responder and a node's resolver on the same registry."""
 
     def __init__(
-        self, *specs: Instance | Service, static: StaticRecords = static_records.NONE, settings: Settings = SETTINGS
+        self, *specs: Instance | Service, static: StaticRecords = static_records.NONE, settings: DnsSettings = SETTINGS
     ) -> None:
         self.registry = Registry().put(*specs)
         self.zone = self.registry.zone(settings, static=static)
@@ -145,13 +145,13 @@ def test_wildcard_cases_of_rfc_4592(text: str, rtype: str, expected: tuple[str, 
         "$ORIGIN example.\n@ SOA ns admin 1 2 3 4 5\n* TXT wild\n* MX 10 host1\nsub.* TXT tame\nhost1 A 192.0.2.1\n"
         "_ssh._tcp.host1 SRV 0 0 22 host1\n_ssh._tcp.host2 SRV 0 0 22 host2\n"
     )
-    server = Server(static=static, settings=Settings(forward=("subdel.example=127.0.0.1:1",)))
+    server = Server(static=static, settings=DnsSettings(forward=("subdel.example=127.0.0.1:1",)))
     assert server.ask(text, rtype) == expected
 
 
 def test_aliases_that_the_local_zones_do_not_allow_are_ignored() -> None:
     names = ("*.cluster.local", "db.default.svc.cluster.local", "x.dns.cluster.local", "cluster.local", "a.example")
-    server = Server(WEB, aliased("web", *names, "web.service.consul"), settings=Settings(consul_zone="consul"))
+    server = Server(WEB, aliased("web", *names, "web.service.consul"), settings=DnsSettings(consul_zone="consul"))
     answers = [server.ask(text.replace("*", "x")) for text in names]
     assert answers == [MISSING, MISSING, MISSING, EMPTY, ("REFUSED", [])]
     assert all(server.resolver.alias_rule(text) and not server.resolver.service_of_alias(text) for text in names)
@@ -165,7 +165,7 @@ def test_alias_that_resembles_a_service_name_is_not_confused_with_it() -> None:
 
 
 def test_inner_zones_keep_their_names_and_only_forward_zones_are_forwarded() -> None:
-    settings = Settings(extra_zones=("local", "in.x.local"), forward=("127.0.0.1:1", "ad.y.local=127.0.0.1:1"))
+    settings = DnsSettings(extra_zones=("local", "in.x.local"), forward=("127.0.0.1:1", "ad.y.local=127.0.0.1:1"))
     server = Server(WEB, aliased("web", "*.local"), static=load_static(hosts="10.0.0.5 nas.example"), settings=settings)
     assert server.ask("other.local") == ("NOERROR", ["10.0.0.1"])
     assert [server.ask(text) for text in ("a.cluster.local", "a.in.x.local", "x.local", "y.local")] == [

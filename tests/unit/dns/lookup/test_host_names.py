@@ -13,14 +13,14 @@ from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.primary import transfer
 from discovery.dns.protocol import codes, name
 from discovery.dns.server.responder import Responder
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Instance, Service
 from harness.fakes.dns_case import Case, Registry, check, content, instance, query_packet, responder
 from harness.scale import scaled
 from tests.unit.dns.primary.test_transfer import TRANSFER_ORIGIN, change, make_zone, resolved_rows, rows, soa_row
 from tests.unit.dns.zone.test_catalog import apply
 
-SETTINGS = Settings(consul_zone="consul", udp_max=4096, networks={"blue": ("10.1.0.0/16",)})
+SETTINGS = DnsSettings(consul_zone="consul", udp_max=4096, networks={"blue": ("10.1.0.0/16",)})
 SVC = "default.svc.cluster.local"
 SOA = "cluster.local. 1 IN SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 1"
 ODD = name.unique_label("pg/1").decode()

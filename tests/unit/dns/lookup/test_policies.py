@@ -20,7 +20,7 @@ from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone import build, plan, selector, service
 from discovery.dns.zone.catalog import Zone
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Instance, Policy, Service, host_name
 from discovery.traffic import selection
 from discovery.traffic.selection import TIERS, Position, select
@@ -29,7 +29,7 @@ from harness.fakes.dns_selection import answer_shares, selected_groups
 from harness.scale import scaled
 
 WEB = f"web.default.svc.{ZONE}"
-HERE = Settings(node="n1", locality="eu/a", consul_zone="consul")
+HERE = DnsSettings(node="n1", locality="eu/a", consul_zone="consul")
 CANARY = Policy(split=(("v1", 9000), ("v2", 1000)))
 
 
@@ -165,7 +165,7 @@ def test_large_answer_is_filled_by_priority_after_the_weighted_first_record() ->
     reply = dnslib.DNSRecord.parse(plain.handle_datagram(query_packet(f"t._tag.{WEB}")))
     assert reply.header.tc
     assert {record.rdata.data[2] for record in reply.rr} == {0}
-    server = responder(web(Policy(use_weight=True), *specs), Settings(max_answers=4))
+    server = responder(web(Policy(use_weight=True), *specs), DnsSettings(max_answers=4))
     shares = answer_shares(server.handle_message, query_packet(WEB), 100)
     assert {len(set(answer)) for answer in shares} == {4}
     assert {data.split(".")[2] for answer in shares for data in answer[1:]} == {"0"}
@@ -339,7 +339,7 @@ CLIENTS = ["udp", "tcp", "variants", "A and AAAA", "change 1", "change 3", "rebu
 @pytest.mark.parametrize("kind", CLIENTS)
 @pytest.mark.parametrize("sizes", [(2, 1), (70, 10)])
 def test_split_is_accurate_in_every_short_run(kind: str, sizes: tuple[int, int]) -> None:
-    server = responder(web(CANARY, *versions(*sizes)), Settings(max_answers=12))
+    server = responder(web(CANARY, *versions(*sizes)), DnsSettings(max_answers=12))
     server.options.cookies = Cookies(bytes(16))
     server._sender = ("192.0.2.1", 53)
     canaries = [first_address(reply)[1] == 2 for reply in itertools.islice(client(server, kind), 600)]
@@ -355,7 +355,7 @@ def test_first_record_follows_the_weights_of_instances(kind: str, copies: int) -
         for weight, addresses in ((0, 1), (1, 3), (3, 1), (6, 2))
         for n in range(copies)
     ]
-    server = responder(web(Policy(use_weight=True), *specs), Settings(max_answers=24))
+    server = responder(web(Policy(use_weight=True), *specs), DnsSettings(max_answers=24))
     queries = 3000 if kind in ("udp", "variants", "A and AAAA") else 400
     replies = list(itertools.islice(client(server, kind), queries))
     shares = Counter(first_address(reply)[1] for reply in replies)
@@ -470,7 +470,7 @@ def test_change_in_a_small_service_visits_only_that_instance(monkeypatch: pytest
 def test_new_tag_combination_of_a_large_service_is_built_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(selector, "CANDIDATES_PER_LOOKUP", 50)
     specs = [replace(spec, tags=(*spec.tags, "a", "b")) for spec in versions(1000, 1)]
-    server = responder(web(CANARY, *specs), Settings(max_answers=4))
+    server = responder(web(CANARY, *specs), DnsSettings(max_answers=4))
     added, extend = [], selector._Cell.extend
     monkeypatch.setattr(selector._Cell, "extend", lambda cell, alike: added.extend(alike) or extend(cell, alike))
     packet, served, canaries = query_packet(f"a.b._tag.{WEB}"), set(), 0
@@ -488,7 +488,7 @@ def test_new_tag_combination_of_a_large_service_is_built_in_steps(monkeypatch: p
 def test_weights_hold_while_a_pool_grows(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(selector, "CANDIDATES_PER_LOOKUP", 2)
     specs = [replace(spec, tags=("a",), weight=100 if "v2" in spec.tags else 1) for spec in versions(2000, 5)]
-    server = responder(web(Policy(use_weight=True), *specs), Settings(max_answers=4))
+    server = responder(web(Policy(use_weight=True), *specs), DnsSettings(max_answers=4))
     heavy = [first_address(server.handle_message(query_packet(f"a._tag.{WEB}")))[1] == 2 for _ in range(200)]
     assert sum(heavy) / 2 == pytest.approx(20, abs=3)
 
@@ -526,7 +526,7 @@ def test_large_service_is_classified_outside_queries(steps: int, monkeypatch: py
     monkeypatch.setattr(build, "INSTANCES_PER_STEP", 64)
     monkeypatch.setattr(build, "AT_ONCE_MAX", 128)
     specs = [replace(spec, priority=int(spec.tags == ("v1",))) for spec in versions(255, 1)]
-    server = responder(web(Policy(use_priority=True), *specs), Settings(max_answers=1))
+    server = responder(web(Policy(use_priority=True), *specs), DnsSettings(max_answers=1))
     visited, profile = [], selection.profile
     monkeypatch.setattr(selection, "profile", lambda spec, *rest: visited.append(spec.id) or profile(spec, *rest))
     assert first_address(server.handle_message(query_packet(WEB)))[1] == 2

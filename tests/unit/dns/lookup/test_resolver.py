@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from discovery.dns.lookup.resolver import Resolver
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.errors import InvalidInput
 from discovery.model import Service
 from discovery.store import Store
@@ -22,7 +22,7 @@ REGISTRY = Registry(serial=4).put(
 
 
 def resolver(stale: bool = False, registry: Registry | None = REGISTRY) -> Resolver:
-    return Resolver("cluster.local", Settings(ns_addresses=("127.0.0.1",)), lambda: registry, lambda: stale)
+    return Resolver("cluster.local", DnsSettings(ns_addresses=("127.0.0.1",)), lambda: registry, lambda: stale)
 
 
 WEB = "web.default.svc.cluster.local."
@@ -89,7 +89,7 @@ def test_invalid_type_is_rejected(rtype: str) -> None:
 
 
 def test_store_works_as_source() -> None:
-    store_resolver = Resolver("cluster.local", Settings(), Store, lambda: False)
+    store_resolver = Resolver("cluster.local", DnsSettings(), Store, lambda: False)
     assert store_resolver.query(WEB, "A")["rcode"] == "NXDOMAIN"
     assert store_resolver.query("1.0.0.10.in-addr.arpa", "PTR")["rcode"] == "NXDOMAIN"
     assert store_resolver.query("svc.cluster.local", "A")["rcode"] == "NOERROR"

@@ -17,7 +17,7 @@ from discovery.dns.server.network_responder import make_responder
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone import service
 from discovery.dns.zone.catalog import Origin, Zone
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.errors import InvalidInput
 from discovery.feed import consul_keys
 from discovery.model import Instance, Mirror, MirroredCheck, Policy, Service
@@ -28,7 +28,7 @@ from harness.scale import scaled
 WEB = f"web.default.svc.{ZONE}"
 SET = "web.default.svc.clusterset.local"
 ALIAS = f"www.{ZONE}"
-HERE = Settings(consul_zone="consul", datacenter="Home", locality="eu/a", udp_max=4096)
+HERE = DnsSettings(consul_zone="consul", datacenter="Home", locality="eu/a", udp_max=4096)
 SITES = ("east", "north", "west")
 Outcome = tuple[str, frozenset[str]]
 """An RCODE, and the data of the answer. An SRV record is represented by its target."""
@@ -61,7 +61,7 @@ def ask(server: Responder, name: str, rtype: str = "A") -> Outcome:
     return outcome(server.handle_datagram(query_packet(name, rtype, edns=4096)))
 
 
-def ask_api(registry: Registry, name: str, rtype: str = "A", settings: Settings = HERE) -> Outcome:
+def ask_api(registry: Registry, name: str, rtype: str = "A", settings: DnsSettings = HERE) -> Outcome:
     result = Resolver(ZONE, settings, lambda: registry, lambda: False).query(name, rtype)
     return result["rcode"], frozenset(record["data"].split()[-1] for record in result["answers"])
 
@@ -337,16 +337,16 @@ def test_clusterset_records(case: Case) -> None:
 @pytest.mark.parametrize(
     ("settings", "zone", "is_served"),
     [
-        (Settings(forward=("127.0.0.2", "other.local=127.0.0.2")), ZONE, True),
-        (Settings(consul_auto=True), "corp.internal", True),
-        (Settings(forward=("Clusterset.local.=127.0.0.2",)), ZONE, False),
-        (Settings(forward=("svc.clusterset.local=127.0.0.2",)), ZONE, False),
-        (Settings(forward=("local=127.0.0.2",)), ZONE, False),
-        (Settings(extra_zones=("clusterset.local",)), ZONE, False),
-        (Settings(), "clusterset.local", False),
+        (DnsSettings(forward=("127.0.0.2", "other.local=127.0.0.2")), ZONE, True),
+        (DnsSettings(consul_auto=True), "corp.internal", True),
+        (DnsSettings(forward=("Clusterset.local.=127.0.0.2",)), ZONE, False),
+        (DnsSettings(forward=("svc.clusterset.local=127.0.0.2",)), ZONE, False),
+        (DnsSettings(forward=("local=127.0.0.2",)), ZONE, False),
+        (DnsSettings(extra_zones=("clusterset.local",)), ZONE, False),
+        (DnsSettings(), "clusterset.local", False),
     ],
 )
-def test_clusterset_yields_to_configured_zones(settings: Settings, zone: str, is_served: bool) -> None:
+def test_clusterset_yields_to_configured_zones(settings: DnsSettings, zone: str, is_served: bool) -> None:
     server = responder(Registry().put(at("east", "a", "10.0.1.1")), settings, zone)
     assert (ask(server, SET) == found("10.0.1.1")) == is_served
     assert ask(server, "local") != NXDOMAIN
@@ -469,7 +469,7 @@ def test_consul_site_names() -> None:
 
 def test_forward_zone_takes_precedence_over_mirrored_site() -> None:
     registry = Registry(consul_zone=True).put(at("east", "a", "10.0.1.1"), at("west", "a", "10.0.2.1"))
-    server = responder(registry, Settings(consul_auto=True, forward=("east.consul=127.0.0.2",)))
+    server = responder(registry, DnsSettings(consul_auto=True, forward=("east.consul=127.0.0.2",)))
     assert [ask(server, f"web.service.{site}.consul") for site in ("east", "west")] == [REFUSED, found("10.0.2.1")]
 
 

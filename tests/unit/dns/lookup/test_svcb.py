@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from discovery.dns.lookup import svcb
 from discovery.dns.protocol import codes, presentation
 from discovery.dns.server.responder import Responder
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Port, Service
 from harness.fakes.dns_case import Registry, instance, query_packet, responder
 from harness.scale import scaled
@@ -98,7 +98,7 @@ def test_cname_inside_zone_is_followed() -> None:
 def test_records_are_limited_by_max_answers() -> None:
     registry = Registry().put(*(instance("web", f"w{n}", f"10.0.0.{n}", ports=BOTH) for n in range(40)))
     for rtype in ("HTTPS", "SVCB"):
-        assert len(records(responder(registry, Settings(max_answers=7)), WEB, rtype)) == 7
+        assert len(records(responder(registry, DnsSettings(max_answers=7)), WEB, rtype)) == 7
 
 
 def test_change_invalidates_cached_response() -> None:

@@ -16,7 +16,7 @@ from discovery.dns.server import cache
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone import selector
 from discovery.dns.zone.catalog import Origin, Zone
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.keys import consul_names
 from discovery.model import Policy, Service
 from harness.fakes.dns_case import ZONE, Case, Registry, check, instance, query_packet, responder
@@ -98,7 +98,7 @@ def test_tag_query_gets_the_same_answer_on_every_path(question: str) -> None:
     assert outcome(server.handle_message(packet)) == CASES[question]
     server.handle_datagram(query_packet(f"other.{SUFFIX}", rtype))  # creates the template of the fast path
     assert [outcome(server.handle_datagram(packet)) for _ in range(3)] == [CASES[question]] * 3
-    result = Resolver(ZONE, Settings(), registry, lambda: False).query(f"{relative}.{SUFFIX}", rtype)
+    result = Resolver(ZONE, DnsSettings(), registry, lambda: False).query(f"{relative}.{SUFFIX}", rtype)
     assert (result["rcode"], sorted(record["data"] for record in result["answers"])) == CASES[question]
 
 
@@ -126,7 +126,7 @@ def test_ancestors_of_existing_tag_names_exist(seed: int) -> None:
     words = ["a", "b", "c"]
     tags = [[".".join(rng.choices(words, k=rng.randint(1, 3))) for _ in range(2)] for _ in range(3)]
     specs = [instance("web", f"w{n}", f"10.0.0.{n}", tags=tuple(own)) for n, own in enumerate(tags)]
-    resolver = Resolver(ZONE, Settings(), lambda: Registry().put(*specs), lambda: False)
+    resolver = Resolver(ZONE, DnsSettings(), lambda: Registry().put(*specs), lambda: False)
     exists = {(): True}
     for labels in itertools.chain.from_iterable(itertools.product(words, repeat=size) for size in range(1, 5)):
         result = resolver.query(".".join([*labels, "_tag", WEB]), "A")
@@ -165,7 +165,7 @@ def test_tag_combinations_use_bounded_memory(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(cache, "TAGGED_ENTRIES_MAX", 16)
     tags = tuple(f"t{number}" for number in range(12))
     specs = [instance("web", f"w{n}", f"10.0.{n >> 8}.{n & 255}", tags=tags) for n in range(400)]
-    server = responder(Registry().put(*specs), Settings(max_answers=2))
+    server = responder(Registry().put(*specs), DnsSettings(max_answers=2))
     packets = [query_packet(".".join([*some, "_tag", WEB])) for some in itertools.combinations(tags, 2)]
     server.handle_datagram(packets[0])
     tracemalloc.start()
@@ -195,7 +195,7 @@ def test_pools_of_tag_combinations_stay_bounded_while_the_service_grows() -> Non
 
 @pytest.mark.parametrize("size", [2, 12, 60])
 def test_selectors_are_charged_to_the_index_budget(size: int) -> None:
-    zone, server = Zone(Origin(ZONE, Settings())), Responder(Settings())
+    zone, server = Zone(Origin(ZONE, DnsSettings())), Responder(DnsSettings())
     server.install(zone)
     policy = Policy(("zone",), 1, False, True, (("v0", 5000), ("v1", 5000)))
     services = [f"s{number}" for number in range(120 // size)]

@@ -6,7 +6,7 @@ import dnslib
 import pytest
 
 from discovery.dns.server.responder import Responder
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.keys import consul_names
 from harness.fakes.dns_case import Registry, instance, query_packet, responder
 
@@ -29,7 +29,7 @@ def answer(server: Responder, name: str, rtype: str = "A") -> str:
 @pytest.mark.parametrize("order", [(NATIVE, FROM_CONSUL), (FROM_CONSUL, NATIVE)], ids=["native", "consul"])
 def test_each_zone_prefers_its_own_service_and_falls_back_to_the_other(order) -> None:
     registry = Registry().put(instance("web", "a", "10.0.0.9"))
-    settings = Settings(consul_zone="consul")
+    settings = DnsSettings(consul_zone="consul")
     server, zone = responder(registry, settings), registry.zone(settings)
     server.install(zone)
     first, second = order

@@ -19,14 +19,14 @@ from discovery.dns.server.deferred import DeferringServer
 from discovery.dns.transport.loop import Loop
 from discovery.dns.transport.tcp import TcpServer
 from discovery.dns.zone.catalog import Origin
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.security.tsig_keyfile import Key
 from harness.fakes.dns_case import Registry, instance, query_packet, responder
 from harness.fakes.dns_worker import framed
 from tests.unit.dns.test_fuzz import Mutator
 
 ZONE = "cluster.local"
-SETTINGS = Settings(ns_addresses=("10.0.0.1",))
+SETTINGS = DnsSettings(ns_addresses=("10.0.0.1",))
 KEYS = {name: Key(name, "hmac-sha256", name.encode() * 8) for name in ("reader", "writer")}
 CLIENT = ("192.0.2.1", 53)
 HEADER_BYTES = 12

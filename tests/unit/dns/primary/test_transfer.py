@@ -17,13 +17,13 @@ from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.message import TC, TCP_BYTES_MAX, parse_query
 from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.catalog import Origin
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Instance, Policy, Port, Service
 from harness.fakes.dns_case import Registry, instance, query_packet
 from harness.scale import scaled
 from tests.unit.dns.zone.test_catalog import QUESTIONS, STEPS, apply
 
-SETTINGS = Settings(ns_addresses=("10.0.0.1",))
+SETTINGS = DnsSettings(ns_addresses=("10.0.0.1",))
 ORIGIN = Origin("cluster.local", SETTINGS)
 TRANSFER_ORIGIN = records.transfer_origin("cluster.local", SETTINGS)
 TYPES = (codes.A, codes.AAAA, codes.NS, codes.CNAME, codes.PTR, codes.TXT, codes.SRV, codes.SVCB, codes.HTTPS)

@@ -14,12 +14,12 @@ from discovery import limits
 from discovery.command import Deregister, Register
 from discovery.dns.primary import records, update
 from discovery.dns.protocol import codes
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.keys import consul_names
 from discovery.model import Check, Checks, Instance, InstanceRecord, Policy, Port, Service
 from harness.fakes.dns_case import Registry, instance
 
-ORIGIN = records.transfer_origin("cluster.local", Settings())
+ORIGIN = records.transfer_origin("cluster.local", DnsSettings())
 HOST, WEB, HTTP = "web-0.web.default.svc", "web.default.svc", "_http._tcp.web.default.svc"
 
 

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.server.responder import Responder
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from harness.fakes.dns_case import Registry, instance
 from harness.scale import scaled
 
@@ -28,7 +28,7 @@ COOKIE = b"\0\x0a\0\x08" + CLIENT_COOKIE
 
 
 def make_server(**fields: object) -> Responder:
-    server = Responder(Settings(node="n1", **fields), "1", Cookies(b"secret"), lambda: NOW)  # type: ignore[arg-type]
+    server = Responder(DnsSettings(node="n1", **fields), "1", Cookies(b"secret"), lambda: NOW)  # type: ignore[arg-type]
     registry = Registry().put(*(instance("web", f"web-{n}", f"10.0.0.{n}") for n in range(60)))
     server.install(registry.zone())
     return server

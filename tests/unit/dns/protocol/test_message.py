@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from discovery.dns.protocol import codes, message
 from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.server.responder import Responder
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from harness.fakes.dns_case import Registry, instance, query_packet, responder
 from harness.scale import scaled
 
@@ -222,7 +222,7 @@ class Server:
         return len(parsed.rr), bool(parsed.header.tc), len(extra), len(reply)
 
 
-def server_of(count: int, settings: Settings | None = None) -> Server:
+def server_of(count: int, settings: DnsSettings | None = None) -> Server:
     registry = Registry().put(
         *(instance("web", f"web-{n}", f"10.0.{n // 256}.{n % 256}", ports={"http": 80}) for n in range(count))
     )
@@ -252,7 +252,7 @@ def test_udp_size_limit(instances: int, edns: int | None, records: int, tc: bool
 
 
 def test_larger_udp_max_allows_larger_responses() -> None:
-    server = server_of(100, Settings(udp_max=4096))
+    server = server_of(100, DnsSettings(udp_max=4096))
     assert server.query(edns=4096)[:2] == (100, False)
     assert server.query(edns=1232)[:2] == (73, True)
     assert server.query(edns=None)[:2] == (29, True)

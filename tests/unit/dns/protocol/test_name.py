@@ -12,7 +12,7 @@ from discovery.dns.lookup.answer import is_in_zone
 from discovery.dns.protocol import name
 from discovery.dns.protocol.name import BadName, Kind, ParsedName
 from discovery.dns.zone.catalog import Origin
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Instance, is_label
 
 LABEL = st.binary(min_size=1, max_size=63).map(bytes.lower)
@@ -77,7 +77,7 @@ def test_lower_casing_never_changes_length_octets() -> None:
     ],
 )
 def test_zone_suffix_matches_only_on_label_boundaries(labels: tuple[bytes, ...], inside: bool) -> None:
-    assert is_in_zone(Origin("cluster.local", Settings()), labels) is inside
+    assert is_in_zone(Origin("cluster.local", DnsSettings()), labels) is inside
 
 
 @pytest.mark.parametrize(

@@ -14,14 +14,14 @@ from discovery.dns.server.cache import ResponseCache
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.catalog import Origin, Zone
 from discovery.dns.zone.service import ServiceView
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Service
 from harness.fakes.dns_case import Registry, content, instance, query_packet, responder
 from harness.scale import scaled
 
 WEB = "web.default.svc.cluster.local"
 CLIENT = ("127.0.0.1", 5353)
-ORIGIN = Origin("cluster.local", Settings())
+ORIGIN = Origin("cluster.local", DnsSettings())
 NAMES = [
     WEB,
     f"_http._tcp.{WEB}",
@@ -61,7 +61,7 @@ def external(name: str, target: str) -> Service:
 def test_cached_response_equals_new_response(steps: list[tuple[object, ...]]) -> None:
     registry = Registry().put()
     zone = Zone(ORIGIN)
-    cached, fresh = Responder(Settings()), Responder(Settings())
+    cached, fresh = Responder(DnsSettings()), Responder(DnsSettings())
     cached.install(zone)
     fresh.install(zone)
     for step in steps:
@@ -234,7 +234,7 @@ def test_change_invalidates_only_dependent_entries() -> None:
     """When one of three instances moves, only its own name and the service's A and SRV records are rebuilt."""
     registry = Registry().put(*(instance("web", f"w{n}", f"10.0.0.{n}", ports={"http": 80}) for n in range(3)))
     zone = registry.zone()
-    server = Responder(Settings())
+    server = Responder(DnsSettings())
     server.install(zone)
     affected = [
         query_packet(WEB),

@@ -11,13 +11,13 @@ from discovery.dns.protocol import codes
 from discovery.dns.server import deferred
 from discovery.dns.server.deferred import IndexWaiter
 from discovery.dns.zone import build, plan, selector
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Instance, Policy, Port, Service
 from harness.fakes.dns_case import Registry, content, instance, query_packet, responder
 from harness.scale import scaled
 
 CLIENT = "10.9.9.9"
-SETTINGS = Settings(consul_zone="consul", max_answers=1000, networks={"a": ("10.9.0.0/16",), "b": ("10.8.0.0/16",)})
+SETTINGS = DnsSettings(consul_zone="consul", max_answers=1000, networks={"a": ("10.9.0.0/16",), "b": ("10.8.0.0/16",)})
 WEB = "web.default.svc.cluster.local"
 ON_NETWORKS = instance("web", "both", "10.9.0.1", "10.8.0.1", networks=("a", "b"))
 POLICIES = [None, Policy(use_priority=True), Policy(prefer=("zone",))]
@@ -210,7 +210,7 @@ def test_tag_query_fills_few_cells_per_slice(rig, monkeypatch, field, policy):
 @pytest.mark.parametrize("policy", POLICIES)
 @pytest.mark.parametrize("seed", range(scaled(1, 3)))
 def test_plan_has_only_the_best_of_many_priorities(monkeypatch, policy, seed):
-    rng, settings, parts = random.Random(seed), Settings(max_answers=4), []
+    rng, settings, parts = random.Random(seed), DnsSettings(max_answers=4), []
     specs = [
         instance(
             "web", f"w{n}", f"10.0.0.{n // 2}" if n < 300 else f"fd00::{n}", priority=n, tags=("v1",),

@@ -21,7 +21,7 @@ from discovery.dns.protocol.name import Kind, parse
 from discovery.dns.server import fast_path, nxdomain_cache
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.catalog import Zone
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Instance, Port, Service
 from harness.fakes.dns_case import Registry, instance, query_packet, responder
 from harness.fakes.dns_slots import Slots
@@ -184,7 +184,7 @@ ADDITIONAL_SET_MAX = 160  # the size of one target's address records in these te
 def test_cached_responses_follow_changes(registry: Registry, steps: list[object]) -> None:
     """Interleave queries and changes. Each query is sent three times, so that the last one hits the cache."""
     zone = registry.zone()
-    fast, slow = Responder(Settings(udp_max=4096)), Responder(Settings(udp_max=4096))
+    fast, slow = Responder(DnsSettings(udp_max=4096)), Responder(DnsSettings(udp_max=4096))
     fast.install(zone)
     slow.install(registry.zone())
     queries: dict[bytes, None] = {}
@@ -406,7 +406,7 @@ def test_zone_suffix_matches_only_on_label_boundaries(name: bytes) -> None:
 def test_size_limit_holds_for_every_template_and_rotation(edns: int | None, size_max: int, records: int) -> None:
     packet = query_packet(WEB, edns=edns)
     for count in (records - 1, records, records + 1, 2 * records):
-        replies = serve_batch(responder(web_registry(count), Settings(max_answers=1000)), [packet] * scaled(20, 100))
+        replies = serve_batch(responder(web_registry(count), DnsSettings(max_answers=1000)), [packet] * scaled(20, 100))
         for reply in replies:
             assert reply is not None
             assert len(reply) <= size_max

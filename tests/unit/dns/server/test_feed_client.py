@@ -15,7 +15,7 @@ from discovery.dns.server.feed_client import FeedClient
 from discovery.dns.server.responder import Responder
 from discovery.dns.transport.loop import Loop
 from discovery.dns.zone.catalog import Origin
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.feed import frames
 from discovery.model import InstanceRecord, Service
 from harness.fakes.dns_case import Registry, content, instance, instance_record, query_packet, responder, service_record
@@ -45,8 +45,10 @@ class Rig:
         self.clock = Clock()
         self.loop = Loop()
         self.node = FeedNode(path)
-        self.responder = Responder(Settings())
-        self.feed = FeedClient(self.loop, str(path), 3, Origin("cluster.local", Settings()), self.responder, self.clock)
+        self.responder = Responder(DnsSettings())
+        self.feed = FeedClient(
+            self.loop, str(path), 3, Origin("cluster.local", DnsSettings()), self.responder, self.clock
+        )
 
     def pump(self, times: int = 3) -> None:
         """Run a few iterations of the worker's loop."""

@@ -9,7 +9,7 @@ import pytest
 
 from discovery.dns.server.network_responder import make_responder
 from discovery.dns.zone.catalog import Zone
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.feed import consul_keys
 from discovery.model import Instance, Service
 from harness.fakes.dns_case import Registry, content, instance, query_packet, responder
@@ -111,7 +111,7 @@ def apply_random_change(rng: random.Random, registry: Registry, zone: Zone) -> N
 @pytest.mark.parametrize("seed", range(scaled(2, 20)))
 def test_updated_worker_answers_like_a_new_one(seed: int, networks: dict[str, list[str]]) -> None:
     rng, registry = random.Random(seed), Registry(consul_zone=True)
-    settings = Settings(consul_auto=True, networks=networks, udp_max=4096)
+    settings = DnsSettings(consul_auto=True, networks=networks, udp_max=4096)
     server, zone = make_responder(settings, ""), registry.zone(settings)
     server.install(zone)
     for step in range(100):

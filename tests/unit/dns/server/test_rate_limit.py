@@ -24,7 +24,7 @@ from discovery.dns.protocol.message import RA, Query
 from discovery.dns.server import rate_limit
 from discovery.dns.server.rate_limit import Action, RateLimitedServer, RateLimiter
 from discovery.dns.server.responder import Responder
-from discovery.dns.zone.settings import RATE_EXEMPT, Settings
+from discovery.dns.zone.settings import RATE_EXEMPT, DnsSettings
 from harness.fakes.dns_case import Registry, instance, query_packet
 from harness.fakes.dns_slots import Slots
 from harness.scale import scaled
@@ -52,7 +52,7 @@ def make_server(
     rate: int = 10, slip: int = 2, exempt: tuple[str, ...] = RATE_EXEMPT
 ) -> tuple[RateLimitedServer, Clock]:
     clock = Clock()
-    responder = Responder(Settings(), "", Cookies(b"secret"), lambda: NOW)
+    responder = Responder(DnsSettings(), "", Cookies(b"secret"), lambda: NOW)
     responder.install(Registry().put(*(instance("web", f"w{n}", f"10.0.0.{n}") for n in range(20))).zone())
     return RateLimitedServer(responder, responder, RateLimiter(rate, slip, exempt, clock)), clock
 

@@ -9,7 +9,7 @@ import pytest
 
 from discovery.dns.protocol import codes
 from discovery.dns.server.responder import Responder
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from harness.fakes.dns_case import Registry, instance, query_packet, responder
 
 WEB = "web.default.svc.cluster.local"
@@ -26,7 +26,7 @@ def opt(size: int = 1232, version: int = 0, flags: int = 0, options: bytes = b""
 
 def make_server() -> Responder:
     registry = Registry().put(*(instance("web", f"web-{n}", f"10.0.0.{n}", ports={"http": 80}) for n in range(3)))
-    return responder(registry, Settings(node="n1"))
+    return responder(registry, DnsSettings(node="n1"))
 
 
 def parsed(reply: bytes | None) -> dnslib.DNSRecord:
@@ -126,7 +126,7 @@ def test_stale_ede_follows_stale_flag_at_once() -> None:
 
 
 def test_servfail_before_first_sync() -> None:
-    server = Responder(Settings())
+    server = Responder(DnsSettings())
     for name in (WEB, "gone.default.svc.cluster.local", "web", "cluster.local"):
         reply = server.handle_datagram(query_packet(name, edns=1232))
         assert parsed(reply).header.rcode == codes.SERVFAIL

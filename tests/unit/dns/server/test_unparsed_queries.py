@@ -22,7 +22,7 @@ from discovery.dns.server.responder import Responder
 from discovery.dns.transport.loop import Loop
 from discovery.dns.zone.catalog import Zone
 from discovery.dns.zone.instance import address_rdata, rdata
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Service
 from harness.fakes.dns_case import Registry, instance, query_packet
 
@@ -73,7 +73,7 @@ class Worker:
 
     def __init__(self, **fields: object) -> None:
         self.now = 1000.0
-        self.settings = Settings(forward=("/dev/null",), consul_auto=True, **fields)  # type: ignore[arg-type]
+        self.settings = DnsSettings(forward=("/dev/null",), consul_auto=True, **fields)  # type: ignore[arg-type]
         self.registry = Registry().put(
             instance("web", "w0", "10.0.0.1"), Service("default", "ext", type="external", external_name=OUTSIDE)
         )

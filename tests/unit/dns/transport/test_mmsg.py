@@ -20,7 +20,7 @@ from discovery.dns.transport import mmsg, udp
 from discovery.dns.transport.loop import READ, Loop
 from discovery.dns.transport.mmsg import SLOT_BYTES, Slots
 from discovery.dns.transport.udp import BatchedExchange, PlainExchange, UdpSocket
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from harness.fakes.dns_case import Registry, instance, query_packet, responder
 
 WEB = "web.default.svc.cluster.local"
@@ -331,7 +331,7 @@ def test_many_batches_do_not_grow_memory(opened: list[Any]) -> None:
 @pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0", "::1", "::"])
 def test_cookie_is_bound_to_source_address(opened: list[Any], host: str, batched: bool) -> None:
     cookies = Cookies(b"secret")
-    dns_server = Responder(Settings(), "", cookies, lambda: 1_700_000_000)
+    dns_server = Responder(DnsSettings(), "", cookies, lambda: 1_700_000_000)
     dns_server.install(Registry().zone())
     sock = listen(opened, host, batched, dns_server)
     loopback = "::1" if ":" in host else "127.0.0.1"

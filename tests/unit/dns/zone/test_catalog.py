@@ -13,7 +13,7 @@ from discovery.dns.lookup.resolver import StoreCatalog
 from discovery.dns.protocol import codes, name, presentation
 from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.catalog import Catalog, Origin, Zone
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Instance, Port, Service
 from harness.fakes.dns_case import Registry, instance
 from harness.scale import scaled
@@ -83,7 +83,7 @@ QUESTIONS = [
     *sorted(REVERSE_TREE),
 ]
 TYPES = [dnslib.QTYPE.A, dnslib.QTYPE.AAAA, dnslib.QTYPE.SRV, dnslib.QTYPE.PTR, dnslib.QTYPE.ANY, codes.TXT, codes.SVCB]
-ORIGIN = Origin("cluster.local", Settings())
+ORIGIN = Origin("cluster.local", DnsSettings())
 
 
 def apply(zone: Zone, registry: Registry, step: Instance | Service | tuple[str, str, str]) -> None:

@@ -21,14 +21,14 @@ from discovery.dns.server.responder import Responder
 from discovery.dns.zone.catalog import Zone
 from discovery.dns.zone.instance import visible_addresses
 from discovery.dns.zone.networks import Networks
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Instance, Port, Service
 from harness.fakes.dns_case import Registry, content, instance, query_packet
 from harness.fakes.dns_slots import Slots
 from harness.scale import scaled
 
 NETWORKS = {"blue": ("10.1.0.0/16", "fd01::/64"), "green": ("10.2.0.0/16", "10.1.9.0/24")}
-SETTINGS = Settings(networks=NETWORKS, udp_max=4096)
+SETTINGS = DnsSettings(networks=NETWORKS, udp_max=4096)
 CLIENTS = {"10.1.0.20": "blue", "fd01::20": "blue", "10.2.0.20": "green", "10.1.9.20": "green", "10.3.0.20": None}
 WEB = "web.default.svc.cluster.local"
 
@@ -300,7 +300,7 @@ def test_network_views_exist_only_when_addresses_differ() -> None:
 
 
 def test_node_without_networks_returns_all_addresses() -> None:
-    server = make_responder(Settings(), "1")
+    server = make_responder(DnsSettings(), "1")
     assert type(server) is Responder
     server.install(zone := Registry().put(instance_on("web", "w1", *BOTH)).zone())
     assert sorted(query(server, "10.1.0.20", WEB)) == ["10.1.0.7", "10.2.0.7"]
@@ -348,7 +348,7 @@ def apply_step(registry: Registry, zone: Zone, step: object) -> None:
 
 def general(registry: Registry) -> Callable[[bytes], bytes | None]:
     """Return the general path of a responder without networks."""
-    reference = Responder(Settings(udp_max=4096))
+    reference = Responder(DnsSettings(udp_max=4096))
     reference.install(registry.zone())
     return reference.handle_message
 
@@ -381,7 +381,7 @@ def test_resolver_matches_a_prefiltered_registry(specs: list[Instance], service:
     resolver = Resolver("cluster.local", SETTINGS, lambda: registry, lambda: False)
     for client, network in CLIENTS.items():
         seen = prefiltered(registry, network)
-        plain = Resolver("cluster.local", Settings(), lambda seen=seen: seen, lambda: False)  # type: ignore[misc]
+        plain = Resolver("cluster.local", DnsSettings(), lambda seen=seen: seen, lambda: False)  # type: ignore[misc]
         for qname, rtype in ((WEB, "A"), (WEB, "AAAA"), (f"_http._tcp.{WEB}", "SRV"), (f"w1.{WEB}", "A")):
             actual, expected = resolver.query(qname, rtype, client), plain.query(qname, rtype)
             assert actual["rcode"] == expected["rcode"]

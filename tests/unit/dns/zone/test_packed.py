@@ -22,13 +22,13 @@ from discovery.dns.zone import packing, ptr_index, service
 from discovery.dns.zone.catalog import Catalog, Origin, Zone
 from discovery.dns.zone.networks import NetworkCatalog
 from discovery.dns.zone.service import ServiceView
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.tag_index import Criteria
 from discovery.model import Check, Checks, Instance, Port, Service
 from harness.fakes.dns_case import ZONE, Registry, content, instance, query_packet
 from harness.scale import scaled
 
-SETTINGS = Settings(consul_zone="consul", networks={"blue": ("10.1.0.0/16",)})
+SETTINGS = DnsSettings(consul_zone="consul", networks={"blue": ("10.1.0.0/16",)})
 ORIGIN = Origin(ZONE, SETTINGS)
 SVC = f"default.svc.{ZONE}"
 SERVICES = {"one": 1, "five": 5, "twenty": 20, "large": 30}  # the number of IDs that each draws from
@@ -262,7 +262,7 @@ def test_transfer_takes_its_snapshot_in_short_steps(services: int, each: int) ->
 
 
 def test_cached_response_outlives_its_index_but_not_a_change() -> None:
-    zone, server = zone_of(fleet(2, 1), 0), make_responder(Settings(), "")
+    zone, server = zone_of(fleet(2, 1), 0), make_responder(DnsSettings(), "")
     server.install(zone)
     first, second = (query_packet(f"s{n}.{SVC}") for n in range(2))
     for packet in (first, second, first):
@@ -275,7 +275,7 @@ def test_cached_response_outlives_its_index_but_not_a_change() -> None:
 @pytest.mark.parametrize("is_loaded", [True, False])
 def test_removing_last_address_beside_alias_invalidates_other_family(is_loaded: bool) -> None:
     specs = [instance("web", "a", "10.0.0.1"), instance("web", "b", "db.example")]
-    zone, server = zone_of(specs if is_loaded else []), make_responder(Settings(), "")
+    zone, server = zone_of(specs if is_loaded else []), make_responder(DnsSettings(), "")
     for spec in specs:
         zone.put_instance(spec)
     server.install(zone)

@@ -12,7 +12,7 @@ import pytest
 from discovery import limits
 from discovery.dns.protocol.message import TCP_BYTES_MAX, parse_query
 from discovery.dns.server.responder import Responder
-from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Instance
 from harness.fakes.dns_case import Registry, instance, query_packet, responder
 from harness.scale import scaled
@@ -40,7 +40,7 @@ def web(number: int, priority: int) -> Instance:
 
 def serving(count: int, max_answers: int) -> Responder:
     specs = [web(number, 0 if number == PRIMARY else 10) for number in range(1, count + 1)]
-    return responder(Registry().put(*specs), Settings(max_answers=max_answers, consul_zone="consul"))
+    return responder(Registry().put(*specs), DnsSettings(max_answers=max_answers, consul_zone="consul"))
 
 
 def records(server: Responder, name: str, rtype: str, transport: str = "tcp") -> list[str]:
@@ -73,7 +73,7 @@ def test_complete_address_answers_rotate_regardless_of_priority(transport: str) 
 
 @pytest.mark.parametrize("seed", scaled([0, 3], range(5)))
 def test_answers_follow_random_changes_of_priority_and_shared_addresses(seed: int) -> None:
-    rng, settings = random.Random(seed), Settings(max_answers=4)
+    rng, settings = random.Random(seed), DnsSettings(max_answers=4)
     zone, server = Registry().zone(settings), responder(Registry(), settings)
     server.install(zone)
     specs: dict[str, Instance] = {}

@@ -8,7 +8,7 @@ import pytest
 
 from discovery.errors import NotApplied, OutcomeUnknown
 from discovery.raft.core.proposals import Proposals
-from discovery.raft.protocol.types import Settings
+from discovery.raft.protocol.types import RaftSettings
 
 DAY_S = 86_400.0
 
@@ -25,7 +25,7 @@ def apply_commands(proposals: Proposals, count: int, *, within_s: float, size: i
 @pytest.mark.parametrize(("within_s", "count", "size"), [(10.0, 100, 100_000), (DAY_S, 20_000, 1)])
 def test_resolved_proposals_are_released_before_their_deadline(within_s, count, size):
     """Commands may be large or many, and an eviction's deadline is a day away. Only pending ones may use memory."""
-    proposals = Proposals(b"12345678", Settings())
+    proposals = Proposals(b"12345678", RaftSettings())
     tracemalloc.start()
     apply_commands(proposals, count, within_s=within_s, size=size)
     retained, _ = tracemalloc.get_traced_memory()
@@ -36,7 +36,7 @@ def test_resolved_proposals_are_released_before_their_deadline(within_s, count, 
 
 
 def test_pending_proposals_expire_at_their_deadline():
-    proposals = Proposals(b"12345678", Settings())
+    proposals = Proposals(b"12345678", RaftSettings())
     proposals.submit("late", b"x", 11.0, None)
     proposals.submit("early", b"x", 10.0, None)
     proposals.submit("applied", b"x", 10.0, None)
@@ -55,7 +55,7 @@ def test_pending_proposals_expire_at_their_deadline():
 
 def test_expired_unsent_proposals_are_released():
     """Without a quorum no command is sent, but clients keep submitting them."""
-    proposals = Proposals(b"12345678", Settings())
+    proposals = Proposals(b"12345678", RaftSettings())
     tracemalloc.start()
     for number in range(100):
         proposals.submit(number, bytes(100_000), float(number), None)
@@ -68,7 +68,7 @@ def test_expired_unsent_proposals_are_released():
 
 
 def test_proposal_is_not_sent_after_its_time_for_sending():
-    proposals = Proposals(b"12345678", Settings())
+    proposals = Proposals(b"12345678", RaftSettings())
     proposals.submit("sent", b"a", 10.0, None, 3.0)
     assert len(proposals.take(1, 1 << 20, 2.0)) == len(proposals.resend(1, 2.5)) == 1
     assert (proposals.resend(1, 4.0), proposals.resolved) == ([], []), "its first copy may still be applied"

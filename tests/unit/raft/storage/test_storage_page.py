@@ -11,7 +11,7 @@ import msgspec
 from discovery import limits
 from discovery.raft.core import disk_space
 from discovery.raft.protocol.entries import NO_OP, REGULAR
-from discovery.raft.protocol.types import Settings
+from discovery.raft.protocol.types import RaftSettings
 from discovery.raft.storage import snapshots, wal_format
 from discovery.raft.storage.snapshots import SnapshotStore
 from discovery.raft.storage.wal_format import PREFIX, SUFFIX, Batch, Segment
@@ -67,8 +67,8 @@ def test_names_sizes_and_times_match_the_code():
     assert f"reaches {limits.WAL_SEGMENT_BYTES // 2**20} MiB is closed" in PAGE
     assert f"keeps at least {limits.LOG_RETAINED_BYTES // 2**20} MiB" in PAGE
     assert f"buffered {limits.UNWRITTEN_LOG_BYTES_MAX // 2**20} MiB" in PAGE
-    assert Settings().snapshot_bytes == limits.SNAPSHOT_LOG_BYTES_MIN
+    assert RaftSettings().snapshot_bytes == limits.SNAPSHOT_LOG_BYTES_MIN
     assert f"after {limits.SNAPSHOT_LOG_BYTES_MIN // 2**20} MiB of log" in PAGE
     assert f"After {disk_space.RETRY_S_MIN:g} s, backing off to {disk_space.RETRY_S_MAX:g} s" in PAGE
     assert f"After {disk_space.SAVE_RETRY_S_MIN:g} s, backing off to {disk_space.SAVE_RETRY_S_MAX:g} s" in PAGE
-    assert f"({Settings().election_min_s:g} s to {Settings().election_max_s:g} s)" in PAGE
+    assert f"({RaftSettings().election_min_s:g} s to {RaftSettings().election_max_s:g} s)" in PAGE
