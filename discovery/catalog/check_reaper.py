@@ -8,7 +8,6 @@ The leader measures how long a check has been critical: an election can lengthen
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -27,13 +26,11 @@ from discovery.keys.consul_records import CheckRecord, ServiceRecord
 from discovery.lease.leadership import Leadership
 from discovery.model import Change, Group, InstanceRecord
 from discovery.raft.protocol.types import RaftStatus
+from discovery.registry.leader_loop import LeaderLoop, scan_keys
 from discovery.registry.waiters import ChangeNotifier
 
 log: Final = logging.getLogger(__name__)
 
-POLL_INTERVAL_S: Final = 0.5
-RETRY_S: Final = 0.2
-PAGE_SIZE: Final = 5_000  # keys listed per event loop iteration, about 5 ms
 BATCH_SIZE: Final = 32  # keys processed concurrently, about 2 ms per event loop iteration
 ACTOR: Final = "consul"
 
@@ -45,23 +42,25 @@ class Registry(writer.Registry, Protocol):
     waiting: ChangeNotifier
 
 
-class CheckReaper:
-    """The part of a node that expires checks and drives the :class:`SessionReaper`. Run :meth:`run` as a task.
+class CheckReaper(LeaderLoop):
+    """The leader's task that expires checks and drives the :class:`SessionReaper`.
 
     Args:
         clock: returns monotonic seconds.
     """
 
+    INTERVAL_S = 0.5
+    RETRY_S_MAX = 0.2
+
     def __init__(self, registry: Registry, clock: Callable[[], float] = time.monotonic) -> None:
+        super().__init__(registry.lead)
         self._registry = registry
         self._clock = clock
         # keys of checks and services to process; True also reconciles the check's instances
         self._due: dict[str, bool] = {}
         # check key -> (create revision, time when it was first seen critical, seconds until deregistration)
         self._critical: dict[str, tuple[int, float, float]] = {}
-        self._term = 0
-        self._level = 0  # the feature level at the last scan
-        self._wake = asyncio.Event()
+        self._level = registry.level  # the feature level at the last scan
         self._agents = FailedAgents()
         self._agents.load(registry.store, clock())
         self._sessions = SessionReaper(lambda: registry.store, self._write, self._status)
@@ -89,7 +88,7 @@ class CheckReaper:
         if not self._registry.lead.ready:
             return
         if self._sessions.applied(group):
-            self._wake.set()
+            self.wake()
         for change in group.changes:
             if change.resource == "key" and change.name.startswith((consul_names.ALIVE, consul_names.CHECKS)):
                 self._queue_check(change.name, change.kind == "delete", group.revision)
@@ -102,7 +101,7 @@ class CheckReaper:
             self._due[key] = self._due.get(key, False) or not self._is_registration(label, instance, revision)
         elif deleted:
             self._due[consul_names.CHECKS + key.removeprefix(consul_names.ALIVE)] = True
-        self._wake.set()
+        self.wake()
 
     def _queue_instance(self, change: Change, revision: int) -> None:
         """Queue a Consul service whose instance was removed or became ready, perhaps through ``/api/v1``."""
@@ -112,7 +111,7 @@ class CheckReaper:
             return
         if change.kind == "delete" or (is_ready and not self._is_registration(change.service, change.name, revision)):
             self._due[key] = True
-            self._wake.set()
+            self.wake()
 
     def _is_registration(self, label: str, instance_id: str, revision: int) -> bool:
         """Return whether one command wrote a service with its instance, whose status then matches the checks."""
@@ -125,70 +124,43 @@ class CheckReaper:
 
     def replaced(self) -> None:
         """Rescan everything after the store was replaced."""
-        self._term = 0
         self._agents.load(self._registry.store, self._clock())
-        self._wake.set()
+        self.rescan()
 
     def closed(self) -> None:
         """Do nothing: the node cancels the task when it shuts down."""
 
     # Processing
 
-    async def run(self) -> None:
-        """Process the queue whenever this node is the leader."""
-        while True:
-            lead = self._registry.lead
-            if lead.ready and lead.term != self._term:
-                await self._start_term(lead.term)
-            elif lead.ready and self._level < feature_levels.POLICIES <= self._registry.level:
-                await self._scan()  # instances from release 0.1.0 gain their node, host and locality
-            if not lead.ready:
-                self._reset()
-            elif not await self._process_due():
-                await asyncio.sleep(RETRY_S)
-                continue
-            self._wake.clear()
-            if not (self._due or self._sessions.due):
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(POLL_INTERVAL_S):
-                        await self._wake.wait()
-
-    async def _start_term(self, term: int) -> None:
-        """Queue all checks and services, because changes before this term were only tracked by the previous leader."""
-        self._reset()
-        self._term = term
-        await self._scan()
-        await self._sessions.load()
-
-    async def _scan(self) -> None:
-        self._level = self._registry.level
-        for prefix in (consul_names.CHECKS, consul_names.SERVICES):
-            last: str | None = ""
-            while last is not None:
-                page = self._registry.store.keys(prefix, last or None, PAGE_SIZE)
-                for key, _ in page:
-                    self._due.setdefault(key, False)
-                last = page[-1][0] if page else None
-                await asyncio.sleep(0)
-
-    def _reset(self) -> None:
-        self._term = 0
+    def reset(self) -> None:
+        """Clear the queue and the times of critical checks."""
         self._due.clear()
         self._critical.clear()
         self._sessions.reset()
 
-    async def _process_due(self) -> bool:
-        """Process what is due, but only one batch of sessions. Return false if a retry must wait for a pause."""
-        try:
-            await self._in_batches(self._process_key, list(self._due))
-            await self._in_batches(self._remove, self._critical_too_long())
-            done = await self._sessions.process_due()
-            members = {member.id for member in self._registry.status().members}
-            await self._in_batches(self._remove_agent, self._agents.due(self._registry.store, members, self._clock()))
-            return done
-        except RegistryError as error:
-            log.info("cannot update Consul checks, will retry: %s", error.detail)
-            return False
+    async def scan(self) -> None:
+        """Queue all checks, services and sessions, because only the previous leader has tracked their changes."""
+        await self._queue_all()
+        await self._sessions.load()
+
+    async def _queue_all(self) -> None:
+        self._level = self._registry.level
+        for prefix in (consul_names.CHECKS, consul_names.SERVICES):
+            async for key, _ in scan_keys(lambda: self._registry.store, prefix):
+                self._due.setdefault(key, False)
+
+    async def work(self) -> bool:
+        """Process what is due, but only one batch of sessions."""
+        if self._level < feature_levels.POLICIES <= self._registry.level:
+            await self._queue_all()  # instances from release 0.1.0 gain their node, host and locality
+        await self._in_batches(self._process_key, list(self._due))
+        await self._in_batches(self._remove, self._critical_too_long())
+        is_done = await self._sessions.process_due()
+        members = {member.id for member in self._registry.status().members}
+        await self._in_batches(self._remove_agent, self._agents.due(self._registry.store, members, self._clock()))
+        if self._due or self._sessions.due:
+            self.wake()
+        return is_done
 
     async def _in_batches(self, process: Callable[[str], Awaitable[None]], keys: Sequence[str]) -> None:
         """Process keys concurrently in batches, yielding between batches. Raises the first RegistryError."""

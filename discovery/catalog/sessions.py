@@ -16,7 +16,7 @@ import contextlib
 import itertools
 import logging
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from discovery import feature_levels, limits, validation
@@ -38,6 +38,7 @@ from discovery.keys.consul_records import (
 from discovery.lease.ids import new_lease_id
 from discovery.model import Change, Group, KeyRecord
 from discovery.raft.protocol.types import RaftStatus
+from discovery.registry.leader_loop import scan_keys
 from discovery.store import Store
 
 log: Final = logging.getLogger(__name__)
@@ -47,7 +48,7 @@ BATCH_SIZE: Final = 32
 
 
 SESSIONS_PER_BATCH: Final = 32  # sessions that end concurrently, so that Raft commits them together
-PAGE_SIZE: Final = 1_000
+PAGE_SIZE: Final = 1_000  # sessions examined per event loop iteration
 Remaining = Callable[[Sequence[int]], Awaitable[dict[int, int | None]]]
 """Returns the milliseconds left on each lease, or ``None`` if unknown."""
 
@@ -207,18 +208,10 @@ class SessionReaper:
 
     async def load(self) -> None:
         """Queue all sessions and lock holders. Changes before this term were only tracked by the previous leader."""
-        async for key, record in self._scan(consul_names.SESSIONS):
+        async for key, record in scan_keys(self._store, consul_names.SESSIONS):
             self._on_session_change(key, record)
-        async for key, _ in self._scan(consul_names.LOCKS):
+        async for key, _ in scan_keys(self._store, consul_names.LOCKS):
             self.due[consul_names.parts(key, consul_names.LOCKS)[0]] = None
-
-    async def _scan(self, prefix: str) -> AsyncIterator[tuple[str, KeyRecord]]:
-        last: str | None = None
-        while page := self._store().keys(prefix, last, PAGE_SIZE):
-            for item in page:
-                yield item
-            last = page[-1][0]
-            await asyncio.sleep(0)
 
     def reset(self) -> None:
         """Clear the tracked sessions after losing leadership."""

@@ -17,6 +17,7 @@ import msgspec
 from discovery.keys import agents, consul_names
 from discovery.lease.leadership import Consensus, Leadership
 from discovery.raft.protocol.types import RaftStatus
+from discovery.registry.leader_loop import LeaderLoop
 from discovery.store import Store
 
 # The RPC kind is sent between nodes of different versions and must not change.
@@ -44,7 +45,7 @@ class Registry(Protocol):
         """Return the Raft node, which carries RPCs to the peers."""
 
 
-class LiveNodes:
+class LiveNodes(LeaderLoop):
     """One node's view of the live nodes. Create it before Raft starts, and run :meth:`run` as a task.
 
     Args:
@@ -53,6 +54,8 @@ class LiveNodes:
         clock: returns monotonic seconds.
     """
 
+    INTERVAL_S = BROADCAST_INTERVAL_S
+
     def __init__(
         self,
         registry: Registry,
@@ -60,6 +63,7 @@ class LiveNodes:
         changed: Callable[[], object],
         clock: Callable[[], float],
     ) -> None:
+        super().__init__(registry.lead)
         self._registry = registry
         self._needed = needed
         self._changed = changed
@@ -72,12 +76,11 @@ class LiveNodes:
         received_at, nodes = self._latest
         return nodes if self._clock() - received_at <= LIST_TTL_S else frozenset()
 
-    async def run(self) -> None:
-        """Broadcast the list periodically while this node is the leader."""
-        while True:
-            if self._registry.lead.ready and self._needed():
-                self._broadcast()
-            await asyncio.sleep(BROADCAST_INTERVAL_S)
+    async def work(self) -> bool:
+        """Broadcast the list."""
+        if self._needed():
+            self._broadcast()
+        return True
 
     def _broadcast(self) -> None:
         status = self._registry.status()

@@ -38,7 +38,7 @@ _FAMILY_ADDRESSES: Final = ("lan_ipv4", "lan_ipv6")
 
 
 class _Node(msgspec.Struct):
-    """The fields of a stored node that DNS uses."""
+    """The fields of a stored node that DNS uses. Unlike ``NodeRecord``, it accepts any value in the others."""
 
     name: str
     address: str
@@ -48,7 +48,7 @@ class _Node(msgspec.Struct):
 
 
 class _Query(msgspec.Struct):
-    """The fields of a stored prepared query that DNS uses."""
+    """The fields of a stored prepared query that DNS uses. Unlike ``QueryRecord``, it needs no ``id``."""
 
     name: str
     service: str

@@ -6,9 +6,7 @@ members or the history change. That covers a leader that died halfway, a recover
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import logging
 from typing import Final
 
 from discovery.access import host_tokens
@@ -16,45 +14,40 @@ from discovery.catalog import agent_membership
 from discovery.catalog.planner import CatalogPlan
 from discovery.catalog.writer import CatalogWriter
 from discovery.command import Deregister
-from discovery.errors import NotFound, RegistryError
+from discovery.errors import NotFound
 from discovery.model import OWN_SERVICE
 from discovery.registry import host_removal
+from discovery.registry.leader_loop import LeaderLoop
 from discovery.registry.service import Registry
 
-logger: Final = logging.getLogger(__name__)
-
 ACTOR: Final = "membership"
-INTERVAL_S: Final = 0.5
 
 
-class MemberReaper:
-    """The part of a node that cleans up after removed members. Run :meth:`run` as a task."""
+class MemberReaper(LeaderLoop):
+    """The leader's task that cleans up after removed members."""
+
+    INTERVAL_S = 0.5
 
     def __init__(self, registry: Registry) -> None:
+        super().__init__(registry.lead)
         self._registry = registry
-        self._examined: object = None
+        self._examined: tuple[str, set[str]] | None = None  # the history and the members that left nothing to do
 
-    async def run(self) -> None:
-        """Clean up whenever this node is the leader."""
-        while True:
-            await asyncio.sleep(INTERVAL_S)
-            try:
-                await self.step()
-            except RegistryError as error:
-                logger.debug("cannot clean up after a removed member, will retry: %s", error.detail)
+    def reset(self) -> None:
+        """Examine the agents again in the next term."""
+        self._examined = None
 
-    async def step(self) -> None:
-        """Do what is due. Raises RegistryError, after which the next step tries again."""
+    async def work(self) -> bool:
+        """Clean up after each former member that still has an agent."""
         registry = self._registry
-        if not registry.lead.ready:
-            return
         members = {member.id for member in registry.status().members}
-        state = (registry.lead.term, registry.store.history, members)
+        state = (registry.store.history, members)
         if state != self._examined:
             nodes = {agent.name for agent in agent_membership.all_agents(registry.store) if agent.role == "node"}
             for id in sorted(nodes - members):
                 await self.clean_up(id, ACTOR)
             self._examined = state
+        return True
 
     async def clean_up(self, id: str, actor: str) -> None:
         """Delete what a former member has left. Its agent goes last, because it marks the work as due.

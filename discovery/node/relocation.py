@@ -7,7 +7,6 @@ instances that are written. The latter covers registrations that a lagging node 
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import Iterable, Iterator
 from itertools import filterfalse
@@ -15,18 +14,15 @@ from typing import Final
 
 from discovery import feature_levels, limits
 from discovery.command import Relocate, Relocation
-from discovery.errors import RegistryError
 from discovery.model import Group, InstanceRecord
 from discovery.naming import sites
 from discovery.registry.agent_directory import AgentDirectory
+from discovery.registry.leader_loop import LeaderLoop
 from discovery.registry.service import Registry
 from discovery.store import Store
 from discovery.traffic import placement
 
-logger: Final = logging.getLogger(__name__)
-
 ACTOR: Final = "locality"
-INTERVAL_S: Final = 0.25
 SLICE: Final = 250
 """The instances that are examined, and at most moved, before other work gets a turn."""
 BATCH_PAUSE_S: Final = 0.1
@@ -35,13 +31,16 @@ SCAN_SHARE: Final = 0.1
 """The most that repeated scans may take of the leader's time, as during a rolling restart of many agents."""
 
 
-class Relocator:
-    """The part of a node that makes instances follow their agents. Run :meth:`run` as a task."""
+class Relocator(LeaderLoop):
+    """The leader's task that makes instances follow their agents."""
+
+    INTERVAL_S = 0.25
 
     def __init__(self, registry: Registry) -> None:
+        super().__init__(registry.lead)
         self._registry = registry
         self._agents = AgentDirectory.of(registry)
-        self._scanned: tuple[int, int] | None = None  # the term and the directory's version at the last scan
+        self._scanned: int | None = None  # the directory's version at the last scan
         self._next_scan = 0.0
         self._due: set[tuple[str, str, str]] = set()
         registry.waiting.catalog_listeners.append(self)
@@ -49,28 +48,23 @@ class Relocator:
     def _is_active(self) -> bool:
         return self._registry.lead.ready and self._registry.level >= feature_levels.POLICIES
 
-    async def run(self) -> None:
-        """Update instances whenever this node is the leader."""
-        while True:
-            await asyncio.sleep(INTERVAL_S)
-            try:
-                await self.step()
-            except RegistryError as error:
-                logger.debug("cannot update inherited localities, will retry: %s", error.detail)
+    def reset(self) -> None:
+        """Examine all instances in the next term."""
+        self._scanned = None
 
-    async def step(self) -> None:
-        """Do what is due. Raises RegistryError, after which the next step scans again."""
+    async def work(self) -> bool:
+        """Update the queued instances, and all of them if an agent has changed or the last attempt failed."""
         due, self._due = self._due, set()
         scanned, self._scanned = self._scanned, None
         if not self._is_active():
-            return
+            return True
         store = self._registry.store
         await self._update(filter(None, (store.instance(*names) for names in due)))
-        state = (self._registry.lead.term, self._agents.version)
-        if state != scanned and time.monotonic() >= self._next_scan:
-            scanned = state
+        if self._agents.version != scanned and time.monotonic() >= self._next_scan:
+            scanned = self._agents.version
             self._next_scan = await self._update(_all_instances(store)) / SCAN_SHARE + time.monotonic()
         self._scanned = scanned
+        return True
 
     async def _update(self, records: Iterable[InstanceRecord]) -> float:
         """Move the instances that need it, and return the seconds spent on finding them."""

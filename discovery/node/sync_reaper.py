@@ -22,44 +22,44 @@ from discovery import errors, feature_levels, model
 from discovery.command import Delete, DeleteService, Put, SetService, Written
 from discovery.keys import sync_keys
 from discovery.keys.sync_keys import Settings
+from discovery.registry.leader_loop import LeaderLoop
 from discovery.registry.service import Registry
 from discovery.store import Store
 
 logger: Final = logging.getLogger(__name__)
 
 ACTOR: Final = "sync-expiry"
-INTERVAL_S: Final = 1.0
 DISCONNECTED_S_MAX: Final = 5.0  # a site may have no connected replica for this long, as during a restart
 _PAGE: Final = 200  # keys examined before yielding to the event loop
 
 
-class SyncReaper:
-    """The part of a node that cleans up after dead syncs. Run :meth:`run` as a task."""
+class SyncReaper(LeaderLoop):
+    """The leader's task that cleans up after dead syncs."""
+
+    INTERVAL_S = 1.0
 
     def __init__(self, registry: Registry, clock: Callable[[], float] = time.monotonic) -> None:
+        super().__init__(registry.lead)
         self._registry = registry
         self._clock = clock
-        self._term = 0
         self._disconnected_at: dict[str, float] = {}  # by site; when this leader first saw no connected replica
         self._swept = ("", 0)  # the history and the index of the keys at the last sweep that left nothing to do
 
-    async def run(self) -> None:
-        """Sweep periodically while this node is the leader."""
-        while True:
-            await asyncio.sleep(INTERVAL_S)
-            try:
-                if self._registry.lead.ready:
-                    await self.mark_sites()
-                    await self.sweep()
-            except errors.RegistryError as error:
-                logger.debug("cannot clean up after a sync: %s", error.detail)
+    def reset(self) -> None:
+        """Give each site its full time again, because replicas cannot connect during an election."""
+        self._disconnected_at = {}
+
+    async def work(self) -> bool:
+        """Mark stale sites, and release the claims of dead syncs."""
+        await self.mark_sites()
+        await self.sweep()
+        return True
 
     async def mark_sites(self) -> None:
         """Mark each site as stale that has had no connected replica for too long. Raises RegistryError."""
-        store, now, term = self._registry.store, self._clock(), self._registry.lead.term
-        known = self._disconnected_at if term == self._term else {}  # replicas cannot connect during an election
+        store, now = self._registry.store, self._clock()
         sites = (site for site in _owners(store, sync_keys.CLUSTER) if _lease_for_mark(store, site))
-        self._term, self._disconnected_at = term, {site: known.get(site, now) for site in sites}
+        self._disconnected_at = {site: self._disconnected_at.get(site, now) for site in sites}
         for site, since in self._disconnected_at.items():
             if now - since >= DISCONNECTED_S_MAX:
                 await self._mark(site, sync_keys.Stale(round(time.time() - (now - since), 3), sync_keys.NO_REPLICA))

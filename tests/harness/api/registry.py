@@ -40,7 +40,7 @@ class MemoryRegistry:
         self._members = {"n1": _LEADER}
         self.samples: list[Any] = []
         self.evictions = SimpleNamespace(evicted=0)
-        self.lead = SimpleNamespace(stalls=0)
+        self.lead = SimpleNamespace(ready=True, term=1, stalls=0)
         samples = {0: (Sample("dns_queries_total", (), 5),)}
         self.hub = SimpleNamespace(
             killed=0,

@@ -72,26 +72,26 @@ async def test_expired_check_is_critical_until_next_pass(client: Any, registry: 
     await add_checked(client)
     await client.request("PUT", PASS)
     expire(registry)
-    assert await reaper._process_due()
+    assert await reaper.try_work()
     assert (await checks(client), await status(client)) == ({"c": "critical"}, "not_ready")
     await client.request("PUT", PASS)
-    assert await reaper._process_due()
+    assert await reaper.try_work()
     assert (await checks(client), await status(client)) == ({"c": "passing"}, "ready")
 
 
 async def test_expiry_is_retried_after_failed_write(client: Any, registry: Any, reaper: CheckReaper) -> None:
     await add_checked(client)
     await client.request("PUT", PASS)
-    assert await reaper._process_due()
+    assert await reaper.try_work()
     expire(registry)
 
     async def no_leader() -> None:
         raise errors.NotApplied("no leader")
 
     interrupt(registry, SetStatus, no_leader)  # the check is critical, but the instance is still ready
-    assert not await reaper._process_due()
+    assert not await reaper.try_work()
     assert await status(client) == "ready"
-    assert await reaper._process_due()
+    assert await reaper.try_work()
     assert await status(client) == "not_ready"
 
 
@@ -108,7 +108,7 @@ async def test_check_changed_during_processing_is_processed_again(
 
     interrupt(registry, SetStatus, pass_and_expire)
     while reaper._due:
-        assert await reaper._process_due()
+        assert await reaper.try_work()
     assert (await checks(client), await status(client)) == ({"c": "critical"}, "not_ready")
 
 
@@ -116,9 +116,9 @@ async def test_failed_deregistration_is_retried(
     client: Any, registry: Any, reaper: CheckReaper, now: list[float]
 ) -> None:
     await add_checked(client, DeregisterCriticalServiceAfter="5s")
-    assert await reaper._process_due()
+    assert await reaper.try_work()
     now[0] += 4.9
-    assert await reaper._process_due()
+    assert await reaper.try_work()
     assert await status(client) == "not_ready"
 
     async def no_leader() -> None:
@@ -126,8 +126,8 @@ async def test_failed_deregistration_is_retried(
 
     interrupt(registry, Deregister, no_leader)
     now[0] += 0.2
-    assert not await reaper._process_due()
-    assert await reaper._process_due()
+    assert not await reaper.try_work()
+    assert await reaper.try_work()
     assert (await client.request("GET", f"{NATIVE}/web-1")).status == 404
 
 
@@ -140,7 +140,7 @@ async def test_acknowledged_pass_prevents_concurrent_deregistration(
     client: Any, registry: Any, reaper: CheckReaper, now: list[float], before: type, expected: int
 ) -> None:
     await add_checked(client, DeregisterCriticalServiceAfter="5s")
-    assert await reaper._process_due()
+    assert await reaper.try_work()
     now[0] += 5
     statuses = []
 
@@ -149,7 +149,7 @@ async def test_acknowledged_pass_prevents_concurrent_deregistration(
 
     interrupt(registry, before, report_pass)
     for _ in range(2):
-        assert await reaper._process_due()
+        assert await reaper.try_work()
     assert statuses == [expected]
     assert (await client.request("GET", f"{NATIVE}/web-1")).status == expected
     assert (await client.request("PUT", PASS)).status == expected
@@ -164,11 +164,11 @@ async def test_drain_survives_check_reports_and_reregistration(client: Any, regi
     assert (await client.request("PUT", f"{NATIVE}/web-1/status", DRAINED)).status == 200
     for path in (PASS, "/v1/agent/check/warn/c", "/v1/agent/check/fail/c", PASS):
         await client.request("PUT", path)
-        assert await reaper._process_due()
+        assert await reaper.try_work()
         assert await status(client) == "draining"
     await add_checked(client)
-    await reaper._start_term(2)
-    assert await reaper._process_due()
+    await reaper.start_term()
+    assert await reaper.try_work()
     assert await status(client) == "draining"
     assert (await client.request("GET", "/v1/health/service/web?passing")).json == []
 
@@ -181,7 +181,7 @@ async def test_status_follows_checks_after_drain_ends(
     await client.request("PUT", f"{NATIVE}/web-1/status", DRAINED)
     await client.request("PUT", f"/v1/agent/check/{last}/c")
     await client.request("PUT", f"{NATIVE}/web-1/status", {"status": "ready"})
-    assert await reaper._process_due()
+    assert await reaper.try_work()
     assert await status(client) == after
 
 
@@ -201,7 +201,7 @@ async def test_interrupted_node_check_change_is_reconciled(
     assert (await client.request("PUT", "/v1/catalog/register", {**ROUTER, "Service": service})).status == 200
     if removed:
         await client.request("PUT", "/v1/catalog/register", {**ROUTER, "Check": CRITICAL_CHECK})
-    assert await reaper._process_due()
+    assert await reaper.try_work()
 
     async def no_leader() -> None:
         raise errors.NotApplied("no leader")
@@ -212,8 +212,8 @@ async def test_interrupted_node_check_change_is_reconciled(
     assert (await client.request("PUT", f"/v1/catalog/{path}", body)).status == 500
     if new_term:
         reaper._due.clear()
-        await reaper._start_term(2)
-    assert await reaper._process_due()
+        await reaper.start_term()
+    assert await reaper.try_work()
     instance = (await client.request("GET", f"/api/v1/namespaces/default/services/dns/instances/{name}")).json
     assert instance["status"] == ("ready" if removed else "not_ready")
 
@@ -282,8 +282,8 @@ async def test_reaper_yields_to_event_loop_between_batches(client: Any, registry
             await asyncio.sleep(0)
 
     other = asyncio.create_task(count())
-    await reaper._start_term(1)
-    assert await reaper._process_due()
+    await reaper.start_term()
+    assert await reaper.try_work()
     other.cancel()
     assert len(turns) >= 4
 
@@ -328,8 +328,8 @@ async def test_invalid_record_under_any_key_is_ignored(
         await add_checked(client)
         await client.request("PUT", PASS)
         assert (await client.request("PUT", f"/api/v1/kv/consul/{quote(key)}", value)).status == 200
-        await reaper._start_term(1)
-        assert await reaper._process_due()
+        await reaper.start_term()
+        assert await reaper.try_work()
         for path in READS:
             response = await client.request("GET", f"/v1/{path}")
             reports_health = path.startswith("agent/health")  # these endpoints report health as 429 or 503

@@ -57,7 +57,7 @@ async def test_locks_of_expired_session_are_free_after_delay(client: Any, regist
     index = (await client.request("GET", "/v1/kv/lead")).headers["X-Consul-Index"]
     waiting = asyncio.create_task(client.request("GET", f"/v1/kv/lead?index={index}&wait=60s"))
     expire(registry, 20_000)
-    assert await reaper._process_due()
+    assert await reaper.try_work()
     assert "Session" not in (await waiting).json[0]
     assert await put(client, "lead", f"acquire={alive}") is False
     expire(registry, 3_000)
@@ -71,8 +71,8 @@ async def test_new_leader_releases_leftover_locks(client: Any, registry: Any) ->
     expire(registry, 20_000)
     registry.lead = SimpleNamespace(ready=True, term=1)
     reaper = CheckReaper(registry)
-    await reaper._start_term(1)
-    assert await reaper._process_due()
+    await reaper.start_term()
+    assert await reaper.try_work()
     assert (await client.request("GET", "/v1/kv/a")).status == 404
 
 
@@ -83,7 +83,7 @@ async def test_many_locks_are_released_in_batches(client: Any, registry: Any, re
     expire(registry, 20_000)
     for _ in range(2):
         assert reaper._sessions.due
-        assert await reaper._process_due()
+        assert await reaper.try_work()
     assert (registry.store.keys("consul/"), list(reaper._sessions.due)) == ([], [])
 
 
@@ -95,13 +95,13 @@ async def test_session_ends_when_its_check_fails_or_node_is_deregistered(
     await client.request("PUT", "/v1/catalog/register", {"Node": "router", "Address": "10.0.0.9"})
     with_check = await create(client, ServiceChecks=[{"ID": "service:web"}])
     on_router, other = await create(client, Node="router"), await create(client)
-    assert await reaper._process_due()
+    assert await reaper.try_work()
     assert sorted(await sessions(client)) == sorted([with_check, on_router, other])
     await client.request("PUT", "/v1/agent/check/fail/service:web")
-    assert await reaper._process_due()
+    assert await reaper.try_work()
     assert sorted(await sessions(client)) == sorted([on_router, other])
     await client.request("PUT", "/v1/catalog/deregister", {"Node": "router"})
-    assert await reaper._process_due()
+    assert await reaper.try_work()
     assert await sessions(client) == [other]
 
 
@@ -114,7 +114,7 @@ async def test_session_outlives_restarts_of_its_member_but_not_its_failure(
     for now, is_alive, expected in steps:
         monkeypatch.setattr(session_reaper, "time", SimpleNamespace(monotonic=lambda now=now: now))
         registry.set_member("n1", alive=is_alive)
-        assert await reaper._process_due()
+        assert await reaper.try_work()
         assert await sessions(client) == expected
 
 
@@ -123,9 +123,9 @@ async def test_failed_release_is_retried(client: Any, registry: Any, reaper: Che
     await put(client, "a", f"acquire={dead}")
     expire(registry, 20_000)
     registry.failure = errors.Unavailable("no quorum")
-    assert not await reaper._process_due()
+    assert not await reaper.try_work()
     registry.failure = None
-    assert await reaper._process_due()
+    assert await reaper.try_work()
     assert registry.store.keys(consul_names.LOCKS) == []
 
 
@@ -137,8 +137,8 @@ async def test_invalid_lock_marker_is_harmless(client: Any, registry: Any, value
     await registry.write(Put("consul/lock/t/x", value))
     registry.lead = SimpleNamespace(ready=True, term=1)
     reaper = CheckReaper(registry)
-    await reaper._start_term(1)
-    assert await reaper._process_due()
+    await reaper.start_term()
+    assert await reaper.try_work()
     assert [key for key, _ in registry.store.keys("consul/")] == [
         "consul/lock/t/x",
         "consul/node/a",
@@ -179,7 +179,7 @@ async def test_concurrent_write_survives_lock_release(client: Any, registry: Any
     expire(registry, 20_000)
     interrupt(registry, lambda: client.request("PUT", "/v1/kv/a", b"new"))
     for _ in range(2):
-        assert await reaper._process_due()
+        assert await reaper.try_work()
     assert (await client.request("GET", "/v1/kv/a?raw")).body == b"new"
     assert registry.store.keys(consul_names.LOCKS) == []
 

@@ -20,7 +20,7 @@ class Node:
 
     def __init__(self, node_id, net):
         self.node_id, self.net, self.now = node_id, net, 100.0
-        self.lead = SimpleNamespace(ready=False, leader="n1")
+        self.lead = SimpleNamespace(ready=False, term=1, leader="n1")
         self.members = [member("n1", contact_ms=None), member("n2"), member("n3")]
         self.changes = 0
         net[node_id] = self

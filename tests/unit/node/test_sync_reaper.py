@@ -12,7 +12,6 @@ import pytest
 from discovery import command, errors, feature_levels
 from discovery.keys import sync_keys
 from discovery.model import Policy, Service
-from discovery.node import sync_reaper
 from discovery.node.sync_reaper import SyncReaper
 from discovery.store import Store
 from harness.api.registry import MemoryRegistry
@@ -127,24 +126,17 @@ def test_state_is_read_again_after_the_barrier(leader: Leader) -> None:
     assert leader.sweep() == (VIRTUAL, True)
 
 
-def test_nothing_expires_without_a_confirmed_leader(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
-    states = iter([False, True, True])  # a follower, then a leader without a quorum
+def test_nothing_expires_without_a_confirmed_leader(leader: Leader) -> None:
     barriers = list[bool]()
 
     def no_quorum() -> None:
         barriers.append(leader.lead.ready)
         raise errors.Unavailable("no quorum")
 
-    async def sleep(seconds: float) -> None:
-        if seconds:
-            leader.lead.ready = next(states, None)
-        if leader.lead.ready is None:
-            raise TimeoutError
-
     leader.on_barrier = no_quorum
-    monkeypatch.setattr(sync_reaper, "asyncio", SimpleNamespace(sleep=sleep))
-    with pytest.raises(TimeoutError):
-        asyncio.run(leader.reaper.run())
+    for ready in (False, True, True):  # a follower, then a leader without a quorum
+        leader.lead.ready = ready
+        asyncio.run(leader.reaper.step())
     assert (barriers, leader.store.service("shop", "web").spec) == ([True, True], VIRTUAL)
 
 
@@ -176,7 +168,7 @@ def attach(leader: Leader, key: str, lease: int) -> None:
 def stale_after(leader: Leader, seconds: int) -> set[str]:
     """Run the reaper once a second, and return the stale sites."""
     for _ in range(seconds):
-        asyncio.run(leader.reaper.mark_sites())
+        assert asyncio.run(leader.reaper.step())
         leader.now += 1
     return set(leader.store.stale_sites)
 

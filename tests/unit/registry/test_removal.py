@@ -60,7 +60,7 @@ async def test_next_leader_finishes_a_removal(member):
     for id in ("n1", "gone"):
         await add_host(registry, id)
     await registry.write(PutToken(tokens.generate("operator-alice", ("operate",))[1]))
-    await MemberReaper(registry).step()
+    assert await MemberReaper(registry).step()
     assert traces(registry.store) == (["alice", "n1"], ["n1"], ["n1"])
     assert host_removal.is_revoked(registry.store, "operator-gone")
 

@@ -56,7 +56,7 @@ class Leader:
 
     async def settle(self) -> None:
         for _ in range(3):
-            assert await self.reaper._process_due()
+            assert await self.reaper.try_work()
 
     async def fail(self, name: str) -> None:
         lease = self.registry.store.lease(self.registry.store.key(liveness_key(name)).lease)
@@ -259,7 +259,7 @@ async def test_failed_edge_is_reaped_after_three_days_despite_elections(client: 
     leader.now = REAP_AFTER_S - 1
     await put_agent(client, "h5")
     await leader.fail("h5")
-    await leader.reaper._start_term(2)
+    await leader.reaper.start_term()
     await leader.settle()
     assert await statuses(client) == {"h4": "failed", "h5": "failed"}
     leader.now = REAP_AFTER_S
@@ -318,7 +318,7 @@ async def test_agent_failure_ends_only_sessions_that_depend_on_it(client: Any, l
     refused = await local.request("PUT", "/v1/session/create")
     assert (refused.status, refused.body) == (500, b"Check 'serfHealth' is in critical state")
     await client.request("DELETE", "/api/v1/agents/h4")
-    await leader.reaper._start_term(2)
+    await leader.reaper.start_term()
     await leader.settle()
     assert await sessions(client) == survivors
 

@@ -93,7 +93,7 @@ async def test_registration_inherits(hosts, agent, where, body, expected):
     bulk = await client.request("POST", "/api/v1/registrations", {"instances": [item]})
     assert position(view) == position(bulk.json["results"][0]["instance"]) == expected
     revision = hosts.registry.store.revision
-    await hosts.relocator.step()
+    assert await hosts.relocator.step()
     assert hosts.registry.store.revision == revision, "the leader agrees"
 
 
@@ -157,7 +157,7 @@ async def test_resubmitted_values_stay_inherited(hosts):
         response = await hosts.n1.request("PUT", f"{WEB}/{id}", views[id] | edit)
         assert (response.json["revision"] == views[id]["revision"]) == (id == "same")
     await hosts.start_edge("h2", "eu/c")
-    await hosts.relocator.step()
+    assert await hosts.relocator.step()
     assert hosts.positions() == {
         "same": ("h2", "eu/c"), "pinned": ("h2", "us/c"), "moved": ("n1", "eu/a"), "own": ("h2", "eu/c"),
     }  # fmt: skip
@@ -174,7 +174,7 @@ async def test_instances_follow_their_agent_and_keep_their_state(hosts, monkeypa
     leases = list(store.leases())
     for locality in ("eu/c", "us", ""):
         await hosts.start_edge("h3", locality)
-        await hosts.relocator.step()
+        assert await hosts.relocator.step()
         assert hosts.positions() == dict.fromkeys("abcde", ("h3", locality)) | {"own": ("h3", "us/c")}
     after = store.instances("default", "web")
     assert [(record.spec, record.lease) for record in after.values()] == [(r.spec, r.lease) for r in before.values()]
@@ -193,23 +193,23 @@ async def test_leader_pauses_after_each_full_batch(hosts, monkeypatch):
 
     monkeypatch.setattr(relocation, "SLICE", 2)
     monkeypatch.setattr(relocation, "asyncio", SimpleNamespace(sleep=sleep))
-    await hosts.relocator.step()
+    assert await hosts.relocator.step()
     assert moved == [2, 4]
 
 
 async def test_instance_follows_agent_that_registers_later(hosts):
     await hosts.put(hosts.n1, host="h4")
-    await hosts.relocator.step()
+    assert await hosts.relocator.step()
     await hosts.start_edge("h4", "eu/d")
-    await hosts.relocator.step()
+    assert await hosts.relocator.step()
     assert hosts.positions() == {"a": ("h4", "eu/d")}
 
 
 async def test_outdated_registration_is_corrected_without_a_scan(hosts):
-    await hosts.relocator.step()
+    assert await hosts.relocator.step()
     hosts.n1.server.app.agent = msgspec.structs.replace(OWN, locality="old/a")
     assert position(await hosts.put(hosts.n1)) == ("n1", "old/a")
-    await hosts.relocator.step()
+    assert await hosts.relocator.step()
     assert hosts.positions() == {"a": ("n1", "eu/a")}
 
 
@@ -221,13 +221,13 @@ async def test_upgrade_attributes_only_certain_instances(hosts):
     blue = {"addresses": [{"address": "10.0.0.2", "network": "blue"}]}
     assert (await hosts.n1.request("PUT", f"{WEB}/network", blue)).status == 201
     await hosts.consul(hosts.n1, "agent/service/register", Name="web", ID="consul", Address="10.0.0.2")
-    await hosts.relocator.step()
+    assert await hosts.relocator.step()
     assert {locality for _, locality in hosts.positions().values()} == {""}
     hosts.set_level(feature_levels.LEVEL)
     for name, address in (("h4", "10.0.0.4"), ("h5", "10.0.0.4"), ("h6", "127.0.0.1"), ("h7", "10.0.0.7")):
         await hosts.start_edge(name, "eu/d", address)
     await hosts.registry.write(Revoke(hosts.registry.store.key(liveness_key("h7")).lease))
-    await hosts.relocator.step()
+    assert await hosts.relocator.step()
     placed = {id: where for id, where in hosts.positions().items() if any(where)}
     assert placed == {"one": ("h2", "eu/b"), "consul": ("h2", "eu/b")}
 
@@ -247,7 +247,7 @@ async def test_consul_service_has_its_own_locality_or_that_of_its_node(hosts):
     assert hosts.positions()["b"] == ("h2", "eu/c")
     revision = hosts.registry.store.revision
     await hosts.consul(hosts.h2, "agent/service/register", Name="web", ID="a")
-    await hosts.relocator.step()
+    assert await hosts.relocator.step()
     assert hosts.registry.store.revision == revision
 
 
@@ -258,7 +258,7 @@ async def test_catalog_node_passes_on_its_locality(hosts):
     for locality, expected in (({"Region": "us", "Zone": ""}, "us"), (None, "")):
         await hosts.consul(hosts.n1, "catalog/register", **node, Locality=locality)
         assert (await hosts.n1.request("GET", "/v1/catalog/node/db1")).json["Node"].get("Locality") == locality
-        await hosts.relocator.step()
+        assert await hosts.relocator.step()
         assert list(hosts.positions().values()) == [("db1", expected)] * 2
 
 
@@ -270,5 +270,5 @@ async def test_consul_service_with_cluster_wide_id_inherits_from_its_client(host
     await hosts.consul(hosts.n1.remote("10.0.0.2"), "agent/service/register", **service)
     assert list(hosts.registry.store.instances("default", "web").values()) == [before]
     await hosts.start_edge("h2", "eu/c")
-    await hosts.relocator.step()
+    assert await hosts.relocator.step()
     assert hosts.positions() == {"web": ("h2", "eu/c")}

@@ -19,7 +19,7 @@ async def expire(request, client, registry):
     async def expire(overdue=False):
         for lease in list(registry.store.leases()):
             registry.apply(Evict(1, ((lease.id, lease.version, None),), (lease.id,) if overdue else ()))
-        assert await reaper._process_due()
+        assert await reaper.try_work()
 
     return expire
 

@@ -37,7 +37,7 @@ class Host:
     async def status(self):
         """Return the status once the leader is idle, and check that Consul clients agree."""
         while self.reaper._due:
-            assert await self.reaper._process_due()
+            assert await self.reaper.try_work()
         status = (await self.client.request("GET", INSTANCE)).json["status"]
         passing = (await self.client.request("GET", "/v1/health/service/m?passing")).json
         balancer = await self.local.request("GET", "/v1/agent/health/service/name/m")
@@ -85,7 +85,7 @@ async def test_hold_lasts_until_the_operator_ends_it(host, hold):
     ):
         await host.agent(path, body)
         assert await host.status() == hold, path
-    await host.reaper._start_term(2)
+    await host.reaper.start_term()
     assert await host.status() == hold
     host.expire()
     assert await host.status() == hold
@@ -179,8 +179,8 @@ async def test_new_service_gets_a_hold_in_the_same_plan(host, registry, hold):
     catalog.instances.finish()
     await registry.write(catalog.plan.batch())
     assert registry.store.instance("default", "m", "m").spec.status == hold
-    await host.reaper._start_term(2)
-    assert await host.reaper._process_due()
+    await host.reaper.start_term()
+    assert await host.reaper.try_work()
     assert registry.store.instance("default", "m", "m").spec.status == hold
 
 
@@ -196,8 +196,8 @@ async def test_removed_instance_leaves_no_records(host, registry, cause):
     await host.agent("check/pass/service:m", expected=404)
     if cause == "earlier version":
         host.reaper._due.clear()
-        await host.reaper._start_term(2)
-    assert await host.reaper._process_due()
+        await host.reaper.start_term()
+    assert await host.reaper.try_work()
     assert host.records() == host.without_service
 
 
