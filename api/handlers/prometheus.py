@@ -25,6 +25,7 @@ from discovery.model import STATUSES, InstanceRecord, Port
 from discovery.naming import sites
 from discovery.registry.topics import Topic, index_of
 from discovery.store import Store
+from discovery.syntax import inputs
 
 QUERY: Final = frozenset({"namespace", "service", "port", "family"}) | instances.LIST_QUERY
 PREFIX: Final = "__meta_discovery_"
@@ -83,7 +84,8 @@ async def _groups(matches: Iterable[InstanceRecord | None], selector: str | None
     async for owners, claims in _claims(matches, selector, family):
         async for record, addresses, port in in_slices(claims):
             if owned := owners.owned(record, addresses, port.port):
-                group = {"targets": [target(address, port.port) for address in owned], "labels": _labels(record, port)}
+                targets = [inputs.join_host_port(address, port.port) for address in owned]
+                group = {"targets": targets, "labels": _labels(record, port)}
                 groups.append(codec.encode(group))
     return groups
 
@@ -124,11 +126,6 @@ def _ports(ports: Iterable[Port], selector: str | None) -> Iterable[Port]:
 def _name_rank(port: Port) -> Rank:
     """Rank the names of one port. Relabeling rules that select by name usually look for ``metrics``."""
     return port.name is None, "metrics" not in (port.name or "")
-
-
-def target(address: str, port: int) -> str:
-    """Return ``HOST:PORT``, with an IPv6 address in brackets (RFC 3986 section 3.2.2)."""
-    return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
 
 
 def _labels(record: InstanceRecord, port: Port) -> dict[str, str]:

@@ -10,24 +10,9 @@ import asyncio
 from typing import Final, cast
 
 from discovery.checks.http_response import ResponseParser
-from discovery.checks.urls import authority
-from discovery.model import Check
 
 DRAIN_S: Final = 0.5
 """How long a probe waits for the rest of a response once it has the result."""
-_METHODS_WITH_BODY: Final = ("POST", "PUT", "PATCH")
-
-
-def encode_request(check: Check, host: str, user_agent: str) -> bytes:
-    """Encode the request of a valid check. Its headers replace the default ones of the same name."""
-    given = {name.lower() for name, _ in check.headers}
-    defaults = (("Host", authority(check, host)), ("User-Agent", user_agent), ("Accept", "*/*"))
-    headers = [*(header for header in defaults if header[0].lower() not in given), *check.headers]
-    body = check.body.encode()
-    if body or check.method in _METHODS_WITH_BODY:
-        headers.append(("Content-Length", str(len(body))))
-    lines = "".join([f"{name}: {value}\r\n" for name, value in headers])
-    return f"{check.method or 'GET'} {check.path} HTTP/1.1\r\n{lines}Connection: close\r\n\r\n".encode() + body
 
 
 class HttpProbe(asyncio.Protocol):

@@ -1,7 +1,7 @@
-"""Parse the response to an HTTP check, for agents and for ``discovery run``. No I/O.
+"""Encode the request of an HTTP check and parse its response, for agents and for ``discovery run``. No I/O.
 
-Only the status and ``Location`` matter. Health endpoints are often written in shell, so any line may end with a bare
-LF (RFC 9112 section 2.2), and the status counts even if the rest of the response is malformed or never ends.
+Only the status and ``Location`` of a response matter. Health endpoints are often written in shell, so any line may end
+with a bare LF (RFC 9112 section 2.2), and the status counts even if the rest is malformed or never ends.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import re
 from typing import Final
 
 from discovery import limits
+from discovery.model import Check
 
 _STATUS_LINE: Final = re.compile(rb"HTTP/[0-9](?:\.[0-9])? +([1-5][0-9]{2})(?!\S)")  # RFC 9112 section 4
 _HEAD_END: Final = re.compile(rb"\n\r?\n")
@@ -19,6 +20,19 @@ _LOCATION: Final = re.compile(rb"\nLocation:[ \t]*([^\r\n]+)\r?\n", re.IGNORECAS
 _LAST_CHUNKS: Final = (b"\n0\r\n\r\n", b"\n0\n\n")
 _BODILESS: Final = (204, 304)  # RFC 9112 section 6.3
 _SWITCHING_PROTOCOLS: Final = 101
+_METHODS_WITH_BODY: Final = ("POST", "PUT", "PATCH")
+
+
+def encode_request(check: Check, authority: str, user_agent: str) -> bytes:
+    """Encode the request of a valid check. Its headers replace the default ones of the same name."""
+    given = {name.lower() for name, _ in check.headers}
+    defaults = (("Host", authority), ("User-Agent", user_agent), ("Accept", "*/*"))
+    headers = [*(header for header in defaults if header[0].lower() not in given), *check.headers]
+    body = check.body.encode()
+    if body or check.method in _METHODS_WITH_BODY:
+        headers.append(("Content-Length", str(len(body))))
+    lines = "".join([f"{name}: {value}\r\n" for name, value in headers])
+    return f"{check.method or 'GET'} {check.path} HTTP/1.1\r\n{lines}Connection: close\r\n\r\n".encode() + body
 
 
 class ResponseParser:

@@ -10,8 +10,8 @@ from typing import Final
 
 from discovery.checks import urls
 from discovery.checks.results import OUTPUT_CHARS_MAX, Outcome, ProbeResult
-from discovery.config.addresses import join_address
 from discovery.model import Check
+from discovery.syntax import inputs
 
 TARGET_CHARS_MAX: Final = 200
 _PHRASES: Final = {status.value: status.phrase for status in HTTPStatus}
@@ -31,12 +31,12 @@ def native_name(check: Check, host: str) -> str:
     """Return the type and target of a native check. Each of its outputs starts with this name and a colon."""
     if check.alias is not None:
         return f"alias {'/'.join(check.alias)}".removesuffix("/")
-    return f"{check.type} {_shorten(join_address(host, check.port) + check.path, TARGET_CHARS_MAX)}"
+    return f"{check.type} {_shorten(inputs.join_host_port(host, check.port) + check.path, TARGET_CHARS_MAX)}"
 
 
 def consul(check: Check, host: str, result: ProbeResult) -> Outcome:
     """Describe a result for the ``Output`` of a Consul check."""
-    address = join_address(host, check.port)
+    address = inputs.join_host_port(host, check.port)
     if check.type == "tcp":
         target, reason = f"TCP connect {address}", "Success"
     elif check.type == "grpc":

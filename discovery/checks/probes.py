@@ -18,7 +18,8 @@ from typing import Any, Final, TypeVar
 from discovery import __version__, validation
 from discovery.checks import grpc_health, urls
 from discovery.checks.allowlist import NO_PRIVILEGES, Allowlist, Privileges
-from discovery.checks.http_probe import HttpProbe, encode_request
+from discovery.checks.http_probe import HttpProbe
+from discovery.checks.http_response import encode_request
 from discovery.checks.resolver import Resolver
 from discovery.checks.results import ProbeResult
 from discovery.model import Check
@@ -111,7 +112,8 @@ class Prober:
             return asyncio.get_running_loop().create_connection(protocol, address, port, **options)
 
         for _ in range(REDIRECTS_MAX):
-            protocol = partial(HttpProbe, encode_request(check, host, self._user_agent), deadline)
+            request = encode_request(check, urls.authority(check, host), self._user_agent)
+            protocol = partial(HttpProbe, request, deadline)
             transport, probe = await self._connect(partial(connect, protocol), check, host, privileges)
             try:
                 status, location = await probe.response()

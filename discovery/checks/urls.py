@@ -9,8 +9,8 @@ from urllib.parse import quote, urljoin, urlsplit
 from msgspec.structs import replace
 
 from discovery import validation
-from discovery.config.addresses import join_address
 from discovery.model import Check, CheckType, is_host_name
+from discovery.syntax import inputs
 
 _PORTS: Final[dict[str, int]] = {"http": 80, "https": 443}
 _VISIBLE: Final = "".join(map(chr, range(0x21, 0x7F)))
@@ -50,7 +50,9 @@ def with_url(check: Check, url: str) -> Check:
 
 def authority(check: Check, host: str) -> str:
     """Return the host and port as in a URL. The default port is omitted after a name, as virtual hosts expect."""
-    return host if is_host_name(host) and check.port == _PORTS.get(check.type) else join_address(host, check.port)
+    return (
+        host if is_host_name(host) and check.port == _PORTS.get(check.type) else inputs.join_host_port(host, check.port)
+    )
 
 
 def url_of(check: Check, host: str) -> str:

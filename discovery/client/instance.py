@@ -12,6 +12,7 @@ from typing import Any, Literal, Self, TypeAlias
 from discovery import limits
 from discovery.client.errors import InvalidArgument
 from discovery.naming import sites
+from discovery.syntax import inputs
 
 Status: TypeAlias = Literal["ready", "not_ready", "draining", "maintenance"]
 
@@ -106,7 +107,7 @@ class Instance:
         if port is None:
             named = f" named {port_name!r}" if port_name else ""
             raise InvalidArgument(f"instance {self.id} of {self.service} has no port{named}")
-        return f"[{self.address}]:{port}" if ":" in self.address else f"{self.address}:{port}"
+        return inputs.join_host_port(self.address, port)
 
 
 def tag_set(tags: str | Iterable[str]) -> frozenset[str]:

@@ -19,17 +19,10 @@ PEER_RULE: Final = "must be HOST:PORT"
 
 def split_address(text: str) -> tuple[str, int] | None:
     """Split ``HOST:PORT`` or ``[IPv6]:PORT`` into host and port. Return ``None`` if the text is invalid."""
-    host, colon, port = text.rpartition(":")
-    if not colon or not port.isascii() or not port.isdecimal() or len(port) > 5 or int(port) > 65535:
+    try:
+        return inputs.split_host_port(text)
+    except inputs.InvalidValue:
         return None
-    if host.startswith("[") and host.endswith("]"):
-        return (host[1:-1], int(port)) if ":" in host else None
-    return (host, int(port)) if host and ":" not in host else None
-
-
-def join_address(host: str, port: int) -> str:
-    """Return ``HOST:PORT``, with an IPv6 host in brackets."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def listen_address(text: str) -> tuple[str, int] | None:

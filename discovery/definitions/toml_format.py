@@ -154,7 +154,7 @@ def _endpoint(table: Table, address: str, ports: Mapping[str, int]) -> str:
     number = ports.get(port.lower()) if isinstance(port, str) else port
     if not isinstance(number, int) or isinstance(number, bool):
         raise ValueError('"port" must be a number, or the name of a port of the service')
-    return f"[{host}]:{number}" if ":" in host else f"{host}:{number}"
+    return inputs.join_host_port(host, number)
 
 
 def _duration(name: str, value: object) -> str:

@@ -19,9 +19,10 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from discovery.config.addresses import WILDCARDS, join_address, listen_address
+from discovery.config.addresses import WILDCARDS, listen_address
 from discovery.config.schema import BY_KEY, Config, value_of, with_value
 from discovery.errors import ConfigError
+from discovery.syntax import inputs
 
 log: Final = logging.getLogger(__name__)
 
@@ -138,13 +139,13 @@ def open_sockets(config: Config) -> Sockets:
 def bound_address(sock: socket.socket) -> str:
     """Return a listener's actual address, ``HOST:PORT``. It differs from the configured one if that has port 0."""
     host, port = sock.getsockname()[:2]
-    return join_address(host, port)
+    return inputs.join_host_port(host, port)
 
 
 def dialable(address: str) -> str:
     """Return an address that a local client can connect to, with loopback in place of a wildcard."""
     host, port = listen_address(address) or ("", 0)
-    return join_address({"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port)  # noqa: S104 -- only compared, never bound
+    return inputs.join_host_port({"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port)  # noqa: S104 -- only compared, never bound
 
 
 def preferred_address(sockets: list[socket.socket]) -> str:
@@ -179,7 +180,7 @@ def _probe_udp(host: str, port: int, retry_s: float) -> None:
                 sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
             sock.bind((host, port))
 
-    _bind("dns.listen", "UDP", join_address(host, port), probe, retry_s)
+    _bind("dns.listen", "UDP", inputs.join_host_port(host, port), probe, retry_s)
 
 
 def _listen_tcp(key: str, address: str) -> socket.socket:

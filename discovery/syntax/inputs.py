@@ -216,6 +216,16 @@ def join_host_port(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+def split_host_port(text: str) -> tuple[str, int]:
+    """Undo :func:`join_host_port`. Unlike :func:`host_port`, accept no other spelling, and leave the host as it is."""
+    host, _, digits = text.rpartition(":")
+    has_brackets = host.startswith("[") and host.endswith("]")
+    is_port = digits.isascii() and digits.isdecimal() and len(digits) <= 5 and int(digits) <= 65535
+    if not host or not is_port or has_brackets != (":" in host):
+        raise InvalidValue("must be HOST:PORT, with an IPv6 address in brackets")
+    return host[1:-1] if has_brackets else host, int(digits)
+
+
 def listen_address(text: str, default_port: int | None = None) -> str:
     """Return a listen address as ``IP:PORT``. ``localhost`` is 127.0.0.1, and ``:PORT`` is every IPv4 address.
 

@@ -10,6 +10,8 @@ from typing import TypeAlias
 
 from aiohttp import web
 
+from discovery.syntax import inputs
+
 Handler: TypeAlias = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
@@ -27,9 +29,8 @@ async def listen(address: str, metrics: Callable[[], bytes], routes: Mapping[str
     app.add_routes(web.get(path, handler) for path, handler in {"/metrics": get_metrics, **routes}.items())
     runner = web.AppRunner(app, access_log=None, handle_signals=False, shutdown_timeout=1.0)
     await runner.setup()
-    host, _, port = address.rpartition(":")
     try:
-        await web.TCPSite(runner, host.strip("[]"), int(port)).start()
+        await web.TCPSite(runner, *inputs.split_host_port(address)).start()
     except OSError:
         await runner.cleanup()
         raise

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from discovery.retry.backoff import retry_delay_s
+from discovery.syntax import inputs
 
 FAILURES_MAX: Final = 3
 BACKOFF_S_MIN: Final = 1.0
@@ -48,7 +49,7 @@ class Upstream:
     @property
     def address(self) -> str:
         """The address as ``HOST:PORT``."""
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return inputs.join_host_port(self.host, self.port)
 
     @property
     def is_down(self) -> bool:

@@ -22,6 +22,7 @@ from discovery import limits, validation
 from discovery.cli.common import options, output, targets
 from discovery.client import http
 from discovery.client.http import API, Body, Client, Response, Unreachable
+from discovery.system import host
 from discovery.system.host import has_address
 
 Instance = Mapping[str, Any]
@@ -123,7 +124,7 @@ class RegisteringClient(Client):
 
     def _own_address(self, server: str) -> str | None:
         """Return the address that reaches ``server``. For a server on loopback, prefer the one that it advertises."""
-        address = source_address(urlsplit(server).hostname or "")
+        address = _source_for(server)
         if address is None or not ipaddress.ip_address(address).is_loopback:
             return address
         with contextlib.suppress(Unreachable, ValueError, LookupError, TypeError):
@@ -132,7 +133,7 @@ class RegisteringClient(Client):
             members = {member["id"]: member for member in cluster["members"]}
             # An edge is not a member. Its host's address is the one that reaches the leader.
             member = members.get(cluster["node"]) or members[cluster["leader"]]
-            return source_address(urlsplit(f"//{member['raft']}").hostname or "") or address
+            return _source_for(f"//{member['raft']}") or address
         return address
 
 
@@ -145,12 +146,5 @@ def _demands_address(response: Response) -> bool:
         return False
 
 
-def source_address(host: str) -> str | None:
-    """Return the local address that the kernel uses to reach ``host``, or ``None``. No packet is sent to the host."""
-    with contextlib.suppress(OSError):
-        candidates = socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM)
-        for family, kind, _, _, address in sorted(candidates, key=lambda item: item[0] != socket.AF_INET):
-            with contextlib.suppress(OSError), socket.socket(family, kind) as sock:
-                sock.connect(address)
-                return str(sock.getsockname()[0])
-    return None
+def _source_for(url: str) -> str | None:
+    return host.route_source(urlsplit(url).hostname or "", 9, prefer_ipv4=True)

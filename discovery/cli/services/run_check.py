@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 import socket
-import ssl
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -16,8 +15,10 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol
 from urllib.parse import urlsplit
 
-from discovery import __version__
-from discovery.checks.http_response import ResponseParser
+from discovery import __version__, model
+from discovery.checks.http_response import ResponseParser, encode_request
+from discovery.security import client_tls
+from discovery.syntax import inputs
 
 STARTUP_INTERVAL_S: Final = 0.25  # the longest check interval until the instance is first ready
 _READ_BYTES: Final = 4096
@@ -43,7 +44,7 @@ class TcpCheck:
     port: int
 
     def __str__(self) -> str:
-        return f"tcp {_authority(self.host, self.port)}"
+        return f"tcp {inputs.join_host_port(self.host, self.port)}"
 
     def probe(self, timeout_s: float) -> str | None:
         """Connect and disconnect."""
@@ -67,7 +68,7 @@ class HttpCheck:
     path: str
 
     def __str__(self) -> str:
-        return f"{self.scheme}://{_authority(self.host, self.port)}{self.path}"
+        return f"{self.scheme}://{inputs.join_host_port(self.host, self.port)}{self.path}"
 
     def probe(self, timeout_s: float) -> str | None:
         """Send one request. The certificate is not verified, because the check tests health rather than identity."""
@@ -86,21 +87,12 @@ class HttpCheck:
     def _wrap_tls(self, sock: socket.socket, deadline: float) -> socket.socket:
         if self.scheme == "http":
             return sock
-        context = ssl.create_default_context()
-        context.check_hostname = False
-        context.verify_mode = ssl.CERT_NONE
         sock.settimeout(_remaining_s(deadline))
-        return context.wrap_socket(sock, server_hostname=self.host)
+        return client_tls.unverified_context().wrap_socket(sock, server_hostname=self.host)
 
     def _request(self) -> bytes:
-        lines = (
-            f"GET {self.path} HTTP/1.1",
-            f"Host: {_authority(self.host, self.port)}",
-            f"User-Agent: discovery-run/{__version__}",
-            "Accept: */*",
-            "Connection: close",
-        )
-        return "".join(f"{line}\r\n" for line in (*lines, "")).encode()
+        check = model.Check("http", self.port, path=self.path)
+        return encode_request(check, inputs.join_host_port(self.host, self.port), f"discovery-run/{__version__}")
 
 
 @dataclass(frozen=True)
@@ -154,10 +146,6 @@ def _reason(error: Exception) -> str:
         return "timed out"
     text = error.strerror if isinstance(error, OSError) else None
     return (text or str(error) or type(error).__name__).lower()
-
-
-def _authority(host: str, port: int) -> str:
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 # Parsing the options

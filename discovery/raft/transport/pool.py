@@ -29,6 +29,7 @@ from discovery.raft.transport.connection import Connection
 from discovery.raft.transport.handshake import NONCE_BYTES, Dialer, KeyQuery, Listener, Refused
 from discovery.raft.transport.tls import TlsStream
 from discovery.security.cert_reloader import CertReloader
+from discovery.syntax import inputs
 
 _log: Final = logging.getLogger(__name__)
 _DIAL_TIMEOUT_S: Final = 1.0
@@ -143,12 +144,12 @@ class Transport:
         Raises:
             OSError, EOFError: there was no valid response.
         """
-        host, _, port = address.rpartition(":")
+        host, port = inputs.split_host_port(address)
         credentials = None if self._cert_reloader is None else self._cert_reloader.current
         context = None if credentials is None else credentials.client
         query = msgspec.msgpack.encode(KeyQuery(peer))
         async with asyncio.timeout(_KEY_QUERY_TIMEOUT_S):
-            reader, writer = await asyncio.open_connection(host.strip("[]"), int(port), ssl=context)
+            reader, writer = await asyncio.open_connection(host, port, ssl=context)
             try:
                 writer.write(len(query).to_bytes(4, "big") + query)
                 return (await reader.readexactly(4 + _PUBLIC_KEY_BYTES))[4:]
@@ -354,7 +355,6 @@ class Transport:
             await asyncio.sleep(random.uniform(*wait))  # noqa: S311 -- jitter, not security
 
     async def _dial(self, peer: str, address: str) -> Connection | None:
-        host, _, port = address.rpartition(":")
         loop = asyncio.get_running_loop()
 
         def create_protocol() -> Connection:
@@ -362,8 +362,8 @@ class Transport:
             dialer.other_secrets = self._other_secrets
             return Connection(self, dialer)
 
-        with contextlib.suppress(OSError, TimeoutError, UnicodeError):
+        with contextlib.suppress(OSError, TimeoutError, ValueError):
             async with asyncio.timeout(_DIAL_TIMEOUT_S):
-                _, protocol = await loop.create_connection(create_protocol, host.strip("[]"), int(port))
+                _, protocol = await loop.create_connection(create_protocol, *inputs.split_host_port(address))
                 return protocol
         return None

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from discovery.config import addresses, loader, validation
 from discovery.errors import ConfigError
 from discovery.security.server_tls import TlsFiles
+from discovery.syntax import inputs
 from discovery.system import cpus
 from harness.cluster.certificates import Authority
 
@@ -389,7 +390,7 @@ def test_short_cluster_secret_is_rejected(tmp_path: Path) -> None:
 def test_split_address_and_join_address(text: str, parts: tuple[str, int] | None) -> None:
     assert addresses.split_address(text) == parts
     if parts:
-        assert addresses.join_address(*parts) == text
+        assert inputs.join_host_port(*parts) == text
 
 
 @pytest.mark.parametrize("blank", ["", " ", "\n"])

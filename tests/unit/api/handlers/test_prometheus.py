@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from discovery.api.handlers.prometheus import target
 from discovery.store import Store
 
 PATH = "/api/v1/sd/prometheus"
@@ -142,5 +141,6 @@ async def test_index_is_that_of_the_requested_service(client: Any) -> None:
     assert response.headers["X-Registry-Index"] == str(first.json["revision"])
 
 
-def test_ipv6_target_has_brackets() -> None:
-    assert (target("10.0.0.7", 80), target("2001:db8::7", 80)) == ("10.0.0.7:80", "[2001:db8::7]:80")
+async def test_ipv6_target_has_brackets(client: Any) -> None:
+    await client.request("PUT", f"{WEB}/web-0", {"address": "2001:db8::7", "port": 80})
+    assert [group["targets"] for group in (await client.request("GET", PATH)).json] == [["[2001:db8::7]:80"]]
