@@ -1,4 +1,4 @@
-"""Run the ``console`` blocks of a guide in a shell."""
+"""Run the ``console`` blocks of a manual page, in one shell or on several machines."""
 
 from __future__ import annotations
 
@@ -6,41 +6,66 @@ import os
 import re
 import signal
 import subprocess
+from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
+from harness.cluster.hosts import NETWORK
 from harness.cluster.requirements import require_client
+from harness.cluster.setup_hosts import Machine, join_commands
 from harness.consul.sync import environment
 from harness.waiting import eventually
 
 _END: Final = "exit status:"
+_QUERY: Final = re.compile(r"(sleep \d+; )?(dig|discovery status)\b")
+
+
+class Step(NamedTuple):
+    """A command of a page, and the lines that it prints. ``host`` is the name in its prompt, or empty."""
+
+    host: str
+    command: str
+    output: list[str]
+
+    def matches(self, lines: Sequence[str]) -> bool:
+        """Return whether ``lines`` are the page's output. ``…`` matches anything, including further lines."""
+        pattern = re.escape("\n".join(self.output)).replace("…", ".*")
+        return re.fullmatch(pattern, "\n".join(lines), re.S) is not None
+
+
+def steps(page: str, title: str) -> list[Step]:
+    """Return the steps between a heading and the next one of any level."""
+    text = re.split(r"\n##+ ", re.split(rf"(?m)^#+ {re.escape(title)}\n", page)[1])[0]
+    console = "".join(re.findall(r"^```console\n(.*?)^```$", text, re.M | re.S))
+    found: list[Step] = []
+    for line in console.replace("\\\n", "").splitlines():
+        if prompt := re.match(r"(\w*)\$ (.*)", line):
+            found.append(Step(prompt[1], prompt[2], []))
+        else:
+            found[-1].output.append(line)
+    assert found
+    return found
 
 
 def commands(page: str, title: str) -> list[tuple[str, list[str]]]:
     """Return the commands under a heading, each with its output."""
-    text = re.split(r"\n##+ ", page.partition(f"\n### {title}\n")[2])[0]
-    steps: list[tuple[str, list[str]]] = []
-    for line in "".join(re.findall(r"^```console\n(.*?)^```$", text, re.M | re.S)).splitlines():
-        if line.startswith("$ "):
-            steps.append((line[2:], []))
-        else:
-            steps[-1][1].append(line)
-    assert steps
-    return steps
+    return [(step.command, step.output) for step in steps(page, title)]
 
 
 class Terminal:
     """A shell that runs the page's commands, with its addresses and paths replaced."""
 
-    def __init__(self, folder: Path, replacements: dict[str, str]) -> None:
+    def __init__(self, folder: Path, replacements: dict[str, str], machine: Machine | None = None) -> None:
         self.log = folder / "terminal.log"
         self._replacements = replacements
+        argv, env = (machine.argv("bash"), machine.environment) if machine else (["/bin/bash"], environment(folder))
         with self.log.open("ab") as log:
-            self._shell = subprocess.Popen(
-                ["/bin/bash"], cwd=folder, env=environment(folder), text=True, stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE, stderr=log, start_new_session=True,
+            self._shell = subprocess.Popen(  # noqa: S603
+                argv, cwd=folder, env=env, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log,
+                start_new_session=True,
             )  # fmt: skip
-        self.run(f'consul() {{ {require_client("consul")} "$@" >&2; }}')
+        if machine is None:
+            self.run(f'consul() {{ {require_client("consul")} "$@" >&2; }}')
 
     def localize(self, text: str) -> str:
         """Return a text of the page with the replacements."""
@@ -51,7 +76,7 @@ class Terminal:
         """Run a command as it is, and return its exit status and its lines."""
         assert self._shell.stdin is not None
         assert self._shell.stdout is not None
-        self._shell.stdin.write(f"{re.sub(' &$', ' >&2 &', command)}\necho {_END}$?\n")
+        self._shell.stdin.write(f"{re.sub('(?<!2>&1) &$', ' >&2 &', command)}\necho {_END}$?\n")
         self._shell.stdin.flush()
         lines = []
         while _END not in (line := self._shell.stdout.readline()):
@@ -78,3 +103,41 @@ class Terminal:
         """Kill the shell and its jobs."""
         os.killpg(self._shell.pid, signal.SIGKILL)
         self._shell.communicate()
+
+
+class Reader:
+    """A person who follows a page with one terminal on each machine. A prompt without a name means the first one."""
+
+    def __init__(self, machines: Sequence[Machine]) -> None:
+        self._terminals = {host.name: Terminal(host.folder, {"10.0.0.": f"{NETWORK}."}, host) for host in machines}
+        self._first = machines[0].name
+        self._joins: list[str] = []
+
+    def follow(self, page_steps: Iterable[Step]) -> None:
+        """Run each step, and assert that it prints what the page shows. Only queries are repeated."""
+        for host, command, output in page_steps:
+            terminal = self._terminals[host or self._first]
+            step = Step(host, self._paste_token(terminal.localize(command)), list(map(terminal.localize, output)))
+            if _QUERY.match(command):
+                eventually(lambda: self._run(terminal, step), 60, str(step))  # noqa: B023
+            else:
+                self._run(terminal, step)
+
+    def _run(self, terminal: Terminal, step: Step) -> bool:
+        """Run a step, and raise OSError if its result differs. A step without output must succeed."""
+        shows_error = bool(step.output) and step.output[0].startswith("error:")
+        status, lines = terminal.run(step.command + " 2>&1" * shows_error)
+        if not step.matches(lines) or (status and not step.output):
+            raise OSError("\n".join([f"{step}: exit status {status}", *lines, terminal.log.read_text()[-3000:]]))
+        self._joins += join_commands("\n".join(lines))
+        return True
+
+    def _paste_token(self, command: str) -> str:
+        """Complete ``discovery-node-…`` or ``discovery-edge-…`` from the join commands that were printed."""
+        tokens = [join.split()[2] for join in self._joins]
+        return re.sub(r"(\S+)…", lambda start: next(token for token in tokens if token.startswith(start[1])), command)
+
+    def close(self) -> None:
+        """Close all terminals."""
+        for terminal in self._terminals.values():
+            terminal.close()

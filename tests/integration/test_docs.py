@@ -1,4 +1,4 @@
-"""The manual's examples work: the README and security guide commands, and every TOML block."""
+"""The manual's examples work: the security guide's commands, and every TOML block."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -16,7 +15,7 @@ from discovery.config.loader import load
 from discovery.definitions import toml_format
 from discovery.drill import plan
 from harness.cluster.certificates import Authority
-from harness.cluster.nodes import Cluster, free_port
+from harness.cluster.nodes import free_port
 from harness.waiting import eventually
 
 ROOT = Path(__file__).parents[2]
@@ -68,40 +67,10 @@ class Shell:
         self.process.wait(20)
 
 
-@pytest.fixture
-def shell(nodes: Cluster) -> Iterator[Shell]:
-    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    shell = Shell({**os.environ, "PATH": path, "DISCOVERY_SERVER": ",".join(nodes.urls)})
-    yield shell
-    shell.close()
-
-
-def with_ports(text: str, cluster: Cluster, service_port: int) -> str:
-    """Replace the page's ports with those of the cluster."""
-    ports = {"8500": cluster.nodes[0].http_port, "8600": cluster.nodes[0].dns_port}
-    ports |= {"8602": cluster.nodes[2].dns_port, "8080": service_port}
-    return re.sub(r"\b(8500|8600|8602|8080)\b", lambda match: str(ports[match[1]]), text)
-
-
 def matches(expected: list[str], output: list[str]) -> bool:
-    """Return whether the output matches the page. ``…`` matches anything, and ``myhost`` any host name."""
-    patterns = [re.escape(line).replace("…", ".*").replace("myhost", "[a-z0-9-]+") for line in expected]
+    """Return whether the output matches the page. ``…`` matches anything."""
+    patterns = [re.escape(line).replace("…", ".*") for line in expected]
     return len(patterns) == len(output) and all(map(re.fullmatch, patterns, output))
-
-
-def test_readme_commands_print_what_it_shows(nodes: Cluster, shell: Shell, require_tool) -> None:
-    require_tool("dig", "bind9-dnsutils")
-    require_tool("curl", "curl")
-    port = free_port()
-    text = "".join(blocks(ROOT / "README.md", "console"))
-    done = 0
-    for command, expected in steps(with_ports(text, nodes, port)):
-        if "dig" in command or expected:
-            eventually(lambda c=command, e=expected: matches(e, shell.run(c)), what=f"{expected} from {command}")  # type: ignore[misc]
-        else:
-            shell.run(command)
-        done += 1
-    assert done >= 7
 
 
 @pytest.mark.parametrize("page", PAGES, ids=[str(page.relative_to(ROOT)) for page in PAGES])

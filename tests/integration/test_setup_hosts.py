@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 import stat
@@ -10,24 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.hosts import NETWORK, RAFT_PORT
+from harness.cluster.hosts import RAFT_PORT
 from harness.cluster.setup_hosts import Machine, join_commands, machines
 from harness.cluster.systemd import running_systemd
+from harness.guides import Reader, steps
 from harness.waiting import eventually
 
 pytestmark = pytest.mark.system
-GUIDE = Path(__file__).parents[2] / "docs/security.md"
-
-
-def guide_steps() -> list[tuple[str, str, str]]:
-    """Return the host, the command and a pattern for the output of each step. ``…`` matches anything."""
-    text = GUIDE.read_text().partition("\n## Secure a cluster with one command per host\n")[2].partition("\n## ")[0]
-    console = "".join(re.findall(r"^```console\n(.*?)^```$", text, re.M | re.S)).replace("10.0.0.", f"{NETWORK}.")
-    parts = re.split(r"^(\w+)\$ (.*)\n", console, flags=re.M)[1:]
-    return [
-        (host, command, re.escape(output).replace("…", ".*"))
-        for host, command, output in zip(parts[::3], parts[1::3], parts[2::3], strict=True)
-    ]
+GUIDE = (Path(__file__).parents[2] / "docs/install.md").read_text()
 
 
 def roles(machine: Machine) -> dict[str, str]:
@@ -41,19 +32,9 @@ def test_guide_secures_three_nodes_and_an_edge_with_four_commands(
 ) -> None:
     require_tool("dig", "bind9-dnsutils")
     require_tool("curl", "curl")
-    steps = guide_steps()
-    assert [host for host, _, _ in steps[:4]] == ["n1", "n2", "n3", "worker"]
     with machines(tmp_path, ["n1", "n2", "n3", "worker"]) as hosts:
-        by_name = {host.name: host for host in hosts}
-        printed: list[str] = []
-        for name, command, pattern in steps:
-            if "…" in command:
-                (command,) = (line for line in printed if re.fullmatch(command.replace("…", r"\S+"), line))
-            if command.startswith("dig"):
-                eventually(lambda n=name, c=command: by_name[n].output(c), what="the name on the edge")  # type: ignore[misc]
-            output = by_name[name].output(command)
-            assert re.fullmatch(pattern, output.rstrip("\n") + "\n" * bool(output), re.S), f"{command}\n{output}"
-            printed += join_commands(output)
+        with contextlib.closing(Reader(hosts)) as reader:
+            reader.follow([*steps(GUIDE, "Create a cluster"), *steps(GUIDE, "Connect applications")])
 
         *nodes, worker = hosts
         assert sorted(roles(worker).values()) == ["follower", "follower", "leader"]
@@ -121,3 +102,22 @@ def test_systemd_runs_a_node_and_an_edge_as_the_service_user(tmp_path: Path) -> 
         assert "ready as an edge" in systemd.run(*discovery, *edge, "--id", "worker", *directories, "--systemd")
         eventually(lambda: systemd.show("ActiveState") == "active", what="an active unit")
         eventually(lambda: "https://127.0.0.2:8500" in systemd.run("cat", "/etc/an edge/managed/ca.cluster.json"))
+
+
+@pytest.mark.long
+def test_uninstalling_leaves_nothing(tmp_path: Path) -> None:
+    _, *scripts = re.findall(r"^```sh\n(.*?)^```$", GUIDE.partition("\n## Uninstall\n")[2], re.M | re.S)
+    shared = "/usr/local/bin /usr/lib/sysusers.d /usr/lib/tmpfiles.d"  # the machine's own, until they are covered
+    clean = "env", "-i", "HOME=/opt/home", "PATH=/usr/local/bin:/usr/sbin:/usr/bin", "LD_LIBRARY_PATH=/opt/python/lib"
+    with running_systemd(tmp_path, {}) as systemd:
+
+        def shell(script: str) -> str:
+            return systemd.run(*clean, "PYTHONPATH=/opt/tree:/opt/packages", "sh", "-ec", script)
+
+        shell(f"for folder in {shared}; do mount -t tmpfs tmpfs $folder; done")
+        shell("ln -s /opt/discovery/bin/discovery /usr/local/bin; touch /usr/lib/sysusers.d/discovery.conf")
+        shell("userdel discovery; rm -r /etc/discovery; discovery init --address 127.0.0.1 --systemd")
+        shell("systemctl enable discovery-sync@etcd; systemctl enable --now discovery-attend")
+        shell("".join(scripts))
+        assert shell(f"find /etc /var/lib /run/discovery* /opt/discovery* {shared} -name 'discovery*' || :") == ""
+        assert shell("getent passwd discovery || getent group discovery || pgrep -a python || :") == ""

@@ -48,7 +48,8 @@ class Machine:
         boot = [*network.prefix(number), *unshare, "bash", "-ec", _BOOT, "boot", name, str(folder)]
         self._process = subprocess.Popen(boot, stdin=subprocess.DEVNULL)  # noqa: S603
 
-    def _argv(self, command: str, as_user: bool) -> list[str]:
+    def argv(self, command: str, as_user: bool = False) -> list[str]:
+        """Return the arguments that run a shell command in the machine's home directory."""
         eventually((self.folder / "booted").exists, TIMEOUT_S, f"the start of {self.name}")
         enter = ["nsenter", f"--target={children(self._process.pid)[0]}", "--mount", "--pid", "--net", "--uts"]
         user = ["unshare", "--map-user=1000", "--map-group=1000"] if as_user else []
@@ -57,7 +58,7 @@ class Machine:
     def shell(self, command: str, *, as_user: bool = False) -> subprocess.CompletedProcess[str]:
         """Run a shell command as root, or with ``as_user`` as user 1000 without capabilities."""
         return subprocess.run(  # noqa: S603
-            self._argv(command, as_user), env=self.environment, stdin=subprocess.DEVNULL,
+            self.argv(command, as_user), env=self.environment, stdin=subprocess.DEVNULL,
             capture_output=True, text=True, timeout=TIMEOUT_S, check=False,
         )  # fmt: skip
 
@@ -65,7 +66,7 @@ class Machine:
         """Start a shell command that runs until :meth:`power_off`. Its output goes to ``log`` in ``folder``."""
         with (self.folder / log).open("ab") as file:
             process = subprocess.Popen(  # noqa: S603
-                self._argv(command, False), env=self.environment, stdin=subprocess.DEVNULL, stdout=file, stderr=file
+                self.argv(command), env=self.environment, stdin=subprocess.DEVNULL, stdout=file, stderr=file
             )
         self._started.append(process)
         return process

@@ -12,12 +12,8 @@ PROGRAM = re.compile(r"(?<![\w./-])(?:/[\w.-]+)*/s?bin/discovery(?:-[a-z]+)?(?![
 
 
 def installed_programs() -> set[str]:
-    """Return the paths that the installation creates. The README and the systemd guide must agree."""
-    [prefix] = {
-        prefix
-        for page in ("README.md", "docs/deploy/systemd.md")
-        for prefix in re.findall(r"^python3 -m venv (/\S+)$", text_of(ROOT / page), re.M) or [page]
-    }
+    """Return the paths that the installation creates."""
+    [prefix] = re.findall(r"^python3 -m venv (/\S+)$", text_of(ROOT / "docs/install.md"), re.M)
     return {f"{prefix}/bin/{name}" for name in tomllib.loads(text_of(ROOT / "pyproject.toml"))["project"]["scripts"]}
 
 
@@ -35,6 +31,7 @@ def test_every_program_path_is_one_that_the_installation_creates() -> None:
         if path.name not in ("CHANGELOG.md", "upgrade.md")  # these may name a path to replace
     }
     installed = installed_programs()
-    assert {(name, program) for name, program in uses if program not in installed} == set()
+    link = ("docs/install.md", "/usr/local/bin/discovery")  # for shells only; uninstalling removes it
+    assert {(name, program) for name, program in uses if program not in installed} == {link}
     assert {program for name, program in uses if name == "docs/guides/hooks.md"} == installed
     assert "deploy/systemd/discovery-attend.service" in {name for name, _ in uses}
