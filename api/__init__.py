@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from discovery.api.app import Settings, make_app, serve
+    from discovery.api.app import ApiSettings as Settings
+    from discovery.api.app import make_app, serve
 
 __all__ = ["Settings", "make_app", "serve"]
 
@@ -15,5 +16,5 @@ def __getattr__(name: str) -> Any:
     if name in __all__:
         from discovery.api import app
 
-        return getattr(app, name)
+        return app.ApiSettings if name == "Settings" else getattr(app, name)
     raise AttributeError(name)

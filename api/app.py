@@ -25,8 +25,7 @@ from discovery.api import caller as callers
 from discovery.api.auth import Authorizer, audited, make_authorizer
 from discovery.api.consul import routes as consul
 from discovery.api.edge.forwarder import Forwarder, Link
-from discovery.api.edge.key_reads import KeyReads, is_key_read
-from discovery.api.edge.routes import edge_routes
+from discovery.api.edge.routes import KeyReads, edge_routes, is_key_read
 from discovery.api.edge.upstream import Upstream
 from discovery.api.http import problem, read_budget
 from discovery.api.http.body import Uploads, read_body
@@ -42,7 +41,7 @@ from discovery.api.local_clients import Host, with_record
 from discovery.api.request import blocking, member_news
 from discovery.api.request.candidate_cache import CandidateCache
 from discovery.api.request.coalescing import Coalescer
-from discovery.api.request.context import CLIENT, JSON, REVISION, Call, Registry, Resolver
+from discovery.api.request.context import CLIENT, JSON, REVISION, Call, Resolver, ServedRegistry
 from discovery.api.request.list_cache import ListCache
 from discovery.api.request.quorum import QuorumMonitor
 from discovery.api.request.reads import ReadPipeline
@@ -80,7 +79,7 @@ _VISIBLE: Final = frozenset({"visible"})
 _QUERY_BY_KIND: Final = {"read": _READ, "stream": _CONSISTENCY, "write": _VISIBLE, "plain": frozenset[str]()}
 
 
-class Settings(msgspec.Struct, frozen=True):
+class ApiSettings(msgspec.Struct, frozen=True):
     """The part of the configuration that the API needs.
 
     Args:
@@ -124,7 +123,9 @@ class Settings(msgspec.Struct, frozen=True):
 class App:
     """The request dispatcher of one node."""
 
-    def __init__(self, registry: Registry, resolver: Resolver, settings: Settings, now: Callable[[], float]) -> None:
+    def __init__(
+        self, registry: ServedRegistry, resolver: Resolver, settings: ApiSettings, now: Callable[[], float]
+    ) -> None:
         self.registry: Final = registry
         self.resolver: Final = resolver
         self.zone: Final = settings.zone
@@ -482,7 +483,7 @@ def _check_write_options(call: Call) -> None:
     call.idempotency_key()  # reject an invalid key even on endpoints that do not store it
 
 
-def _link(settings: Settings) -> Link | None:
+def _link(settings: ApiSettings) -> Link | None:
     node_url = settings.elsewhere
     return settings.link or (None if node_url is None else Link(Upstream(lambda: [node_url()])))
 
@@ -502,10 +503,10 @@ async def _drain(request: web.BaseRequest) -> None:
 
 
 def make_app(
-    registry: Registry,
+    registry: ServedRegistry,
     *,
     resolver: Resolver,
-    settings: Settings,
+    settings: ApiSettings,
     streams: XdsStats | None = None,
     now: Callable[[], float] = time.monotonic,
 ) -> Server:

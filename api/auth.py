@@ -24,7 +24,7 @@ from discovery.access.acl import EVERYTHING, Access, AccessTarget, permission_er
 from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.api.handlers import kv
 from discovery.api.http.problem import BadRequest
-from discovery.api.request.context import Call, Registry
+from discovery.api.request.context import Call, ServedRegistry
 from discovery.api.request.router import Endpoint, Route, Scope
 from discovery.api.request.token_access import EdgeAccess, TokenAccess, access_of
 from discovery.api.request.token_index import TokenIndex
@@ -100,7 +100,7 @@ class Authorizer:
 
     def __init__(
         self,
-        registry: Registry,
+        registry: ServedRegistry,
         anonymous: Access,
         local_token: Token | None,
         wall_clock: Callable[[], float] = time.time,
@@ -266,7 +266,7 @@ class EdgeAuthorizer(Authorizer):
     A node authorizes every other request when the edge forwards it, so reading is the only permission to inherit.
     """
 
-    def __init__(self, registry: Registry, local_token: Token | None, index: TokenIndex | None = None) -> None:
+    def __init__(self, registry: ServedRegistry, local_token: Token | None, index: TokenIndex | None = None) -> None:
         super().__init__(registry, acl.global_access("none"), local_token, index=index)
         assert isinstance(registry, EdgeRegistry)
         self._edge: Final[EdgeRegistry] = registry
@@ -284,7 +284,7 @@ class EdgeAuthorizer(Authorizer):
 
 
 def make_authorizer(
-    registry: Registry, anonymous: str, local_token: Token | None, index: TokenIndex | None = None
+    registry: ServedRegistry, anonymous: str, local_token: Token | None, index: TokenIndex | None = None
 ) -> Authorizer | None:
     """Return the authorizer for an anonymous permission, or ``None`` if anonymous requests may do everything."""
     if anonymous == acl.INHERIT:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from discovery.api.request.context import Registry
+from discovery.api.request.context import ServedRegistry
 from discovery.api.request.router import Endpoint, Route
 from discovery.errors import NotApplied
 
@@ -20,7 +20,7 @@ STATELESS_ROUTES: Final = frozenset(
 )
 
 
-async def require_state(registry: Registry, route: Route, endpoint: Endpoint) -> None:
+async def require_state(registry: ServedRegistry, route: Route, endpoint: Endpoint) -> None:
     """Wait briefly for the state if the endpoint needs it. Raises NotApplied if there is still none."""
     if endpoint.permission == "open" or route.name in STATELESS_ROUTES:
         return

@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import msgspec
 from aiohttp import web
 
 from discovery import limits
 from discovery.api.agents.admission import admitted
-from discovery.api.request.context import JSON, VISIBLE, Call
+from discovery.api.request.context import JSON, VISIBLE, Call, ServedRegistry
 from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import Body, Field, Kind, list_of
-from discovery.catalog import active_checks, writer
+from discovery.catalog import active_checks
 from discovery.checks import live_nodes
 from discovery.checks.results import OUTPUT_CHARS_MAX, SCRIPT_OUTPUT_BYTES_MAX, ConsulResult, Renewal, Report
 from discovery.command import ReportChecks
 from discovery.errors import NotFound
 from discovery.keys.consul_records import check_at
-from discovery.lease.heartbeats import HeartbeatResult
 from discovery.model import Checks, Verdict
 from discovery.store import Store
 
@@ -30,20 +28,13 @@ RESULTS_MAX: Final = 100
 RENEWALS_MAX: Final = 1_000
 
 
-class Registry(writer.Registry, Protocol):
-    """The part of :class:`discovery.registry.Registry` that applies a report."""
-
-    async def heartbeat(self, items: Sequence[Renewal]) -> HeartbeatResult:
-        """Renew the leases of instances."""
-
-
 class Receipt(msgspec.Struct):
     """The number of results and renewals that were ignored, because the agent does not own their checks."""
 
     ignored: int
 
 
-async def apply(registry: Registry, report: Report, agent: str) -> None:
+async def apply(registry: ServedRegistry, report: Report, agent: str) -> None:
     """Renew the leases and write the results of an agent's report. It may be repeated. Raises RegistryError."""
     if report.renewals:
         await registry.heartbeat(report.renewals)

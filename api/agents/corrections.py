@@ -25,7 +25,7 @@ from discovery.catalog.check_definition import require_own_targets, targets_are_
 from discovery.catalog.fields import ConsulError
 from discovery.catalog.parsing import ServiceRegistration
 from discovery.catalog.planner import CatalogPlan
-from discovery.catalog.writer import CatalogWriter, Registry
+from discovery.catalog.writer import CatalogBackend, CatalogWriter
 from discovery.command import Deregister, Register
 from discovery.errors import Conflict, Overloaded, PreconditionFailed
 from discovery.keys import consul_names, consul_records
@@ -65,7 +65,9 @@ async def post(call: Call) -> web.StreamResponse:
     return call.app.respond(200, codec.encode(Receipt(outcome)), JSON, {VISIBLE: "true"})
 
 
-async def apply(registry: Registry, correction: Correction, agent: Caller, access: acl.Access, actor: str) -> Outcome:
+async def apply(
+    registry: CatalogBackend, correction: Correction, agent: Caller, access: acl.Access, actor: str
+) -> Outcome:
     """Apply a correction, unless the entry has changed. It may be repeated.
 
     Args:
@@ -122,7 +124,7 @@ def _require_own(correction: Correction, agent: str) -> None:
 
 
 async def _correct_instance(
-    registry: Registry, correction: Correction, agent: str, access: acl.Access, actor: str
+    registry: CatalogBackend, correction: Correction, agent: str, access: acl.Access, actor: str
 ) -> Outcome:
     store = registry.store
     stored = entries.read(store, agent, correction.name)

@@ -18,9 +18,9 @@ from discovery.access import acl
 from discovery.api.auth import CONSUL_PREFIX, Authorizer, EdgeRegistry, request_token
 from discovery.api.caller import ANONYMOUS
 from discovery.api.edge import renewals
-from discovery.api.edge.batching import Batcher, Credentials
 from discovery.api.edge.fences import CheckFences
 from discovery.api.edge.identity import Identity, is_relayed
+from discovery.api.edge.renewals import Batcher, Credentials
 from discovery.api.edge.routes import require_copy
 from discovery.api.edge.upstream import (
     ATTEMPT_TIMEOUT_S,
@@ -36,7 +36,7 @@ from discovery.api.http import problem
 from discovery.api.http.body import read_body, stream_body
 from discovery.api.http.problem import TEXT
 from discovery.api.http.server import Connection
-from discovery.api.request.context import REVISION, VISIBLE, Call, Registry
+from discovery.api.request.context import REVISION, VISIBLE, Call, ServedRegistry
 from discovery.api.request.fence import Fence
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec
@@ -115,7 +115,12 @@ class Forwarder:
     """The handler of all endpoints that an edge forwards. The edge has authorized the request by its own policy."""
 
     def __init__(
-        self, link: Link, registry: Registry, anonymous: str, authorizer: Authorizer | None, local_token: Token | None
+        self,
+        link: Link,
+        registry: ServedRegistry,
+        anonymous: str,
+        authorizer: Authorizer | None,
+        local_token: Token | None,
     ) -> None:
         self._link: Final = link
         self._registry: Final = registry

@@ -9,9 +9,11 @@ from typing import Final, Protocol
 from aiohttp import web
 from msgspec import structs
 
-from discovery.api.request.context import Call
+from discovery.api.request.context import Call, ServedRegistry
 from discovery.api.request.router import Endpoint, Route
 from discovery.errors import Unavailable
+from discovery.keys import edge_keys
+from discovery.model import Group
 
 NODE_ONLY_READS: Final = frozenset({"lease", "quotas", "agents"})
 """Routes whose data only nodes have."""
@@ -78,3 +80,43 @@ def require_copy(call: Call) -> None:
     """Raise Unavailable until the edge has a state, and with it a history ID."""
     if not call.store.history:
         raise Unavailable("this edge has not received the cluster's state yet; try another edge or a node")
+
+
+def is_key_read(route: Route, call: Call) -> bool:
+    """Return whether a request reads or watches keys in either API."""
+    reads_keys = route.name in ("kv", "consul_kv") or (route.name == "watch" and "key_prefix" in call.query)
+    return reads_keys and call.request.method in ("GET", "HEAD")
+
+
+class KeyReads:
+    """The reads and watches of keys at an edge. Its copy serves them, or a node if the copy lacks the keys."""
+
+    def __init__(self, registry: ServedRegistry, gateway: Gateway) -> None:
+        self._registry: Final = registry
+        self._gateway: Final = gateway
+        self._local: Final[dict[Call, web.BaseRequest]] = {}
+        registry.waiting.listeners.append(self)
+
+    def start(self, route: Route, endpoint: Endpoint, call: Call) -> Endpoint:
+        """Return the endpoint that serves a read. Call :meth:`finish` afterwards."""
+        if edge_keys.are_missing(self._registry.store.key):
+            return structs.replace(endpoint, handler=partial(self._gateway.forward, route, endpoint), kind="plain")
+        self._local[call] = call.request
+        return endpoint
+
+    def finish(self, call: Call) -> None:
+        """Forget a read."""
+        self._local.pop(call, None)
+
+    def replaced(self) -> None:
+        """Disconnect the readers of a copy that has lost its keys, which they must not take for deleted."""
+        if edge_keys.are_missing(self._registry.store.key):
+            for request in list(self._local.values()):
+                if request.transport is not None:
+                    request.transport.abort()
+
+    def applied(self, group: Group) -> None:
+        """Do nothing: only a new state loses the keys."""
+
+    def closed(self) -> None:
+        """Do nothing: the readers end by themselves."""

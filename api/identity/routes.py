@@ -20,7 +20,7 @@ from discovery.api.caller import AGENT_TOKEN
 from discovery.api.http.request_guard import RateLimiter
 from discovery.api.identity.audit import IdentityAudit
 from discovery.api.join.authority import Authority
-from discovery.api.request.context import JSON, VISIBLE, Call, Registry
+from discovery.api.request.context import JSON, VISIBLE, Call, ServedRegistry
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.request.token_access import EdgeAccess, TokenAccess
 from discovery.api.schema import codec, requests
@@ -62,7 +62,7 @@ class Signing:
         turn: held while signing, so that a burst leaves threads for the node's other work.
     """
 
-    def __init__(self, registry: Registry, own_names: Callable[[], Iterable[str]]) -> None:
+    def __init__(self, registry: ServedRegistry, own_names: Callable[[], Iterable[str]]) -> None:
         self.audit: Final = IdentityAudit(registry, registry.node_id)
         self.own_names: Final = own_names
         self.limiter: Final = RateLimiter(limits.IDENTITY_SIGNATURES_MAX, "token")

@@ -1,7 +1,7 @@
 """The request context: a handler's inputs, permission checks and response builders.
 
-The API reaches the registry and the DNS lookup code only through the protocols :class:`Registry` and :class:`Resolver`.
-It never imports the Raft engine or the DNS server.
+The API reaches the registry and the DNS lookup code only through the protocols :class:`ServedRegistry` and
+:class:`Resolver`. It never imports the Raft engine or the DNS server.
 """
 
 from __future__ import annotations
@@ -98,8 +98,8 @@ class Resolver(Protocol):
         """Return ``{"rcode", "answers", "stale"}``. Raises InvalidInput for an invalid name or type."""
 
 
-class Registry(NodeStats, Protocol):
-    """The part of ``discovery.registry.Registry`` that the API uses, in addition to the metrics."""
+class ServedRegistry(NodeStats, Protocol):
+    """What the API serves: the ``Registry`` of a node, or the ``Replica`` of an edge."""
 
     async def write(
         self,
@@ -200,7 +200,7 @@ class Application(Protocol):
         """Return the names of an instance that was registered through the Consul API."""
 
     @property
-    def registry(self) -> Registry:
+    def registry(self) -> ServedRegistry:
         """The target of reads and writes."""
 
     @property

@@ -21,7 +21,7 @@ from discovery.model import Token
 from discovery.retry import server_list
 
 if TYPE_CHECKING:
-    from discovery.api.request.context import Call, Registry
+    from discovery.api.request.context import Call, ServedRegistry
 
 HEADER: Final = istr(server_list.HEADER)
 REFRESH_S: Final = 0.25
@@ -38,7 +38,7 @@ class MemberNews:
         oldest_edges: the feeds to edges of release 0.1.0, by address. Those edges neither learn nor register.
     """
 
-    def __init__(self, registry: Registry, now: Callable[[], float], local_token: Token | None) -> None:
+    def __init__(self, registry: ServedRegistry, now: Callable[[], float], local_token: Token | None) -> None:
         self._local_name: Final = local_token and local_token.name
         self.oldest_edges: Counter[str] = Counter()
         self._registry: Final = registry

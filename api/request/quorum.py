@@ -26,7 +26,7 @@ RECONFIRM_S: Final = 0.25
 LOST: Final = "this agent has lost contact with a quorum, so its state may be outdated; use another agent or retry"
 
 
-class Registry(Protocol):
+class QuorumContact(Protocol):
     """The part of a node's or an edge's registry that knows about the quorum."""
 
     def staleness_ms(self) -> int:
@@ -39,7 +39,7 @@ class Registry(Protocol):
 class QuorumMonitor:
     """The consistent reads that are waiting at one agent. It runs only while there are any."""
 
-    def __init__(self, registry: Registry) -> None:
+    def __init__(self, registry: QuorumContact) -> None:
         self._registry: Final = registry
         self._readers: Final[dict[Callable[[], object], None]] = {}
         self._task: asyncio.Task[None] | None = None

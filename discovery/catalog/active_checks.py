@@ -12,7 +12,7 @@ from discovery.catalog import check_definition
 from discovery.catalog.fields import ConsulError
 from discovery.catalog.planner import CatalogPlan
 from discovery.catalog.reader import CatalogReader, ServiceEntry
-from discovery.catalog.writer import CatalogWriter, Registry
+from discovery.catalog.writer import CatalogBackend, CatalogWriter
 from discovery.checks.results import OUTPUT_CHARS_MAX, ConsulCheck, ConsulResult, Outcome
 from discovery.command import ReportChecks
 from discovery.errors import ClientError
@@ -90,7 +90,7 @@ def _mirrored_entry(store: Store, reader: CatalogReader, node: str, service_id: 
     return None if spec is None else reader.entry_at(spec.service, spec.id)
 
 
-async def record_results(registry: Registry, results: Sequence[ConsulResult], actor: str) -> None:
+async def record_results(registry: CatalogBackend, results: Sequence[ConsulResult], actor: str) -> None:
     """Record the results whose checks are still at the revision that was probed. Raises ServerError."""
     for start in range(0, len(results), BATCH_SIZE):
         batch = await _pass_brake(registry, results[start : start + BATCH_SIZE], actor)
@@ -100,7 +100,7 @@ async def record_results(registry: Registry, results: Sequence[ConsulResult], ac
                 raise error
 
 
-async def _pass_brake(registry: Registry, results: Sequence[ConsulResult], actor: str) -> list[ConsulResult]:
+async def _pass_brake(registry: CatalogBackend, results: Sequence[ConsulResult], actor: str) -> list[ConsulResult]:
     """Return the results that the eviction brake does not hold back.
 
     The brake is part of ``ReportChecks``. For a service that has one, that command therefore takes the instance out
@@ -131,7 +131,7 @@ def _braked_instance(store: Store, result: ConsulResult) -> InstanceRecord | Non
     return instance if instance is not None and instance.spec.status == "ready" else None
 
 
-async def _record(registry: Registry, result: ConsulResult, actor: str) -> None:
+async def _record(registry: CatalogBackend, result: ConsulResult, actor: str) -> None:
     def record(catalog: CatalogPlan) -> None:
         check = check_at(result.key, catalog.plan.key(result.key))
         if check is not None and check.modify == result.revision:

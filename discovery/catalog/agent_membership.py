@@ -12,7 +12,7 @@ from typing import Final
 from discovery import feature_levels, limits, validation
 from discovery.access import host_tokens
 from discovery.catalog.planner import CatalogPlan
-from discovery.catalog.writer import CatalogWriter, Registry
+from discovery.catalog.writer import CatalogBackend, CatalogWriter
 from discovery.errors import Conflict, NotFound
 from discovery.keys import consul_names
 from discovery.keys.agents import LIVENESS_CHECK, TTL_MS, AgentInfo, is_loopback, liveness_key
@@ -133,7 +133,7 @@ def plan_registration(catalog: CatalogPlan, node: NodeRecord, members: Collectio
     return True
 
 
-async def register(registry: Registry, agent: AgentInfo, actor: str) -> str:
+async def register(registry: CatalogBackend, agent: AgentInfo, actor: str) -> str:
     """Register an agent and renew its lease. Return the digest that its heartbeats must repeat.
 
     Raises:
@@ -168,7 +168,7 @@ def plan_removal(catalog: CatalogPlan, name: str) -> None:
     catalog.remove_agent(name)
 
 
-async def remove(registry: Registry, name: str, actor: str, *, even_if_alive: bool = False) -> str:
+async def remove(registry: CatalogBackend, name: str, actor: str, *, even_if_alive: bool = False) -> str:
     """Remove an agent with its local services, and revoke the token that it received when it joined.
 
     The token goes first, so that the agent cannot register again. It is also revoked if the agent was already reaped.

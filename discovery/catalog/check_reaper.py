@@ -11,35 +11,28 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, Protocol
+from typing import Final
 
 from discovery import feature_levels
-from discovery.catalog import agent_membership, writer
+from discovery.catalog import agent_membership
 from discovery.catalog.agent_membership import FailedAgents
 from discovery.catalog.planner import CatalogPlan
 from discovery.catalog.reader import CatalogReader
 from discovery.catalog.sessions import SessionReaper
+from discovery.catalog.writer import CatalogWriter
 from discovery.command import Command, TxnDone, Written
 from discovery.errors import ClientError, Conflict, NotFound, RegistryError
 from discovery.keys import consul_names
 from discovery.keys.consul_records import CheckRecord, ServiceRecord
-from discovery.lease.leadership import Leadership
 from discovery.model import Change, Group, InstanceRecord
 from discovery.raft.protocol.types import RaftStatus
 from discovery.registry.leader_loop import LeaderLoop, scan_keys
-from discovery.registry.waiters import ChangeNotifier
+from discovery.registry.service import Registry
 
 log: Final = logging.getLogger(__name__)
 
 BATCH_SIZE: Final = 32  # keys processed concurrently, about 2 ms per event loop iteration
 ACTOR: Final = "consul"
-
-
-class Registry(writer.Registry, Protocol):
-    """The part of :class:`discovery.registry.Registry` that the reaper uses."""
-
-    lead: Leadership
-    waiting: ChangeNotifier
 
 
 class CheckReaper(LeaderLoop):
@@ -72,8 +65,8 @@ class CheckReaper(LeaderLoop):
     def _status(self) -> RaftStatus:
         return self._registry.status()
 
-    def _writer(self) -> writer.CatalogWriter:
-        return writer.CatalogWriter(self._registry, ACTOR)
+    def _writer(self) -> CatalogWriter:
+        return CatalogWriter(self._registry, ACTOR)
 
     def _reader(self) -> CatalogReader:
         return CatalogReader(self._registry.store, lambda: self._registry.status().members)

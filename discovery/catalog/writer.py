@@ -45,8 +45,8 @@ BACKOFF_S_MAX: Final = 0.5
 T = TypeVar("T")
 
 
-class Registry(Protocol):
-    """The part of :class:`discovery.registry.Registry` that a writer uses."""
+class CatalogBackend(Protocol):
+    """The registry below the catalog: a node's own, or the one that the API serves."""
 
     @property
     def store(self) -> Store:
@@ -94,7 +94,7 @@ class CatalogWriter:
         revision: the revision of the first command that it committed, or 0.
     """
 
-    def __init__(self, registry: Registry, actor: str, access: acl.Access = acl.FULL) -> None:
+    def __init__(self, registry: CatalogBackend, actor: str, access: acl.Access = acl.FULL) -> None:
         self.revision = 0
         self._registry = registry
         self._actor = actor

@@ -10,15 +10,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from discovery.keys import agents, consul_names
-from discovery.lease.leadership import Consensus, Leadership
-from discovery.raft.protocol.types import RaftStatus
 from discovery.registry.leader_loop import LeaderLoop
 from discovery.store import Store
+
+if TYPE_CHECKING:  # an edge uses this module too, and has no Raft
+    from discovery.registry.service import Registry
 
 # The RPC kind is sent between nodes of different versions and must not change.
 KIND: Final = "living"
@@ -30,19 +31,6 @@ LIST_TTL_S: Final = 3.0
 
 _decoder: Final = msgspec.msgpack.Decoder(list[str])
 _AGENT_KEYS: Final = (consul_names.NODES, f"{consul_names.ALIVE}/")
-
-
-class Registry(Protocol):
-    """The part of :class:`discovery.registry.Registry` that this module uses."""
-
-    node_id: str
-    lead: Leadership
-
-    def status(self) -> RaftStatus:
-        """Return the Raft status, which lists the members."""
-
-    def consensus(self) -> Consensus:
-        """Return the Raft node, which carries RPCs to the peers."""
 
 
 class LiveNodes(LeaderLoop):

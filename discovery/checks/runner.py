@@ -11,12 +11,11 @@ import contextlib
 import logging
 import time
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 
 from discovery import limits
-from discovery.checks import live_nodes
 from discovery.checks.allowlist import Allowlist
 from discovery.checks.evaluator import Evaluator
 from discovery.checks.live_nodes import LiveEdges, LiveNodes
@@ -30,6 +29,9 @@ from discovery.lease.leadership import BackgroundTasks
 from discovery.model import CHECK_TYPES, Group, InstanceRecord
 from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
+
+if TYPE_CHECKING:  # an edge uses this module too, and has no Raft
+    from discovery.registry.service import Registry
 
 log: Final = logging.getLogger(__name__)
 
@@ -94,7 +96,7 @@ class Backend(msgspec.Struct, frozen=True):
     submit: Callable[[Report], Awaitable[object]]
     results_max: int = limits.VERDICTS_PER_COMMAND_MAX
     renewals_max: int = limits.HEARTBEATS_PER_REQUEST_MAX
-    cluster: live_nodes.Registry | None = None
+    cluster: Registry | None = None
     runs_scripts: bool = False
 
 

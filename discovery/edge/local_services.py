@@ -1,9 +1,9 @@
-"""Send the definitions and corrections of an edge's host to a node, as it would forward a client's requests."""
+"""Send the definitions, corrections and check results of an edge's host to a node."""
 
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 from urllib.parse import quote
 
@@ -11,19 +11,25 @@ import msgspec
 from aiohttp import hdrs
 
 from discovery import limits
+from discovery.api.agents import check_results
 from discovery.api.agents.corrections import Receipt
 from discovery.api.agents.entries import Correction, Name, Outcome
 from discovery.api.agents.vouchers import Issued
 from discovery.api.caller import AGENT, AGENT_TOKEN, HOPS
 from discovery.api.edge.upstream import HISTORY, Reply, Request, Upstream
 from discovery.api.request.context import CLIENT, REVISION
+from discovery.catalog.active_checks import StoredChecks
 from discovery.catalog.fields import ConsulError
+from discovery.checks.allowlist import Allowlist
+from discovery.checks.runner import Backend, Runner, State
+from discovery.config.schema import Config
 from discovery.definitions.model import Definition
 from discovery.edge.replica import Replica
 from discovery.errors import NotApplied
 from discovery.keys.agents import FILE_CLIENT, AgentInfo
 from discovery.node.agent_loop import AgentLoop
 from discovery.store import Store
+from discovery.system import shared_range
 
 _REASON_BYTES_MAX: Final = 500
 T = TypeVar("T")
@@ -122,3 +128,28 @@ class EdgeTransport:
             raise ConsulError(reply.status, reason)
         if (revision := reply.headers.get(REVISION, "")).isdecimal():
             await self._replica.caught_up(reply.headers[HISTORY], int(revision))
+
+
+def check_runner(
+    replica: State,
+    config: Config,
+    address: Callable[[], str],
+    post: Callable[[str, bytes], Awaitable[object]],
+    fatal: Callable[[str, BaseException], object],
+) -> Runner:
+    """Return a runner that sends its results to a node.
+
+    Args:
+        address: returns the agent's advertised address.
+        post: sends a JSON body to a path of a node, with the edge's own token. Raises RegistryError.
+    """
+    path = f"/api/v1/agents/{replica.node_id}/checks"
+    backend = Backend(
+        address,
+        StoredChecks(),
+        lambda report: post(path, msgspec.json.encode(report)),
+        results_max=check_results.RESULTS_MAX,
+        renewals_max=check_results.RENEWALS_MAX,
+        runs_scripts=config.checks.scripts,
+    )
+    return Runner(replica, backend, Allowlist(config.checks.allow, is_in_shared_range=shared_range.has_host), fatal)

@@ -35,9 +35,9 @@ from discovery.config.schema import Config
 from discovery.definitions import record_file
 from discovery.definitions.host import Host
 from discovery.definitions.service import LocalServices
-from discovery.edge import agent, checks
+from discovery.edge import agent
 from discovery.edge.feed_client import FeedClient
-from discovery.edge.local_services import EdgeTransport
+from discovery.edge.local_services import EdgeTransport, check_runner
 from discovery.edge.removal import Removal
 from discovery.edge.replica import Replica
 from discovery.errors import ConfigError, CorruptData, NotApplied
@@ -273,7 +273,7 @@ class Edge:
         self._client_files = ClientFiles(find_ca_file(config, settings.config_file))
         self._agent_loop = AgentLoop(self._describe, self._cluster)
         self._agent_loop.on_removal = Removal(Path(config.data_dir), self._replica).update
-        self._checks = checks.create(self._replica, config, self._address, self._post_results, self._on_fatal)
+        self._checks = check_runner(self._replica, config, self._address, self._post_results, self._on_fatal)
         self._replica.samples += [self._samples, self._checks.samples]
         transport = EdgeTransport(
             self._replica, self._upstream, self._agent_loop, lambda: self._frontend.agent, self._token,

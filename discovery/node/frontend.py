@@ -24,7 +24,7 @@ from discovery.api.http.request_guard import zone_patterns
 from discovery.api.http.server import Server
 from discovery.api.join.authority import Authority
 from discovery.api.local_clients import Host
-from discovery.api.request.context import Registry
+from discovery.api.request.context import ServedRegistry
 from discovery.checks.allowlist import Allowlist
 from discovery.config.addresses import WILDCARDS, advertised_host, is_wildcard, split_address
 from discovery.config.schema import Config
@@ -70,7 +70,7 @@ class Frontend:
         definition_errors: counts the errors of the service files. Set it before :meth:`start`.
     """
 
-    def __init__(self, settings: NodeSettings, registry: Registry, renewer: Renewer | None = None) -> None:
+    def __init__(self, settings: NodeSettings, registry: ServedRegistry, renewer: Renewer | None = None) -> None:
         self._settings = settings
         self._registry = registry
         self._resolver = _create_resolver(settings, registry)
@@ -92,7 +92,7 @@ class Frontend:
     ) -> None:
         """Serve on the sockets inherited from the supervisor. The arguments are passed to :mod:`discovery.api.app`."""
         config = self._settings.config
-        api_settings = app.Settings(
+        api_settings = app.ApiSettings(
             zone=config.zone,
             hosts=frozenset(filter(None, [urlsplit(self._settings.http_url).hostname])),
             anonymous=config.http.anonymous,
@@ -257,7 +257,7 @@ def _https_reloader(config: Config, renewer: Renewer | None) -> CertReloader | N
     return CertReloader(files, advertised_host(config), load=load_https, renewer=renewer)
 
 
-def _create_resolver(settings: NodeSettings, registry: Registry) -> Resolver:
+def _create_resolver(settings: NodeSettings, registry: ServedRegistry) -> Resolver:
     def source() -> Store | None:
         return registry.store if registry.store.history else None
 

@@ -1,4 +1,4 @@
-"""Send the definitions and corrections of a node's host to its own registry."""
+"""Send the definitions, corrections and check results of a node's host to its own registry."""
 
 from __future__ import annotations
 
@@ -9,14 +9,18 @@ from msgspec.structs import replace
 from discovery import feature_levels
 from discovery.access import acl
 from discovery.api import auth
-from discovery.api.agents import corrections
+from discovery.api.agents import check_results, corrections
 from discovery.api.agents.entries import Correction, Name, Outcome
 from discovery.catalog import check_definition, parsing
+from discovery.catalog.active_checks import StoredChecks
 from discovery.catalog.fields import reject
 from discovery.catalog.planner import CatalogPlan
 from discovery.catalog.scope import AgentScope
 from discovery.catalog.writer import CatalogWriter
 from discovery.checks.allowlist import Allowlist
+from discovery.checks.runner import Backend, Runner
+from discovery.config.addresses import is_loopback
+from discovery.config.schema import Config
 from discovery.definitions.model import Definition
 from discovery.definitions.plan import View
 from discovery.errors import NotApplied
@@ -25,6 +29,7 @@ from discovery.keys.consul_records import CheckRecord
 from discovery.node.frontend import LOOPBACK
 from discovery.registry.service import Registry
 from discovery.store import Store
+from discovery.system import shared_range
 
 
 class NodeTransport:
@@ -111,3 +116,19 @@ class NodeTransport:
             operation(catalog, AgentScope(self._caller, self._agent, per_agent=is_scoped, level=catalog.level))
 
         await CatalogWriter(self._registry, f"{self._agent.address} {access.name}".rstrip(), access).request(in_scope)
+
+
+def check_runner(
+    registry: Registry, config: Config, address: Callable[[], str], fatal: Callable[[str, BaseException], object]
+) -> Runner:
+    """Return a runner that writes its results through Raft. ``address`` returns the agent's advertised address."""
+    backend = Backend(
+        address,
+        StoredChecks(),
+        lambda report: check_results.apply(registry, report, registry.node_id),
+        cluster=registry,
+        runs_scripts=config.checks.scripts,
+    )
+    loopback_only = all(map(is_loopback, (*config.http.listen, config.raft.listen)))
+    allowlist = Allowlist(config.checks.allow, loopback=loopback_only, is_in_shared_range=shared_range.has_host)
+    return Runner(registry, backend, allowlist, fatal)

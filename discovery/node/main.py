@@ -39,7 +39,7 @@ from discovery.feature_levels import UnsupportedFeatureLevel, supported
 from discovery.feed.connection import reject_update
 from discovery.feed.server import FeedHub
 from discovery.lease.leadership import BackgroundTasks
-from discovery.node import checks, self_registration
+from discovery.node import self_registration
 from discovery.node.agent import REGISTERING, NodeAgent
 from discovery.node.backups import BackupScheduler
 from discovery.node.bootstrap import Bootstrap
@@ -48,7 +48,7 @@ from discovery.node.client_files import ClientFiles, find_ca_file
 from discovery.node.control import Control, WorkerList
 from discovery.node.dns_updates import UpdateHandler
 from discovery.node.frontend import Frontend, report_liveness
-from discovery.node.local_services import NodeTransport
+from discovery.node.local_services import NodeTransport, check_runner
 from discovery.node.member_reaper import MemberReaper
 from discovery.node.relocation import Relocator
 from discovery.node.rotation import Rotator
@@ -106,7 +106,7 @@ class Node:
         self._frontend.set_agent(self._host.identify(self._frontend.agent))
         self._client_files = ClientFiles(find_ca_file(settings.config, settings.config_file))
         self._agent = NodeAgent(self._registry, self._frontend.agent, abort_process, self._client_files)
-        self._checks = checks.create(
+        self._checks = check_runner(
             self._registry, settings.config, lambda: self._frontend.agent.address, abort_process
         )
         self._registry.samples.append(self._checks.samples)

@@ -17,8 +17,8 @@ REVOKED: Final = "X-Registry-Revoked"
 """The response header of a removal that names the host's token."""
 
 
-class Registry(Protocol):
-    """The part of :class:`discovery.registry.Registry` that a revocation uses."""
+class TokenRevoker(Protocol):
+    """The registry through which a token is revoked: a node's own, or the one that the API serves."""
 
     @property
     def store(self) -> Store:
@@ -46,7 +46,7 @@ def has_joined(store: Store, name: str) -> bool:
     return is_granted(store, name) or is_revoked(store, name)
 
 
-async def revoke(registry: Registry, name: str, actor: str) -> None:
+async def revoke(registry: TokenRevoker, name: str, actor: str) -> None:
     """Revoke a host's token, unless there is none or a member has it. Raises ServerError."""
     if not _is_revocable(registry, name):
         return
@@ -57,12 +57,12 @@ async def revoke(registry: Registry, name: str, actor: str) -> None:
         await registry.write(DropToken(name), actor=actor)
 
 
-def _is_revocable(registry: Registry, name: str) -> bool:
+def _is_revocable(registry: TokenRevoker, name: str) -> bool:
     members = registry.status().members
     return is_granted(registry.store, name) and all(host_tokens.of_node(member.id) != name for member in members)
 
 
-async def _write_tombstone(registry: Registry, name: str, actor: str) -> None:
+async def _write_tombstone(registry: TokenRevoker, name: str, actor: str) -> None:
     await registry.write(Put(host_tokens.TOMBSTONES + name, b"%d" % (time.time_ns() // 1_000_000)), actor=actor)
     oldest_first = sorted(registry.store.keys(host_tokens.TOMBSTONES), key=lambda item: item[1].value)
     for key, _ in oldest_first[: -limits.REMOVED_HOSTS_MAX]:

@@ -55,8 +55,8 @@ CODES: Final[dict[type[RegistryError], Code]] = {
 }
 
 
-class Registry(CatalogSource, Protocol):
-    """The part of the registry that the server uses."""
+class ServedCatalog(CatalogSource, Protocol):
+    """The services that the server offers, from a node's registry or an edge's replica."""
 
     @property
     def removal(self) -> str:
@@ -86,7 +86,7 @@ class Server:
 
     def __init__(
         self,
-        registry: Registry,
+        registry: ServedCatalog,
         zone: str,
         authorizer: Authorizer | None,
         now: Callable[[], float] = time.monotonic,

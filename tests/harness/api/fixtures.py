@@ -29,7 +29,7 @@ def agent_scope(registry: MemoryRegistry) -> None:
 def level(request: pytest.FixtureRequest, registry: MemoryRegistry) -> int:
     """Run a test at the level of release 0.1.0, which has no Batch command, and at the current one."""
     registry.level = request.param
-    return request.param
+    return registry.level
 
 
 @pytest.fixture

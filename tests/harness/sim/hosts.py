@@ -155,7 +155,7 @@ class Machine:
     def serve(self, agent: AgentInfo, link: Link | None = None) -> None:
         """Start the HTTP API."""
         resolver = Resolver(ZONE, DnsSettings(), lambda: self.state.store, lambda: self.host.is_cut_off)
-        settings = app.Settings(ZONE, agent=agent, link=link, host=self.host)
+        settings = app.ApiSettings(ZONE, agent=agent, link=link, host=self.host)
         server = app.make_app(self.state, resolver=resolver, settings=settings, now=self.loop.time)
         self.sockets.listen(self.name, self.loop, server)
         self.is_serving = True
