@@ -22,7 +22,7 @@ from discovery.client import errors
 from discovery.client.instance import Instance
 from discovery.client.operations import SERVER_TIMEOUT_S, Operations
 from discovery.client.protocol import Operation, Response, Sleep, Stream, Unreachable
-from discovery.client.service_state import ServiceState, Settings, Sites, parse_position
+from discovery.client.service_state import ServiceSettings, ServiceState, Sites, parse_position
 from discovery.client.watch_cursor import Group, WatchCursor
 from discovery.naming import sites
 from discovery.retry import server_list
@@ -53,7 +53,7 @@ class CacheState:
         on_change: Callable[[], object] = lambda: None,
     ) -> None:  # fmt: skip
         self.service = service
-        self.current = ServiceState(service, (), Settings(), Position())
+        self.current = ServiceState(service, (), ServiceSettings(), Position())
         self.loaded = False
         self.connected = False
         self.error: errors.DiscoveryError | None = None
@@ -83,7 +83,7 @@ class CacheState:
         self._by_site: dict[str, dict[str, Instance]] = {}  # the watched namespace is the site ""
         self._sorted: dict[str, tuple[Instance, ...]] = {}  # lacks the sites that have changed
         self._stale: set[str] = set()
-        self._settings = Settings()
+        self._settings = ServiceSettings()
         self._may_lack_callers = False
         query = {**self._query, "sites": "true" if self._with_sites else None}
         self._cursor = WatchCursor(query, None, self._on_group)
@@ -169,7 +169,7 @@ class CacheState:
             elif message.get("resource") == "site":
                 self._stale.discard(message["site"])
             elif message.get("resource") == "service" and not self._site_of(message):
-                self._settings = Settings.from_json(message.get("settings", {}))
+                self._settings = ServiceSettings.from_json(message.get("settings", {}))
                 self._may_lack_callers = not self._server_has_callers
         if not self._synced or group[-1][1]["kind"] == "progress":
             return

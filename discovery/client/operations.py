@@ -23,7 +23,7 @@ from discovery.client.protocol import (
     path,
     with_query,
 )
-from discovery.client.service_state import ServiceState, Settings, Sites, parse_position
+from discovery.client.service_state import ServiceSettings, ServiceState, Sites, parse_position
 from discovery.naming import sites
 from discovery.retry.backoff import retry_delay_s
 from discovery.retry.server_list import ServerList
@@ -142,7 +142,7 @@ class Operations:
             target, _consistency(strong), "instances", Instance.from_json
         )
         with errors.parsing(response):
-            settings = Settings.from_json(page.get("settings", {}))
+            settings = ServiceSettings.from_json(page.get("settings", {}))
         state = ServiceState(service, instances, settings, parse_position(response.headers))
         self.servers.keeps_position |= state.depends_on_position
         return state

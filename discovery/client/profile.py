@@ -45,7 +45,7 @@ class Profile:
 
 
 @dataclass(frozen=True)
-class Settings:
+class ConnectionSettings:
     """The connection settings of a client. At most one of ``token`` and ``token_file`` is set.
 
     Attributes:
@@ -136,7 +136,7 @@ def resolve(
     token_file: str | os.PathLike[str] | None = None,
     ca_file: str | os.PathLike[str] | None = None,
     environ: Mapping[str, str] = os.environ,
-) -> Settings:
+) -> ConnectionSettings:
     """Return the connection settings. Each comes from the arguments, or else the environment, or else the profile.
 
     The profile's token is used only if every server is in the profile, and its CA file only if at least one is.
@@ -154,7 +154,7 @@ def resolve(
     if ca is None and len(foreign) < len(urls):
         ca = profile.ca_file
     is_login = path and len(foreign) < len(urls) and profile.ca_file and _is_login(path, profile.ca_file)
-    settings = Settings(urls, ca, login_profile=path if is_login else None)
+    settings = ConnectionSettings(urls, ca, login_profile=path if is_login else None)
     for text, file in ((token, token_file), (environ.get(TOKEN_VARIABLE, ""), environ.get(TOKEN_FILE_VARIABLE))):
         if file:
             return dataclasses.replace(settings, token_file=_path(file))

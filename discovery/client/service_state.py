@@ -68,7 +68,7 @@ class Policy(NamedTuple):
     failover: tuple[str, ...] = ()
 
 
-class Settings(NamedTuple):
+class ServiceSettings(NamedTuple):
     """The settings of a service that affect the selection, and the callers that its sidecars admit."""
 
     policy: Policy | None = None
@@ -128,7 +128,12 @@ class ServiceState:
     """
 
     def __init__(
-        self, name: str, instances: Iterable[Instance], settings: Settings, position: Position, sites: Sites = NO_SITES
+        self,
+        name: str,
+        instances: Iterable[Instance],
+        settings: ServiceSettings,
+        position: Position,
+        sites: Sites = NO_SITES,
     ) -> None:
         self.instances: Final = tuple(instances)
         self.settings: Final = settings

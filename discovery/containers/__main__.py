@@ -8,11 +8,11 @@ import sys
 import msgspec
 
 from discovery.containers.agent.main import run
-from discovery.containers.model.settings import Settings
+from discovery.containers.model.settings import ContainerAgentSettings
 from discovery.system import log
 
 parser = argparse.ArgumentParser(prog="discovery.containers", description="Run the container agent of a node.")
 parser.add_argument("--settings", required=True, help="JSON, see discovery/containers/model/settings.py")
-settings = msgspec.json.decode(parser.parse_args().settings, type=Settings)
+settings = msgspec.json.decode(parser.parse_args().settings, type=ContainerAgentSettings)
 log.setup(settings.log_format, settings.log_level, process="agent")
 sys.exit(run(settings))

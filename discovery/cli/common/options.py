@@ -169,7 +169,7 @@ def fixed_token() -> str:
 
 def token_file_in_use() -> Path | None:
     """Return the file from which the current command has read its token, if any."""
-    return cast(profile.Settings, click.get_current_context().meta[_SETTINGS]).token_file
+    return cast(profile.ConnectionSettings, click.get_current_context().meta[_SETTINGS]).token_file
 
 
 def _connection_options(command: Callback, token_parameter: str) -> Callback:
@@ -198,7 +198,9 @@ def _connection_options(command: Callback, token_parameter: str) -> Callback:
     )(ca_file(decorated))  # fmt: skip
 
 
-def _resolve_settings(context: click.Context, urls: tuple[str, ...], token_file: Path | None) -> profile.Settings:
+def _resolve_settings(
+    context: click.Context, urls: tuple[str, ...], token_file: Path | None
+) -> profile.ConnectionSettings:
     """Combine the flags with the environment and the profile, and put the CA file into effect."""
     try:
         settings = profile.resolve(urls, token_file=token_file)
@@ -230,7 +232,7 @@ def _following(path: Path) -> Iterator[None]:
             )
 
 
-def _read_token(context: click.Context, settings: profile.Settings) -> str:
+def _read_token(context: click.Context, settings: profile.ConnectionSettings) -> str:
     if settings.token_file is None:
         if not settings.token.isascii() or not settings.token.isprintable() or " " in settings.token:
             raise click.UsageError(f"{profile.TOKEN_VARIABLE} must contain one token and nothing else", context)

@@ -15,7 +15,7 @@ from discovery.cli.common.command import CONNECTION_SECTION, Command
 from discovery.client.http import DEFAULT_SERVER
 from discovery.config.schema import BY_KEY
 from discovery.config.spelling import engine_url
-from discovery.containers.model.settings import Settings
+from discovery.containers.model.settings import ContainerAgentSettings
 from discovery.containers.model.settings_rules import validate_settings
 from discovery.syntax import inputs
 from discovery.system import log, own_address, sd_notify
@@ -119,7 +119,7 @@ def agent(
         output.fail(
             f"--host-address {host_address!r} {error}", code=1 if isinstance(error, own_address.NoAddress) else 2
         )
-    settings = Settings(
+    settings = ContainerAgentSettings(
         engines=urls, servers=tuple(servers) or (DEFAULT_SERVER,), host=host or default_host(),
         host_address=host_address, network=network, namespace=namespace, ttl_s=ttl_s, listen=listen,
         token=options.fixed_token(), token_file=str(token_file or ""), log_format=log_format, log_level=log_level,

@@ -13,7 +13,7 @@ import click
 
 from discovery import limits
 from discovery.client.instance import Instance
-from discovery.client.service_state import ServiceState, Settings
+from discovery.client.service_state import ServiceSettings, ServiceState
 from discovery.traffic import selection
 
 SIMILARITY_MIN: Final = 0.7  # "gren" resembles "green", but "v3" does not resemble "v2"
@@ -72,7 +72,7 @@ def command_line(service: str, split: Mapping[str, float]) -> str:
 def report(service: str, settings: Mapping[str, Any], instances: Sequence[Instance]) -> Report:
     """Compare the split in a service's settings with its instances. Locality does not change the shares."""
     split: Mapping[str, float] = settings["split"]
-    state = ServiceState(service, instances, Settings.from_json(settings), selection.Position())
+    state = ServiceState(service, instances, ServiceSettings.from_json(settings), selection.Position())
     traffic = {group.tag: group.percent for group in state.select((), None).groups}
     ready = state.candidates()
     counts = Counter(tag for instance in ready for tag in set(instance.tags))

@@ -25,7 +25,7 @@ from discovery.containers.agent.telemetry import Telemetry
 from discovery.containers.agent.watcher import EngineWatcher
 from discovery.containers.model import address, desired
 from discovery.containers.model.selection import Sources
-from discovery.containers.model.settings import Settings
+from discovery.containers.model.settings import ContainerAgentSettings
 from discovery.system import listener, process
 
 logger: Final = logging.getLogger(__name__)
@@ -43,7 +43,7 @@ class Agent:
         ready: called once, after the first resync of every engine.
     """
 
-    def __init__(self, settings: Settings, ready: Callable[[], None] = lambda: None) -> None:
+    def __init__(self, settings: ContainerAgentSettings, ready: Callable[[], None] = lambda: None) -> None:
         self._settings = settings
         self._ready = ready
         self._ready_reported = False
@@ -185,7 +185,7 @@ def _json(value: object) -> web.Response:
     return web.Response(text=json.dumps(value), content_type="application/json")
 
 
-def run(settings: Settings, ready: Callable[[], None] = lambda: None) -> int:
+def run(settings: ContainerAgentSettings, ready: Callable[[], None] = lambda: None) -> int:
     """Run the agent and return its exit code."""
     process.raise_file_limit()  # two descriptors per container
 

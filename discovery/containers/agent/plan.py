@@ -7,7 +7,7 @@ left. The result therefore does not depend on the order of events or on lost eve
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -145,10 +145,6 @@ class Planner:
     def lost_lease(self, claim: Claim) -> str | None:
         """Return the lease that the container last lost for this id since it started, if any."""
         return self._lost_leases.get((claim.key, claim.container))
-
-    def claimed_keys(self) -> Iterable[Key]:
-        """Return every key that a running container claims."""
-        return tuple(self._claims)
 
     def next_action(self, key: Key) -> Action | None:
         """Return the next action for a key, or ``None`` if the registry is up to date.

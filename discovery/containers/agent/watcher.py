@@ -6,7 +6,7 @@ event only triggers an inspection. Inspections are numbered, so that an older re
 The kernel is authoritative about exits. Once a container's process has exited, that incarnation (one run of the
 container) is dead even if the engine reports it as running. While the engine is unavailable, containers keep their last
 known state and pidfds still report exits. Pidfds are used only once the engine's pids are known to be valid here
-(:mod:`discovery.containers.agent.pid_trust`).
+(:mod:`discovery.containers.linux.pidfd`).
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ import signal
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Final
 
-from discovery.containers.agent import pid_trust
 from discovery.containers.agent.checker import ClaimChecker
 from discovery.containers.agent.engine import Engine, EngineUnavailable, Event
 from discovery.containers.agent.plan import DIED, Cause
@@ -113,7 +112,7 @@ class EngineWatcher:
     async def _watch_engine(self) -> None:
         """Subscribe to events, resync, then process events until the stream ends. Raises :class:`EngineUnavailable`."""
         name = await self.engine.version()
-        self._trusts_pids = self.engine.is_socket and pid_trust.is_local_engine(self.engine.path)
+        self._trusts_pids = self.engine.is_socket and pidfd.is_local_engine(self.engine.path)
         self._resync_at = math.inf
         subscribed = asyncio.get_running_loop().create_future()
         tasks = [asyncio.create_task(self._read_events(subscribed))]
@@ -325,7 +324,7 @@ class EngineWatcher:
 
     def _test_pid(self, container: Container) -> None:
         """Start to trust the engine's pids if this container's pid is valid here."""
-        if not self._trusts_pids and pid_trust.is_in_container_cgroup(container.pid, container.id):
+        if not self._trusts_pids and pidfd.is_in_container_cgroup(container.pid, container.id):
             self._trusts_pids = True
             if self.running.keys() - self._watches.keys():
                 self._resync_requested.set()

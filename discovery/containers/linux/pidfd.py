@@ -3,6 +3,9 @@
 ``pidfd_open(2)`` (Linux 5.3) is independent of the engine, so it works when the engine is down or its shim was killed.
 The exit status is in ``/proc`` until the parent reaps the process. After that, ``PIDFD_GET_INFO`` (Linux 6.15) returns
 it.
+
+An engine's pids name other processes here, or none, if it or the agent runs in a container or virtual machine of its
+own. They are trusted only on positive evidence, because a socket can be a relay to any engine.
 """
 
 from __future__ import annotations
@@ -11,13 +14,13 @@ import asyncio
 import fcntl
 import os
 import select
+import socket
 import struct
 from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
 from typing import Final
 
-from discovery.containers.linux import oom
 from discovery.system import syscalls
 
 _GET_INFO: Final = 0xC040FF0B  # _IOWR(0xFF, 11, struct pidfd_info), limited to the first 64 bytes
@@ -25,6 +28,10 @@ _INFO: Final = struct.Struct("<QQ11Ii")  # mask, cgroup id, eleven process and u
 _INFO_EXIT: Final = 1 << 3
 _SIZE: Final = 64
 PID_REUSE_MARGIN_S: Final = 60.0  # allowance for clock steps between the engine's and the kernel's start times
+CGROUP_ROOT: Final = Path("/sys/fs/cgroup")
+_READ_BYTES: Final = 4096
+_PEER: Final = struct.Struct("3i")  # struct ucred
+_ENGINE_PROGRAMS: Final = frozenset({"dockerd", "podman"})
 
 
 class ProcessGone(Exception):
@@ -133,13 +140,13 @@ class ProcessWatch:
 
     def __init__(self, pid: int, on_exit: Callable[[], None]) -> None:
         try:
-            self.fd = syscalls.pidfd_open(pid)
+            self.fd = syscalls.pidfd_open_counter(pid)
         except ProcessLookupError:
             raise ProcessGone from None
         if _has_exited(self.fd):  # a zombie; it can remain one for long if the engine's shim was killed
             os.close(self.fd)
             raise ProcessGone
-        self.oom_kills = oom.OomKillCounter(pid)
+        self.oom_kills = OomKillCounter(pid)
         self._on_exit = on_exit
         self._loop = asyncio.get_running_loop()
         self._waiting = True
@@ -162,3 +169,98 @@ class ProcessWatch:
         if self.fd >= 0:
             os.close(self.fd)
             self.fd = -1
+
+
+# OOM kills
+
+
+class OomKillCounter:
+    """The OOM kill counter of one process's memory cgroup.
+
+    Podman does not report OOM kills, and Docker reports them late. The counter file is opened while the container runs.
+    It stays readable until the runtime removes the cgroup, a few milliseconds after the exit.
+    """
+
+    def __init__(self, pid: int) -> None:
+        self._fd = _open_counter(pid)
+
+    def count(self) -> int | None:
+        """Return the number of OOM kills since the cgroup was created, or ``None`` if the counter is unavailable."""
+        if self._fd < 0:
+            return None
+        try:
+            text = os.pread(self._fd, _READ_BYTES, 0).decode("ascii", "replace")
+        except OSError:  # the cgroup was removed
+            return None
+        return next((int(line.split()[1]) for line in text.splitlines() if line.startswith("oom_kill ")), None)
+
+    def close(self) -> None:
+        """Close the file."""
+        if self._fd >= 0:
+            os.close(self._fd)
+            self._fd = -1
+
+
+def _open_counter(pid: int) -> int:
+    try:
+        groups = Path(f"/proc/{pid}/cgroup").read_text()
+    except OSError:
+        return -1
+    for path in counter_paths(groups):
+        try:
+            return os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        except OSError:
+            continue
+    return -1
+
+
+def counter_paths(groups: str) -> list[Path]:
+    """Return the possible paths of the counter, cgroup v1 before v2 (cgroups(7)). No I/O.
+
+    Args:
+        groups: the contents of ``/proc/PID/cgroup``.
+    """
+    paths: list[Path] = []
+    for line in groups.splitlines():
+        number, _, rest = line.partition(":")
+        controllers, _, path = rest.partition(":")
+        relative = path.lstrip("/")
+        if "memory" in controllers.split(","):
+            paths.insert(0, CGROUP_ROOT / "memory" / relative / "memory.oom_control")
+        elif number == "0" and not controllers and relative:
+            paths.append(CGROUP_ROOT / relative / "memory.events")
+    return paths
+
+
+# Whether an engine's pids are valid here
+
+
+def is_in_container_cgroup(pid: int, id: str) -> bool:
+    """Return whether the process ``pid`` is in a control group that is named after the container ``id``."""
+    try:
+        return _proc_is_ours() and id.encode(errors="replace") in Path(f"/proc/{pid}/cgroup").read_bytes()
+    except OSError:
+        return False
+
+
+def is_local_engine(path: str) -> bool:
+    """Return whether an engine in exactly this PID namespace listens on a Unix socket itself.
+
+    This covers engines that use no control groups, and those whose containers have all lost their processes.
+    """
+    try:
+        with socket.socket(socket.AF_UNIX) as sock:
+            sock.setblocking(False)
+            sock.connect(path)
+            pid = _PEER.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size))[0]
+        lines = Path(f"/proc/{pid}/status").read_text(errors="replace").splitlines()
+        status = {name: value.split() for name, _, value in (line.partition(":") for line in lines)}
+        # NSpid has one entry for each PID namespace from ours down to the process's own (proc(5)).
+        return _proc_is_ours() and " ".join(status["Name"]) in _ENGINE_PROGRAMS and status["NSpid"] == [str(pid)]
+    except (OSError, KeyError):
+        return False
+
+
+def _proc_is_ours() -> bool:
+    """Return whether ``/proc`` was mounted for this PID namespace. Raises OSError."""
+    return Path("/proc/self").readlink().name == str(os.getpid())

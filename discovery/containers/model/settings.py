@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 
-class Settings(msgspec.Struct, frozen=True):
+class ContainerAgentSettings(msgspec.Struct, frozen=True):
     """The container agent's settings. They are passed as JSON across versions, so field names must not change.
 
     Args:

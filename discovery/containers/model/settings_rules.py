@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 from discovery import limits, validation
 from discovery.config.addresses import is_engine_url
-from discovery.containers.model.settings import Settings
+from discovery.containers.model.settings import ContainerAgentSettings
 from discovery.syntax import inputs
 
 
-def validate_settings(settings: Settings) -> Sequence[str]:
+def validate_settings(settings: ContainerAgentSettings) -> Sequence[str]:
     """Return an error message for each invalid setting."""
     messages = [
         f"invalid engine URL {url!r}: use unix:///path/to/socket or tcp://HOST:PORT"

@@ -9,7 +9,7 @@ import pytest
 
 from discovery import model
 from discovery.client.instance import Instance, unique_id
-from discovery.client.service_state import ServiceState, Settings
+from discovery.client.service_state import ServiceSettings, ServiceState
 from discovery.traffic.selection import Position
 
 
@@ -23,7 +23,7 @@ def test_pick_is_proportional_to_weight_within_the_lowest_priority(seed: int) ->
     best = [instance for instance in instances if instance.priority == min(other.priority for other in instances)]
     expected = +Counter({instance: instance.weight for instance in best}) or Counter(best)
     total = expected.total()
-    state = ServiceState("web", instances, Settings(), Position())
+    state = ServiceState("web", instances, ServiceSettings(), Position())
     assert Counter(state.pick((), None, (step + 0.5) / total) for step in range(total)) == expected
     assert {state.pick((), None, fraction) for fraction in (0.0, 1 - 2**-53)} <= set(expected)
 

@@ -90,9 +90,11 @@ def test_profile_token_goes_only_to_the_profile_servers(environ: dict[str, str],
 
 def test_arguments_precede_variables_which_precede_the_profile(environ: dict[str, str]) -> None:
     environ |= {"DISCOVERY_SERVER": "b", "DISCOVERY_TOKEN_FILE": "/b", "DISCOVERY_CA_FILE": "/b.pem"}
-    assert profile.resolve(environ=environ) == profile.Settings(("http://b:8500",), Path("/b.pem"), Path("/b"))
+    assert profile.resolve(environ=environ) == profile.ConnectionSettings(
+        ("http://b:8500",), Path("/b.pem"), Path("/b")
+    )
     settings = profile.resolve("a", token="secret", ca_file="/a.pem", environ=environ)
-    assert settings == profile.Settings(("http://a:8500",), Path("/a.pem"), None, "secret")
+    assert settings == profile.ConnectionSettings(("http://a:8500",), Path("/a.pem"), None, "secret")
     assert "secret" not in repr(settings)
 
 
@@ -108,7 +110,7 @@ def test_localhost_is_the_agent_of_the_profile(environ: dict[str, str], tmp_path
     files = tmp_path / "ca.pem", tmp_path / "token"
     profile.write(tmp_path / "client.toml", Profile((local, *SERVERS), *files))
     settings = profile.resolve(typed.format(scheme=local.partition(":")[0]), environ=environ)
-    assert settings == profile.Settings((local,), *files)
+    assert settings == profile.ConnectionSettings((local,), *files)
 
 
 @pytest.mark.parametrize(

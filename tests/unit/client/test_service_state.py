@@ -11,7 +11,7 @@ import pytest
 from discovery import model
 from discovery.api.schema import views
 from discovery.client import Instance, Mirror, NoInstances, service_state
-from discovery.client.service_state import ServiceState, Settings
+from discovery.client.service_state import ServiceSettings, ServiceState
 from discovery.traffic import selection
 from discovery.traffic.selection import Position
 
@@ -21,7 +21,7 @@ def instance(id: str, *tags: str, **fields: Any) -> Instance:
 
 
 def state(instances: list[Instance], **settings: Any) -> ServiceState:
-    return ServiceState("web", instances, Settings.from_json(settings), Position("n1", "eu/a"))
+    return ServiceState("web", instances, ServiceSettings.from_json(settings), Position("n1", "eu/a"))
 
 
 def picks(service: ServiceState, *tags: str, meta: dict[str, str] | None = None) -> dict[str, int]:
@@ -69,10 +69,14 @@ def test_settings_survive_the_api_format() -> None:
         policy = model.Policy(
             prefer, rng.randint(1, 3), share % 2 == 0, share % 3 == 0, (("a", share), ("b", 10_000 - share))
         )
-        parsed = Settings.from_json(views.settings(model.Service("default", "web", policy=policy))).policy
+        parsed = ServiceSettings.from_json(views.settings(model.Service("default", "web", policy=policy))).policy
         assert parsed is not None
         assert model.Policy(**parsed._asdict()) == policy
-    assert Settings.from_json(views.settings(model.Service("default", "web"))) == Settings.from_json({}) == Settings()
+    assert (
+        ServiceSettings.from_json(views.settings(model.Service("default", "web")))
+        == ServiceSettings.from_json({})
+        == ServiceSettings()
+    )
 
 
 def test_results_are_remembered_for_a_bounded_number_of_filters() -> None:

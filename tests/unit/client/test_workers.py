@@ -13,7 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from discovery.client import bulk, worker_file, worker_server
+from discovery.client import bulk, worker_file
 from discovery.client.group_state import GroupState
 from discovery.client.operations import Operations
 from discovery.client.protocol import Request, instance_path
@@ -114,7 +114,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.Fixtur
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.setattr(fcntl, "lockf", lock_as_own_process)
     monkeypatch.setattr(worker_file, "_users", SimpleNamespace(get=dict))
-    monkeypatch.setattr(worker_server, "name", lambda: "1/1")
+    monkeypatch.setattr(worker_file, "server_name", lambda: "1/1")
     with contextlib.closing(TimedRegistry()) as registry:
         server = Server(registry, getattr(request, "param", 0))
         yield server
@@ -192,7 +192,7 @@ def test_new_server_ends_a_drain_as_any_new_process_does(host: Server, monkeypat
     host.run(0.1)
     host.operator_sets("draining")
     host.kill(worker)
-    monkeypatch.setattr(worker_server, "name", lambda: "2/2")
+    monkeypatch.setattr(worker_file, "server_name", lambda: "2/2")
     host.start("ready")
     host.run(0.1)
     assert host.status == "ready"
@@ -262,7 +262,7 @@ def test_only_the_last_worker_drains_and_a_new_one_ends_that(host: Server) -> No
 
 @pytest.mark.parametrize("drain_s", [None, 1])
 def test_last_worker_leaves_the_instance_to_a_known_successor(host: Server, drain_s, monkeypatch) -> None:
-    monkeypatch.setattr(worker_server, "will_replace_worker", lambda _: True)
+    monkeypatch.setattr(worker_file, "will_replace_worker", lambda _: True)
     for _ in range(3):
         worker = host.start(drain_s=drain_s)
         host.run(4)
@@ -273,7 +273,7 @@ def test_last_worker_leaves_the_instance_to_a_known_successor(host: Server, drai
     host.run(1)
     host.stop(worker)
     host.run(0.1)
-    monkeypatch.setattr(worker_server, "will_replace_worker", lambda _: False)  # the master got the signal later
+    monkeypatch.setattr(worker_file, "will_replace_worker", lambda _: False)  # the master got the signal later
     host.run(2)
     assert host.status is None
 

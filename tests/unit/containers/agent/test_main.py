@@ -16,7 +16,7 @@ from click.testing import CliRunner
 from discovery.cli.daemon.agent import default_host
 from discovery.cli.root import group
 from discovery.containers.agent.main import Agent
-from discovery.containers.model.settings import Settings
+from discovery.containers.model.settings import ContainerAgentSettings
 from discovery.containers.model.settings_rules import validate_settings
 from harness.containers.samples import ID, inspection
 from harness.fakes.container_engine import FakeEngine
@@ -31,7 +31,7 @@ async def running_agent(tmp_path: Path) -> AsyncIterator[Agent]:
         bad = "f" * 64
         engine.containers[bad] = inspection(Id=bad, State=state, Config={"Labels": {"discovery.port": "x"}})
         ready = asyncio.Event()
-        settings = Settings((engine.url,), ("http://127.0.0.1:1",), "h1", listen="127.0.0.1:0")
+        settings = ContainerAgentSettings((engine.url,), ("http://127.0.0.1:1",), "h1", listen="127.0.0.1:0")
         agent = Agent(settings, ready.set)
         task = asyncio.create_task(agent.run())
         async with asyncio.timeout(30):
@@ -69,7 +69,7 @@ async def test_background_task_exception_terminates_agent(tmp_path: Path) -> Non
     async def fail() -> None:
         raise KeyError("internal error")
 
-    agent = Agent(Settings((f"unix://{tmp_path}/none",), ("http://127.0.0.1:1",), "h1"))
+    agent = Agent(ContainerAgentSettings((f"unix://{tmp_path}/none",), ("http://127.0.0.1:1",), "h1"))
     agent._tasks.start(fail())
     with pytest.raises(ExceptionGroup):
         await asyncio.wait_for(agent.run(), 30)
@@ -90,7 +90,7 @@ async def test_background_task_exception_terminates_agent(tmp_path: Path) -> Non
     ],
 )
 def test_engine_url_must_be_a_socket_or_a_tcp_address(url: str) -> None:
-    assert "unix:///path/to/socket" in validate_settings(Settings((url,), (), "h1"))[0]
+    assert "unix:///path/to/socket" in validate_settings(ContainerAgentSettings((url,), (), "h1"))[0]
 
 
 @pytest.mark.parametrize(
@@ -116,7 +116,7 @@ def test_invalid_option_is_a_usage_error(options: list[str], expected: str) -> N
 
 
 def test_options_become_settings_and_token_stays_in_its_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    token, captured = tmp_path / "token", list[Settings]()
+    token, captured = tmp_path / "token", list[ContainerAgentSettings]()
     token.write_text("web.secret")
     monkeypatch.setattr("discovery.cli.daemon.agent.log.setup", lambda *_, **__: None)
     monkeypatch.setattr("discovery.containers.agent.main.run", lambda settings, ready: captured.append(settings))
@@ -130,7 +130,7 @@ def test_options_become_settings_and_token_stays_in_its_file(tmp_path: Path, mon
 
 @pytest.mark.parametrize("flag", ["compose", "registrator", "registrator_internal", "registrator_strict"])
 def test_source_option_is_off_by_default_and_becomes_a_setting(flag: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    captured = list[Settings]()
+    captured = list[ContainerAgentSettings]()
     monkeypatch.setattr("discovery.cli.daemon.agent.log.setup", lambda *_, **__: None)
     monkeypatch.setattr("discovery.containers.agent.main.run", lambda settings, ready: captured.append(settings))
     for options in ([], [f"--{flag.replace('_', '-')}"]):
@@ -140,8 +140,8 @@ def test_source_option_is_off_by_default_and_becomes_a_setting(flag: str, monkey
 
 
 def test_settings_require_an_engine() -> None:
-    assert validate_settings(Settings((), (), "h1"))
-    assert not validate_settings(Settings(("unix:///run/docker.sock",), (), "h1"))
+    assert validate_settings(ContainerAgentSettings((), (), "h1"))
+    assert not validate_settings(ContainerAgentSettings(("unix:///run/docker.sock",), (), "h1"))
 
 
 def test_default_host_distinguishes_machines_with_same_hostname(

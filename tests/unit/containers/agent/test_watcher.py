@@ -15,12 +15,12 @@ from typing import Any
 
 import pytest
 
-from discovery.containers.agent import engine, pid_trust, reconciler, watcher
+from discovery.containers.agent import engine, reconciler, watcher
 from discovery.containers.agent.plan import NO_CAUSE, Cause
 from discovery.containers.agent.tasks import BackgroundTasks
 from discovery.containers.agent.telemetry import Telemetry
 from discovery.containers.agent.watcher import EngineWatcher
-from discovery.containers.linux import oom, pidfd
+from discovery.containers.linux import pidfd
 from discovery.containers.model.desired import Claim, Options
 from discovery.containers.model.selection import Sources
 from harness.containers.samples import ID, inspection
@@ -97,7 +97,7 @@ class WatcherEnv:
 
 @pytest.fixture
 async def env(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[WatcherEnv]:
-    monkeypatch.setattr(pid_trust, "is_local_engine", lambda path: True)
+    monkeypatch.setattr(pidfd, "is_local_engine", lambda path: True)
     setup = WatcherEnv(tmp_path / "engine.sock")
     async with setup.engine:
         yield setup
@@ -173,7 +173,7 @@ async def test_exit_is_detected_while_engine_hangs(env: WatcherEnv) -> None:
 
 async def test_oom_event_during_exit_state_poll_is_reported(env: WatcherEnv, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watcher, "EXIT_STATE_TIMEOUT_S", 30.0)
-    monkeypatch.setattr(oom, "CGROUP_ROOT", Path(os.devnull))  # as if the cgroup had already been removed
+    monkeypatch.setattr(pidfd, "CGROUP_ROOT", Path(os.devnull))  # as if the cgroup had already been removed
     env.add_container()
     await env.start()
     env.processes[0].kill()
@@ -231,7 +231,7 @@ async def test_hung_engine_is_reported_and_containers_stay_registered(
 
 
 async def test_resync_catches_up_after_event_stream_ends(env: WatcherEnv, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pid_trust, "is_local_engine", lambda path: False)
+    monkeypatch.setattr(pidfd, "is_local_engine", lambda path: False)
     exited, started = ID, "f" * 64
     env.add_container(exited)
     await env.start()
@@ -245,7 +245,7 @@ async def test_resync_catches_up_after_event_stream_ends(env: WatcherEnv, monkey
 async def test_removed_container_is_deregistered_without_pidfds(
     env: WatcherEnv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pid_trust, "is_local_engine", lambda path: False)
+    monkeypatch.setattr(pidfd, "is_local_engine", lambda path: False)
     env.add_container()
     await env.start()
     del env.engine.containers[ID]
@@ -328,7 +328,7 @@ async def test_exec_died_without_health_check_triggers_no_inspection(env: Watche
 async def test_network_event_during_first_inspection_is_not_lost(
     env: WatcherEnv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pid_trust, "is_local_engine", lambda path: False)
+    monkeypatch.setattr(pidfd, "is_local_engine", lambda path: False)
     await env.start()
     env.add_container()
     env.engine.inspections_released.clear()
@@ -517,7 +517,7 @@ async def test_one_pid_in_its_cgroup_exposes_container_without_process(
     relayed: WatcherEnv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watcher, "INSPECT_RETRY_S", 0.01)
-    monkeypatch.setattr(pid_trust, "is_in_container_cgroup", lambda pid, id: id == OTHER)
+    monkeypatch.setattr(pidfd, "is_in_container_cgroup", lambda pid, id: id == OTHER)
     relayed.add_container(pid=MISSING_PID)
     await relayed.start()
     relayed.add_container(OTHER)
@@ -529,7 +529,7 @@ async def test_one_pid_in_its_cgroup_exposes_container_without_process(
 async def test_container_without_process_is_never_registered_if_another_pid_is_valid(
     relayed: WatcherEnv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pid_trust, "is_in_container_cgroup", lambda pid, id: id == OTHER)
+    monkeypatch.setattr(pidfd, "is_in_container_cgroup", lambda pid, id: id == OTHER)
     for digit in "12345":
         relayed.add_container(digit * 64, pid=MISSING_PID)
     relayed.add_container(OTHER)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 import subprocess
 import sys
 import time
@@ -12,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.containers.linux import oom, pidfd
+from discovery.containers.linux import pidfd
 from discovery.system import syscalls
 from harness.cluster.requirements import require_root
 
@@ -138,15 +139,33 @@ def test_container_cgroup_is_recognized_by_id(group: str, container: bool) -> No
 
 def test_oom_counter_paths_cover_cgroup_v1_and_v2() -> None:
     groups = "5:cpu,memory:/docker/x\n3:pids:/docker/x\n0::/system.slice/x\n"
-    assert list(map(str, oom.counter_paths(groups))) == [
+    assert list(map(str, pidfd.counter_paths(groups))) == [
         "/sys/fs/cgroup/memory/docker/x/memory.oom_control",
         "/sys/fs/cgroup/system.slice/x/memory.events",
     ]
-    assert oom.counter_paths("0::/\nnonsense\n") == []
+    assert pidfd.counter_paths("0::/\nnonsense\n") == []
 
 
 def test_oom_count_is_none_without_counter() -> None:
-    kills = oom.OomKillCounter(2**22 + 1)
+    kills = pidfd.OomKillCounter(2**22 + 1)
     assert kills.count() is None
     kills.close()
     kills.close()
+
+
+def test_pid_must_exist_and_be_in_the_named_cgroup() -> None:
+    own_cgroup = Path("/proc/self/cgroup").read_text().splitlines()[0]
+    assert pidfd.is_in_container_cgroup(os.getpid(), own_cgroup)
+    assert not pidfd.is_in_container_cgroup(os.getpid(), "e" * 64)
+    assert not pidfd.is_in_container_cgroup(2**22 + 1, own_cgroup)
+
+
+def test_listener_must_be_an_engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = str(tmp_path / "s")
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(path)
+        listener.listen()
+        assert not pidfd.is_local_engine(path)
+        monkeypatch.setattr(pidfd, "_ENGINE_PROGRAMS", {Path("/proc/self/comm").read_text().strip()})
+        assert pidfd.is_local_engine(path)
+    assert not pidfd.is_local_engine(path)
