@@ -140,7 +140,7 @@ class ProcessWatch:
 
     def __init__(self, pid: int, on_exit: Callable[[], None]) -> None:
         try:
-            self.fd = syscalls.pidfd_open_counter(pid)
+            self.fd = syscalls.pidfd_open(pid)
         except ProcessLookupError:
             raise ProcessGone from None
         if _has_exited(self.fd):  # a zombie; it can remain one for long if the engine's shim was killed
