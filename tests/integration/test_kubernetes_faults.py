@@ -11,7 +11,7 @@ from discovery import limits
 from discovery.sync.kubernetes import client, reflector, transport
 from discovery.sync.kubernetes.credentials import StoredCredentials
 from discovery.sync.kubernetes.transport import ApiConfig, ApiServerError
-from harness.cluster.nodes import Node
+from harness.cluster.nodes import HOST, Node, free_port, request
 from harness.fakes.kubernetes import ApiServer, Fault, RequestKind, bookmark, error, event, pod, status
 from harness.fakes.kubernetes_mirror import WAIT_S, Mirror, running_mirror
 from harness.kubernetes.sync import SyncProcess, wait_for_dns
@@ -174,5 +174,33 @@ def test_error_responses_remove_nothing_from_dns(api: ApiServer, node: Node, tmp
         api.slice("stay", pod("stay-1", "10.1.3.8"))
         api.faults.clear()
         wait_for_dns(node, "stay.default", "10.1.3.8")
+    finally:
+        sync.kill()
+
+
+def test_export_logs_each_reason_once_per_outage(api: ApiServer, node: Node, tmp_path: Path) -> None:
+    address = f"{HOST}:{free_port()}"
+
+    def readiness() -> str:
+        return request(f"http://{address}", "GET", "/readyz").body.decode()
+
+    def fail(reason: str) -> None:
+        api.faults["list"] = error(503, reason)
+        api.end_watches()
+        eventually(lambda: f"watch services: the API server returned 503: {reason}" in readiness(), WAIT_S, reason)
+
+    def logged(reason: str) -> int:
+        return sync.log.read_text().count(f"synced: cannot watch services: the API server returned 503: {reason}")
+
+    options = "--api", api.url, "--server", node.url, "--export", "empty", "--no-import", "--listen", address
+    sync = SyncProcess(tmp_path / "log", *options)
+    try:
+        for reason in ("reset", "closed", "reset", "closed"):
+            fail(reason)
+        assert (logged("reset"), logged("closed")) == (1, 1)
+        api.faults.clear()
+        eventually(lambda: readiness() == "ok\n", WAIT_S, "the end of the outage")
+        fail("reset")
+        assert logged("reset") == 2
     finally:
         sync.kill()

@@ -6,6 +6,7 @@ service that it will write from the registry. What it writes is therefore at lea
 
 from __future__ import annotations
 
+import functools
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -23,8 +24,8 @@ from discovery.sync.consul import copies, objects
 from discovery.sync.consul.client import ConsulClient, ConsulError
 from discovery.sync.consul.convert import Selection
 from discovery.sync.consul.copies import Catalog, Change, Copy, NodeChanges, Operation, Place
-from discovery.sync.engine.model import SourceUnavailable
-from discovery.sync.engine.tasks import TaskContext, supervise
+from discovery.sync.engine.model import Outage, SourceUnavailable
+from discovery.sync.engine.tasks import TaskContext, start_loop
 
 VERIFY_INTERVAL_S: Final = 10.0  # between comparisons with Consul while the registry does not change
 REFRESH_INTERVAL_S: Final = 300.0  # between reads of all services; a change of a node alone causes no event
@@ -54,13 +55,13 @@ class _Changes:
     """The receiver of the registry's watch: the services whose own instances have changed. Thread-safe.
 
     Attributes:
-        outage: why the registry cannot be followed, or ``None``.
+        outage: why the registry cannot be followed.
     """
 
     def __init__(self) -> None:
         self.wakeup: Final = threading.Event()
         self.is_loaded = False
-        self.outage: str | None = None
+        self.outage: Final = Outage()
         self._lock = threading.Lock()
         self._own: set[str] = set()
         self._services: set[str] = set()
@@ -81,17 +82,17 @@ class _Changes:
                 if is_own or path in self._own:
                     self._services.add(path.partition("/")[0])
                 (self._own.add if is_own else self._own.discard)(path)
-            has_news = self._services or self.outage or not self.is_loaded
-            self.is_loaded, self.outage = True, None
+            has_news = self.outage.end() or self._services or not self.is_loaded
+            self.is_loaded = True
         if has_news:
             self.wakeup.set()
 
     def failed(self, reason: str) -> bool:
         """Record an outage, and return whether its reason is new."""
-        previous, self.outage = self.outage, reason
-        if previous is None:
+        is_first, is_new = not self.outage.reason, self.outage.failed(reason)
+        if is_first:
             self.wakeup.set()
-        return reason != previous
+        return is_new
 
     def take(self) -> set[str]:
         """Return the services that have changed since the previous call."""
@@ -206,9 +207,9 @@ class CatalogWriter:
         self._start_follower(context.stopped)
         consul = _Transactions(self._client, context)
         while not context.stopped.is_set():
-            if (outage := self._changes.outage) is not None:
+            if reason := self._changes.outage.reason:
                 problems = [] if context.settings.once else self._keep_stale(consul, context)
-                context.completed([f"cannot read the registry: {outage}", *problems])
+                context.completed(problems, outage=f"cannot read the registry: {reason}")
             elif self._changes.is_loaded:
                 context.completed(self._converge(consul, context))
             self._wait(context.stopped)
@@ -216,9 +217,8 @@ class CatalogWriter:
     def _start_follower(self, stopped: threading.Event) -> None:
         if self._follower is None:
             follower = Follower(self._remote, consul_names.NAMESPACE, _Changes.convert)
-            arguments = "the registry", lambda: follower.follow(self._changes, stopped), self._changes.failed, stopped
-            self._follower = threading.Thread(target=supervise, args=arguments, name="registry", daemon=True)
-            self._follower.start()
+            follow = functools.partial(follower.follow, self._changes, stopped)
+            self._follower = start_loop("the registry", follow, self._changes.failed, stopped)
 
     def _wait(self, stopped: threading.Event) -> None:
         """Wait for a change in the registry, or for the next comparison."""

@@ -20,6 +20,7 @@ CLUSTER_META_KEY: Final = "kubernetes-cluster"
 REGION_META_KEY: Final = "kubernetes-region"
 """The ``meta`` key of the instances whose locality the sync has set. All others inherit theirs."""
 MESSAGE_CHARS_MAX: Final = 500
+REASONS_MAX: Final = 16  # remembered per outage
 _DEFAULTS: Final[Body] = {
     "addresses": [], "networks": [], "ports": [], "hostname": None, "weight": 1, "priority": 0, "dns_ttl": None,
     "tags": [], "meta": {}, "locality": "", "warning": False, "mirror": None,
@@ -235,6 +236,31 @@ class SourceUnavailable(Exception):
     def __init__(self, reason: str, namespace: str = "") -> None:
         super().__init__(reason)
         self.namespace: Final = namespace
+
+
+class Outage:
+    """A series of failures. The errors of one fault often alternate, so it remembers which have been reported.
+
+    Attributes:
+        reason: that of the last failure, or empty if there is no outage. Any thread may read it.
+    """
+
+    def __init__(self) -> None:
+        self.reason = ""
+        self._reported: tuple[str, ...] = ()
+
+    def failed(self, reason: str) -> bool:
+        """Record a failure, and return whether its reason is new in this outage."""
+        self.reason = reason
+        if reason in self._reported:
+            return False
+        self._reported = (*self._reported, reason)[-REASONS_MAX:]
+        return True
+
+    def end(self) -> bool:
+        """Record a success, and return whether there was an outage."""
+        had_failed, self.reason, self._reported = bool(self._reported), "", ()
+        return had_failed
 
 
 def printable(text: str) -> str:

@@ -7,7 +7,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final, NoReturn
 
 import msgspec
@@ -22,6 +22,7 @@ from discovery.sync.engine.backlog import Backlog
 from discovery.sync.engine.model import (
     Coverage,
     Key,
+    Outage,
     Owner,
     SourceHealth,
     SourceIdentity,
@@ -32,7 +33,7 @@ from discovery.sync.engine.model import (
     unpack,
 )
 from discovery.sync.engine.source import ReplicaContext, Source
-from discovery.sync.engine.tasks import supervise
+from discovery.sync.engine.tasks import start_loop
 from discovery.sync.engine.telemetry import WatchStatus, watch_metrics
 from discovery.sync.engine.work_queue import WorkQueue
 
@@ -97,7 +98,7 @@ class Scope:
             is the first listing.
 
     Attributes:
-        failure: why the scope is not followed. It is also empty during the first attempt.
+        outage: why the scope is not followed. There is none during the first attempt.
         services: the record of each ID. Of several, it is the one with the first path.
         protected: the mirrored instances that have no record but may be in an unreadable entry, with its path.
     """
@@ -109,7 +110,7 @@ class Scope:
         self.name: Final = name
         self.status: Final = WatchStatus(name)
         self.loaded = False
-        self.failure = ""
+        self.outage: Final = Outage()
         self.services: Final[dict[Key, dict[str, Packed]]] = {}
         self.protected: Final[dict[tuple[Key, str], str]] = {}
         self._unreadable: Unreadable = lambda key, id: ""
@@ -179,7 +180,7 @@ class Scope:
     def failed(self, reason: str) -> bool:
         """Record why the scope is not followed, and return whether that is new."""
         with self._lock:
-            is_new, self.failure = reason != self.failure, reason
+            is_new = self.outage.failed(reason)
             self.status.connected = False
             self.status.errors += 1
         return is_new
@@ -194,9 +195,9 @@ class Scope:
             )
 
     def _succeeded(self) -> None:
-        if self.failure:
+        if self.outage.end():
             logger.info("following %s again", printable(self.name or "the source"))
-        self.failure, self.status.connected, self.status.last_success = "", True, time.time()
+        self.status.connected, self.status.last_success = True, time.time()
 
     def _normalize(self, entries: Iterable[Entry]) -> dict[str, Packed | Malformed]:
         """Convert entries without the lock, since a listing takes seconds."""
@@ -283,7 +284,8 @@ class AdapterSource(Source):
     def start(self) -> None:
         """Follow each scope in a thread."""
         for scope in self.scopes:
-            threading.Thread(target=self._follow, args=(scope,), name="follower", daemon=True).start()
+            follow = partial(self._adapter.follow, scope.name, scope, self._stopped)
+            start_loop(scope.name or "the source", follow, scope.failed, self._stopped)
 
     def stop(self) -> None:
         """Tell the followers to stop."""
@@ -300,7 +302,7 @@ class AdapterSource(Source):
     def health(self) -> SourceHealth:
         """Return how many scopes are loaded, and why one is not followed."""
         is_late = self._clock() - self._started_at > LOAD_S_MAX
-        failing = [scope for scope in self.scopes if scope.failure or (is_late and not scope.loaded)]
+        failing = [scope for scope in self.scopes if scope.outage.reason or (is_late and not scope.loaded)]
         followed = [scope for scope in self.scopes if scope.status.connected]
         unreadable = frozenset(scope.name + _UNREADABLE for scope in self.scopes if scope.protected)
         return SourceHealth(
@@ -414,10 +416,6 @@ class AdapterSource(Source):
         """Return the position of the first scope that has a path."""
         return next((number for number, scope in enumerate(self.scopes) if scope.has(path)), len(self.scopes))
 
-    def _follow(self, scope: Scope) -> None:
-        name, stopped = scope.name or "the source", self._stopped
-        supervise(name, lambda: self._adapter.follow(scope.name, scope, stopped), scope.failed, stopped)
-
     def _on_change(self, names: Sequence[tuple[Key, str]], is_first: bool) -> None:
         for key, id in names:
             self._changes.setdefault(key, {})[id] = None
@@ -425,4 +423,4 @@ class AdapterSource(Source):
 
 
 def _problem(scope: Scope) -> str:
-    return f"{printable(scope.name) or 'source'}: {scope.failure or 'not loaded yet'}"
+    return f"{printable(scope.name) or 'source'}: {scope.outage.reason or 'not loaded yet'}"

@@ -14,7 +14,7 @@ from typing import Final, Protocol
 
 from discovery.client.http import Client
 from discovery.retry.backoff import retry_delay_s
-from discovery.sync.engine.model import SourceUnavailable, printable
+from discovery.sync.engine.model import Outage, SourceUnavailable, printable
 from discovery.sync.engine.registry import ConcurrentWrite, PermanentError, TemporaryError
 from discovery.sync.engine.settings import Settings
 from discovery.sync.engine.telemetry import Telemetry
@@ -26,12 +26,22 @@ STABLE_S: Final = 10.0  # a loop that has run for this long is restarted without
 _EXPECTED: Final = (SourceUnavailable, TemporaryError, PermanentError, ConcurrentWrite)
 
 
-def supervise(name: str, loop: Callable[[], None], on_failure: Callable[[str], bool], stopped: threading.Event) -> None:
-    """Call ``loop`` until ``stopped`` is set, with backoff.
+def start_loop(
+    name: str, loop: Callable[[], None], on_failure: Callable[[str], bool], stopped: threading.Event
+) -> threading.Thread:
+    """Start a thread that calls ``loop`` until ``stopped`` is set, with backoff.
 
     Args:
         on_failure: receives the reason why ``loop`` ended, and returns whether that is new and should be logged.
     """
+    thread = threading.Thread(target=_supervise, args=(name, loop, on_failure, stopped), name=name, daemon=True)
+    thread.start()
+    return thread
+
+
+def _supervise(
+    name: str, loop: Callable[[], None], on_failure: Callable[[str], bool], stopped: threading.Event
+) -> None:
     failures = 0
     while not stopped.is_set():
         started_at = time.monotonic()
@@ -83,6 +93,7 @@ class TaskContext:
         self.stopped: Final = threading.Event()
         self.metrics: Final = telemetry.metrics
         self._task = task
+        self._outage = Outage()
         self._telemetry = telemetry
         self._problems: Sequence[str] = ("not synced yet",)
 
@@ -98,10 +109,21 @@ class TaskContext:
         self._telemetry.writes.labels(action).inc()
         return True
 
-    def completed(self, problems: Sequence[str] = ()) -> None:
-        """Record that a pass is complete, and what it could not sync. Each problem is logged once."""
+    def completed(self, problems: Sequence[str] = (), *, outage: str = "") -> None:
+        """Record that a pass is complete, and what it could not sync. Each problem is logged once.
+
+        Args:
+            outage: why it could sync nothing. Each reason is logged once, until a pass has none.
+        """
         texts = [printable(problem) for problem in problems]
-        for text in sorted(set(texts).difference(self._problems)):
+        new = sorted(set(texts).difference(self._problems))
+        if outage := printable(outage):
+            texts.insert(0, outage)
+            if self._outage.failed(outage):
+                new.insert(0, outage)
+        else:
+            self._outage.end()
+        for text in new:
             logger.warning("%s is not fully synced: %s", self._task.name, text)
         self._problems = texts
         if self.settings.once:
@@ -113,15 +135,12 @@ class TaskContext:
 
     def start(self) -> threading.Thread:
         """Run the task in a new thread."""
-        arguments = (self._task.name, lambda: self._task.run(self), self._failed, self.stopped)
-        thread = threading.Thread(target=supervise, args=arguments, name=self._task.name, daemon=True)
-        thread.start()
-        return thread
+        return start_loop(self._task.name, lambda: self._task.run(self), self._failed, self.stopped)
 
     def _failed(self, reason: str) -> bool:
         self.client.close()
         self.client.rotate()
-        is_new, self._problems = reason not in self._problems, (reason,)
+        self._problems = (reason,)
         if self.settings.once:
             self.stopped.set()
-        return is_new
+        return self._outage.failed(reason)

@@ -11,7 +11,7 @@ import msgspec
 from prometheus_client import CollectorRegistry, Counter, Gauge
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from discovery.sync.engine.model import Key, printable
+from discovery.sync.engine.model import Key, Outage, printable
 from discovery.sync.engine.takeover import Outcome
 
 logger: Final = logging.getLogger(__name__)
@@ -67,6 +67,7 @@ class Telemetry:
         metrics = self.metrics if has_reconciler else None
         self.registry_problem = "no response yet"
         self.planned_count = 0
+        self._outage = Outage()
         self._clock = clock
         self._progress_at = clock()
         self._problems: dict[Key, Sequence[str]] = {}
@@ -106,11 +107,12 @@ class Telemetry:
         if self.registry_problem:
             logger.info("connected to the registry")
         self.registry_problem = ""
+        self._outage.end()
 
     def registry_failed(self, reason: str) -> None:
-        """Record a failed request. A repeated reason is logged once."""
+        """Record a failed request. Each reason is logged once per outage."""
         self._failures.inc()
-        if reason != self.registry_problem:
+        if self._outage.failed(reason):
             logger.warning("registry request failed: %s; retrying", reason)
         self.registry_problem = reason
 

@@ -20,6 +20,7 @@ import msgspec
 
 from discovery.client.problem import printable
 from discovery.retry.backoff import retry_delay_s
+from discovery.sync.engine.model import Outage
 from discovery.sync.kubernetes.client import Item, ResourceClient
 from discovery.sync.kubernetes.objects import (
     CUSTOM_RESOURCES,
@@ -81,7 +82,7 @@ class Reflector(threading.Thread):
     """A thread that mirrors one resource in one namespace into ``sink``.
 
     Args:
-        report: logs one line. A repeated request error is reported once, and so is the recovery.
+        report: logs one line. Each request error is reported once per outage, and so is the recovery.
         namespace: ``""`` for all.
         selector: a label selector, or ``""`` for all objects.
         convert: converts an object for the sink, by default to a :class:`Service` or an :class:`EndpointSlice`.
@@ -111,7 +112,7 @@ class Reflector(threading.Thread):
         self._client = ResourceClient(config, resource, namespace, selector, on_watch=self._record_connected)
         self._backoff = Backoff()
         self._stopped = threading.Event()
-        self._reported_error = ""
+        self._outage = Outage()
         self._reported_at = 0.0
 
     def stop(self) -> None:
@@ -194,17 +195,17 @@ class Reflector(threading.Thread):
 
     def _record_connected(self) -> None:
         """Note that the server has accepted a watch. A list alone does not show that changes will arrive."""
-        if self._reported_error:
+        if self._outage.end():
             self._log("connected again")
-        self._reported_error = ""
         self._update(connected=True, error="")
 
     def _record_failure(self, error: ApiServerError, forbidden: bool = False) -> None:
         text, now = str(error), time.monotonic()
         self._update(connected=False, forbidden=forbidden, error=text, errors=self.status.errors + 1)
         # The text of one fault may differ each time, for example by a port number.
-        if not self._reported_error or (text != self._reported_error and now - self._reported_at >= REPORT_INTERVAL_S):
-            self._reported_error, self._reported_at = text, now
+        is_due = not self._outage.reason or now - self._reported_at >= REPORT_INTERVAL_S
+        if is_due and self._outage.failed(text):
+            self._reported_at = now
             self._log(f"{text}; keeping the last known state and retrying")
 
     def _update(self, **changes: Any) -> None:

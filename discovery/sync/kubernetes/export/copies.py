@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from discovery.sync.cluster.changes import instance_path, settings_path
 from discovery.sync.cluster.remote import Remote, View
-from discovery.sync.engine.model import Body
+from discovery.sync.engine.model import Body, Outage
 from discovery.sync.kubernetes.client import Item
 from discovery.sync.kubernetes.export import convert
 from discovery.sync.kubernetes.export.convert import Instance, Settings
@@ -28,12 +28,13 @@ class Services:
     """The receiver of the registry's watch. Thread-safe.
 
     Attributes:
-        outage: why the registry cannot be followed, or empty.
+        outage: why the registry cannot be followed.
         history: the history that the copy is from, or empty until it is loaded.
     """
 
     def __init__(self, remote: Remote, on_change: OnChange) -> None:
-        self.outage = self.history = ""
+        self.outage: Final = Outage()
+        self.history = ""
         self._remote = remote
         self._on_change = on_change
         self._entries: dict[str, dict[str, Instance | Settings]] = {}
@@ -55,14 +56,14 @@ class Services:
             previous, self._entries = self._entries, {}
             self._store(entries)
             self._on_change(sorted({*previous, *self._entries}), background=True)
-            self.outage = ""
+            self.outage.end()
             self.history = self._remote.verified.history if self._remote.verified else ""
 
     def update(self, entries: Iterable[Entry] = (), deleted: Iterable[str] = ()) -> None:
         """Store and delete entries."""
         with self._lock:
             self._on_change(self._store([*((path, None) for path in deleted), *entries]))
-            self.outage = ""
+            self.outage.end()
 
     def _store(self, entries: Iterable[Entry]) -> list[str]:
         """Store entries, or delete those without a value. Return the services that have changed."""
@@ -77,11 +78,6 @@ class Services:
             if service:
                 self._entries[name] = service
         return changed
-
-    def failed(self, reason: str) -> bool:
-        """Record an outage, and return whether its reason is new."""
-        previous, self.outage = self.outage, reason
-        return reason != previous
 
     def names(self) -> list[str]:
         """Return the names of the services."""

@@ -26,7 +26,7 @@ from discovery.sync.cluster.follower import Follower
 from discovery.sync.cluster.remote import HISTORY, Remote
 from discovery.sync.engine.model import Body, Owner, SourceUnavailable, printable
 from discovery.sync.engine.registry import PermanentError, Registry
-from discovery.sync.engine.tasks import TaskContext, supervise
+from discovery.sync.engine.tasks import TaskContext, start_loop
 from discovery.sync.engine.work_queue import WorkQueue
 from discovery.sync.kubernetes import client
 from discovery.sync.kubernetes.export.copies import Objects, Services, Stored
@@ -104,7 +104,7 @@ class Exporter:
                 logger.info("%s has resumed", self.name)
             self.is_loaded = obstacle is not None
             if not context.settings.once and self.is_loaded:  # one failing service does not make the sync unready
-                context.completed([self.outage] if self.outage else [])
+                context.completed(outage=self.outage)
             elif obstacle or is_settled:
                 failures = [f"{name}: {text}" for name, texts in sorted(self.problems.items()) for text in texts]
                 context.completed([obstacle] if obstacle else failures)
@@ -114,15 +114,15 @@ class Exporter:
     def _start(self, stopped: threading.Event) -> None:
         if self._thread is None:
             follow = functools.partial(self._follower.follow, self._services, stopped)
-            arguments = f"namespace {self.namespace} of the registry", follow, self._services.failed, stopped
-            self._thread = threading.Thread(target=supervise, args=arguments, name="registry", daemon=True)
-            for thread in (self._thread, *self._reflectors.values()):
-                thread.start()
+            name = f"namespace {self.namespace} of the registry"
+            self._thread = start_loop(name, follow, self._services.outage.failed, stopped)
+            for reflector in self._reflectors.values():
+                reflector.start()
 
     def _obstacle(self) -> str | None:
         """Return why nothing may be written, an empty string if all is well, or ``None`` while the copies load."""
-        if self._services.outage:
-            return f"cannot read the registry: {self._services.outage}"
+        if reason := self._services.outage.reason:
+            return f"cannot read the registry: {reason}"
         if error := self._list_error("services") or self._list_error("endpointslices"):
             return error
         statuses = [reflector.status for reflector in self._reflectors.values()]

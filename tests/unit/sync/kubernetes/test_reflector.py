@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import random
 from pathlib import Path
 
 import pytest
 
+from discovery.sync.kubernetes import reflector
 from discovery.sync.kubernetes.credentials import StoredCredentials
 from discovery.sync.kubernetes.reflector import RELIST_DELAY_S_MAX, RETRY_S_MAX, Backoff
 from discovery.sync.kubernetes.transport import ApiConfig
-from harness.fakes.kubernetes import ApiServer
+from harness.fakes.kubernetes import ApiServer, error
 from harness.fakes.kubernetes_mirror import running_mirror
+from harness.waiting import eventually
 
 
 @pytest.mark.parametrize("text", [b"\xff\xfe", b"two\nlines", "línes".encode(), None])
@@ -45,3 +48,17 @@ def test_backoff_spares_a_server_that_serves_lists_but_no_watches() -> None:
     backoff = Backoff()
     assert [backoff.after_list(0) for _ in range(2000)][10:] == [RELIST_DELAY_S_MAX] * 1990
     assert backoff.after_list(60) <= RETRY_S_MAX
+
+
+def test_alternating_errors_are_reported_once_each(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reflector, "REPORT_INTERVAL_S", 0)
+    monkeypatch.setattr(reflector, "RETRY_S_MAX", 0.01)
+    with contextlib.closing(ApiServer()) as api:
+        api.faults["list"] = error(503, "reset")
+        with running_mirror(ApiConfig(api.url)) as mirror:
+            for reason in ("reset", "closed", "reset", "closed"):
+                api.faults["list"] = error(503, reason)
+                eventually(lambda reason=reason: reason in mirror.status.error, what=reason)
+            api.faults.clear()
+            mirror.wait_for_log("connected again")
+    assert [sum(reason in text for text in mirror.messages) for reason in ("reset", "closed")] == [1, 1]
