@@ -1,1 +1,16 @@
-"""Mirror the services of other systems into the registry: one engine, and an adapter for each kind of source."""
+"""Mirror the services of other systems into the registry: one :mod:`.engine`, and a package for each kind of source.
+
+To add a source, follow the example of :mod:`.etcd`:
+
+1. Write ``sync/KIND/adapter.py``, with a class that implements :class:`.engine.adapter.Adapter`. It reads the source
+   and reports each entry as a ``Record``. The engine does the rest: retries, leases, writes and metrics.
+2. Put the conversion of an entry in ``sync/KIND/convert.py``, and list that in the ``pure`` contract of
+   ``pyproject.toml``. :mod:`.json_fields` reads JSON that any program may have written.
+3. Write the command in ``cli/sync/KIND.py``. It takes its options from :mod:`discovery.cli.sync.common`, and passes the
+   adapter to :func:`~discovery.cli.sync.common.run`. Add it to ``COMMANDS`` in ``cli/sync/group.py``.
+4. Add the kind to ``_SYNC_KINDS`` in ``store/apply/audit.py``, which keeps the sync's keys out of the audit trail. That
+   changes what ``apply`` does, so it needs a new feature level.
+
+Work other than mirroring instances, such as writing back to the source, is a :class:`.engine.tasks.Task`. Only
+:mod:`.kubernetes` has no adapter; :mod:`.engine.source` says why.
+"""

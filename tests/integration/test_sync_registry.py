@@ -18,11 +18,10 @@ from discovery.cli.sync.group import sync
 from discovery.client.http import Client
 from discovery.sync.engine import runner
 from discovery.sync.engine.adapter import Malformed, Record, Sink
-from discovery.sync.engine.model import Coverage, DesiredState, Key, Owner, SourceHealth, SourceUnavailable
+from discovery.sync.engine.adapter_source import AdapterSource
+from discovery.sync.engine.model import Coverage, DesiredState, Key, Owner, RunSettings, SourceHealth, SourceUnavailable
 from discovery.sync.engine.reconciler import Reconciler
-from discovery.sync.engine.records import AdapterSource
-from discovery.sync.engine.registry import Registry
-from discovery.sync.engine.settings import Settings
+from discovery.sync.engine.registry import RegistryClient
 from discovery.sync.engine.source import ReplicaContext, Source
 from discovery.sync.engine.work_queue import WorkQueue
 from discovery.sync.kubernetes.source import ServiceComparison
@@ -76,7 +75,9 @@ def running_sync(
 ) -> Iterator[Reconciler]:
     stopped = threading.Event()
     with Client([url], token) as client:
-        reconciler = Reconciler(client, source or FixedSource(), queue if source else WorkQueue(), owner, Settings(3.0))
+        reconciler = Reconciler(
+            client, source or FixedSource(), queue if source else WorkQueue(), owner, RunSettings(3.0)
+        )
         thread = threading.Thread(target=reconciler.run, args=(stopped.is_set, client.close))
         thread.start()
         try:
@@ -109,7 +110,7 @@ def test_narrow_token_reads_only_the_keys_that_have_changed(node: Node, tmp_path
     secret = node.create_token(f"keys-{server}", f"register:key:{owner.prefix}*")
     kept, changed, deleted = (owner.takeover_key(("default", "web"), id) for id in "abc")
     with contextlib.ExitStack() as stack:
-        registry = Registry(stack.enter_context(Client([url_of(server, node, tmp_path, stack)], secret)), owner)
+        registry = RegistryClient(stack.enter_context(Client([url_of(server, node, tmp_path, stack)], secret)), owner)
         first = [registry.request("PUT", f"kv/{key}", b"1") for key in (kept, changed, deleted)][-1]
         history, since = first.headers["x-registry-history"], first.json()["revision"]
         revision = [registry.request("PUT", f"kv/{changed}", value) for value in (b"2", b"3")][-1].json()["revision"]
@@ -147,6 +148,8 @@ def test_claim_needs_permission_to_operate_the_service(node: Node) -> None:
 
 class FixedAdapter:
     """A source with three instances and a malformed record."""
+
+    has_health = False
 
     def __init__(self, namespace: str) -> None:
         self.is_down = False

@@ -23,8 +23,7 @@ from discovery.cli.common.command import CONNECTION_SECTION, Sections
 from discovery.client.http import Client
 from discovery.client.servers import to_list
 from discovery.security import client_tls
-from discovery.sync.engine.model import Owner, SourceUnavailable
-from discovery.sync.engine.settings import Settings
+from discovery.sync.engine.model import Owner, RunSettings, SourceUnavailable
 from discovery.sync.engine.work_queue import WorkQueue
 from discovery.syntax import inputs
 from discovery.system import log, user_files
@@ -60,7 +59,7 @@ LOGIN_SECTION: Final[Sections] = {
 class SyncOptions:
     """The values of :func:`sync_options`. ``connect`` returns a new client for the registry."""
 
-    settings: Settings
+    settings: RunSettings
     listen: str
     connect: Callable[[], Client]
 
@@ -194,7 +193,7 @@ def sync_options(*, keep_stale: str = "1h") -> Decorator:
                 logging.getLogger("httpx2").setLevel(logging.WARNING)  # it logs every request
             shared = to_list(servers, learns=True)
             connect = functools.partial(Client, shared, options.fixed_token(), token_file=token_file)
-            settings = Settings(ttl_s, keep_stale_s, once or dry_run, dry_run)
+            settings = RunSettings(ttl_s, keep_stale_s, once or dry_run, dry_run)
             command(common=SyncOptions(settings, listen, connect), **values)
 
         return _decorate(with_options, _flags(keep_stale))
@@ -231,7 +230,7 @@ def _flags(keep_stale: str) -> list[Decorator]:
 
 def run(kind: str, name: str, adapter: Adapter | None, common: SyncOptions, tasks: Sequence[Task] = ()) -> None:
     """Run the sync ``KIND/NAME``. Without an adapter, only the tasks run."""
-    from discovery.sync.engine.records import AdapterSource
+    from discovery.sync.engine.adapter_source import AdapterSource
 
     owner, queue = Owner(name, kind=kind), WorkQueue()
     run_source(owner, None if adapter is None else AdapterSource(adapter, owner, queue), queue, common, tasks)

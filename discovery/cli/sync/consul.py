@@ -153,7 +153,7 @@ def handover(
     dry_run: bool, servers: list[str], token: str,
 ) -> None:  # fmt: skip
     """Move a host's services from its Consul agent, or back."""
-    from discovery.sync.consul.handover import Agent, Handover, HandoverError
+    from discovery.sync.consul.handover import AgentApi, Handover, HandoverError
 
     if grace_s < 1:
         raise click.BadParameter("it must be at least 1s", param_hint="'--grace'")
@@ -161,7 +161,7 @@ def handover(
         raise click.UsageError("pass exactly one --source and one --server: the two agents of this host")
     try:
         with Client(servers, token) as client:
-            agents = Agent(connect(source)), Agent(client)
+            agents = AgentApi(connect(source)), AgentApi(client)
             old = agents[1] if back else agents[0]
             move = Handover(*agents, back=back, sync=name, report=lambda text: click.echo(printable(text)))
             if not ignore_sessions:

@@ -15,7 +15,6 @@ from discovery.cli.sync.common import SECTIONS, SyncOptions, run_source, split_n
 from discovery.keys import sync_keys
 from discovery.sync.engine.model import CLUSTER_META_KEY, Owner
 from discovery.sync.engine.work_queue import WorkQueue
-from discovery.sync.kubernetes.cache import ObjectCache
 from discovery.sync.kubernetes.convert import ANSWER_MODES, AnswerMode
 
 if TYPE_CHECKING:
@@ -138,7 +137,8 @@ def kubernetes(
         config = kubeconfigs.find(api, kubeconfig, api_token_file, api_ca, context=context)
     except kubeconfigs.KubeconfigError as error:
         raise click.UsageError(str(error)) from error
-    from discovery.sync.kubernetes.source import Cluster, KubernetesSource  # slow, so it follows the checks
+    # Slow, so it follows the checks.
+    from discovery.sync.kubernetes.source import Cluster, KubernetesSource, ObjectCache
 
     queue = WorkQueue()
     cache = ObjectCache(namespaces or ("",), set(exclude) - set(namespaces), queue.add)
@@ -153,8 +153,7 @@ def _export_tasks(
     config: ApiConfig, cluster: str, namespaces: Sequence[str], grace_s: float, common: SyncOptions
 ) -> list[Task]:
     from discovery.sync.cluster.remote import Remote
-    from discovery.sync.kubernetes.export.status import ExportStatus
-    from discovery.sync.kubernetes.export.writer import Exporter
+    from discovery.sync.kubernetes.export.writer import Exporter, ExportStatus
 
     logger.info("exporting the namespace%s %s", "s" if len(namespaces) > 1 else "", ", ".join(namespaces))
     owner = Owner(cluster, kind=sync_keys.EXPORT)

@@ -113,14 +113,14 @@ def zookeeper(
     if importlib.util.find_spec("kazoo") is None:
         install = f"{sys.executable} -m pip install 'kazoo>=2.11'"
         raise click.ClickException(f"this command needs the Python package kazoo; install it with: {install}")
-    from discovery.sync.engine.registry import Registry
-    from discovery.sync.engine.source_claim import read_identity
+    from discovery.sync.engine.registry import RegistryClient
+    from discovery.sync.engine.source_status import read_identity
     from discovery.sync.zookeeper.adapter import ZooKeeperAdapter
     from discovery.sync.zookeeper.session import Ensemble
 
     def stored() -> SourceIdentity | None:
         with common.connect() as client:
-            return read_identity(Registry(client, Owner(name, kind="zookeeper")))
+            return read_identity(RegistryClient(client, Owner(name, kind="zookeeper")))
 
     ensemble = Ensemble(hosts, login, source.tls_context if source_tls or source.ca or source.cert else None)
     run("zookeeper", name, ZooKeeperAdapter(ensemble, namespace, roots, excluded, stored), common)

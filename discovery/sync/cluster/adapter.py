@@ -21,6 +21,8 @@ logger: Final = logging.getLogger(__name__)
 class ClusterAdapter:
     """The namespaces of one site. Each is a scope."""
 
+    has_health = True
+
     def __init__(self, remote: Remote, site: str, namespaces: Sequence[str]) -> None:
         self._remote = remote
         self._site = site

@@ -37,6 +37,8 @@ _REMEDY: Final = 'allow "read" on node_prefix "" and service_prefix "", or use -
 class ConsulAdapter:
     """The catalog of one Consul datacenter."""
 
+    has_health = True
+
     def __init__(self, client: ConsulClient, selection: Selection) -> None:
         self._client = client
         self._selection = selection

@@ -58,7 +58,7 @@ class HandoverError(Exception):
     """The handover cannot continue. It is safe to repeat."""
 
 
-class Agent:
+class AgentApi:
     """The ``/v1`` API of either agent. Its methods raise HandoverError."""
 
     def __init__(self, client: ConsulClient | Client) -> None:
@@ -140,7 +140,7 @@ class Handover:
     """
 
     def __init__(
-        self, consul: Agent, discovery: Agent, *, back: bool, sync: str, report: Callable[[str], None]
+        self, consul: AgentApi, discovery: AgentApi, *, back: bool, sync: str, report: Callable[[str], None]
     ) -> None:
         self._consul, self._discovery = consul, discovery
         self._old, self._new = (discovery, consul) if back else (consul, discovery)
@@ -241,7 +241,7 @@ class Handover:
 
     def _wait(
         self, is_done: Callable[[Service, Registrations], bool], timeout_s: float, remedy: str,
-        agent: Agent | None = None,
+        agent: AgentApi | None = None,
     ) -> None:  # fmt: skip
         """Wait until a condition has held for each service that an agent still has, by default the old one."""
         deadline = time.monotonic() + timeout_s

@@ -26,7 +26,7 @@ from discovery.sync.consul import kv_plan
 from discovery.sync.consul.client import ConsulClient, Response
 from discovery.sync.consul.kv_plan import Action, Base, Value
 from discovery.sync.engine.model import Owner
-from discovery.sync.engine.registry import PermanentError, Registry
+from discovery.sync.engine.registry import PermanentError, RegistryClient
 from discovery.sync.engine.tasks import TaskContext
 
 POLL_INTERVAL_S: Final = 0.5  # time between polls of the registry
@@ -107,7 +107,7 @@ class KeyMirror:
     def run(self, context: TaskContext) -> None:
         """Make a pass after every change on either side."""
         kind, _, name = context.sync.partition("/")
-        registry = Registry(context.client, Owner(name, kind=kind))
+        registry = RegistryClient(context.client, Owner(name, kind=kind))
         changes: queue.SimpleQueue[Exception | None] = queue.SimpleQueue()
         finished = threading.Event()
         for prefix in () if context.settings.once else self._prefixes:
@@ -137,7 +137,7 @@ class KeyMirror:
         except Exception as error:
             changes.put(error)
 
-    def _position(self, registry: Registry) -> list[tuple[str, str]]:
+    def _position(self, registry: RegistryClient) -> list[tuple[str, str]]:
         """Return a value that changes with the mirrored keys in the registry."""
         paths = (f"kv/{quote(stored)}?prefix=true&limit=1" for stored in _stored_prefixes(self._prefixes))
         headers = (registry.request("GET", path).headers for path in paths)
@@ -152,7 +152,7 @@ class _Pass:
         is_overtaken: a key has changed since it was read, so the pass must be repeated.
     """
 
-    def __init__(self, consul: ConsulClient, registry: Registry, context: TaskContext, bases: str) -> None:
+    def __init__(self, consul: ConsulClient, registry: RegistryClient, context: TaskContext, bases: str) -> None:
         self.problems: list[str] = []
         self.is_overtaken = False
         self._consul = consul

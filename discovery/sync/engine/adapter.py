@@ -64,7 +64,14 @@ class Sink(Protocol):
 
 
 class Adapter(Protocol):
-    """A kind of source."""
+    """A kind of source.
+
+    Attributes:
+        has_health: the source knows whether its instances are healthy. If not, the engine withholds the record of a
+            server whose own registration has failed (:mod:`discovery.sync.engine.history`).
+    """
+
+    has_health: bool
 
     def coverage(self) -> Coverage:
         """Return the namespaces of the registry that this adapter writes."""

@@ -1,7 +1,7 @@
 """Keep the history of each takeover in a key, so that the mirrored instance of a failed server does not return.
 
-etcd and ZooKeeper do not check their records, and the registration that did may be gone. The key has no lease. It lasts
-as long as the record, and all replicas share it. :func:`.takeover.advance` has the rules.
+Sources such as etcd do not check their records, and the registration that did may be gone. The key has no lease. It
+lasts as long as the record, and all replicas share it. :func:`.takeover.advance` has the rules.
 """
 
 from __future__ import annotations
@@ -23,7 +23,6 @@ from discovery.sync.engine.source import ReplicaContext
 
 logger: Final = logging.getLogger(__name__)
 
-UNCHECKED_KINDS: Final = ("etcd", "zookeeper")  # the other sources report the health of their instances
 SAVED_MAX: Final = 100  # keys written per poll
 
 _decode: Final = msgspec.json.Decoder(takeover.History).decode
@@ -33,7 +32,6 @@ class TakeoverHistories:
     """The stored histories of one sync, and this replica's changes to them. Not thread-safe."""
 
     def __init__(self, context: ReplicaContext) -> None:
-        self.is_needed: Final = context.registry.owner.kind in UNCHECKED_KINDS
         self._context = context
         self._stored = context.observer.takeovers  # own writes go there too, so that they are not loaded again
         self._path = context.registry.owner.takeover_key

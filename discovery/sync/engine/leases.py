@@ -22,7 +22,7 @@ from discovery.client.renewal import Renewal
 from discovery.keys import sync_keys
 from discovery.sync.engine.model import Coverage
 from discovery.sync.engine.observer import Observer
-from discovery.sync.engine.registry import Registry
+from discovery.sync.engine.registry import RegistryClient
 
 logger: Final = logging.getLogger(__name__)
 
@@ -42,7 +42,7 @@ class Leases:
     """
 
     def __init__(
-        self, registry: Registry, observer: Observer, ttl_s: float, clock: Callable[[], float],
+        self, registry: RegistryClient, observer: Observer, ttl_s: float, clock: Callable[[], float],
         on_lost: Callable[[str], None],
     ) -> None:  # fmt: skip
         self.renew_at = clock()

@@ -1,7 +1,8 @@
-"""The desired and the actual state of a service, and that of a source. No I/O."""
+"""The desired and the actual state of a service, the state of a source, and the settings of a sync. No I/O."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -196,6 +197,11 @@ class Owner(msgspec.Struct, frozen=True):
         """The site whose mirror namespaces the owner writes, or an empty string if it writes local namespaces."""
         return self.name if self.kind == sync_keys.CLUSTER else ""
 
+    @property
+    def has_claims(self) -> bool:
+        """Whether the owner can claim the settings of services. The leader knows the claims of one kind only."""
+        return self.kind == sync_keys.KUBERNETES
+
     def takeover_key(self, key: Key, id: str) -> str:
         """Return the key that holds the history of a record."""
         return f"{self.prefix}{sync_keys.TAKEOVER}/{key[0]}/{key[1]}/{id}"
@@ -224,6 +230,22 @@ class Coverage(msgspec.Struct, frozen=True):
     def includes(self, namespace: str) -> bool:
         """Return whether the namespace is mirrored."""
         return namespace not in self.excluded and (self.namespaces is None or namespace in self.namespaces)
+
+
+class RunSettings(msgspec.Struct, frozen=True):
+    """How a sync runs.
+
+    Args:
+        ttl_s: the TTL of the leases.
+        keep_stale_s: how long the last state of an unreachable source is kept; infinite for no limit.
+        once: stop as soon as the registry matches the source.
+        dry_run: print the writes instead of sending them. It requires ``once``.
+    """
+
+    ttl_s: float
+    keep_stale_s: float = math.inf
+    once: bool = False
+    dry_run: bool = False
 
 
 class SourceUnavailable(Exception):

@@ -17,7 +17,7 @@ import msgspec
 from discovery.client.protocol import Response
 from discovery.keys import sync_keys
 from discovery.sync.engine.model import Coverage, InstanceEvent, Key, SourceIdentity
-from discovery.sync.engine.registry import Registry, decode_events
+from discovery.sync.engine.registry import RegistryClient, decode_events
 
 LISTED_MAX: Final = 50  # listing more keys costs more than a watch, which needs a new connection
 
@@ -55,7 +55,7 @@ class Observer:
         changed_takeovers: those that other processes have written. The reader clears them.
     """
 
-    def __init__(self, registry: Registry) -> None:
+    def __init__(self, registry: RegistryClient) -> None:
         self.leases: dict[int, str] = {}
         self.replicas: dict[str, Coverage] = {}
         self.claimants: dict[Key, dict[str, int]] = {}
@@ -75,7 +75,7 @@ class Observer:
         # The prefixes that a token may cover, widest first. Keys outside them stay unknown.
         self._scopes: tuple[tuple[str, ...], ...]
         self._scopes = ((sync_keys.ROOT,), (own,), (*required, f"{own}{sync_keys.REPLICA}/"), required)
-        if self._owner.kind != sync_keys.KUBERNETES:  # only that kind has claims
+        if not self._owner.has_claims:
             self._scopes = ((own,),)
         self._scope = 0
         self._history = ""

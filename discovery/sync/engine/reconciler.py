@@ -8,7 +8,8 @@ The source's :class:`.source.Comparison` supplies both states.
 
 Services that only need instances written wait briefly for those queued behind them, and share their requests.
 
-Nothing is removed because the source is unreachable, until the sync has been stale for too long (:mod:`.staleness`).
+Nothing is removed because the source is unreachable, until the sync has been stale for too long
+(:mod:`.source_status`).
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from discovery.sync.engine.model import (
     DesiredState,
     Key,
     Owner,
+    RunSettings,
     SourceHealth,
     SourceUnavailable,
     Version,
@@ -39,15 +41,13 @@ from discovery.sync.engine.plan import DeleteInstance, Plan, PutInstance, additi
 from discovery.sync.engine.registry import (
     ConcurrentWrite,
     PermanentError,
-    Registry,
+    RegistryClient,
     RequestPool,
     Sender,
     TemporaryError,
 )
-from discovery.sync.engine.settings import Settings
 from discovery.sync.engine.source import ReplicaContext, Source
-from discovery.sync.engine.source_claim import SourceClaim
-from discovery.sync.engine.staleness import Staleness
+from discovery.sync.engine.source_status import SourceClaim, Staleness
 from discovery.sync.engine.telemetry import Telemetry
 from discovery.sync.engine.trust import RECHECK_S, SourceBackoff, Trust
 from discovery.sync.engine.work_queue import WorkQueue
@@ -76,7 +76,7 @@ class Reconciler:
     """
 
     def __init__(
-        self, client: Sender, source: Source, queue: WorkQueue, owner: Owner, settings: Settings, *,
+        self, client: Sender, source: Source, queue: WorkQueue, owner: Owner, settings: RunSettings, *,
         pool: RequestPool | None = None, clock: Callable[[], float] = time.monotonic,
         wall_clock: Callable[[], float] = time.time,
     ) -> None:  # fmt: skip
@@ -88,7 +88,7 @@ class Reconciler:
         self._clock = clock
         # The leases must outlast a hung source.
         self._fetch_timeout_s = min(FETCH_S_MAX, settings.ttl_s / HEARTBEATS_PER_TTL)
-        self._registry = Registry(client, owner, pool)
+        self._registry = RegistryClient(client, owner, pool)
         self._observer = Observer(self._registry)
         self._leases = Leases(self._registry, self._observer, settings.ttl_s, clock, self._on_lease_lost)
         self._staleness = Staleness(self._registry, self._observer, self._leases, settings, clock, wall_clock)
@@ -215,8 +215,8 @@ class Reconciler:
 
     def _poll(self) -> None:
         now = self._clock()
-        if self._reload_due and not self._owner.meta_key:
-            self._registry.require_mirrors()
+        if self._reload_due:
+            self._comparison.check_registry()
         if self._is_standing_by():
             self._observer.skip_events()
         changes = self._observer.take_changes()

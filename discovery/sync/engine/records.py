@@ -1,47 +1,37 @@
-"""An adapter as the source of the reconciler: the cache of its records, and a thread for each of its scopes."""
+"""The cache of an adapter's records, in the canonical form in which they are compared with the registry."""
 
 from __future__ import annotations
 
-import itertools
 import logging
 import threading
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from functools import lru_cache, partial
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import lru_cache
 from typing import Final, NoReturn
 
 import msgspec
-from prometheus_client.core import GaugeMetricFamily, Metric
 
 from discovery import validation
 from discovery.api.schema import requests, views
 from discovery.errors import RegistryError
 from discovery.model import OWN_SERVICE, InstanceRecord
-from discovery.sync.engine.adapter import Adapter, Entry, Malformed, Record, Unreadable
-from discovery.sync.engine.backlog import Backlog
+from discovery.sync.engine.adapter import Entry, Malformed, Record, Unreadable
 from discovery.sync.engine.model import (
-    Coverage,
     Key,
     Outage,
     Owner,
-    SourceHealth,
-    SourceIdentity,
-    SourceUnavailable,
     mirrored_body,
     pack,
     printable,
     unpack,
 )
-from discovery.sync.engine.source import ReplicaContext, Source
-from discovery.sync.engine.tasks import start_loop
-from discovery.sync.engine.telemetry import WatchStatus, watch_metrics
+from discovery.sync.engine.telemetry import WatchStatus
 from discovery.sync.engine.work_queue import WorkQueue
 
 logger: Final = logging.getLogger(__name__)
 
-LOAD_S_MAX: Final = 120.0  # a first listing that takes longer counts as an outage
 LOGGED_MAX: Final = 100  # skipped records that are logged per update
-_UNREADABLE: Final = "\0unreadable"  # a suffix: the unreadable entries of a scope are a part of their own
+UNREADABLE: Final = "\0unreadable"  # a suffix: the unreadable entries of a scope are a part of their own
 
 
 class Packed(msgspec.Struct, frozen=True, gc=False):
@@ -90,7 +80,7 @@ def _no_caller() -> NoReturn:
 
 
 class Scope:
-    """The cache of one scope. It implements :class:`~discovery.sync.engine.adapter.Sink`.
+    """The cache of one scope. It implements :class:`~.adapter.Sink`.
 
     Args:
         lock: shared by all scopes of a source.
@@ -260,68 +250,26 @@ class Scope:
         return [name]
 
 
-class AdapterSource(Source):
-    """The records of all scopes of an adapter. If several scopes have an ID, the first counts. Thread-safe."""
+class Records:
+    """The records of all scopes of an adapter. If several scopes have an ID, the first counts. Thread-safe.
 
-    def __init__(
-        self, adapter: Adapter, owner: Owner, queue: WorkQueue, clock: Callable[[], float] = time.monotonic
-    ) -> None:
-        self._adapter = adapter
+    Args:
+        queue: receives the services that change.
+    """
+
+    def __init__(self, scopes: Sequence[str], owner: Owner, queue: WorkQueue) -> None:
         self._owner = owner
         self._queue = queue
-        self._clock = clock
-        self._started_at = clock()
-        self._stopped = threading.Event()
         self._lock = threading.RLock()
         self._changes: dict[Key, dict[str, None]] = {}
-        self.scopes: Final = [Scope(name, owner, self._lock, self._on_change) for name in adapter.scopes()]
+        self.scopes: Final = [Scope(name, owner, self._lock, self._on_change) for name in scopes]
         self._kept = self.scopes  # those that are not withdrawn
-
-    def comparison(self, context: ReplicaContext) -> Backlog:
-        """Return the comparison of the records with the registry."""
-        return Backlog(self, context)
-
-    def start(self) -> None:
-        """Follow each scope in a thread."""
-        for scope in self.scopes:
-            follow = partial(self._adapter.follow, scope.name, scope, self._stopped)
-            start_loop(scope.name or "the source", follow, scope.failed, self._stopped)
-
-    def stop(self) -> None:
-        """Tell the followers to stop."""
-        self._stopped.set()
-
-    def coverage(self) -> Coverage:
-        """Return the namespaces that the adapter writes."""
-        return self._adapter.coverage()
-
-    def identity(self) -> SourceIdentity | None:
-        """Return the identity of the source from which the cached records are."""
-        return self._adapter.identity()
-
-    def health(self) -> SourceHealth:
-        """Return how many scopes are loaded, and why one is not followed."""
-        is_late = self._clock() - self._started_at > LOAD_S_MAX
-        failing = [scope for scope in self.scopes if scope.outage.reason or (is_late and not scope.loaded)]
-        followed = [scope for scope in self.scopes if scope.status.connected]
-        unreadable = frozenset(scope.name + _UNREADABLE for scope in self.scopes if scope.protected)
-        return SourceHealth(
-            connected=not self.problems(),
-            outage=next(itertools.chain(map(_problem, failing), self._read_problems()), ""),
-            loaded=sum(scope.loaded for scope in self.scopes),
-            followed=frozenset(scope.name + suffix for scope in followed for suffix in ("", _UNREADABLE)) - unreadable,
-            failing=frozenset(scope.name for scope in failing) | unreadable,
-        )
-
-    def problems(self) -> list[str]:
-        """Return a line for each scope that is not followed, or that cannot read the record of a mirrored instance."""
-        return [*(_problem(scope) for scope in self.scopes if not scope.status.connected), *self._read_problems()]
 
     def withdraw(self, parts: frozenset[str]) -> None:
         """Treat exactly these parts as empty."""
         self._kept = [scope for scope in self.scopes if scope.name not in parts]
         for scope in self._kept:
-            if scope.name + _UNREADABLE in parts:
+            if scope.name + UNREADABLE in parts:
                 scope.expire_protected()
 
     @property
@@ -381,31 +329,16 @@ class AdapterSource(Source):
         with self._lock:
             return self._changes.pop(key, {})
 
-    def read(self, key: Key, ids: Collection[str], timeout_s: float) -> dict[str, bytes]:
-        """Return the packed bodies of some instances according to the source. Raises SourceUnavailable."""
-        try:
-            records = [record for record in self._adapter.read(key, timeout_s) if record.id in ids]
-        except SourceUnavailable as error:
-            raise SourceUnavailable(printable(str(error)), error.namespace) from error
-        except Exception as error:
-            logger.debug("internal error in a read of the source", exc_info=True)
-            raise SourceUnavailable(printable(f"internal error: {type(error).__name__}: {error}")) from error
+    def packed(self, key: Key, records: Sequence[Record]) -> dict[str, bytes]:
+        """Return the bodies that the cache would have for these records of a service, by ID."""
         with self._lock:
             order = {record.path: self._position(record.path) for record in records}
-        records.sort(key=lambda record: (order[record.path], record.path), reverse=True)
-        entries = (normalize(record, self._owner) for record in records)
+        ordered = sorted(records, key=lambda record: (order[record.path], record.path), reverse=True)
+        entries = (normalize(record, self._owner) for record in ordered)
         return {entry.id: entry.body for entry in entries if isinstance(entry, Packed) and entry.key == key}
 
-    def skipped_count(self) -> int:
-        """Return the number of records that are skipped now."""
-        return sum(scope.skipped_count() for scope in self.scopes)
-
-    def collect(self) -> Iterator[Metric]:
-        """Yield the metrics of the scopes."""
-        yield from watch_metrics(scope.status for scope in self.scopes)
-        yield GaugeMetricFamily("discovery_sync_skipped_records", "Records that are skipped now", self.skipped_count())
-
-    def _read_problems(self) -> list[str]:
+    def read_problems(self) -> list[str]:
+        """Return a line for each scope that cannot read the record of a mirrored instance."""
         with self._lock:
             paths = [next(iter(scope.protected.values())) for scope in self.scopes if scope.protected]
         return [
@@ -420,7 +353,3 @@ class AdapterSource(Source):
         for key, id in names:
             self._changes.setdefault(key, {})[id] = None
         self._queue.add(dict.fromkeys(key for key, _ in names), background=is_first)
-
-
-def _problem(scope: Scope) -> str:
-    return f"{printable(scope.name) or 'source'}: {scope.outage.reason or 'not loaded yet'}"

@@ -168,7 +168,7 @@ class RequestPool:
         self.disconnect()
 
 
-class Registry:
+class RegistryClient:
     """The requests of one owner. Each may raise TemporaryError, PermanentError or ConcurrentWrite.
 
     Args:

@@ -16,13 +16,12 @@ from aiohttp import web
 from prometheus_client import generate_latest
 
 from discovery.client.http import Client
-from discovery.sync.engine.model import Key, Owner
+from discovery.sync.engine.model import Key, Owner, RunSettings
 from discovery.sync.engine.plan import DeleteInstance, PutInstance, Write
 from discovery.sync.engine.reconciler import Reconciler
 from discovery.sync.engine.registry import PermanentError, RequestPool, TemporaryError
-from discovery.sync.engine.settings import Settings
 from discovery.sync.engine.source import Source
-from discovery.sync.engine.source_claim import SourceConflict
+from discovery.sync.engine.source_status import SourceConflict
 from discovery.sync.engine.tasks import Task, TaskContext
 from discovery.sync.engine.telemetry import Telemetry
 from discovery.sync.engine.work_queue import WorkQueue
@@ -42,7 +41,7 @@ class SyncError(Exception):
 
 
 def run(
-    owner: Owner, source: Source | None, queue: WorkQueue, tasks: Sequence[Task], settings: Settings, *,
+    owner: Owner, source: Source | None, queue: WorkQueue, tasks: Sequence[Task], settings: RunSettings, *,
     connect: Callable[[], Client], listen: str = "",
 ) -> None:  # fmt: skip
     """Run until a signal arrives or, with ``settings.once``, until the work is done. Raises SyncError.
@@ -114,7 +113,7 @@ def _stop_tasks(contexts: Sequence[TaskContext], threads: Sequence[threading.Thr
         thread.join(max(0.0, deadline - time.monotonic()))
 
 
-def _conclude(problems: Sequence[str], telemetry: Telemetry, settings: Settings, replica: _Replica | None) -> None:
+def _conclude(problems: Sequence[str], telemetry: Telemetry, settings: RunSettings, replica: _Replica | None) -> None:
     """Report the result of ``--once`` on stderr, or raise SyncError."""
     if problems:
         more = len(problems) - PROBLEMS_SHOWN_MAX
@@ -140,7 +139,7 @@ class _Replica:
     """
 
     def __init__(
-        self, owner: Owner, source: Source, queue: WorkQueue, settings: Settings,
+        self, owner: Owner, source: Source, queue: WorkQueue, settings: RunSettings,
         connect: Callable[[], Client], stack: contextlib.ExitStack, stopped: threading.Event,
     ) -> None:  # fmt: skip
         self.lasts_s = settings.ttl_s

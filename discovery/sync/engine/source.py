@@ -1,7 +1,7 @@
-"""The interface between the reconciler and a kind of source.
+"""The engine's own interface between the reconciler and what it mirrors. A new source needs only an adapter.
 
-There are two implementations. Kubernetes compares whole services, with their settings. Any other system has an
-:class:`~discovery.sync.engine.adapter.Adapter`, whose records :mod:`.backlog` compares one instance at a time.
+There are two implementations. :mod:`.adapter_source` serves every adapter, and compares one instance at a time.
+Kubernetes compares whole services, because it also mirrors their settings, and keeps the leases of release 0.1.0.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from discovery.sync.engine.model import (
     SourceIdentity,
 )
 from discovery.sync.engine.observer import Observer
-from discovery.sync.engine.registry import InstanceDelete, InstancePut, Registry, WriteResult
+from discovery.sync.engine.registry import InstanceDelete, InstancePut, RegistryClient, WriteResult
 from discovery.sync.engine.telemetry import Telemetry
 from discovery.sync.engine.trust import Trust
 from discovery.sync.engine.work_queue import WorkQueue
@@ -31,7 +31,7 @@ States = tuple[DesiredState, ActualState]
 class ReplicaContext(NamedTuple):
     """The parts of a replica that the reconciler shares with its comparison and its writer."""
 
-    registry: Registry
+    registry: RegistryClient
     observer: Observer
     leases: Leases
     trust: Trust
@@ -47,6 +47,10 @@ class Comparison(Protocol):
 
     resync_interval_s: float
     may_stand_by: bool  # whether a replica that is cut off can leave all work to a connected one
+
+    def check_registry(self) -> None:
+        """Raise PermanentError if the registry lacks a feature that this comparison needs. It precedes each reload."""
+        return
 
     def observe(self, events: Sequence[InstanceEvent], failing: Collection[Key]) -> None:
         """Queue the services that other processes have written, once per poll. Those ``failing`` await a retry."""

@@ -14,9 +14,8 @@ from typing import Final, Protocol
 
 from discovery.client.http import Client
 from discovery.retry.backoff import retry_delay_s
-from discovery.sync.engine.model import Outage, SourceUnavailable, printable
+from discovery.sync.engine.model import Outage, RunSettings, SourceUnavailable, printable
 from discovery.sync.engine.registry import ConcurrentWrite, PermanentError, TemporaryError
-from discovery.sync.engine.settings import Settings
 from discovery.sync.engine.telemetry import Telemetry
 
 logger: Final = logging.getLogger(__name__)
@@ -86,7 +85,7 @@ class TaskContext:
         metrics: where the task may register further metrics.
     """
 
-    def __init__(self, task: Task, sync: str, settings: Settings, client: Client, telemetry: Telemetry) -> None:
+    def __init__(self, task: Task, sync: str, settings: RunSettings, client: Client, telemetry: Telemetry) -> None:
         self.sync: Final = sync
         self.settings: Final = settings
         self.client: Final = client

@@ -34,6 +34,8 @@ class EtcdAdapter:
         tls: returns the context for a new connection to an ``https`` URL.
     """
 
+    has_health = False
+
     def __init__(self, urls: Sequence[str], layout: Layout, tls: Callable[[], ssl.SSLContext], login: Login) -> None:
         self._servers = ServerList(urls, time.monotonic)
         self._layout = layout

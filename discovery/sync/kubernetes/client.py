@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Mapping
+import itertools
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from http import HTTPStatus
 from typing import Any, Final, TypeVar
 
@@ -16,7 +17,6 @@ from discovery.client.problem import printable
 from discovery.sync.kubernetes.credentials import CredentialError
 from discovery.sync.kubernetes.objects import KINDS, Resource
 from discovery.sync.kubernetes.transport import ApiConfig, ApiServerError, InvalidResponse, Transport, WatchEnded
-from discovery.sync.kubernetes.warm_up import warm_up
 
 PAGE_SIZE: Final = 500
 PAGE_S_MAX: Final = 30.0
@@ -28,7 +28,9 @@ _GENERIC_RESOURCES: Final[dict[Resource, Any]] = {
     resource: create_namespaced_resource(*version.rpartition("/")[::2], f"Generic{kind}", resource)
     for resource, (version, kind) in KINDS.items()
 }
-warm_up(_GENERIC_RESOURCES.values())
+
+_WARM_UP_LIST: Final = b'{"items": [], "metadata": {}}'
+_WARM_UP_EVENTS: Final = b'{"type": "ADDED", "object": {"metadata": {}}}\n{"type": "ERROR", "object": {"code": 500}}\n'
 
 Item = Mapping[str, Any]
 T = TypeVar("T")
@@ -127,3 +129,25 @@ def _translate(error: Exception) -> ApiServerError:
     if isinstance(error, CredentialError):
         return ApiServerError(str(error))
     return InvalidResponse(f"cannot decode the API server's response: {str(error) or type(error).__name__}")
+
+
+def _warm_up(resources: Iterable[Any]) -> None:
+    """List and watch each resource against fixed responses in memory. No other thread may be using lightkube.
+
+    msgspec inspects a type when it first decodes it, and crashes the process if another thread uses the type during
+    that time. lightkube does not export all of its types, so this makes it decode a list, an event and an error.
+    """
+    config = lightkube.KubeConfig.from_one(cluster=Cluster(server="http://localhost"), user=User())
+    client = lightkube.Client(config, transport=httpx2.MockTransport(_warm_up_response), trust_env=False)
+    with contextlib.closing(client):
+        for resource in resources:
+            list(client.list(resource))
+            with contextlib.suppress(lightkube.ApiError):
+                list(itertools.islice(client.watch(resource), 2))
+
+
+def _warm_up_response(request: httpx2.Request) -> httpx2.Response:
+    return httpx2.Response(200, content=_WARM_UP_EVENTS if "watch" in request.url.params else _WARM_UP_LIST)
+
+
+_warm_up(_GENERIC_RESOURCES.values())

@@ -31,6 +31,8 @@ class ZooKeeperAdapter:
         stored: returns the identity that earlier processes of this sync have stored. It may raise SourceUnavailable.
     """
 
+    has_health = False
+
     def __init__(
         self, ensemble: Ensemble, namespace: str, roots: Sequence[str], excluded: Sequence[str] = (),
         stored: Callable[[], SourceIdentity | None] = lambda: None,

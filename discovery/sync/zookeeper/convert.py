@@ -5,14 +5,15 @@ Both are JSON objects in the children of one znode per service. The path of that
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from discovery import limits, model
 from discovery.keys import consul_names
 from discovery.sync import json_fields
 from discovery.sync.engine.adapter import Entry, Malformed, Record
-from discovery.sync.engine.model import Body
+from discovery.sync.engine.model import Body, Key
 from discovery.sync.json_fields import InvalidRecord
 
 MAIN_PORT: Final = "service"
@@ -21,6 +22,7 @@ _MEMBER_STATUSES: Final = {"": "ready", "ALIVE": "ready", "WARNING": "ready", "S
 _SPRING_STATUSES: Final = {"": "ready", "UP": "ready", "OUT_OF_SERVICE": "maintenance"}
 _WEIGHTS_PREFIX: Final = "vector_"  # Finagle keeps the weights of a serverset next to its members
 _SHARD_MAX: Final = 2**31 - 1
+_STEM_CHARS_MAX: Final = 40  # fewer than a shortened label keeps
 
 
 def is_below(path: str, ancestor: str) -> bool:
@@ -120,3 +122,45 @@ def _endpoint(endpoint: object) -> tuple[str, int]:
 def _ports(numbers: Mapping[str, int]) -> list[Body]:
     ports = [{"name": name, "port": number, "protocol": "tcp"} for name, number in numbers.items() if number]
     return ports[: limits.PORTS_PER_INSTANCE_MAX]
+
+
+class UnreadableZnodes:
+    """Some unreadable znodes below the roots. It implements :data:`~discovery.sync.engine.adapter.Unreadable`.
+
+    It finds the one from which a mirrored instance may have come. Only the path of such a znode is known. It may be an
+    instance, a service, or an ancestor of services.
+
+    Args:
+        parents: for each service that has been read, the znode that held its records.
+    """
+
+    def __init__(self, roots: Sequence[str], paths: Iterable[str], parents: Mapping[str, str]) -> None:
+        self.paths: Final = frozenset(paths)
+        self._parents = parents
+        self._instances: dict[tuple[str, str], str] = {}
+        self._services: dict[str, str] = {}
+        self._stems: dict[str, str] = {}
+        for path in self.paths:
+            root = next(root for root in roots if is_below(path, root))
+            service = service_name(root, path)
+            for is_member in (False, True):
+                self._instances[service, instance_id(path, is_member=is_member)] = path
+            self._services[service_name(root, f"{path}/x")] = path
+            self._stems[_stem(path.removeprefix(root))] = path
+
+    def __call__(self, key: Key, id: str) -> str:
+        """Return the path of the znode that may hold an instance, or an empty string."""
+        service = key[1]
+        if not self.paths:
+            return ""
+        if path := self._instances.get((service, id)) or self._services.get(service):
+            return path
+        # The service web-api may be web/api, unless it has been read elsewhere.
+        stem = _stem(service)
+        ancestors = filter(None, (self._stems.get(stem[:length]) for length in range(len(stem) + 1)))
+        return next((path for path in ancestors if is_below(self._parents.get(service, path), path)), "")
+
+
+def _stem(name: str) -> str:
+    """Return the start of a name in a form that survives its conversion to a DNS label."""
+    return "".join(f"{word}-" for word in re.findall("[a-z0-9]+", name.lower()))[:_STEM_CHARS_MAX]

@@ -15,8 +15,8 @@ from discovery import limits
 from discovery.sync.engine.adapter import Entry, Malformed, Record
 from discovery.sync.engine.model import SourceUnavailable, printable
 from discovery.sync.zookeeper import convert
+from discovery.sync.zookeeper.convert import UnreadableZnodes
 from discovery.sync.zookeeper.session import RESPONSE_S_MAX
-from discovery.sync.zookeeper.unreadable import UnreadableZnodes
 
 RECHECK_S: Final = 1.0
 SCAN_S: Final = 30.0  # the least time between two reads of a znode that has a watch

@@ -10,9 +10,8 @@ import msgspec
 
 from discovery.errors import CorruptData
 from discovery.store.snapshot import backup
-from discovery.sync.kubernetes.cache import ObjectCache
 from discovery.sync.kubernetes.credentials import PLUGIN_VERSIONS, ExecPlugin
-from discovery.sync.kubernetes.source import Cluster
+from discovery.sync.kubernetes.source import Cluster, ObjectCache
 from discovery.sync.kubernetes.transport import ApiConfig
 from harness.fakes.kubernetes import ApiServer, Fault, error, event, pod, status
 from harness.waiting import eventually

@@ -55,7 +55,7 @@ class Instance(NamedTuple):
     spelling: str = ""
 
 
-class Settings(NamedTuple):
+class ServiceSettings(NamedTuple):
     """The settings that the export uses. ``split`` has each tag with its share in hundredths of a percent."""
 
     type: str = "headless"
@@ -71,9 +71,11 @@ class Wanted(NamedTuple):
     services: tuple[str, ...] = ()
 
 
-def settings(view: Mapping[str, Any]) -> Settings:
+def settings(view: Mapping[str, Any]) -> ServiceSettings:
     """Convert the settings of a service from the API."""
-    return Settings(view["type"], tuple((tag, round(share * 100)) for tag, share in view.get("split", {}).items()))
+    return ServiceSettings(
+        view["type"], tuple((tag, round(share * 100)) for tag, share in view.get("split", {}).items())
+    )
 
 
 def instance(view: Mapping[str, Any]) -> Instance | None:
@@ -192,7 +194,7 @@ def choose_ports(instances: Sequence[Instance], chosen: Sequence[Port]) -> tuple
 
 
 def objects(
-    name: str, settings: Settings, instances: Sequence[Instance], ports: Sequence[Port], routes: Resource | None
+    name: str, settings: ServiceSettings, instances: Sequence[Instance], ports: Sequence[Port], routes: Resource | None
 ) -> Iterator[Wanted]:
     """Yield the objects of a service. ``routes`` is the resource for a split, if the cluster has one."""
     yield from _service(name, instances, ports)
@@ -265,7 +267,7 @@ def _endpoint(address: str, status: str) -> Body:
 
 
 def warnings(
-    settings: Settings, instances: Sequence[Instance], ports: Sequence[Port], routes: Resource | None
+    settings: ServiceSettings, instances: Sequence[Instance], ports: Sequence[Port], routes: Resource | None
 ) -> Iterator[str]:
     """Yield what the consumers of the objects will miss."""
     counts = Counter(address for instance in instances for address in instance.addresses)

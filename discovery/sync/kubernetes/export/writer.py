@@ -14,9 +14,12 @@ import math
 import secrets
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
 from http import HTTPStatus
 from typing import Final, TypeVar
+
+from msgspec.structs import replace
+from prometheus_client.core import GaugeMetricFamily, Metric
 
 from discovery import model
 from discovery.keys import sync_keys
@@ -24,8 +27,11 @@ from discovery.retry.backoff import retry_delay_s
 from discovery.retry.server_list import RESTORED_REVISION
 from discovery.sync.cluster.follower import Follower
 from discovery.sync.cluster.remote import HISTORY, Remote
-from discovery.sync.engine.model import Body, Owner, SourceUnavailable, printable
-from discovery.sync.engine.registry import PermanentError, Registry
+from discovery.sync.engine.leases import Leases
+from discovery.sync.engine.model import Body, Coverage, Owner, SourceHealth, SourceUnavailable, printable
+from discovery.sync.engine.observer import Observer
+from discovery.sync.engine.registry import PermanentError, RegistryClient
+from discovery.sync.engine.source_status import Staleness
 from discovery.sync.engine.tasks import TaskContext, start_loop
 from discovery.sync.engine.work_queue import WorkQueue
 from discovery.sync.kubernetes import client
@@ -43,6 +49,7 @@ RETRY_S_MAX: Final = 10.0
 ATTEMPTS_MAX: Final = 5  # steps in which --once may write a service
 
 T = TypeVar("T")
+STATUS_INTERVAL_S: Final = 0.5
 
 
 class Exporter:
@@ -177,7 +184,7 @@ class Exporter:
         """Queue every service if the registry was replaced, or if the cluster has gained or lost a kind of route."""
         registry, history = self._target.registry, self._services.history
         if history != self._history:
-            api = Registry(context.client, self._owner)
+            api = RegistryClient(context.client, self._owner)
             registry = read_registry_id(api, history, registry, context.settings.dry_run)
         present = [resource for resource in CUSTOM_RESOURCES if not self._reflectors[resource].status.missing]
         unknown = tuple(resource for resource in present if not self._reflectors[resource].status.connected)
@@ -270,7 +277,7 @@ def _assign(mapping: dict[str, T], name: str, value: T, is_present: bool) -> Non
         mapping.pop(name, None)
 
 
-def read_registry_id(registry: Registry, history: str, known: str, dry_run: bool) -> str:
+def read_registry_id(registry: RegistryClient, history: str, known: str, dry_run: bool) -> str:
     """Return the ID that marks the objects of a registry, and create it if necessary. Raises the registry's errors.
 
     It is a key, so a restore keeps it. If the backup is older than the key, the ``known`` ID is put back. An empty
@@ -292,3 +299,66 @@ def read_registry_id(registry: Registry, history: str, known: str, dry_run: bool
     if not model.is_label(id := response.body.decode(errors="replace").strip() if response.ok else new):
         raise PermanentError(f"the key {sync_keys.EXPORT_ID} is not a DNS label; correct or delete it")
     return id
+
+
+class ExportStatus:
+    """The task that shows the export in ``discovery sync status`` and the metrics, with the keys that every sync uses.
+
+    It has its own thread, since a write may block those of the exporters.
+    """
+
+    name: Final = "the status of the export"
+
+    def __init__(self, owner: Owner, exporters: Sequence[Exporter]) -> None:
+        self._owner = owner
+        self._exporters = exporters
+        self._state: tuple[Observer, Leases, Staleness] | None = None
+
+    def run(self, context: TaskContext) -> None:
+        """Publish until ``context.stopped`` is set. Raises the errors of the registry."""
+        if self._state is None:
+            context.metrics.register(self)
+            registry = RegistryClient(context.client, self._owner)
+            settings = replace(context.settings, keep_stale_s=math.inf)
+            observer = Observer(registry)
+            leases = Leases(registry, observer, settings.ttl_s, time.monotonic, lambda lease: None)
+            self._state = observer, leases, Staleness(registry, observer, leases, settings, time.monotonic, time.time)
+        observer, leases, staleness = self._state
+        while not context.stopped.is_set():
+            observer.refresh_keys()
+            leases.adopt()
+            leases.renew_if_due()
+            leases.announce(Coverage(tuple(sorted(exporter.namespace for exporter in self._exporters))))
+            staleness.renew_if_due()
+            outage = next(filter(None, (exporter.outage for exporter in self._exporters)), "")
+            is_loaded = all(exporter.is_loaded for exporter in self._exporters)
+            staleness.update(SourceHealth(is_loaded and not outage, printable(outage), problem=self._problem()))
+            context.completed()
+            context.stopped.wait(STATUS_INTERVAL_S)
+        staleness.disconnect()
+
+    def _problem(self) -> str:
+        """Return why the first failing service is not exported, and how many others fail."""
+        failures = sorted(
+            f"{exporter.namespace}/{name}: {texts[0]}"
+            for exporter in self._exporters
+            for name, texts in exporter.problems.copy().items()
+        )
+        more = f" (and {len(failures) - 1} more)" if len(failures) > 1 else ""
+        return f"cannot export {printable(failures[0])}{more}" if failures else ""
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the metrics of each exported namespace."""
+        labels = ["namespace"]
+        families = (
+            GaugeMetricFamily("discovery_sync_export_up", "Whether changes are exported", labels=labels),
+            GaugeMetricFamily("discovery_sync_export_services", "Exported services", labels=labels),
+            GaugeMetricFamily("discovery_sync_export_instances", "Exported instances", labels=labels),
+            GaugeMetricFamily("discovery_sync_export_failing_services", "Services that fail to export", labels=labels),
+        )
+        for exporter in self._exporters:
+            counts = list(exporter.exported.values())
+            values = exporter.is_loaded and not exporter.outage, len(counts), sum(counts), len(exporter.problems)
+            for family, value in zip(families, values, strict=True):
+                family.add_metric([exporter.namespace], value)
+        yield from families

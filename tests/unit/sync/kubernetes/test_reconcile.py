@@ -20,17 +20,15 @@ from discovery import command, model
 from discovery.client.protocol import Response
 from discovery.node.sync_reaper import SyncReaper
 from discovery.sync.engine import observer
-from discovery.sync.engine.model import CLUSTER_META_KEY, DesiredState, Key, Owner, SourceUnavailable
+from discovery.sync.engine.model import CLUSTER_META_KEY, DesiredState, Key, Owner, RunSettings, SourceUnavailable
 from discovery.sync.engine.reconciler import Reconciler
 from discovery.sync.engine.registry import PermanentError, TemporaryError
-from discovery.sync.engine.settings import Settings
 from discovery.sync.engine.trust import SUSPECT_S
 from discovery.sync.engine.work_queue import WorkQueue
-from discovery.sync.kubernetes.cache import RESOURCES, ObjectCache
 from discovery.sync.kubernetes.convert import AnswerMode
 from discovery.sync.kubernetes.objects import SERVICE_NAME_LABEL, EndpointSlice, ReflectorStatus, Service
 from discovery.sync.kubernetes.reflector import ApiServerError
-from discovery.sync.kubernetes.source import KubernetesSource
+from discovery.sync.kubernetes.source import RESOURCES, KubernetesSource, ObjectCache
 from harness.api.virtual_time import TimedRegistry
 from harness.scale import scaled
 
@@ -106,7 +104,7 @@ class Replica:
         self.source = KubernetesSource(self, self._cache, cluster.name, answer, ttl_s, clock=lambda: registry.now)
         self._fetch, self.source.fetch = self.source.fetch, self.fetch
         owner = Owner(cluster.name, CLUSTER_META_KEY)
-        settings, clock = Settings(ttl_s, keep_stale_s), lambda: registry.now
+        settings, clock = RunSettings(ttl_s, keep_stale_s), lambda: registry.now
         self.reconciler = Reconciler(self, self.source, queue, owner, settings, clock=clock, wall_clock=clock)
 
     def send(self, method: str, path: str, body: Any = None, headers: Any = None, **options: Any) -> Response:

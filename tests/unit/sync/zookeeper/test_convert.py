@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import json
 import random
+from types import SimpleNamespace
 
 import pytest
 
 from discovery.keys import consul_names
 from discovery.sync.engine.adapter import Malformed, Record
+from discovery.sync.engine.adapter_source import AdapterSource
 from discovery.sync.engine.model import Owner
 from discovery.sync.engine.records import normalize
-from discovery.sync.zookeeper.convert import convert, is_record, service_name
+from discovery.sync.engine.work_queue import WorkQueue
+from discovery.sync.zookeeper.convert import UnreadableZnodes, convert, is_record, service_name
 from harness.sources.fuzz import mutated
 
 OWNER = Owner("a", kind="zookeeper")
@@ -129,3 +132,34 @@ def test_any_paths_and_values_give_valid_instances_or_malformed():
         kinds.add(type(result))
         assert isinstance(result, Malformed) or not isinstance(normalize(result, OWNER), Malformed), result
     assert kinds == {Record, Malformed}
+
+
+KEY = ("default", "web")
+
+
+@pytest.mark.parametrize("data", [b'{"address": "10.0.0.1"}', b'{"serviceEndpoint": {"host": "10.0.0.1"}}'])
+@pytest.mark.parametrize("path", ["a", "web/a", "www/Prod/web/a", "com.example/Web_1/a b", "é/ü/a", f"{'x' * 70}/y/a"])
+def test_instance_is_found_in_its_znode_and_each_ancestor(path, data):
+    record, names = convert("default", "/s", f"/s/{path}", data), path.split("/")
+    for depth in range(1, len(names) + 1):
+        znode = "/".join(["/s", *names[:depth]])
+        assert UnreadableZnodes(["/s"], [znode], {})(record.key, record.id) == znode
+
+
+def test_instances_of_other_znodes_are_not_found():
+    find = UnreadableZnodes(["/s"], ["/s/db", "/s/web/a"], {"db-2": "/s/db-2"})
+    assert [find(("default", service), "b") for service in ("web", "db-2", "dbx")] == ["", "", ""]
+
+
+def test_protection_is_an_outage_until_keep_stale_ends_it():
+    source = AdapterSource(
+        SimpleNamespace(scopes=lambda: ["s"], has_health=False), Owner("z", kind="zookeeper"), WorkQueue()
+    )
+    source.scopes[0].replace([])
+    source.scopes[0].protect(UnreadableZnodes(["/s"], ["/s/web"], {}))
+    assert source.health().connected
+    assert source.records.protects(KEY, "a")
+    assert "cannot read /s/web" in source.health().outage
+    source.withdraw(source.health().failing)
+    assert list(source.records.take_changes(KEY)) == ["a"]
+    assert (source.records.protects(KEY, "a"), source.health().connected) == (False, True)

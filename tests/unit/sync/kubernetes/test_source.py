@@ -8,8 +8,8 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.sync.kubernetes.cache import ObjectCache
 from discovery.sync.kubernetes.objects import SERVICE_NAME_LABEL, EndpointSlice, Service
+from discovery.sync.kubernetes.source import ObjectCache
 
 
 def service(name: str, namespace: str = "default") -> Service:

@@ -1,8 +1,12 @@
-"""Mark a sync as stale while none of its replicas reaches the source, and decide when its data has expired.
+"""What the replicas of a sync record about their source: which one it is, and whether any of them reaches it.
 
-A replica that follows its source holds a ``connected`` key with a short lease. One that is cut off and finds no such
-key creates the stale key, and only a connected replica deletes it. The stale key has a shared lease, so it survives a
-restart and ends with the data. The leader creates it for a site whose replicas are dead or frozen.
+:class:`SourceClaim` keeps a second source out, since two under one name would each remove the instances of the other.
+The key ``source`` holds the identity of the first, and ends with its data.
+
+:class:`Staleness` marks the sync as stale, and decides when its data has expired. A replica that follows its source
+holds a ``connected`` key with a short lease. One that is cut off and finds no such key creates the stale key, and only
+a connected replica deletes it. The stale key has a shared lease, so it survives a restart and ends with the data. The
+leader creates it for a site whose replicas are dead or frozen.
 
 A replica that follows only some parts lists them in its ``connected`` key. The sync is then stale, but no replica
 expires those parts.
@@ -14,6 +18,7 @@ import contextlib
 import logging
 import math
 from collections.abc import Callable, Iterator
+from http import HTTPStatus
 from typing import Final
 
 import msgspec
@@ -21,15 +26,109 @@ import msgspec
 from discovery.client.renewal import Renewal
 from discovery.keys import sync_keys
 from discovery.sync.engine.leases import ANNOUNCE_RETRY_S, Leases
-from discovery.sync.engine.model import SourceHealth
+from discovery.sync.engine.model import RunSettings, SourceHealth, SourceIdentity, SourceUnavailable, printable
 from discovery.sync.engine.observer import Observer
-from discovery.sync.engine.registry import PermanentError, Registry
-from discovery.sync.engine.settings import Settings
+from discovery.sync.engine.registry import PermanentError, RegistryClient, TemporaryError
 
 logger: Final = logging.getLogger(__name__)
 
+REMEMBERED_MAX: Final = 256  # IDs, and addresses, of one source
 CONNECTED_TTL_S: Final = 10.0  # how long a replica that has died still counts as connected
 GRACE_S: Final = 1.0  # a shorter outage, such as a move to another server of the source, is not marked
+
+
+class SourceConflict(Exception):
+    """The sync mirrors another source, so this replica must stop. The message has the remedy."""
+
+
+def is_same_source(stored: SourceIdentity, own: SourceIdentity) -> bool:
+    """Return whether two identities are of one source. A restore changes its IDs, but not its name or addresses."""
+    if set(stored.ids) & set(own.ids):
+        return True
+    if stored.name and own.name and stored.name != own.name:
+        return False
+    return not (stored.ids and own.ids) or bool(set(stored.addresses) & set(own.addresses))
+
+
+def merge_identities(stored: SourceIdentity, own: SourceIdentity) -> SourceIdentity:
+    """Return the identity that recognizes all replicas, which may use different servers or have missed a restore."""
+
+    def union(old: tuple[str, ...], new: tuple[str, ...]) -> tuple[str, ...]:
+        return tuple(dict.fromkeys((*old, *new)))[-REMEMBERED_MAX:]
+
+    return SourceIdentity(own.name or stored.name, union(stored.ids, own.ids), union(stored.addresses, own.addresses))
+
+
+def read_identity(registry: RegistryClient) -> SourceIdentity | None:
+    """Return the stored identity of a sync's source, for an adapter that needs it to load. Raises SourceUnavailable."""
+    try:
+        path = f"kv/{registry.owner.prefix}{sync_keys.SOURCE}?consistency=strong"
+        response = registry.request("GET", path, allow=(404,))
+        return msgspec.json.decode(response.body, type=SourceIdentity) if response.ok else None
+    except (TemporaryError, PermanentError) as error:
+        raise SourceUnavailable(f"cannot read the identity of the source from the registry: {error}") from error
+    except (ValueError, msgspec.DecodeError):  # not written by a sync
+        return None
+
+
+class SourceClaim:
+    """One replica's check of its source against the stored identity."""
+
+    def __init__(
+        self, registry: RegistryClient, observer: Observer, leases: Leases, clock: Callable[[], float]
+    ) -> None:
+        self._registry = registry
+        self._observer = observer
+        self._leases = leases
+        self._clock = clock
+        self._key = f"{registry.owner.prefix}{sync_keys.SOURCE}"
+        self._published: SourceIdentity | None = None
+        self._retry_at = clock()
+
+    def verify(self, own: SourceIdentity | None) -> None:
+        """Raise SourceConflict if the observer's copy of the keys names another source. ``None`` is unknown."""
+        stored, owner = self._observer.source, self._registry.owner
+        if own is not None and stored is not None and not is_same_source(stored, own):
+            raise SourceConflict(
+                f"the sync {owner.sync} mirrors another source: {_describe(stored)}, not {_describe(own)}. "
+                f"Correct --source, or choose another {'--site' if owner.site else '--name'}. "
+                f"To replace the source, stop its replicas and run `discovery kv delete {self._key}`"
+            )
+
+    def hold(self, own: SourceIdentity | None) -> None:
+        """Verify the identity, and store it if it is new. Raises SourceConflict and the errors of the registry."""
+        self.verify(own)
+        while own is not None and self._is_due(own) and not self._store(own):
+            self._observer.refresh_keys(force=True)  # another replica was first
+            self.verify(own)
+
+    def _is_due(self, own: SourceIdentity) -> bool:
+        return (self._observer.source is None or own != self._published) and self._clock() >= self._retry_at
+
+    def _store(self, own: SourceIdentity) -> bool:
+        """Add an identity to the key. Return false if the key or its lease has changed since it was read."""
+        observer = self._observer
+        merged = own if observer.source is None else merge_identities(observer.source, own)
+        if merged != observer.source:
+            try:
+                lease = self._leases.any()
+                path = f"kv/{self._key}?lease={lease}&if_revision={observer.source_revision}"
+                response = self._registry.request("PUT", path, msgspec.json.encode(merged), allow=(404, 412))
+            except PermanentError as error:  # a full quota must not stop the removal of instances
+                logger.debug("cannot store the identity of the source: %s", error)
+                self._retry_at = self._clock() + ANNOUNCE_RETRY_S
+                return True
+            if response.status == HTTPStatus.NOT_FOUND:
+                self._leases.lost(lease)
+            if not response.ok:
+                return False
+            observer.source, observer.source_revision = merged, response.json()["revision"]
+        self._published = own
+        return True
+
+
+def _describe(identity: SourceIdentity) -> str:
+    return printable(f"{identity.name or 'the cluster'} at {', '.join(identity.addresses[-3:])}")
 
 
 class Staleness:
@@ -42,8 +141,8 @@ class Staleness:
     """
 
     def __init__(
-        self, registry: Registry, observer: Observer, leases: Leases, settings: Settings, clock: Callable[[], float],
-        wall_clock: Callable[[], float],
+        self, registry: RegistryClient, observer: Observer, leases: Leases, settings: RunSettings,
+        clock: Callable[[], float], wall_clock: Callable[[], float],
     ) -> None:  # fmt: skip
         self.since: float | None = None
         self.expired: frozenset[str] = frozenset()

@@ -18,15 +18,13 @@ from msgspec.structs import replace
 from discovery import command, limits, model
 from discovery.client.protocol import Response
 from discovery.keys import sync_keys
-from discovery.sync.engine import backlog, leases, observer, tasks
+from discovery.sync.engine import adapter_source, leases, observer, tasks
 from discovery.sync.engine.adapter import Malformed, Record, Sink
-from discovery.sync.engine.model import Coverage, Key, Owner, SourceIdentity, SourceUnavailable
+from discovery.sync.engine.adapter_source import AdapterSource
+from discovery.sync.engine.model import Coverage, Key, Owner, RunSettings, SourceIdentity, SourceUnavailable
 from discovery.sync.engine.reconciler import Reconciler
-from discovery.sync.engine.records import AdapterSource
 from discovery.sync.engine.registry import PermanentError, TemporaryError
-from discovery.sync.engine.settings import Settings
-from discovery.sync.engine.source_claim import SourceConflict
-from discovery.sync.engine.staleness import CONNECTED_TTL_S
+from discovery.sync.engine.source_status import CONNECTED_TTL_S, SourceConflict
 from discovery.sync.engine.work_queue import WorkQueue
 from discovery.traffic.health import COMMAND_FAILED
 from harness.api.virtual_time import TimedRegistry
@@ -57,6 +55,7 @@ class Replica:
     """
 
     def __init__(self, world: World, owner: Owner) -> None:
+        self.has_health = owner.kind == "consul"
         self.down: set[str] = set()
         self.lagging = self.paused = False
         self.identified_as: SourceIdentity | None = None
@@ -64,7 +63,7 @@ class Replica:
         self.received = 0
         self.before_request: Callable[[str], object] = lambda request: None
         self._world = world
-        queue, settings, clock = WorkQueue(), Settings(TTL_S, KEEP_STALE_S), lambda: world.registry.now
+        queue, settings, clock = WorkQueue(), RunSettings(TTL_S, KEEP_STALE_S), lambda: world.registry.now
         self.source = AdapterSource(self, owner, queue, clock)
         self.reconciler = Reconciler(self, self.source, queue, owner, settings, clock=clock, wall_clock=clock)
 
@@ -164,8 +163,8 @@ class World:
 @pytest.fixture
 def world(monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
     """Return a world with small limits, so that a few instances take several turns and leases."""
-    monkeypatch.setattr(backlog, "SELECTED_MAX", 3)
-    monkeypatch.setattr(backlog, "SCANNED_MAX", 5)
+    monkeypatch.setattr(adapter_source, "SELECTED_MAX", 3)
+    monkeypatch.setattr(adapter_source, "SCANNED_MAX", 5)
     monkeypatch.setattr(leases, "FILL_MAX", 4)
     monkeypatch.setattr(observer, "LISTED_MAX", 4)
     with contextlib.closing(TimedRegistry()) as registry:

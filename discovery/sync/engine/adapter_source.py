@@ -1,8 +1,4 @@
-"""Find the instances of a service in which an adapter's records and the registry may differ.
-
-The reconciler sees only those, so a change costs the same in a service of any size. An ID enters the backlog when it
-changes on either side, and leaves it when both are equal.
-"""
+"""An adapter as the reconciler's source: follow its scopes, and compare their records with a copy of the registry."""
 
 from __future__ import annotations
 
@@ -10,28 +6,134 @@ import itertools
 import logging
 import math
 import sys
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Final
+import threading
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any, Final
 
 import msgspec
+from prometheus_client.core import GaugeMetricFamily, Metric
 
 from discovery.client import bulk
 from discovery.sync.engine import takeover
+from discovery.sync.engine.adapter import Adapter
 from discovery.sync.engine.history import TakeoverHistories
-from discovery.sync.engine.model import ActualState, DesiredState, InstanceEvent, Key, pack, printable, unpack
-from discovery.sync.engine.registry import InstanceDelete, InstancePut, PermanentError, WriteResult
-from discovery.sync.engine.registry_copy import Own, RegistryCopy, ServiceCopy
-from discovery.sync.engine.source import Comparison, ReplicaContext, States
-from discovery.sync.engine.telemetry import log_incomplete_takeover
-
-if TYPE_CHECKING:
-    from discovery.sync.engine.records import AdapterSource
+from discovery.sync.engine.model import (
+    ActualState,
+    Coverage,
+    DesiredState,
+    InstanceEvent,
+    Key,
+    Owner,
+    SourceHealth,
+    SourceIdentity,
+    SourceUnavailable,
+    mirrored_body,
+    pack,
+    printable,
+    unpack,
+)
+from discovery.sync.engine.records import UNREADABLE, Records, Scope
+from discovery.sync.engine.registry import InstanceDelete, InstancePut, PermanentError, RegistryClient, WriteResult
+from discovery.sync.engine.source import Comparison, ReplicaContext, Source, States
+from discovery.sync.engine.tasks import start_loop
+from discovery.sync.engine.telemetry import log_incomplete_takeover, watch_metrics
+from discovery.sync.engine.work_queue import WorkQueue
 
 logger: Final = logging.getLogger(__name__)
 
+LOAD_S_MAX: Final = 120.0  # a first listing that takes longer counts as an outage
 SELECTED_MAX: Final = bulk.ITEMS_MAX  # instances per turn, so that a large service does not hold back the others
 SCANNED_MAX: Final = 10_000  # IDs compared per turn
 SEARCHED_MARKS_MAX: Final = 16  # with more changed marks, comparing all records is faster than searching them
+READ_COST: Final = 20  # reading one instance costs as much as this many items of a list
+
+
+class AdapterSource(Source):
+    """An adapter with the cache of its records, and a thread for each of its scopes. Thread-safe."""
+
+    def __init__(
+        self, adapter: Adapter, owner: Owner, queue: WorkQueue, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self.records: Final = Records(adapter.scopes(), owner, queue)
+        self.scopes: Final = self.records.scopes
+        self.has_health: Final = adapter.has_health
+        self._adapter = adapter
+        self._clock = clock
+        self._started_at = clock()
+        self._stopped = threading.Event()
+
+    def comparison(self, context: ReplicaContext) -> Backlog:
+        """Return the comparison of the records with the registry."""
+        return Backlog(self, context)
+
+    def start(self) -> None:
+        """Follow each scope in a thread."""
+        for scope in self.scopes:
+            follow = partial(self._adapter.follow, scope.name, scope, self._stopped)
+            start_loop(scope.name or "the source", follow, scope.failed, self._stopped)
+
+    def stop(self) -> None:
+        """Tell the followers to stop."""
+        self._stopped.set()
+
+    def coverage(self) -> Coverage:
+        """Return the namespaces that the adapter writes."""
+        return self._adapter.coverage()
+
+    def identity(self) -> SourceIdentity | None:
+        """Return the identity of the source from which the cached records are."""
+        return self._adapter.identity()
+
+    def health(self) -> SourceHealth:
+        """Return how many scopes are loaded, and why one is not followed."""
+        is_late = self._clock() - self._started_at > LOAD_S_MAX
+        failing = [scope for scope in self.scopes if scope.outage.reason or (is_late and not scope.loaded)]
+        followed = [scope for scope in self.scopes if scope.status.connected]
+        unreadable = frozenset(scope.name + UNREADABLE for scope in self.scopes if scope.protected)
+        return SourceHealth(
+            connected=not self.problems(),
+            outage=next(itertools.chain(map(_problem, failing), self.records.read_problems()), ""),
+            loaded=sum(scope.loaded for scope in self.scopes),
+            followed=frozenset(scope.name + suffix for scope in followed for suffix in ("", UNREADABLE)) - unreadable,
+            failing=frozenset(scope.name for scope in failing) | unreadable,
+        )
+
+    def problems(self) -> list[str]:
+        """Return a line for each scope that is not followed, or that cannot read the record of a mirrored instance."""
+        return [
+            *(_problem(scope) for scope in self.scopes if not scope.status.connected),
+            *self.records.read_problems(),
+        ]
+
+    def withdraw(self, parts: frozenset[str]) -> None:
+        """Treat exactly these parts as empty."""
+        self.records.withdraw(parts)
+
+    def read(self, key: Key, ids: Collection[str], timeout_s: float) -> dict[str, bytes]:
+        """Return the packed bodies of some instances according to the source. Raises SourceUnavailable."""
+        try:
+            records = [record for record in self._adapter.read(key, timeout_s) if record.id in ids]
+        except SourceUnavailable as error:
+            raise SourceUnavailable(printable(str(error)), error.namespace) from error
+        except Exception as error:
+            logger.debug("internal error in a read of the source", exc_info=True)
+            raise SourceUnavailable(printable(f"internal error: {type(error).__name__}: {error}")) from error
+        return self.records.packed(key, records)
+
+    def skipped_count(self) -> int:
+        """Return the number of records that are skipped now."""
+        return sum(scope.skipped_count() for scope in self.scopes)
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the metrics of the scopes."""
+        yield from watch_metrics(scope.status for scope in self.scopes)
+        yield GaugeMetricFamily("discovery_sync_skipped_records", "Records that are skipped now", self.skipped_count())
+
+
+def _problem(scope: Scope) -> str:
+    return f"{printable(scope.name) or 'source'}: {scope.outage.reason or 'not loaded yet'}"
 
 
 class _Pending(msgspec.Struct):
@@ -58,13 +160,17 @@ _NOTHING: Final = _Pending()
 
 
 class Backlog(Comparison):
-    """The differences between an adapter's records and a copy of the registry."""
+    """The differences between an adapter's records and a copy of the registry.
+
+    The reconciler sees only the instances that may differ, so a change costs the same in a service of any size. An ID
+    enters the backlog when it changes on either side, and leaves it when both are equal.
+    """
 
     resync_interval_s = math.inf  # every change of an instance has an event
     may_stand_by = True
 
     def __init__(self, source: AdapterSource, context: ReplicaContext) -> None:
-        self._source = source
+        self._source, self._records = source, source.records
         self._context = context
         self._queue, self._trust, self._leases = context.queue, context.trust, context.leases
         self._copy = RegistryCopy(context.registry, context.keep_alive)
@@ -72,12 +178,16 @@ class Backlog(Comparison):
         self._pending: dict[Key, _Pending] = {}
         self._postponed: set[Key] = set()
 
+    def check_registry(self) -> None:
+        """Check that the registry stores ``mirror``, by which the owner recognizes its instances."""
+        self._context.registry.require_mirrors()
+
     def resync(self, existing: Sequence[Key] | None) -> None:
         """Compare every service with the copy again. With ``existing``, read them again too."""
         if existing is not None:
             self._copy.invalidate(existing)
         self._load_histories()
-        keys = sorted({*self._copy.services, *self._source.services(), *self._histories.services()})
+        keys = sorted({*self._copy.services, *self._records.services(), *self._histories.services()})
         for key in keys:
             self._pending.setdefault(key, _Pending()).everything = True
         self._queue.add(keys, background=True)
@@ -107,7 +217,7 @@ class Backlog(Comparison):
 
     def skip(self, key: Key) -> None:
         """Drop the changes of a service."""
-        self._source.take_changes(key)
+        self._records.take_changes(key)
         self._pending.pop(key, None)
 
     def has_lease(self, key: Key, lease: str) -> bool:
@@ -138,7 +248,7 @@ class Backlog(Comparison):
             if id in selected or id in pending.postponed or self._settle(key, service, id, body):
                 continue
             own = service.own.get(id)
-            if own and body is None and (self._is_replaced(key, service, id, own.body) or self._source.has_withdrawn):
+            if own and body is None and (self._is_replaced(key, service, id, own.body) or self._records.has_withdrawn):
                 withdrawn.add(id)
                 self._trust.accept(key, id, own.revision)
             elif is_new and not everything and self._trust.revision(key, id) != (own.revision if own else 0):
@@ -184,7 +294,7 @@ class Backlog(Comparison):
         key, id, pending = write.key, write.id, self._pending.get(write.key)
         if isinstance(write, InstancePut):
             service.own[id] = Own(result, write.lease, pack(write.body))
-            if pending and (body := self._source.body(key, id)) and self._settle(key, service, id, body):
+            if pending and (body := self._records.body(key, id)) and self._settle(key, service, id, body):
                 pending.attempted.pop(id, None)
                 if pending == _NOTHING:
                     del self._pending[key]
@@ -197,33 +307,33 @@ class Backlog(Comparison):
     def _collect(self, key: Key, service: ServiceCopy) -> _Pending:
         """Add the IDs that have changed on either side to a service's backlog."""
         pending = self._pending.setdefault(key, _Pending())
-        changed, recorded = self._source.take_changes(key), self._histories.bodies(key)
+        changed, recorded = self._records.take_changes(key), self._histories.bodies(key)
         texts = {text for text, _ in service.changed_marks}
         if pending.everything or len(texts) > SEARCHED_MARKS_MAX:
-            changed |= dict.fromkeys([*self._source.ids(key), *service.own, *self._trust.ids(key), *dict(recorded)])
+            changed |= dict.fromkeys([*self._records.ids(key), *service.own, *self._trust.ids(key), *dict(recorded)])
         elif texts:
             written = ((id, own.body) for id, own in service.own.items())
-            bodies = itertools.chain(self._source.bodies(key), written, recorded)
+            bodies = itertools.chain(self._records.bodies(key), written, recorded)
             changed |= {id: None for id, body in bodies if any(map(body.lower().__contains__, texts))}
         changed |= dict.fromkeys(service.changed_ids)
         pending.new.update(changed)
-        if self._histories.is_needed:
+        if not self._source.has_health:
             pending.untracked.update(id for id in changed if service.marks or self._histories.get(key, id))
         pending.everything, service.changed_ids, service.changed_marks = False, set(), set()
         return pending
 
     def _server(self, key: Key, service: ServiceCopy, id: str) -> tuple[str, bytes | None, list[takeover.Native]]:
         """Return an ID, the last known body of its record unless that is gone, and the registrations of its server."""
-        body = self._source.body(key, id)
-        if body is None and not self._source.is_gone(key, id):
+        body = self._records.body(key, id)
+        if body is None and not self._records.is_gone(key, id):
             own, history = service.own.get(id), self._histories.get(key, id)
             body = own.body if own else history.body.encode() if history else None
         holder = other.native if (other := service.foreign.get(id)) else None
         return id, body, [] if body is None else takeover.registrations(id, unpack(body), service.marks, holder)
 
     def _wanted(self, key: Key, service: ServiceCopy, id: str) -> bytes | None:
-        body = self._source.body(key, id)
-        if body is None and self._source.is_unread:
+        body = self._records.body(key, id)
+        if body is None and self._records.is_unread:
             body = self._histories.recent_body(key, id)
         outcome = takeover.Outcome(False) if body is None else self._takeover(key, service, id, body)
         if outcome != service.warnings.pop(id, None) and outcome.missing:
@@ -251,12 +361,12 @@ class Backlog(Comparison):
         if own is None:
             if body is None:
                 self._trust.accept(key, id, 0)
-                if (other := service.foreign.get(id)) and other.sync and self._source.body(key, id):
+                if (other := service.foreign.get(id)) and other.sync and self._records.body(key, id):
                     logger.warning("skipping %s/%s/%s: the sync %s has that instance", *key, id, printable(other.sync))
             return body is None
         if body is None:  # an instance that the cache has never had may be in a scope that is not loaded
-            is_unknown = not (self._source.is_complete or self._trust.revision(key, id))
-            return not self._is_replaced(key, service, id, own.body) and (is_unknown or self._source.protects(key, id))
+            is_unknown = not (self._records.is_complete or self._trust.revision(key, id))
+            return not self._is_replaced(key, service, id, own.body) and (is_unknown or self._records.protects(key, id))
         if own.body != body or not self._leases.is_shared(own.lease):
             return False
         own.body = body
@@ -290,3 +400,134 @@ def _drain(pending: _Pending) -> Iterator[tuple[str, bool]]:
         for id in list(itertools.islice(pending.attempted, SELECTED_MAX)):
             del pending.attempted[id]
             yield id, False
+
+
+class Own(msgspec.Struct, gc=False):
+    """An instance of the owner. ``body`` is packed, and is shared with the source's cache if they are equal."""
+
+    revision: int
+    lease: str
+    body: bytes
+
+
+class Foreign(msgspec.Struct, frozen=True, gc=False):
+    """An instance of another sync or, if ``sync`` is empty, a native one."""
+
+    revision: int
+    sync: str
+    native: takeover.Native | None
+
+
+class ServiceCopy:
+    """The instances of one service.
+
+    Attributes:
+        loaded: false if the whole service must be read.
+        outdated: the IDs that must be read.
+        marks: the native instances that have each mark.
+        warnings: the incomplete takeovers that have been logged, by the ID of the mirrored instance.
+        changed_ids, changed_marks: what other writers have changed. The reader clears them.
+    """
+
+    __slots__ = ("changed_ids", "changed_marks", "foreign", "loaded", "marks", "outdated", "own", "warnings")
+
+    def __init__(self) -> None:
+        self.loaded = True
+        self.own: dict[str, Own] = {}
+        self.foreign: dict[str, Foreign] = {}
+        self.marks: dict[takeover.Mark, set[takeover.Native]] = {}
+        self.warnings: dict[str, takeover.Outcome] = {}
+        self.outdated: set[str] = set()
+        self.changed_ids: set[str] = set()
+        self.changed_marks: set[takeover.Mark] = set()
+
+    def store(self, id: str, instance: Own | Foreign | None) -> None:
+        """Record what another writer has done to an instance."""
+        self.outdated.discard(id)
+        self.changed_ids.add(id)
+        self.own.pop(id, None)
+        before = previous.native if (previous := self.foreign.pop(id, None)) else None
+        after = instance.native if isinstance(instance, Foreign) else None
+        for native in filter(None, {before} ^ {after}):
+            self.changed_marks.update(native.marks)
+            for mark in native.marks:
+                self.marks.setdefault(mark, set()).symmetric_difference_update([native])
+                if not self.marks[mark]:
+                    del self.marks[mark]
+        if isinstance(instance, Own):
+            self.own[id] = instance
+        elif instance is not None:
+            self.foreign[id] = instance
+
+
+class RegistryCopy:
+    """The services in the covered namespaces. One that is not in the copy has no instances.
+
+    With it, a change needs no read of the registry. The replica's own writes update it. An event of another writer
+    marks one instance as outdated, and that is read when its service is next reconciled. The copy may lag by one poll,
+    which is safe because every write is conditional.
+
+    Args:
+        keep_alive: called during long reads.
+    """
+
+    def __init__(self, registry: RegistryClient, keep_alive: Callable[[], None]) -> None:
+        self.services: Final[dict[Key, ServiceCopy]] = {}
+        self._registry = registry
+        self._keep_alive = keep_alive
+
+    def service(self, key: Key) -> ServiceCopy:
+        """Return the copy of a service, without reading it."""
+        if key not in self.services:
+            self.services[key] = ServiceCopy()
+        return self.services[key]
+
+    def invalidate(self, existing: Iterable[Key]) -> None:
+        """Record that events were missed, given the services that the registry has now."""
+        for key in {*existing, *self.services}:
+            self.service(key).loaded = False
+
+    def apply(self, event: InstanceEvent) -> bool:
+        """Record the latest event of an instance. Return false if the copy already reflects it."""
+        service = self.services.get(event.key)
+        known = service and (service.own.get(event.id) or service.foreign.get(event.id))
+        if known and known.revision >= event.revision:
+            return False
+        if not event.is_removal:
+            self.service(event.key).outdated.add(event.id)
+        elif service and known:
+            service.store(event.id, None)
+        return bool(known) or not event.is_removal
+
+    def refresh(self, key: Key) -> ServiceCopy:
+        """Return the copy of a service, after reading what is outdated. Raises the errors of the registry."""
+        service = self.service(key)
+        if service.loaded and len(service.outdated) <= 1 + (len(service.own) + len(service.foreign)) // READ_COST:
+            ids = sorted(service.outdated)
+            for id, view in zip(ids, self._registry.get_instances(key, ids, self._keep_alive), strict=True):
+                service.store(id, None if view is None else self._convert(view))
+            return service
+        missing = {*service.own, *service.foreign}
+        for view in self._registry.instances(key):
+            self._keep_alive()
+            missing.discard(id := view["id"])
+            known = service.own.get(id) or service.foreign.get(id)
+            if not (service.loaded and known and known.revision == view["revision"]):  # a restore repeats revisions
+                service.store(id, self._convert(view))
+        for id in missing:
+            service.store(id, None)
+        service.loaded, service.outdated = True, set()
+        return service
+
+    def discard_if_empty(self, key: Key) -> None:
+        """Forget a service that is known to have no instances."""
+        service = self.services.get(key)
+        if service and service.loaded and not (service.own or service.foreign or service.outdated):
+            del self.services[key]
+
+    def _convert(self, view: Mapping[str, Any]) -> Own | Foreign:
+        if self._registry.owner.owns(view):
+            lease = sys.intern(view["lease"]["id"]) if view["lease"] else ""
+            return Own(view["revision"], lease, pack(mirrored_body(view)))
+        sync = takeover.owning_sync(view)
+        return Foreign(view["revision"], sync, None if sync else takeover.native(view))
