@@ -98,7 +98,10 @@ async def read_body(uploads: Uploads, request: web.BaseRequest, max_bytes: int) 
         raise _too_large(max_bytes)
     if not content.is_eof():
         return await _stream(uploads, request, max_bytes)
-    body = content.read_nowait()
+    try:
+        body = content.read_nowait()
+    except ConnectionError:  # aiohttp discards even a complete body when the connection is lost
+        raise BadRequest("the client disconnected before the request body was read") from None
     if len(body) > max_bytes:
         raise _too_large(max_bytes)
     return body

@@ -12,6 +12,7 @@ import pytest
 
 from discovery import limits
 from discovery.api.http import server as server_module
+from discovery.api.http.body import read_body
 from harness.waiting import until
 
 CHUNKED = b"PUT /api/v1/kv/a HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -109,6 +110,27 @@ async def test_malformed_request_is_not_logged_as_an_internal_error(
     assert (await response(peer)).split()[1] == b"400"
     peer.close()
     await until(lambda: not client.server.connections)
+    assert not caplog.records
+
+
+async def test_disconnect_after_a_complete_body_is_not_an_internal_error(
+    client: Any, peer: socket.socket, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A write can wait, as for its authorization, before it reads a body that has already arrived."""
+    waiting = asyncio.Event()
+
+    async def read_after_the_disconnect(*arguments: Any) -> bytes:
+        waiting.set()
+        await until(lambda: not client.server.connection_count)
+        return await read_body(*arguments)
+
+    monkeypatch.setattr("discovery.api.app.read_body", read_after_the_disconnect)
+    await connect(peer, client)
+    peer.sendall(PUT + b"ab")
+    await until(waiting.is_set)
+    peer.close()
+    counted = await until(lambda: client.server.app.counters.requests)
+    assert [status for _, _, status in counted] == [400]
     assert not caplog.records
 
 
