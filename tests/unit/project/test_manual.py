@@ -1,10 +1,12 @@
-"""The manual matches the code: limits, metrics, log messages, routes, packages and links."""
+"""The manual matches the code: limits, metrics, log messages, routes, packages and links. Guides share one form."""
 
 from __future__ import annotations
 
 import ast
 import re
 from functools import cache
+
+import pytest
 
 from discovery import limits
 from discovery.api.routes import ROUTES
@@ -138,6 +140,22 @@ def test_architecture_page_lists_every_package():
 
 def test_readme_is_short():
     assert len(text_of(ROOT / "README.md").splitlines()) <= README_LINES_MAX
+
+
+@pytest.mark.parametrize("page", sorted((DOCS / "guides").glob("*.md")), ids=lambda page: page.stem)
+def test_guide_has_the_fixed_form(page):
+    """A guide has a title, one or two sentences of purpose, an example, any tasks, its options and its limits."""
+    text = re.sub(r"^```.*?^```$", "CODE_BLOCK", text_of(page), flags=re.M | re.S)
+    opening, *parts = re.split(r"^## (.+)$", text, flags=re.M)
+    headings, bodies = parts[::2], parts[1::2]
+    assert [*headings[:1], *headings[-2:]] == ["Example", "Options", "Limits"]
+    assert "CODE_BLOCK" in bodies[0]
+    assert all(body.strip() for body in bodies)
+    title, *purpose = opening.strip().split("\n\n")
+    assert title.startswith("# ")
+    assert len(purpose) == 1
+    assert len(re.findall(r"[.?](?:\s|$)", purpose[0])) in (1, 2)
+    assert re.findall(r"(?<![\d.])0\.[178]\.0\b|feature level", text) == [], "versions belong in upgrade.md"
 
 
 def test_make_targets_in_pages_exist():
