@@ -79,6 +79,10 @@ def test_metrics_page_lists_every_metric():
     assert first_cells(text_of(DOCS / "reference/metrics.md")) == metric_names()
 
 
+def branches(node):
+    return [node.body, node.orelse] if isinstance(node, ast.IfExp) else [node]
+
+
 @cache
 def warning_messages():
     """Return the location of each log message at WARNING or above. In the message, … replaces each argument."""
@@ -89,7 +93,8 @@ def warning_messages():
         method = node.func.attr
         if method not in ("warning", "error", "exception", "critical", "log"):
             continue
-        below_warning = method == "log" and ast.unparse(node.args[0]) in ("logging.INFO", "logging.DEBUG")
+        levels = [part for arg in node.args[:1] for part in branches(arg)]
+        below_warning = method == "log" and {*map(ast.unparse, levels)} <= {"logging.INFO", "logging.DEBUG"}
         if ast.unparse(node.func.value).strip("_") in ("log", "logger") and not below_warning:
             text = string_value(node.args[method == "log"])
             messages[re.sub(r"%(\.\d+)?[a-z]", "…", text)] = f"{relative(path)}:{node.lineno}"
