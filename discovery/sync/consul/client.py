@@ -16,9 +16,10 @@ from typing import Final, TypeVar
 import httpx2
 import msgspec
 
-from discovery import __version__, limits
+from discovery import limits
 from discovery.retry.server_list import ServerList
 from discovery.security import client_tls
+from discovery.sync import source_http
 from discovery.sync.engine.model import SourceIdentity, SourceUnavailable
 from discovery.system import user_files
 
@@ -30,7 +31,6 @@ PROBE_INTERVAL_S: Final = 2.0
 PROBE_TIMEOUT_S: Final = 5.0
 QUERY_GAP_S: Final = 0.2  # between two responses to a watch, so that a busy catalog does not overload the servers
 _PROBE_PATH: Final = "/v1/catalog/service/consul"
-_ERROR_CHARS_MAX: Final = 200
 _AUTHORIZATIONS_MAX: Final = 64  # in one request
 
 _T = TypeVar("_T")
@@ -123,9 +123,7 @@ class ConsulClient:
 
     def _connect(self) -> httpx2.Client:
         has_tls = any(url.startswith("https:") for url in self._servers.urls)
-        transport = httpx2.HTTPTransport(verify=has_tls and self._tls())
-        headers = {"User-Agent": f"discovery/{__version__}", "Accept-Encoding": "identity"}
-        return httpx2.Client(transport=transport, headers=headers, trust_env=False)
+        return source_http.connect(self._tls() if has_tls else None)
 
     def close(self) -> None:
         """Close all connections."""
@@ -245,36 +243,20 @@ class ConsulClient:
             with self._http.stream(
                 method, url + path, params=params, content=content, headers=headers, timeout=timeout
             ) as response:
-                data = _read(response.iter_raw(), deadline)
-        except (httpx2.HTTPError, httpx2.InvalidURL, OSError) as error:
+                data = source_http.read_body(response, limits.CONSUL_SOURCE_BYTES_MAX, deadline)
+        except source_http.FAILURES as error:
             if url.startswith("https:"):
                 self._http = self._connect()  # other threads may still use the previous one
-            raise ConsulError(f"cannot reach Consul at {url}: {_redact(str(error), token) or 'timed out'}") from None
+            reason = source_http.quote(str(error), token) or "timed out"
+            raise ConsulError(f"cannot reach Consul at {url}: {reason}") from None
         status = response.status_code
         if "X-Registry-History" in response.headers:
             raise ConsulError(f"{url} is a discovery agent, not Consul; use the address of a Consul server")
         if status != HTTPStatus.OK and status not in accept:
-            text = _redact(data[:4096].decode(errors="replace"), token)
+            text = source_http.quote(data[:4096].decode(errors="replace"), token)
             raise ConsulError(f"Consul at {url} returned {status} for {path}: {text}", status)
         if method == "GET" and response.headers.get("X-Consul-KnownLeader") == "false":
             raise ConsulError(f"Consul at {url} has no leader", HTTPStatus.INTERNAL_SERVER_ERROR)
         index = response.headers.get("X-Consul-Index", "")
         filtered = response.headers.get("X-Consul-Results-Filtered-By-ACLs") == "true"
         return Response(status, data, int(index) if index.isdecimal() else 0, filtered)
-
-
-def _read(chunks: Iterator[bytes], deadline: float) -> bytes:
-    parts, size = [], 0
-    for chunk in chunks:
-        parts.append(chunk)
-        size += len(chunk)
-        if size > limits.CONSUL_SOURCE_BYTES_MAX:
-            raise OSError(f"its response exceeds {limits.CONSUL_SOURCE_BYTES_MAX} bytes")
-        if time.monotonic() > deadline:
-            raise TimeoutError("timed out")
-    return b"".join(parts)
-
-
-def _redact(text: str, token: str) -> str:
-    """Return the start of a message as one line, without the token."""
-    return " ".join((text.replace(token, "[redacted]") if token else text).split())[:_ERROR_CHARS_MAX]

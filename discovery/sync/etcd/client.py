@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import socket
 import ssl
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping
@@ -13,18 +12,14 @@ from typing import Final, TypeVar
 import httpx2
 import msgspec
 
-from discovery import __version__, limits
-from discovery.sync.engine.model import SourceUnavailable, printable
+from discovery import limits
+from discovery.sync import source_http
+from discovery.sync.engine.model import SourceUnavailable
 
 PAGE_KEYS: Final = 2_000
 PAGE_S_MAX: Final = 30.0
 PROBE_S_MAX: Final = 3.0
-_ERROR_CHARS_MAX: Final = 200
-_HEADERS: Final = {
-    "User-Agent": f"discovery/{__version__}",
-    "Accept-Encoding": "identity",
-    "Grpc-Metadata-Hasleader": "true",  # a member without a leader refuses requests and ends watches
-}
+_HEADERS: Final = {"Grpc-Metadata-Hasleader": "true"}  # a member without a leader refuses requests and ends watches
 _REMEDIES: Final = {
     "user name is empty": "give --source-user",
     "permission denied": "give the user a role that can read the prefix",
@@ -118,9 +113,7 @@ class Member:
         self._url = url
         self._login = login
         self._token: str | None = None
-        options = [(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)]
-        transport = httpx2.HTTPTransport(verify=tls or False, socket_options=options)  # None only for http://
-        self._http = httpx2.Client(transport=transport, headers=_HEADERS, trust_env=False)
+        self._http = source_http.connect(tls, _HEADERS)
 
     def close(self) -> None:
         """Close all connections."""
@@ -159,7 +152,8 @@ class Member:
             try:
                 for chunk in response.iter_raw():
                     pending += chunk
-                    self._check_size(pending)
+                    if len(pending) > limits.ETCD_RESPONSE_BYTES_MAX:
+                        raise source_http.ResponseTooLarge(limits.ETCD_RESPONSE_BYTES_MAX)
                     if b"\n" in chunk:
                         *lines, pending = pending.split(b"\n")
                         confirmed = True
@@ -196,7 +190,7 @@ class Member:
     def _call(self, path: str, request: object, decoder: msgspec.json.Decoder[_T], timeout_s: float) -> _T:
         deadline = time.monotonic() + timeout_s
         with self._post(path, request, timeout_s) as response:
-            return self._decode(decoder, self._read(response, deadline))
+            return self._decode(decoder, source_http.read_body(response, limits.ETCD_RESPONSE_BYTES_MAX, deadline))
 
     @contextlib.contextmanager
     def _post(self, path: str, request: object, timeout_s: float) -> Iterator[httpx2.Response]:
@@ -209,29 +203,21 @@ class Member:
                 "POST", self._url + path, content=content, headers=headers, timeout=timeout
             ) as reply:
                 if reply.status_code != HTTPStatus.OK:
-                    text = _error_text(self._read(reply, time.monotonic() + timeout_s))
+                    body = source_http.read_body(reply, limits.ETCD_RESPONSE_BYTES_MAX, time.monotonic() + timeout_s)
+                    text = _error_text(body)
                     reason = f"etcd at {self._url} returned {reply.status_code}: {self._describe(text)}"
                     raise EtcdError(reason, reply.status_code)
                 yield reply
         except httpx2.TimeoutException:
             raise EtcdError(f"timed out waiting for etcd at {self._url}") from None
-        except (httpx2.HTTPError, httpx2.InvalidURL, OSError, RuntimeError) as error:  # RuntimeError: after close()
+        except source_http.ResponseTooLarge:
+            raise EtcdError(
+                f"a response of etcd at {self._url} exceeds {limits.ETCD_RESPONSE_BYTES_MAX} bytes"
+            ) from None
+        except source_http.FAILURES as error:
             raise EtcdError(f"cannot reach etcd at {self._url}: {self._describe(str(error))}") from None
 
-    def _read(self, response: httpx2.Response, deadline: float) -> bytearray:
-        body = bytearray()
-        for chunk in response.iter_raw():
-            body += chunk
-            self._check_size(body)
-            if time.monotonic() > deadline:
-                raise httpx2.ReadTimeout("the response is too slow")
-        return body
-
-    def _check_size(self, body: bytearray) -> None:
-        if len(body) > limits.ETCD_RESPONSE_BYTES_MAX:
-            raise EtcdError(f"a response of etcd at {self._url} exceeds {limits.ETCD_RESPONSE_BYTES_MAX} bytes")
-
-    def _decode(self, decoder: msgspec.json.Decoder[_T], body: bytearray) -> _T:
+    def _decode(self, decoder: msgspec.json.Decoder[_T], body: bytes | bytearray) -> _T:
         try:
             return decoder.decode(body)
         except (ValueError, RecursionError) as error:
@@ -239,12 +225,11 @@ class Member:
 
     def _describe(self, text: str) -> str:
         """Return a message as one short line, without the token, and with a remedy if one is known."""
-        text = " ".join((text.replace(self._token, "[redacted]") if self._token else text).split())
         remedy = next((f"; {remedy}" for sign, remedy in _REMEDIES.items() if sign in text.lower()), "")
-        return printable(text[:_ERROR_CHARS_MAX]) + remedy
+        return source_http.quote(text, self._token) + remedy
 
 
-def _error_text(body: bytearray) -> str:
+def _error_text(body: bytes) -> str:
     """Return the message of an error response, which the gateway wraps once more for a watch."""
     with contextlib.suppress(ValueError, RecursionError):
         if message := _problem_decoder.decode(body).message or _watch_decoder.decode(body).error.message:

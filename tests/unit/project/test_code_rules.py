@@ -54,6 +54,7 @@ MECHANISMS = [
     ),
     (r"os\.(?:replace|rename)\(|(?:temporary|partial)[\w.]*\.(?:replace|rename)\(", "system/atomic_file.py"),
     (r'f"\[\{[\w.]+\}\]:\{', "syntax/inputs.py"),
+    (r"httpx2\.Client\(", "sync/source_http.py"),
 ]
 
 

@@ -34,7 +34,7 @@ def serving(reply: Callable[[str, int], Reply]) -> Iterator[ConsulClient]:
             for name, value in headers.items():
                 self.send_header(name, value)
             self.end_headers()
-            self.wfile.write(json.dumps(body).encode())
+            self.wfile.write(body if isinstance(body, bytes) else json.dumps(body).encode())
 
         def do_POST(self) -> None:
             self.rfile.read(int(self.headers["Content-Length"]))
@@ -60,6 +60,7 @@ def serving(reply: Callable[[str, int], Reply]) -> Iterator[ConsulClient]:
         ((200, {"X-Consul-KnownLeader": "false"}, []), "has no leader"),
         ((200, {}, {"not": "a list"}), "cannot decode"),
         ((502, {}, "bad token s3cret"), r"502 .*bad token \[redacted\]"),
+        ((502, {}, b"\x1b[2J"), r"502 .*: \\x1b\[2J"),
         ((301, {"Location": "/elsewhere"}, []), "returned 301"),
     ],
 )

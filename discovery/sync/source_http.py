@@ -1,0 +1,52 @@
+"""HTTP with httpx2, for the sources that are not discovery clusters and have no client library: Consul and etcd."""
+
+from __future__ import annotations
+
+import socket
+import ssl
+import time
+from collections.abc import Mapping
+from typing import Final
+
+import httpx2
+
+from discovery import __version__
+from discovery.sync.engine.model import printable
+
+FAILURES: Final = (httpx2.HTTPError, httpx2.InvalidURL, OSError, RuntimeError)  # RuntimeError: after close()
+"""The exceptions of a request that got no usable response."""
+_HEADERS: Final = {"User-Agent": f"discovery/{__version__}", "Accept-Encoding": "identity"}
+_ERROR_CHARS_MAX: Final = 200
+
+
+class ResponseTooLarge(OSError):
+    """A response, or one message of a stream, exceeds its limit."""
+
+    def __init__(self, max_bytes: int) -> None:
+        super().__init__(f"its response exceeds {max_bytes} bytes")
+
+
+def connect(tls: ssl.SSLContext | None, headers: Mapping[str, str] | None = None) -> httpx2.Client:
+    """Return a client that follows no redirect and uses no proxy. ``tls`` may be ``None`` only for ``http://``."""
+    options = [(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)]
+    transport = httpx2.HTTPTransport(verify=tls or False, socket_options=options)
+    return httpx2.Client(transport=transport, headers={**_HEADERS, **(headers or {})}, trust_env=False)
+
+
+def read_body(response: httpx2.Response, max_bytes: int, deadline: float) -> bytes:
+    """Read a streamed body by a monotonic deadline. httpx2 limits only each wait. Raises :data:`FAILURES`."""
+    parts, size = [], 0
+    for chunk in response.iter_raw():
+        parts.append(chunk)
+        size += len(chunk)
+        if size > max_bytes:
+            raise ResponseTooLarge(max_bytes)
+        if time.monotonic() > deadline:
+            raise httpx2.ReadTimeout("timed out")
+    return b"".join(parts)
+
+
+def quote(text: str, token: str | None) -> str:
+    """Return the start of a server's message as one printable line, without the token."""
+    line = " ".join((text.replace(token, "[redacted]") if token else text).split())
+    return printable(line[:_ERROR_CHARS_MAX])
