@@ -34,6 +34,7 @@ from harness.containers.compose import (
     docker_host,
 )
 from harness.containers.engines import podman
+from harness.guides import commands
 from harness.waiting import eventually
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
@@ -50,16 +51,7 @@ EXAMPLE_TTL_S = 60
 
 def documented_commands() -> list[tuple[str, list[str]]]:
     """Return the commands of the page's "Three nodes on one host" section, each with its documented output."""
-    text = PAGE.read_text().partition("## Three nodes on one host")[2]
-    block = re.search(r"^```console\n(.*?)^```$", text, re.M | re.S)
-    assert block
-    steps: list[tuple[str, list[str]]] = []
-    for line in block[1].splitlines():
-        if line.startswith("$ "):
-            steps.append((line[2:], []))
-        else:
-            steps[-1][1].append(line)
-    return steps
+    return commands(PAGE.read_text(), "Three nodes on one host")
 
 
 @pytest.fixture(scope="module")

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from harness.cluster.hosts import NETWORK
-from harness.cluster.requirements import require_client
+from harness.cluster.requirements import CLIENTS
 from harness.cluster.setup_hosts import Machine, join_commands
 from harness.consul.sync import environment
 from harness.waiting import eventually
@@ -64,8 +64,7 @@ class Terminal:
                 argv, cwd=folder, env=env, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log,
                 start_new_session=True,
             )  # fmt: skip
-        if machine is None:
-            self.run(f'consul() {{ {require_client("consul")} "$@" >&2; }}')
+        self.run(f'consul() {{ {CLIENTS}/bin/consul "$@" >&2; }}')
 
     def localize(self, text: str) -> str:
         """Return a text of the page with the replacements."""

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
+import contextlib
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -16,61 +14,15 @@ from discovery.definitions import toml_format
 from discovery.drill import plan
 from harness.cluster.certificates import Authority
 from harness.cluster.nodes import free_port
+from harness.guides import Terminal, steps
 from harness.waiting import eventually
 
 ROOT = Path(__file__).parents[2]
 PAGES = [page for page in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))) if "```toml" in page.read_text()]
-END = "end of command output"
 
 
 def blocks(page: Path, language: str) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```$", page.read_text(), re.M | re.S)
-
-
-def steps(block: str) -> list[tuple[str, list[str]]]:
-    """Return the commands of a console block, each with its expected output."""
-    commands: list[tuple[str, list[str]]] = []
-    for line in block.replace("\\\n", " ").splitlines():
-        if line.startswith("$"):
-            commands.append((line[1:].strip(), []))
-        else:
-            commands[-1][1].append(line)
-    return [(command, lines) for command, lines in commands if command]
-
-
-class Shell:
-    """A bash process that runs one command at a time."""
-
-    def __init__(self, env: dict[str, str], folder: Path = ROOT) -> None:
-        self.process = subprocess.Popen(
-            ["bash"], cwd=folder, env=env, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL, start_new_session=True,
-        )  # fmt: skip
-
-    def run(self, command: str) -> list[str]:
-        """Run a command and return the non-empty lines of its stdout."""
-        assert self.process.stdin is not None
-        assert self.process.stdout is not None
-        self.process.stdin.write(f"{command}\necho; echo {END}\n")
-        self.process.stdin.flush()
-        lines = []
-        while (line := self.process.stdout.readline().rstrip("\n")) != END:
-            assert self.process.poll() is None
-            lines.append(line)
-        return [line for line in lines if line]
-
-    def close(self) -> None:
-        assert self.process.stdin is not None
-        assert self.process.stdout is not None
-        self.process.stdin.close()
-        self.process.stdout.close()
-        self.process.wait(20)
-
-
-def matches(expected: list[str], output: list[str]) -> bool:
-    """Return whether the output matches the page. ``…`` matches anything."""
-    patterns = [re.escape(line).replace("…", ".*") for line in expected]
-    return len(patterns) == len(output) and all(map(re.fullmatch, patterns, output))
 
 
 @pytest.mark.parametrize("page", PAGES, ids=[str(page.relative_to(ROOT)) for page in PAGES])
@@ -101,45 +53,31 @@ def test_toml_examples_are_valid_configurations(page: Path, tmp_path: Path) -> N
         assert load(file, {}, {"id": "n1"}).id == "n1"
 
 
-def section(page: Path, title: str) -> str:
-    """Return the text under a second-level heading."""
-    return page.read_text().partition(f"\n## {title}\n")[2].partition("\n## ")[0]
-
-
 def test_own_certificates_guide_secures_three_hosts(tmp_path: Path, require_tool) -> None:
     """Each host is a directory and a loopback address. ``scp`` copies between the directories."""
     require_tool("dig", "bind9-dnsutils")
     require_tool("curl", "curl")
-    text = section(ROOT / "docs/security.md", "Use your own certificates")
-    ports = {name: str(free_port()) for name in ("8300", "8500", "8600")}
-    text = re.sub(r"\b(8300|8500|8600)\b", lambda match: ports[match[1]], text.replace("10.0.0.", "127.77.0."))
-    certificates, serving, first, service = re.findall(r"^```console\n(.*?)^```$", text, re.M | re.S)
-    hosts = re.findall(r"ID=(n\d)\s+IP=([\d.]+)", text)
-    assert sorted(hosts) == [(f"n{number}", f"127.77.0.{number}") for number in (1, 2, 3)]
-    environment = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "HOME": str(tmp_path)}
-    environment["DISCOVERY_PROFILE"] = ""
-    for _, address in hosts:
-        (tmp_path / address).mkdir()
-    shells = [Shell(environment, tmp_path / address) for _, address in sorted(hosts)]
-    workstation = Shell(environment, tmp_path)
-    try:
+    page = (ROOT / "docs/security.md").read_text()
+    replacements = {"10.0.0.": "127.77.0."} | {port: str(free_port()) for port in ("8300", "8500", "8600")}
+    guide = steps(page, "Use your own certificates")
+    serving = next(number for number, step in enumerate(guide) if step.command.startswith("discovery serve"))
+    hosts = sorted(re.findall(r"ID=n\d\s+IP=[\d.]+", page))
+    assert hosts == [f"ID=n{number} IP=10.0.0.{number}" for number in (1, 2, 3)]
+    with contextlib.ExitStack() as stack:
+
+        def terminal(folder: str) -> Terminal:
+            (tmp_path / folder).mkdir(exist_ok=True)
+            return stack.enter_context(contextlib.closing(Terminal(tmp_path / folder, replacements)))
+
+        workstation, first, *others = map(terminal, (".", "127.77.0.1", "127.77.0.2", "127.77.0.3"))
         workstation.run('scp() { local to="${!#}"; cp "${@:1:$#-1}" "${to%:}"; }')
-        for command, _ in steps(certificates):
-            workstation.run(command)
-        for shell, (id, address) in zip(shells, sorted(hosts), strict=True):
-            for command, _ in steps(serving):
-                host_command = re.sub(r"^ID=n1 IP=\S+", f"ID={id} IP={address}", command)
-                shell.run(host_command + (" > serve.log 2>&1 &" if "discovery serve" in command else ""))
-        for command, expected in [*steps(first), *steps(service)]:
-            if "bootstrap" in command:
-                bootstrap = f"{command}; cat operator.token"
-                eventually(lambda c=bootstrap: shells[0].run(c), 60, "the first token")  # type: ignore[misc]
-            elif expected:
-                eventually(lambda c=command, e=expected: matches(e, shells[0].run(c)), 30, f"{expected} from {command}")  # type: ignore[misc]
+        for step in guide[: serving - 1]:
+            workstation.step(step.command, [])
+        for host, variables in zip((first, *others), hosts, strict=True):
+            host.step(f"{variables}; {guide[serving].command} &", [])
+            stack.callback(host.run, "kill $!; wait")
+        for step in guide[serving + 1 :]:
+            if "bootstrap" in step.command or step.output == ["…"]:  # the cluster may still be forming
+                eventually(lambda: first.run(first.localize(step.command))[0] == 0, 60, step.command)  # noqa: B023
             else:
-                shells[0].run(command)
-    finally:
-        for shell in shells:
-            shell.run("kill $!; wait")
-            shell.close()
-        workstation.close()
+                first.step(step.command, step.output)
