@@ -64,7 +64,7 @@ class Port(msgspec.Struct, frozen=True, omit_defaults=True):
     name: str | None = None
 
 
-class Settings(msgspec.Struct, frozen=True, omit_defaults=True):
+class ManagedSettings(msgspec.Struct, frozen=True, omit_defaults=True):
     """The service settings that a sync manages, with the field names and defaults of the HTTP API."""
 
     type: model.ServiceType = "headless"
@@ -73,26 +73,26 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True):
     external_name: str | None = None
     publish_not_ready: bool = False
 
-    def includes(self, other: Settings) -> bool:
+    def includes(self, other: ManagedSettings) -> bool:
         """Return whether these settings equal ``other``, apart from additional addresses."""
         return _without_addresses(self) == _without_addresses(other) and set(other.virtual_ips) <= set(self.virtual_ips)
 
 
-def merge(claimed: Sequence[Settings]) -> Settings:
+def merge(claimed: Sequence[ManagedSettings]) -> ManagedSettings:
     """Return the settings of a service, given its claims from oldest to newest.
 
     The oldest claim wins. Virtual services that differ from it only in their addresses add those. A claim of the
     default settings is being withdrawn, and does not count.
     """
-    claimed = [settings for settings in claimed if settings != Settings()]
+    claimed = [settings for settings in claimed if settings != ManagedSettings()]
     if not claimed:
-        return Settings()
+        return ManagedSettings()
     pooled = [other for other in claimed if _without_addresses(other) == _without_addresses(claimed[0])]
     addresses = tuple(dict.fromkeys(address for settings in pooled for address in settings.virtual_ips))
     return msgspec.structs.replace(claimed[0], virtual_ips=addresses[: limits.VIRTUAL_IPS_MAX])
 
 
-def _without_addresses(settings: Settings) -> Settings:
+def _without_addresses(settings: ManagedSettings) -> ManagedSettings:
     return msgspec.structs.replace(settings, virtual_ips=())
 
 
@@ -156,14 +156,14 @@ def claimed_service(key: str) -> tuple[str, str] | None:
     return (namespace, service) if kind == CLAIM and all(map(model.is_label, (owner, namespace, service))) else None
 
 
-def encode_claim(settings: Settings) -> bytes:
+def encode_claim(settings: ManagedSettings) -> bytes:
     """Return the value of a claim."""
     return msgspec.json.encode(settings)
 
 
-def decode_claim(value: bytes) -> Settings | None:
+def decode_claim(value: bytes) -> ManagedSettings | None:
     """Return the settings in a claim, or ``None`` if it holds none, like the empty claims of earlier versions."""
     try:
-        return msgspec.json.decode(value, type=Settings)
+        return msgspec.json.decode(value, type=ManagedSettings)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None

@@ -21,7 +21,7 @@ import msgspec
 from discovery import errors, feature_levels, model
 from discovery.command import Delete, DeleteService, Put, SetService, Written
 from discovery.keys import sync_keys
-from discovery.keys.sync_keys import Settings
+from discovery.keys.sync_keys import ManagedSettings
 from discovery.registry.leader_loop import LeaderLoop
 from discovery.registry.service import Registry
 from discovery.store import Store
@@ -109,13 +109,13 @@ class SyncReaper(LeaderLoop):
         await self._registry.write(Delete(keys[owner], if_revision=records[owner].mod_revision), actor=ACTOR)
         return True
 
-    async def _replace(self, stored: model.ServiceRecord, settings: Settings) -> None:
+    async def _replace(self, stored: model.ServiceRecord, settings: ManagedSettings) -> None:
         """Replace the managed settings and keep the operator's. If only defaults remain, delete the settings."""
         spec = _with_managed(stored.spec, settings)
         try:
             result = await self._registry.write(SetService(spec, stored.mod_revision), actor=ACTOR)
         except (errors.Conflict, errors.InvalidInput, errors.TooLarge):  # the remaining claims cannot be applied
-            spec = _with_managed(stored.spec, Settings())
+            spec = _with_managed(stored.spec, ManagedSettings())
             result = await self._registry.write(SetService(spec, stored.mod_revision), actor=ACTOR)
         if spec == model.Service(spec.namespace, spec.name):
             assert isinstance(result, Written)
@@ -149,11 +149,11 @@ def _is_alive(store: Store, owner: str) -> bool:
     return any(store.keys(f"{sync_keys.prefix(owner)}{kind}/", None, 1) for kind in kinds)
 
 
-def _managed(spec: model.Service) -> Settings:
+def _managed(spec: model.Service) -> ManagedSettings:
     ports = tuple(sync_keys.Port(port.port, port.protocol, port.name) for port in spec.ports)
-    return Settings(spec.type, spec.virtual_ips, ports, spec.external_name, spec.publish_not_ready)
+    return ManagedSettings(spec.type, spec.virtual_ips, ports, spec.external_name, spec.publish_not_ready)
 
 
-def _with_managed(spec: model.Service, settings: Settings) -> model.Service:
+def _with_managed(spec: model.Service, settings: ManagedSettings) -> model.Service:
     ports = tuple(model.Port(port.name, port.port, port.protocol) for port in settings.ports)
     return msgspec.structs.replace(spec, **(msgspec.structs.asdict(settings) | {"ports": ports}))

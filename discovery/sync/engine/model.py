@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from discovery.keys import sync_keys
-from discovery.keys.sync_keys import Settings
+from discovery.keys.sync_keys import ManagedSettings
 from discovery.naming import sites
 
 Key = tuple[str, str]
@@ -119,7 +119,7 @@ class DesiredState(msgspec.Struct, frozen=True):
 class Claim(msgspec.Struct, frozen=True):
     """The settings that one owner wants for a service. They are ``None`` in a claim written by an earlier version."""
 
-    settings: Settings | None
+    settings: ManagedSettings | None
     create_revision: int
     revision: int
 
@@ -133,7 +133,7 @@ class StoredSettings(msgspec.Struct, frozen=True):
         revision: 0 if the service has no settings.
     """
 
-    managed: Settings = Settings()
+    managed: ManagedSettings = ManagedSettings()
     others: Body = {}
     revision: int = 0
 

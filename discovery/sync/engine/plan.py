@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from discovery.keys import sync_keys
-from discovery.keys.sync_keys import Settings
+from discovery.keys.sync_keys import ManagedSettings
 from discovery.sync.engine.model import ActualState, Body, Claim, DesiredState, is_registered
 
 NEWEST_CLAIM: Final = 2**63  # the create revision of a claim that is not written yet
@@ -38,13 +38,13 @@ class DeleteInstance(msgspec.Struct, frozen=True):
 class SetClaim(msgspec.Struct, frozen=True):
     """A write that stores the owner's claim, or deletes it if ``settings`` is ``None``."""
 
-    settings: Settings | None
+    settings: ManagedSettings | None
 
 
 class SetSettings(msgspec.Struct, frozen=True):
     """A write that replaces the managed settings. The default value removes them."""
 
-    settings: Settings
+    settings: ManagedSettings
 
 
 Write = PutInstance | DeleteInstance | SetClaim | SetSettings
@@ -72,11 +72,11 @@ def plan(desired: DesiredState, actual: ActualState) -> Plan:
     ]
     puts = sorted(changed, key=lambda write: (write.body["status"] != "ready", write.id))
     deletes = [DeleteInstance(id) for id in sorted(actual.instances.keys() - desired.instances.keys())]
-    wanted = None if desired.settings is None else msgspec.convert(desired.settings, Settings)
+    wanted = None if desired.settings is None else msgspec.convert(desired.settings, ManagedSettings)
     current = actual.settings.managed
     if actual.claim is None and wanted is None:
         return Plan((*puts, *deletes))
-    if actual.claim is None and not actual.other_claims and current != Settings():
+    if actual.claim is None and not actual.other_claims and current != ManagedSettings():
         return Plan((*puts, *deletes), "" if wanted == current else FOREIGN_SETTINGS, borrowed=wanted == current)
     target = _target(wanted, actual)
     settings = [SetSettings(target)] if target != current else []
@@ -85,11 +85,11 @@ def plan(desired: DesiredState, actual: ActualState) -> Plan:
         writes = [*deletes, *settings, *puts]
     elif current.type == "external":
         writes = [*settings, *puts, *deletes]
-    elif target == Settings():  # last, because the registry deletes settings only if there are no instances
+    elif target == ManagedSettings():  # last, because the registry deletes settings only if there are no instances
         writes = [*puts, *deletes, *settings]
     else:
         writes = [*puts, *settings, *deletes]
-    announced = wanted or Settings()
+    announced = wanted or ManagedSettings()
     if actual.claim is None or actual.claim.settings != announced:
         writes.insert(0, SetClaim(announced))
     if wanted is None:
@@ -109,7 +109,7 @@ def _is_foreign(id: str, actual: ActualState) -> bool:
 
 def additions(desired: DesiredState, actual: ActualState) -> tuple[Write, ...]:
     """Return the writes of :func:`plan` that add what is missing, without replacing or removing the owner's data."""
-    wanted = None if desired.settings is None else msgspec.convert(desired.settings, Settings)
+    wanted = None if desired.settings is None else msgspec.convert(desired.settings, ManagedSettings)
     adds_settings = wanted is not None and (actual.claim is None or actual.claim.settings == wanted)
     return tuple(
         write
@@ -119,16 +119,16 @@ def additions(desired: DesiredState, actual: ActualState) -> tuple[Write, ...]:
     )
 
 
-def unfinished(actual: ActualState) -> Settings | None:
+def unfinished(actual: ActualState) -> ManagedSettings | None:
     """Return the settings that the owner's claim has announced, if their write may still be under way."""
     announced = actual.claim.settings if actual.claim else None
     if announced is None:
         return None
     target = _target(announced, actual)
-    return target if announced == Settings() or target != actual.settings.managed else None
+    return target if announced == ManagedSettings() or target != actual.settings.managed else None
 
 
-def _target(wanted: Settings | None, actual: ActualState) -> Settings:
+def _target(wanted: ManagedSettings | None, actual: ActualState) -> ManagedSettings:
     """Return the settings that follow from all claims, once the owner's claim is ``wanted``."""
     if any(claim.settings is None for claim in actual.other_claims):
         return actual.settings.managed  # an earlier version owns them, and would undo any change

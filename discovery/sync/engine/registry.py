@@ -22,7 +22,7 @@ from discovery.client.http import BodyReader, Client
 from discovery.client.protocol import API, LINE_BYTES_MAX, Operation, Request, Response, Unreachable
 from discovery.client.runner import drive
 from discovery.keys import sync_keys
-from discovery.keys.sync_keys import Settings
+from discovery.keys.sync_keys import ManagedSettings
 from discovery.sync.engine.model import (
     ActualState,
     Body,
@@ -299,7 +299,7 @@ class RegistryClient:
         if not response.ok:
             return StoredSettings()
         view = response.json()
-        return StoredSettings(msgspec.convert(view, Settings), _operator_settings(view), view["revision"])
+        return StoredSettings(msgspec.convert(view, ManagedSettings), _operator_settings(view), view["revision"])
 
     def read_claims(self, key: Key, owners: Iterable[str]) -> dict[str, Claim]:
         """Return the claims that these owners have on a service."""
@@ -349,7 +349,7 @@ class RegistryClient:
                     raise outcome
                 yield 0 if outcome.ok else _error("DELETE", path, outcome)
 
-    def set_claim(self, key: Key, settings: Settings | None, revision: int) -> int:
+    def set_claim(self, key: Key, settings: ManagedSettings | None, revision: int) -> int:
         """Store or delete the owner's claim, and return its new revision, which is 0 after a deletion."""
         path = f"{_claim_path(self.owner.name, key)}?if_revision={revision}"
         if settings is None:
@@ -357,7 +357,7 @@ class RegistryClient:
             return 0
         return int(self.request("PUT", path, sync_keys.encode_claim(settings)).json()["revision"])
 
-    def set_settings(self, key: Key, settings: Settings, stored: StoredSettings) -> None:
+    def set_settings(self, key: Key, settings: ManagedSettings, stored: StoredSettings) -> None:
         """Replace the managed settings and keep the operator's. If only defaults remain, delete the settings."""
         dropped = _POLICY_FIELDS if settings.type == "external" else ()  # it has no instances to select from
         body = msgspec.to_builtins(settings) | {
@@ -368,7 +368,7 @@ class RegistryClient:
             # 409: the service has instances. 412: the settings have changed. Release 0.1.0 rejects the condition.
             condition = f"?if_revision={view['revision']}" if self.level >= feature_levels.POLICIES else ""
             self.request("DELETE", _service_path(key) + condition, allow=(409, 412))
-        elif settings != Settings() and not self.read_claims(key, [self.owner.name]):
+        elif settings != ManagedSettings() and not self.read_claims(key, [self.owner.name]):
             self.set_claim(key, settings, 0)  # another replica withdrew the claim while this one was paused
 
 

@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.keys.sync_keys import Settings
+from discovery.keys.sync_keys import ManagedSettings
 from discovery.retry.backoff import retry_delay_s
 from discovery.sync.engine.model import ActualState, DesiredState, Key, SourceUnavailable, Version
 
@@ -44,7 +44,7 @@ class Trust:
         self._stale: set[Key] = set()
         self._lost: set[Key] = set()
         self._repairs: dict[Key, _Repairs] = {}
-        self._late_settings: dict[Key, dict[Settings, float]] = {}
+        self._late_settings: dict[Key, dict[ManagedSettings, float]] = {}
         self._suspect_until = float("-inf")
 
     def instance_count(self) -> int:
@@ -144,14 +144,14 @@ class Trust:
         """Return whether another writer keeps undoing ``desired``, so that repairing it would only cause flapping."""
         return self._repair_count(key, desired, now) >= REPAIRS_MAX
 
-    def expect_late(self, key: Key, settings: Settings, now: float) -> None:
+    def expect_late(self, key: Key, settings: ManagedSettings, now: float) -> None:
         """Record that this replica completes or overrules a claim whose settings another replica may still write.
 
         A claim and its settings cannot be written atomically, and a change of settings causes no event.
         """
         self._late_settings.setdefault(key, {})[settings] = now + LATE_WRITE_S
 
-    def late_settings(self, key: Key) -> Collection[Settings]:
+    def late_settings(self, key: Key) -> Collection[ManagedSettings]:
         """Return the settings that may still appear."""
         return self._late_settings.get(key, {}).keys()
 

@@ -15,7 +15,7 @@ import msgspec
 from prometheus_client.core import Metric
 
 from discovery import feature_levels
-from discovery.keys.sync_keys import Settings
+from discovery.keys.sync_keys import ManagedSettings
 from discovery.sync.engine import takeover
 from discovery.sync.engine.model import (
     ActualState,
@@ -359,11 +359,11 @@ class ServiceComparison(Comparison):
         if any(late != settings.managed for late in late_settings):
             self._context.retry(key, RECHECK_S)
         claims = self._registry.read_claims(key, sorted({name, *self._observer.claimants.get(key, ())}))
-        if not claims and settings.managed != Settings():
+        if not claims and settings.managed != ManagedSettings():
             self._observer.refresh_keys()  # another owner may have claimed them since the last poll
             claims = self._registry.read_claims(key, self._observer.claimants.get(key, ()))
         claim = claims.pop(name, None)
-        if claim is None and settings.managed != Settings() and settings.managed in late_settings:
+        if claim is None and settings.managed != ManagedSettings() and settings.managed in late_settings:
             claim = Claim(None, NEWEST_CLAIM, 0)  # they are the owner's, although their claim is gone
         return msgspec.structs.replace(actual, settings=settings, claim=claim, other_claims=tuple(claims.values()))
 

@@ -29,7 +29,9 @@ class Leader(MemoryRegistry):
         self.on_barrier = lambda: None
         self.now = 0.0
         self.reaper = SyncReaper(self, lambda: self.now)
-        self.apply(command.Put(CLAIM, sync_keys.encode_claim(sync_keys.Settings("virtual", VIRTUAL.virtual_ips))))
+        self.apply(
+            command.Put(CLAIM, sync_keys.encode_claim(sync_keys.ManagedSettings("virtual", VIRTUAL.virtual_ips)))
+        )
         self.apply(command.SetService(VIRTUAL))
 
     def apply(self, change: command.Command) -> Any:
@@ -104,7 +106,7 @@ def test_fields_that_an_operator_added_stay(leader: Leader, fields: dict[str, An
 
 
 def test_remaining_claim_that_cannot_be_applied_does_not_keep_dead_settings(leader: Leader) -> None:
-    alias = sync_keys.encode_claim(sync_keys.Settings("external", external_name="a.example.com"))
+    alias = sync_keys.encode_claim(sync_keys.ManagedSettings("external", external_name="a.example.com"))
     leader.apply(command.Put(CLAIM.replace("blue", "green"), alias))
     leader.apply(command.Put("sync/kubernetes/green/replica/1", b""))
     leader.register("own", namespace="shop")
