@@ -13,8 +13,8 @@ from harness.bench import call_counts
 BUDGETS = {
     "heartbeat": 177,
     "list": 86,
-    "key write": 360,
-    "registration": 622,
+    "key write": 358,
+    "registration": 620,
     "Consul health list": 79,
     "Consul KV put": 405,
     "Consul TTL update": 521,
