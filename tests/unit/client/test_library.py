@@ -306,22 +306,28 @@ def test_client_needs_no_unix_or_server_module_and_deregisters_at_exit(server: A
     assert {name for name in modules if name.startswith("discovery.") and not name.startswith("discovery.client")} == {
         f"discovery.{name}"
         for name in (
-            "core",
-            "core.health",
-            "core.inputs",
-            "core.selection",
-            "core.server_list",
-            "core.sites",
-            "core.trust",
+            "access",
+            "access.trust",
             "limits",
+            "naming",
+            "naming.sites",
+            "retry",
+            "retry.backoff",
+            "retry.server_list",
             "security",
             "security.client_tls",
             "security.node_only",
             "security.pem_files",
+            "syntax",
+            "syntax.inputs",
             "system",
+            "system.atomic_file",
             "system.host",
             "system.syscalls",
             "system.user_files",
+            "traffic",
+            "traffic.health",
+            "traffic.selection",
         )
     }
     assert not {"aiohttp", "asyncio", "click", "cryptography", "msgspec", "pysyncobj"} & set(modules)
@@ -332,5 +338,5 @@ def test_async_client_loads_no_server_module() -> None:
     script = "import sys; from discovery.client import *; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", script], text=True).split()
     packages = {name.split(".")[1] for name in modules if name.startswith("discovery.")}
-    assert packages == {"client", "core", "limits", "security", "system"}
+    assert packages == {"access", "client", "limits", "naming", "retry", "security", "syntax", "system", "traffic"}
     assert not {"aiohttp.web", "uvloop"} & set(modules)
