@@ -1,4 +1,4 @@
-# The image for nodes, edges, the container agent and the Kubernetes sync.
+# The image for nodes, edges, the container tracker and the Kubernetes sync.
 # Build it from a checkout or an unpacked source distribution:
 #
 #     docker build --tag discovery .

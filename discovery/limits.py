@@ -354,11 +354,11 @@ KUBECONFIG_VALUES_MAX: Final = 50_000  # about 1,000 clusters, each with a user 
 KV_IMPORT_BYTES_MAX: Final = 4 * KEYS_BYTES_MAX  # a full store in base64, with the JSON around each key
 KV_IMPORT_ENTRY_CHARS_MAX: Final = 4 * VALUE_BYTES_MAX  # a value in base64, even with an escape for each character
 
-# Container agent
-AGENT_EVENTS_MAX: Final = 500  # kept for the container agent's /events
+# Container tracker
+AGENT_EVENTS_MAX: Final = 500  # kept for the container tracker's /events
 
 # Containers reported by hooks and the CNI plugin
-# containers that the hook agent (`discovery attend`) keeps registered on one host
+# containers that the attendant (`discovery attend`) keeps registered on one host
 CONTAINERS_ATTENDED_MAX: Final = 4_096
 CONTAINERS_CREWS_MAX: Final = 32  # distinct server lists that get their own threads
 CONTAINER_STATE_BYTES_MAX: Final = 1024 * 1024  # input from a runtime to the OCI hook

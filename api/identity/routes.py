@@ -161,7 +161,7 @@ async def _token_fault(call: Call, authorizer: Authorizer, namespace: str, servi
         return error.detail
     if isinstance(access, EdgeAccess) or text == call.request.headers.get(AGENT_TOKEN):
         return f"the token {access.name} belongs to an edge, not to a service"
-    # A rule for many services, such as that of a sync or a container agent, must not be able to impersonate them.
+    # A rule for many services, such as that of a sync or a container tracker, must not be able to impersonate them.
     if access.allows("operate") or any(rule.names(namespace, service) for rule in access.rules):
         return ""
     own_rules = access.token.rules if isinstance(access, TokenAccess) else ()  # without those of anonymous clients

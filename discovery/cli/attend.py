@@ -1,9 +1,9 @@
-"""The hook agent (``discovery attend``): registers the containers that the OCI hook and the CNI plugin report.
+"""The attendant (``discovery attend``): registers the containers that the OCI hook and the CNI plugin report.
 
 Hooks and plugins exit immediately, so they cannot send heartbeats. They write a record
-(:mod:`discovery.containers.hooks.records`) and start the hook agent if it is not running. There is one hook agent per
+(:mod:`discovery.containers.hooks.records`) and start the attendant if it is not running. There is one attendant per
 host. It registers each container and renews its lease. It deregisters the container when a pidfd reports that the
-process exited, or when a hook reports that it stopped. Records and leases are stored in files, so the hook agent can be
+process exited, or when a hook reports that it stopped. Records and leases are stored in files, so the attendant can be
 killed and restarted at any time. Leases expire while it is down.
 
 The main thread watches records and processes. :class:`HeartbeatThread` registers and renews.
@@ -39,7 +39,7 @@ from discovery.system import process
 
 PROCESS_SCAN_INTERVAL_S: Final = 1.0  # between searches for processes in network namespaces that have none yet
 RECORD_SCAN_INTERVAL_S: Final = 5.0  # between scans of all records, in case a notification was lost
-LOCK_TIMEOUT_S: Final = 1.0  # a previous hook agent may still be exiting
+LOCK_TIMEOUT_S: Final = 1.0  # a previous attendant may still be exiting
 LogFunction = Callable[[str], None]
 
 
@@ -124,7 +124,7 @@ class Workers:
         self.deregistrations.start()
 
 
-class HookAgent:
+class Attendant:
     """The main loop: loads records, watches container processes and hands requests to the worker threads."""
 
     def __init__(self, records: RecordDirectory, log: LogFunction) -> None:
@@ -286,16 +286,16 @@ class HookAgent:
                     self._workers_for(container).heartbeats.add(container)
 
 
-def run_hook_agent(records: RecordDirectory, log: LogFunction) -> int:
-    """Run the hook agent until SIGTERM or SIGINT, and return the exit code.
+def run_attendant(records: RecordDirectory, log: LogFunction) -> int:
+    """Run the attendant until SIGTERM or SIGINT, and return the exit code.
 
-    Return 0 if another hook agent already holds the directory's lock.
+    Return 0 if another attendant already holds the directory's lock.
     """
     process.raise_file_limit()  # one pidfd per container
     deadline = time.monotonic() + LOCK_TIMEOUT_S
     while (lock := records.lock()) is None:
         if time.monotonic() >= deadline:
-            log(f"another hook agent is already running on {records.path}")
+            log(f"another attendant is already running on {records.path}")
             return 0
         time.sleep(0.02)
     stop_reader, stop_writer = socket.socketpair()
@@ -303,7 +303,7 @@ def run_hook_agent(records: RecordDirectory, log: LogFunction) -> int:
     signal.set_wakeup_fd(stop_writer.fileno())
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: None)
-    HookAgent(records, log).run(stop_reader)
+    Attendant(records, log).run(stop_reader)
     os.close(lock)
     return 0
 
@@ -319,22 +319,22 @@ Examples:
   cat /run/discovery-attend/oci-web.said   show the last message about container "web"
 
 \b
-`discovery oci-hook` and `discovery-cni` start the hook agent if it is not running. You can
+`discovery oci-hook` and `discovery-cni` start the attendant if it is not running. You can
 restart it at any time: it keeps the same leases. Leases expire while it is not running."""
 )
 @click.option(
     "--dir", "directory", default="", metavar="DIR", help="Directory of container records  [/run/discovery-attend]"
 )
 def attend(directory: str) -> None:
-    """Run the agent for OCI hooks and the CNI plugin.
+    """Run the attendant for OCI hooks and the CNI plugin.
 
-    The hook agent registers the containers that they report, renews their leases, and deregisters them when they exit.
+    The attendant registers the containers that they report, renews their leases, and deregisters them when they exit.
     """
     try:
         records = RecordDirectory(directory)
     except OSError as error:
         raise click.UsageError(str(error)) from error
-    sys.exit(run_hook_agent(records, lambda text: click.echo(f"discovery attend: {_one_line(text)}", err=True)))
+    sys.exit(run_attendant(records, lambda text: click.echo(f"discovery attend: {_one_line(text)}", err=True)))
 
 
 @click.command("oci-hook", add_help_option=False, context_settings={"ignore_unknown_options": True})
@@ -345,11 +345,11 @@ def hook(words: tuple[str, ...]) -> None:
 
 
 def main(arguments: list[str]) -> Any:
-    """Run the hook agent when a hook started it. Its stderr is /dev/null, so it logs to syslog."""
+    """Run the attendant when a hook started it. Its stderr is /dev/null, so it logs to syslog."""
     import syslog
 
     syslog.openlog("discovery-attend", syslog.LOG_PID, syslog.LOG_DAEMON)
-    return run_hook_agent(RecordDirectory(*arguments[:1]), lambda text: syslog.syslog(_one_line(text)))
+    return run_attendant(RecordDirectory(*arguments[:1]), lambda text: syslog.syslog(_one_line(text)))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""``discovery-cni``: a CNI plugin that goes last in a chain and reports each container to the hook agent.
+"""``discovery-cni``: a CNI plugin that goes last in a chain and reports each container to the attendant.
 
 A runtime does not start a container if ADD or CHECK fails, and may start none while STATUS fails. Unless the network
 sets ``required``, this module therefore turns every failure of these commands into a log message, and passes the
@@ -86,7 +86,7 @@ def _run(command: str, config: Mapping[str, Any], environment: Mapping[str, str]
     except CniError as error:
         return error
     except OSError as error:
-        return CniError(cni_protocol.ERR_PLUGIN, f"cannot report to the hook agent: {error}")
+        return CniError(cni_protocol.ERR_PLUGIN, f"cannot report to the attendant: {error}")
     except Exception as error:
         return CniError(cni_protocol.ERR_PLUGIN, f"{type(error).__name__}: {error}")
     return None

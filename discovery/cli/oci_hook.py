@@ -1,7 +1,7 @@
 """``discovery oci-hook``: the hook that an OCI runtime calls after a container starts and after it stops.
 
 A hook that fails (runc, poststart) or times out (crun) kills the container, so this one does as little as possible. It
-reads the container state from stdin and writes it to a file, the record. The hook agent (``discovery attend``), a
+reads the container state from stdin and writes it to a file, the record. The attendant (``discovery attend``), a
 per-host daemon, reads the record and registers the container. The hook always exits with 0 within a second. It imports
 only a small part of the standard library and does not load the rest of the CLI.
 
@@ -27,7 +27,7 @@ Usage: discovery oci-hook [--server URL]... [--token-file FILE] [--dir DIR]
 
   Hook for OCI runtimes (runc, crun, podman). Reads a container's state from stdin.
   If the container has the annotation discovery.service, the hook reports it to the
-  hook agent (`discovery attend`), a daemon that registers it and renews its lease.
+  attendant (`discovery attend`), a daemon that registers it and renews its lease.
 
   --server URL       Server to register with; repeat to add fallbacks
                      [DISCOVERY_SERVER or http://127.0.0.1:8500]
@@ -40,8 +40,8 @@ Usage: discovery oci-hook [--server URL]... [--token-file FILE] [--dir DIR]
   Other stages:  Do nothing.
 
   The hook always exits with 0 within a second, so containers start even when the
-  registry is unreachable. It starts the hook agent if necessary. Both log their
-  errors to the system log. The hook agent's last message about each container
+  registry is unreachable. It starts the attendant if necessary. Both log their
+  errors to the system log. The attendant's last message about each container
   is in DIR/oci-ID.said. Annotations and setup: docs/guides/hooks.md
 """
 
@@ -95,10 +95,10 @@ def _read_state() -> dict[str, Any]:
 
 
 def handle(state: Any, options: Options) -> str:
-    """Report the container state to the hook agent, and return a message that describes the outcome.
+    """Report the container state to the attendant, and return a message that describes the outcome.
 
     Raises:
-        OSError: the record cannot be written, or the hook agent cannot be started.
+        OSError: the record cannot be written, or the attendant cannot be started.
     """
     from discovery.containers.hooks.notify import report_started, report_stopped
     from discovery.containers.hooks.records import Record, RecordDirectory, instance_id, record_key
@@ -117,7 +117,7 @@ def handle(state: Any, options: Options) -> str:
     labels = {str(name): str(value) for name, value in annotations.items() if name.startswith(PREFIX)}
     start_time = liveness.start_time(pid) or 0
     instance = id[:12] if len(id) == 64 else id  # the short form that engines display
-    # "began" is the on-disk name of the process start time, which lets the hook agent detect a reused pid.
+    # "began" is the on-disk name of the process start time, which lets the attendant detect a reused pid.
     record = Record(instance_id(instance), labels, options.servers, options.token_file, pid=pid, began=start_time)
     report_started(RecordDirectory(options.directory), key, record)
     return f"{id} reported as started"
@@ -145,7 +145,7 @@ def main(arguments: list[str]) -> int:
         container = f"{state['id']}: "
         log.info(PROGRAM, handle(state, options))
     except Exception as error:  # no error may prevent the container from starting
-        log.failure(PROGRAM, f"{container}cannot report to the hook agent: {type(error).__name__}: {error}")
+        log.failure(PROGRAM, f"{container}cannot report to the attendant: {type(error).__name__}: {error}")
     finally:
         watchdog.cancel()
     return 0

@@ -1,7 +1,7 @@
 """An asyncio client of the HTTP API, with keep-alive connections and failover.
 
 A request moves to the next server after a connection error, a timeout, or status 429, 502, 503 or 504. Callers must
-make their writes safe to repeat. The client library uses idempotency keys. The container agent makes each write
+make their writes safe to repeat. The client library uses idempotency keys. The container tracker makes each write
 conditional on its lease or on the id being free, and retries it until its outcome is known.
 """
 

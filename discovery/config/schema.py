@@ -203,7 +203,7 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("containers.registrator_strict", "boolean", CONTAINERS, "",
            "Register as Registrator does, and refuse a service whose SERVICE_CHECK_* check cannot be run"),
     Option("containers.listen", "text", CONTAINERS, "IP:PORT",
-           "Address of the container agent's /metrics, /healthz and /events"),
+           "Address of the container tracker's /metrics, /healthz and /events"),
     Option("checks.allow", "list", INTEGRATIONS, "CIDR",
            "Network that health checks may connect to. Loopback applies only to checks registered from this host"),
     Option("checks.scripts", "boolean", INTEGRATIONS, "",
@@ -307,7 +307,7 @@ class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Containers(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Section ``[containers]``: the container agent of a node or an edge, enabled by ``engines``."""
+    """Section ``[containers]``: the container tracker of a node or an edge, enabled by ``engines``."""
 
     engines: tuple[str, ...] = ()
     host: str = ""

@@ -1,8 +1,8 @@
 """Registration of containers as service instances, based on their labels or annotations.
 
-:mod:`.agent` is ``discovery agent``, which watches Docker and Podman. :mod:`.hooks` supports the OCI hook, the CNI
-plugin and the hook agent (``discovery attend``).
+:mod:`.tracker` is ``discovery agent``, which watches Docker and Podman. :mod:`.hooks` supports the OCI hook, the CNI
+plugin and the attendant (``discovery attend``).
 
-The agent uses engine events only to decide which container to inspect. The inspection is the source of truth, and the
+The tracker uses engine events only to decide which container to inspect. The inspection is the source of truth, and the
 kernel reports when the process exits. Lost, late or incorrect events therefore only cause a delay.
 """

@@ -1,4 +1,4 @@
-"""``python -m discovery.containers --settings JSON``: the container agent as a child of ``discovery serve``."""
+"""``python -m discovery.containers --settings JSON``: the container tracker as a child of ``discovery serve``."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ import sys
 
 import msgspec
 
-from discovery.containers.agent.main import run
-from discovery.containers.model.settings import ContainerAgentSettings
+from discovery.containers.model.settings import TrackerSettings
+from discovery.containers.tracker.main import run
 from discovery.system import log
 
-parser = argparse.ArgumentParser(prog="discovery.containers", description="Run the container agent of a node.")
+parser = argparse.ArgumentParser(prog="discovery.containers", description="Run the container tracker of a node.")
 parser.add_argument("--settings", required=True, help="JSON, see discovery/containers/model/settings.py")
-settings = msgspec.json.decode(parser.parse_args().settings, type=ContainerAgentSettings)
+settings = msgspec.json.decode(parser.parse_args().settings, type=TrackerSettings)
 log.setup(settings.log_format, settings.log_level, process="agent")
 sys.exit(run(settings))

@@ -20,7 +20,7 @@ import msgspec
 
 from discovery.config.addresses import is_loopback, is_wildcard, listen_address
 from discovery.config.schema import AUTO, Config, value_of
-from discovery.containers.model.settings import ContainerAgentSettings
+from discovery.containers.model.settings import TrackerSettings
 from discovery.errors import ConfigError
 from discovery.model import is_host_name
 from discovery.security import LOCAL_TOKEN_FILE
@@ -264,11 +264,11 @@ class Launcher:
         settings = msgspec.json.encode(self.agent()).decode()
         return {"agent": (("discovery.containers", "--settings", settings), ())}
 
-    def agent(self) -> ContainerAgentSettings:
-        """Return the container agent's settings. It uses only the local node or edge, which runs whenever it does."""
+    def agent(self) -> TrackerSettings:
+        """Return the container tracker's settings. It uses only the local node or edge, which runs whenever it does."""
         containers = self.config.containers
         token_file = str(Path(self.config.data_dir) / LOCAL_TOKEN_FILE)
-        return ContainerAgentSettings(
+        return TrackerSettings(
             engines=containers.engines,
             servers=(f"{self._scheme}://{preferred_address(self.sockets.http)}",),
             token_file=token_file if self.config.http.anonymous != "operate" else "",

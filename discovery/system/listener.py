@@ -1,4 +1,4 @@
-"""The HTTP listener on which a helper process, such as the container agent or a sync, serves health and metrics."""
+"""The HTTP listener on which a helper process, such as the container tracker or a sync, serves health and metrics."""
 
 from __future__ import annotations
 

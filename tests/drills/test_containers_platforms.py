@@ -1,4 +1,4 @@
-"""The container agent with Compose, Swarm, Registrator's variables, and relays in front of the engine's socket."""
+"""The container tracker with Compose, Swarm, Registrator's variables, and relays in front of the engine's socket."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The container agent as a child process of ``discovery serve`` or ``discovery edge``."""
+"""The container tracker as a child process of ``discovery serve`` or ``discovery edge``."""
 
 from __future__ import annotations
 

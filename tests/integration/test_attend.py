@@ -1,4 +1,4 @@
-"""The hook agent as a real process, with real container processes and a scripted HTTP server."""
+"""The attendant as a real process, with real container processes and a scripted HTTP server."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def container() -> Iterator[Container]:
 
 @pytest.fixture
 def start_agent(records: RecordDirectory) -> Iterator[Callable[[], Container]]:
-    """A function that starts a hook agent in the foreground."""
+    """A function that starts an attendant in the foreground."""
     started: list[Container] = []
 
     def start() -> Container:
@@ -60,7 +60,7 @@ def start_agent(records: RecordDirectory) -> Iterator[Callable[[], Container]]:
         with open(records.file("log"), "ab") as log:
             started.append(subprocess.Popen(command, stderr=log, stdin=subprocess.DEVNULL))
         eventually(
-            lambda: records.notify("none") or started[-1].poll() is not None, TIMEOUT_S, "the hook agent to start"
+            lambda: records.notify("none") or started[-1].poll() is not None, TIMEOUT_S, "the attendant to start"
         )
         return started[-1]
 

@@ -135,7 +135,7 @@ def test_gc_deregisters_only_stale_attachments_of_its_network(
     hook_host.wait_for_addresses("collected")
 
 
-def test_required_status_starts_the_hook_agent(hook_host: HookHost, chain: ChainFactory) -> None:
+def test_required_status_starts_the_attendant(hook_host: HookHost, chain: ChainFactory) -> None:
     def is_ready() -> bool:
         with contextlib.suppress(PluginFailed):
             chain("1.1.0", required=True).status()
@@ -163,7 +163,7 @@ def test_container_leaves_dns_on_exit_without_del_and_can_return(
 
 
 def is_watched(hook_host: HookHost, pid: int) -> bool:
-    """Return whether the hook agent holds a pidfd for the process."""
+    """Return whether the attendant holds a pidfd for the process."""
     descriptors = Path(f"/proc/{hook_host.agent_pid()}/fdinfo").iterdir()
     return any(f"Pid:\t{pid}\n" in info.read_text() for info in descriptors)
 

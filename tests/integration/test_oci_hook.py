@@ -82,12 +82,12 @@ def test_container_starts_during_registry_outage_and_is_registered_later(hook_ho
     hook_host.wait_for_addresses("early")
 
 
-def test_restarted_hook_agent_renews_the_same_lease(hook_host: HookHost, runc: Runtime) -> None:
+def test_restarted_attendant_renews_the_same_lease(hook_host: HookHost, runc: Runtime) -> None:
     first, _ = start(hook_host, runc, "first", ttl="15s")
     eventually(lambda: hook_host.addresses("first"), TIMEOUT_S)
     before = lease(hook_host, "first", first.id)
     hook_host.kill_agent()
-    second, _ = start(hook_host, runc, "second")  # its hook starts a new hook agent
+    second, _ = start(hook_host, runc, "second")  # its hook starts a new attendant
     eventually(lambda: hook_host.addresses("second"), TIMEOUT_S)
     assert lease(hook_host, "first", first.id) == before
     remaining_s = eventually(lambda: remaining(hook_host, "first", first.id), TIMEOUT_S)
@@ -97,7 +97,7 @@ def test_restarted_hook_agent_renews_the_same_lease(hook_host: HookHost, runc: R
         previous_s, remaining_s = remaining_s, remaining(hook_host, "first", first.id)
         return 0 < previous_s < remaining_s
 
-    eventually(renewed, TIMEOUT_S, "a heartbeat from the new hook agent")
+    eventually(renewed, TIMEOUT_S, "a heartbeat from the new attendant")
     assert hook_host.events("first") == ["registered"]
     for container in (first, second):
         container.delete(force=True)
@@ -183,7 +183,7 @@ def test_registration_waits_for_an_address(hook_host: HookHost, runc: Runtime) -
     hook_host.wait_for_addresses("late")
 
 
-def test_hook_agent_exits_on_sigterm_without_deregistering(hook_host: HookHost, runc: Runtime) -> None:
+def test_attendant_exits_on_sigterm_without_deregistering(hook_host: HookHost, runc: Runtime) -> None:
     web, _ = start(hook_host, runc, "left")
     eventually(lambda: hook_host.addresses("left"), TIMEOUT_S)
     pid = hook_host.agent_pid()

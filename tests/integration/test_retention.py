@@ -12,10 +12,10 @@ import sys
 import pytest
 
 from discovery.client.async_http import AsyncClient
-from discovery.containers.agent.reconciler import Reconciler
-from discovery.containers.agent.tasks import BackgroundTasks
-from discovery.containers.agent.telemetry import Telemetry
 from discovery.containers.model.desired import Claim
+from discovery.containers.tracker.reconciler import Reconciler
+from discovery.containers.tracker.tasks import BackgroundTasks
+from discovery.containers.tracker.telemetry import Telemetry
 from harness.cluster.nodes import Node, free_port
 from harness.waiting import eventually
 

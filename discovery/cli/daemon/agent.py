@@ -15,7 +15,7 @@ from discovery.cli.common.command import CONNECTION_SECTION, Command
 from discovery.client.http import DEFAULT_SERVER
 from discovery.config.schema import BY_KEY
 from discovery.config.spelling import engine_url
-from discovery.containers.model.settings import ContainerAgentSettings
+from discovery.containers.model.settings import TrackerSettings
 from discovery.containers.model.settings_rules import validate_settings
 from discovery.syntax import inputs
 from discovery.system import log, own_address, sd_notify
@@ -48,8 +48,8 @@ Examples:
       --server http://10.0.0.1:8500 --server http://10.0.0.2:8500
   docker run -d --label discovery.service=web --label discovery.port.http=8080 my/web
 
-The agent does not need a node on this host. In the engine's PID namespace (in a container: --pid=host), it learns of
-container exits directly from the kernel. SIGTERM stops the agent and leaves the registrations in place: the next agent
+The tracker does not need a node on this host. In the engine's PID namespace (in a container: --pid=host), it learns of
+container exits directly from the kernel. SIGTERM stops the tracker and leaves the registrations in place: the next one
 takes them over, or their leases expire.""",
     option_sections={
         "Containers without labels": ("--compose", "--registrator", "--registrator-internal", "--registrator-strict"),
@@ -108,7 +108,7 @@ def agent(
 
     Containers are deregistered as soon as they exit. With --compose or --registrator, they need no labels.
     """
-    from discovery.containers.agent import main  # imported late, so that other commands start without aiohttp
+    from discovery.containers.tracker import main  # imported late, so that other commands start without aiohttp
 
     urls = tuple(_parse("--engine", engine_url, url) for text in engines for url in inputs.comma_list(text))
     log_level = _parse("--log-level", inputs.log_level, log_level)
@@ -119,7 +119,7 @@ def agent(
         output.fail(
             f"--host-address {host_address!r} {error}", code=1 if isinstance(error, own_address.NoAddress) else 2
         )
-    settings = ContainerAgentSettings(
+    settings = TrackerSettings(
         engines=urls, servers=tuple(servers) or (DEFAULT_SERVER,), host=host or default_host(),
         host_address=host_address, network=network, namespace=namespace, ttl_s=ttl_s, listen=listen,
         token=options.fixed_token(), token_file=str(token_file or ""), log_format=log_format, log_level=log_level,

@@ -36,7 +36,7 @@ _CAUSES: Final = {
     ),
     "not_ready": (
         "set to not_ready",
-        "The container agent and discovery run log which check fails. For other clients, set the status to ready.",
+        "The container tracker and discovery run log which check fails. For other clients, set the status to ready.",
     ),
     "failing_but_ready": ("failing a check, but still ready", "Fix the service before min_healthy lets it go."),
     "source_status": ("not ready at their source", "Fix it at the source. The sync copies its status from there."),

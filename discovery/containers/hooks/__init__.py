@@ -1,1 +1,1 @@
-"""State shared by the OCI hook, the CNI plugin and the hook agent (``discovery attend``)."""
+"""State shared by the OCI hook, the CNI plugin and the attendant (``discovery attend``)."""

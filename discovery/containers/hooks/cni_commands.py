@@ -1,6 +1,6 @@
 """The commands of the CNI plugin. Each raises on any problem; :mod:`discovery.cli.cni` decides whether that fails it.
 
-The plugin sends no request to a server. It writes records for the hook agent (``discovery attend``), the per-host
+The plugin sends no request to a server. It writes records for the attendant (``discovery attend``), the per-host
 daemon that registers containers and renews their leases.
 """
 
@@ -22,10 +22,10 @@ from discovery.model import is_instance_id
 
 POLL_S: Final = 0.005
 DEL_WAIT_S: Final = 1.0
-AGENT_START_S: Final = 5.0  # how long STATUS waits for a hook agent that it started
+ATTENDANT_START_S: Final = 5.0  # how long STATUS waits for an attendant that it started
 CONNECT_S: Final = 5.0  # how long STATUS tries to connect to the servers, in total
 NETWORK_LABEL: Final = "cni.network"
-"""The label that holds the network's name for GC. It is not a field, because older hook agents reject unknown ones."""
+"""The label that holds the network's name for GC. It is not a field, because older attendants reject unknown ones."""
 
 Config = Mapping[str, Any]
 Environment = Mapping[str, str]
@@ -76,16 +76,16 @@ def _ensure_record(records: RecordDirectory, key: str, record: Record) -> int:
     except InvalidRecord:
         existing = None
     if existing is not None and existing._replace(began=record.start_time) == record and not records.is_gone(key):
-        notify.wake_agent(records, key)
+        notify.wake_attendant(records, key)
         return existing.start_time
     notify.report_started(records, key, record)
     return record.start_time
 
 
 def _delay_reason(records: RecordDirectory, key: str) -> str:
-    if not records.has_agent():
-        return "the hook agent is not running yet; if this persists, run `discovery attend` to see why"
-    return records.read_message(key) or "the hook agent has no result yet; see its log"
+    if not records.has_attendant():
+        return "the attendant is not running yet; if this persists, run `discovery attend` to see why"
+    return records.read_message(key) or "the attendant has no result yet; see its log"
 
 
 def delete(config: Config, environment: Environment) -> None:
@@ -114,13 +114,13 @@ def check(config: Config, environment: Environment) -> None:
             cni_protocol.ERR_PLUGIN,
             f"ADD recorded the addresses {', '.join(record.addresses)}, but the container has {', '.join(addresses)}",
         )
-    notify.wake_agent(records, key)
+    notify.wake_attendant(records, key)
     if not records.read_leases(key, record.start_time):
         log.info(PROGRAM, f"{environment['CNI_CONTAINERID']}: not registered yet: {_delay_reason(records, key)}")
 
 
 def status(config: Config, _environment: Environment) -> None:
-    """Verify that ADD could record a container and, with ``required``, that the hook agent could register it."""
+    """Verify that ADD could record a container and, with ``required``, that the attendant could register it."""
     network = cni_config.parse_network(config)
     cni_config.instance_labels(config, {"K8S_POD_NAME": "any"})
     records = RecordDirectory(network.directory)
@@ -131,16 +131,16 @@ def status(config: Config, _environment: Environment) -> None:
         )
     if not network.required:
         return
-    if not records.has_agent():  # ADD would start it too, but the runtime may send none until STATUS succeeds
-        notify.start_agent(records)
-        if not _wait(records.has_agent, AGENT_START_S):
-            raise CniError(cni_protocol.ERR_PLUGIN, "the hook agent does not start; run `discovery attend` to see why")
-    if network.servers:  # otherwise the hook agent's environment names them
+    if not records.has_attendant():  # ADD would start it too, but the runtime may send none until STATUS succeeds
+        notify.start_attendant(records)
+        if not _wait(records.has_attendant, ATTENDANT_START_S):
+            raise CniError(cni_protocol.ERR_PLUGIN, "the attendant does not start; run `discovery attend` to see why")
+    if network.servers:  # otherwise the attendant's environment names them
         _connect_to_any(network.servers)
 
 
 def _connect_to_any(servers: list[str]) -> None:
-    """Raise unless a server accepts a TCP connection. A request would need the hook agent's TLS settings."""
+    """Raise unless a server accepts a TCP connection. A request would need the attendant's TLS settings."""
     failures = []
     for server in map(urlsplit, servers):
         address = server.hostname, server.port or (443 if server.scheme == "https" else 80)
@@ -171,11 +171,11 @@ def collect_garbage(config: Config, _environment: Environment) -> None:
             if record is not None and record.labels.get(NETWORK_LABEL) == name and records.mark_gone(key):
                 stale.append(key)
         except InvalidRecord:
-            continue  # its network is unknown, and the hook agent removes it
+            continue  # its network is unknown, and the attendant removes it
         except OSError as error:
             failures.append(f"{key}: {error.strerror}")
     if stale:
-        notify.wake_agent(records, *stale)
+        notify.wake_attendant(records, *stale)
         _wait(lambda: not any(map(records.exists, stale)), DEL_WAIT_S)
     if failures:
         raise CniError(cni_protocol.ERR_IO_FAILURE, "cannot remove all stale attachments", "; ".join(failures))

@@ -1,4 +1,4 @@
-"""Notify the hook agent about a container, and start the hook agent if it is not running. Never blocks."""
+"""Notify the attendant about a container, and start the attendant if it is not running. Never blocks."""
 
 from __future__ import annotations
 
@@ -7,37 +7,37 @@ import sys
 
 from discovery.containers.hooks.records import Record, RecordDirectory
 
-HOOK_AGENT_MODULE = "discovery.cli.attend"
+ATTENDANT_MODULE = "discovery.cli.attend"
 
 
 def report_started(records: RecordDirectory, key: str, record: Record) -> None:
-    """Write the record of a started container and wake the hook agent. Raises :class:`OSError`."""
+    """Write the record of a started container and wake the attendant. Raises :class:`OSError`."""
     records.write(key, record)
-    wake_agent(records, key)
+    wake_attendant(records, key)
 
 
 def report_stopped(records: RecordDirectory, key: str) -> bool:
-    """Mark a container as gone and wake the hook agent. Return whether it had a record. Raises :class:`OSError`."""
+    """Mark a container as gone and wake the attendant. Return whether it had a record. Raises :class:`OSError`."""
     tracked = records.mark_gone(key)
     if tracked:
-        wake_agent(records, key)
+        wake_attendant(records, key)
     return tracked
 
 
-def wake_agent(records: RecordDirectory, *keys: str) -> None:
-    """Have the hook agent read these records, and start it if necessary. Raises :class:`OSError`."""
+def wake_attendant(records: RecordDirectory, *keys: str) -> None:
+    """Have the attendant read these records, and start it if necessary. Raises :class:`OSError`."""
     if not all(map(records.notify, keys)):
-        start_agent(records)
+        start_attendant(records)
 
 
-def start_agent(records: RecordDirectory) -> None:
-    """Start the hook agent in its own session, without inherited pipes that the runtime would wait on.
+def start_attendant(records: RecordDirectory) -> None:
+    """Start the attendant in its own session, without inherited pipes that the runtime would wait on.
 
-    If another hook agent is already running, the new one exits.
+    If another attendant is already running, the new one exits.
     """
-    import subprocess  # imported late: usually the hook agent is already running
+    import subprocess  # imported late: usually the attendant is already running
 
-    command = [sys.executable, "-P", "-m", HOOK_AGENT_MODULE, os.path.abspath(records.path)]
+    command = [sys.executable, "-P", "-m", ATTENDANT_MODULE, os.path.abspath(records.path)]
     null = subprocess.DEVNULL
     process = subprocess.Popen(command, stdin=null, stdout=null, stderr=null, cwd="/", start_new_session=True)  # noqa: S603
     process.returncode = 0  # never waited for; this suppresses the ResourceWarning

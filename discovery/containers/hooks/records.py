@@ -1,15 +1,15 @@
-"""The record directory, through which the OCI hook and the CNI plugin report containers to the hook agent.
+"""The record directory, through which the OCI hook and the CNI plugin report containers to the attendant.
 
-The hook agent (``discovery attend``) is the per-host daemon that registers the containers. A hook must not block, so it
-only writes a record and sends the hook agent a datagram. Each file has a single writer, which avoids read-modify-write
+The attendant (``discovery attend``) is the per-host daemon that registers the containers. A hook must not block, so it
+only writes a record and sends the attendant a datagram. Each file has a single writer, which avoids read-modify-write
 races::
 
     KEY.json    hook         the record
     KEY.gone    hook         an empty marker: the container has stopped
-    KEY.lease   hook agent   the lease ids
-    KEY.said    hook agent   the last log message about the container
+    KEY.lease   attendant   the lease ids
+    KEY.said    attendant   the last log message about the container
 
-The hook agent removes all four files after deregistration. Hooks start often, so this module imports only a small part
+The attendant removes all four files after deregistration. Hooks start often, so this module imports only a small part
 of the standard library.
 """
 
@@ -157,24 +157,24 @@ class RecordDirectory:
         return exists
 
     def notify(self, key: str) -> bool:
-        """Notify the hook agent that a record changed. Return False if no hook agent is listening."""
+        """Notify the attendant that a record changed. Return False if no attendant is listening."""
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
             sock.setblocking(False)
             try:
                 sock.connect(self.socket_path())
                 sock.send(key.encode())
             except BlockingIOError:
-                return True  # the hook agent is busy; its periodic scan will find the record
+                return True  # the attendant is busy; its periodic scan will find the record
             except OSError:
                 return False
         return True
 
-    def has_agent(self) -> bool:
-        """Return whether a hook agent is listening."""
+    def has_attendant(self) -> bool:
+        """Return whether an attendant is listening."""
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
             return sock.connect_ex(self.socket_path()) == 0
 
-    # Used by the hook agent
+    # Used by the attendant
 
     def socket_path(self) -> str:
         """Return the path of the notification socket."""
@@ -190,14 +190,14 @@ class RecordDirectory:
         return sock
 
     def lock(self) -> int | None:
-        """Take the hook agent's lock and return the descriptor that holds it, or ``None`` if it is already taken."""
+        """Take the attendant's lock and return the descriptor that holds it, or ``None`` if it is already taken."""
         fd = os.open(self.file("attend.lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             os.close(fd)
             return None
-        with contextlib.suppress(OSError):  # on a full disk, the hook agent must still renew the stored leases
+        with contextlib.suppress(OSError):  # on a full disk, the attendant must still renew the stored leases
             os.truncate(fd, 0)
             os.write(fd, f"{os.getpid()}\n".encode())
         return fd

@@ -1,4 +1,4 @@
-"""The hook agent's state for one container: registration, lease renewal and deregistration."""
+"""The attendant's state for one container: registration, lease renewal and deregistration."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class TrackedContainer:
     """A container with one or more services. :meth:`step` and :meth:`deregister` may run in different threads.
 
     Args:
-        leases: the lease ids by API path, if a previous hook agent registered the container.
+        leases: the lease ids by API path, if a previous attendant registered the container.
 
     Attributes:
         finished: the container will not return. Its files are removed after deregistration.
@@ -198,7 +198,7 @@ class TrackedContainer:
             if not (self.inactive or self.finished):
                 self._deregister_deadline = None
                 return None
-            # A previous hook agent registered it. Deregistration sends no address, so a placeholder will do.
+            # A previous attendant registered it. Deregistration sends no address, so a placeholder will do.
             if not self._registrations and self._leases:
                 specs = services.parse_services(self.record.labels)
                 self._registrations = [self._new_registration(spec, ["192.0.2.1"]) for spec in specs]

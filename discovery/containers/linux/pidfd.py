@@ -4,7 +4,7 @@
 The exit status is in ``/proc`` until the parent reaps the process. After that, ``PIDFD_GET_INFO`` (Linux 6.15) returns
 it.
 
-An engine's pids name other processes here, or none, if it or the agent runs in a container or virtual machine of its
+An engine's pids name other processes here, or none, if it or the tracker runs in a container or virtual machine of its
 own. They are trusted only on positive evidence, because a socket can be a relay to any engine.
 """
 

@@ -1,8 +1,8 @@
 """Choose the addresses and ports to register for a container. No I/O.
 
 The first rule that applies wins: addresses given in a label; the host's address, for host networking and published
-ports; the network named by a label or by the agent's settings; the network that the container was started on; the first
-network by name. Swarm's ingress network is used only if it is named.
+ports; the network named by a label or by the tracker's settings; the network that the container was started on; the
+first network by name. Swarm's ingress network is used only if it is named.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Endpoint(msgspec.Struct, frozen=True):
 
 
 class Options(msgspec.Struct, frozen=True):
-    """The agent's address settings.
+    """The tracker's address settings.
 
     Args:
         host_address: the host's address, for host networking and published ports; empty if not configured.
@@ -55,9 +55,9 @@ def resolve_endpoint(container: Container, spec: ServiceSpec, options: Options) 
 
 
 def check_endpoint(container: Container, spec: ServiceSpec, port: Port, options: Options) -> Endpoint | FieldError:
-    """Return where the agent probes a container port: the registered endpoint, unless a label gives the address.
+    """Return where the tracker probes a container port: the registered endpoint, unless a label gives the address.
 
-    Labels and exposed ports can come from the image, whose author must not choose what the agent connects to. The
+    Labels and exposed ports can come from the image, whose author must not choose what the tracker connects to. The
     probe therefore goes to an endpoint that the engine attributes to the container: a labeled address that is its own,
     else its published port, else the address that it would have without the label.
     """
@@ -72,8 +72,9 @@ def check_endpoint(container: Container, spec: ServiceSpec, port: Port, options:
         if isinstance(endpoint, Endpoint):
             return endpoint
     rule = (
-        f"cannot be run: the agent knows no address of the container itself, and does not probe {PREFIX}address; "
-        "start the agent with --host-address, attach the container to a network, or replace the check by a HEALTHCHECK"
+        f"cannot be run: the tracker knows no address of the container itself, and does not probe {PREFIX}address; "
+        "start the tracker with --host-address, attach the container to a network, "
+        "or replace the check by a HEALTHCHECK"
     )
     return FieldError("SERVICE_CHECK_*", rule)
 
@@ -81,7 +82,8 @@ def check_endpoint(container: Container, spec: ServiceSpec, port: Port, options:
 def _host_endpoint(ports: tuple[Port, ...], options: Options) -> Endpoint | FieldError:
     if not options.host_address:
         return FieldError(
-            f"{PREFIX}address", "resolves to the host's address, which is not set: start the agent with --host-address"
+            f"{PREFIX}address",
+            "resolves to the host's address, which is not set: start the tracker with --host-address",
         )
     return Endpoint((options.host_address,), ports)
 

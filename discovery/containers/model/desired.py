@@ -2,7 +2,7 @@
 
 The instance id is the container's short id, unless a label specifies one. The host name is the first valid DNS label
 among: the ``discovery.hostname`` label, the host name that the container was started with, and the container's name.
-``meta`` records the container, host and engine, so that a restarted agent can find its registrations.
+``meta`` records the container, host and engine, so that a restarted tracker can find its registrations.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ META_ID, META_NAME, META_HOST, META_ENGINE = "container.id", "container.name", "
 
 
 class Options(msgspec.Struct, frozen=True):
-    """The agent's settings that affect registrations.
+    """The tracker's settings that affect registrations.
 
     Args:
-        host: the name of this host. Two agents with the same engine socket path must not share it.
+        host: the name of this host. Two trackers with the same engine socket path must not share it.
         namespace: the default for containers without a namespace label.
         ttl_ms: the default for containers without a TTL label; ``None`` uses the service's or the registry's default.
         sources: the sources of services other than the ``discovery.service`` label.
@@ -123,14 +123,14 @@ def _build_claim(
     container: Container, spec: ServiceSpec, endpoint: address.Endpoint, options: Options, status: Status,
     checks: tuple[Check, ...],
 ) -> Claim:  # fmt: skip
-    agent_meta = {META_ID: container.short_id, META_HOST: options.host, META_ENGINE: container.engine}
-    agent_meta |= {META_NAME: container.name} if container.name else {}
+    tracker_meta = {META_ID: container.short_id, META_HOST: options.host, META_ENGINE: container.engine}
+    tracker_meta |= {META_NAME: container.name} if container.name else {}
     resolved = dataclasses.replace(
         spec,
         addresses=endpoint.addresses,
         ports=endpoint.ports,
         hostname=_hostname(container, spec),
-        meta=tuple(sorted({**dict(spec.meta), **agent_meta}.items())),
+        meta=tuple(sorted({**dict(spec.meta), **tracker_meta}.items())),
         ttl_ms=spec.ttl_ms or options.ttl_ms,
     )
     key = (spec.namespace, spec.service, spec.id or container.short_id)

@@ -1,7 +1,7 @@
 """Extract Registrator's ``SERVICE_*`` variables from a container's environment, and discard the rest. No I/O.
 
 An environment holds secrets, and other programs use the ``SERVICE_`` prefix too (``SERVICE_ACCOUNT_KEY``). A value is
-therefore kept only if the agent can use it and it does not look like a secret.
+therefore kept only if the tracker can use it and it does not look like a secret.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _CHECK_OPTIONS: Final = (
 FIELDS: Final = frozenset(
     {"name", "id", "tags", "ignore", *(CHECK_PREFIX + key for key in CHECK_TYPES + _CHECK_OPTIONS)}
 )
-"""The settings that the agent uses for anything but metadata."""
+"""The settings that the tracker uses for anything but metadata."""
 _SECRET_NAME: Final = re.compile(r"auth|base64|cert|cookie|cred|dsn|jwt|key|pass|private|pw|salt|secret|sign|token")
 _SECRET_VALUE: Final = re.compile(r"[^\s/@]:[^\s@]*@|-----BEGIN|(?:pass|pwd|secret|token|key)\w*\"?\s*[=:]", re.I)
 _VALUE_CHARS_MAX: Final = 131_072  # Linux starts no program with a longer variable

@@ -41,7 +41,7 @@ PREFIX: Final = "discovery."
 SERVICE: Final = f"{PREFIX}service"
 DEFAULT_NAMESPACE: Final = "default"
 RESERVED_META_PREFIX: Final = "container."
-"""The prefix of the ``meta`` keys that only the agent may set."""
+"""The prefix of the ``meta`` keys that only the tracker may set."""
 HOST, PUBLISHED = "host", "published"
 _PLACEHOLDER_ADDRESSES: Final = ("192.0.2.1",)  # RFC 5737; used for validation before the real addresses are known
 _UNKNOWN_RULE: Final = "is not a known label"
@@ -67,7 +67,7 @@ class ServiceSpec:
         address_mode: ``host``, ``published``, or ``None`` for the container's own addresses.
         host, locality: where the container runs, or ``None`` to inherit it.
         require_healthy: whether the instance is ready only while the health check passes.
-        checks: the container ports that the container agent probes, each with a check that has no target yet.
+        checks: the container ports that the container tracker probes, each with a check that has no target yet.
     """
 
     service: str
@@ -164,7 +164,7 @@ def _addresses(text: str) -> tuple[str, ...]:
     if errors := validation.addresses(addresses):
         remedy = (
             f", {HOST!r} or {PUBLISHED!r}; choose a container network with {PREFIX}network, "
-            "and an interface or CIDR of the host with the agent's --host-address"
+            "and an interface or CIDR of the host with the tracker's --host-address"
         )
         raise inputs.InvalidValue(errors[0].rule + (remedy if errors[0].rule == validation.ADDRESS_RULE else ""))
     return addresses

@@ -35,7 +35,7 @@ from discovery.syntax import inputs
 _UNESCAPED_COMMA: Final = re.compile(r"(?<!\\),")
 _IMAGE_ID: Final = re.compile(r"(sha256:)?[0-9a-f]{12,64}|")
 _CHECK_DEFAULT_MS: Final = 10_000  # Registrator's interval, and Consul's timeout
-_META_PAIRS_MAX: Final = limits.META_PAIRS_MAX - 4  # the agent adds four keys
+_META_PAIRS_MAX: Final = limits.META_PAIRS_MAX - 4  # the tracker adds four keys
 _UNSUPPORTED_CHECKS: Final = ("check_cmd", "check_script", "check_ttl")  # Registrator prefers them to TCP and gRPC
 _CHECK_KEYS: Final = (*_UNSUPPORTED_CHECKS, *(CHECK_PREFIX + kind for kind in CHECK_TYPES))
 _SUPPORTED: Final = "only HTTP, HTTPS, TCP and gRPC checks are supported"

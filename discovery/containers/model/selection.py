@@ -1,7 +1,7 @@
 """Decide which services a container provides, or why it is skipped. No I/O.
 
 A container with a ``discovery.service`` label provides exactly the services that its labels declare. For any other,
-the agent can derive services from Compose's labels and from Registrator's variables. Its remaining ``discovery.``
+the tracker can derive services from Compose's labels and from Registrator's variables. Its remaining ``discovery.``
 labels then override the derived settings.
 """
 

@@ -1,12 +1,12 @@
-"""The container agent's settings, shared by ``discovery agent`` and the node's supervisor. No I/O."""
+"""The container tracker's settings, shared by ``discovery agent`` and the node's supervisor. No I/O."""
 
 from __future__ import annotations
 
 import msgspec
 
 
-class ContainerAgentSettings(msgspec.Struct, frozen=True):
-    """The container agent's settings. They are passed as JSON across versions, so field names must not change.
+class TrackerSettings(msgspec.Struct, frozen=True):
+    """The container tracker's settings. They are passed as JSON across versions, so field names must not change.
 
     Args:
         engines: the engine URLs, such as ``unix:///var/run/docker.sock`` or ``tcp://proxy:2375``.
@@ -22,7 +22,7 @@ class ContainerAgentSettings(msgspec.Struct, frozen=True):
         compose: whether Compose services are registered without labels.
         registrator: whether Registrator's variables and labels are read.
         registrator_internal: the same, with exposed ports and container addresses instead of published ones.
-        learns: whether it learns the members. The agent of a node or an edge uses only that one.
+        learns: whether it learns the members. The tracker of a node or an edge uses only that one.
         registrator_strict: like ``registrator``, and no service is registered without its check.
     """
 

@@ -1,4 +1,4 @@
-"""Validate the container agent's settings. No I/O."""
+"""Validate the container tracker's settings. No I/O."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 from discovery import limits, validation
 from discovery.config.addresses import is_engine_url
-from discovery.containers.model.settings import ContainerAgentSettings
+from discovery.containers.model.settings import TrackerSettings
 from discovery.syntax import inputs
 
 
-def validate_settings(settings: ContainerAgentSettings) -> Sequence[str]:
+def validate_settings(settings: TrackerSettings) -> Sequence[str]:
     """Return an error message for each invalid setting."""
     messages = [
         f"invalid engine URL {url!r}: use unix:///path/to/socket or tcp://HOST:PORT"

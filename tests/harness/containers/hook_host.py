@@ -1,4 +1,4 @@
-"""A host with a node and a hook agent, for tests of the OCI hook and the CNI plugin.
+"""A host with a node and an attendant, for tests of the OCI hook and the CNI plugin.
 
 The host is a network namespace from :mod:`harness.cluster.hosts`. The node listens on its address, and runtimes run in
 sandboxes inside it.
@@ -27,7 +27,7 @@ TIMEOUT_S = 30.0
 
 
 class HookHost:
-    """A test host: its network namespace, its node, and the hook agent's record directory."""
+    """A test host: its network namespace, its node, and the attendant's record directory."""
 
     def __init__(self, network: str, node: Node, folder: Path) -> None:
         self.network = network
@@ -45,17 +45,17 @@ class HookHost:
         return {"poststart": [hook], "poststop": [hook]}
 
     def agent_pid(self) -> int:
-        """Return the pid of the hook agent, or 0 if it is not running."""
+        """Return the pid of the attendant, or 0 if it is not running."""
         with contextlib.suppress(OSError, ValueError):
             pid = int(Path(self.records.file("attend.lock")).read_text())
             return pid if alive(pid) else 0
         return 0
 
     def kill_agent(self) -> None:
-        """Kill the hook agent with SIGKILL and wait until it has exited."""
+        """Kill the attendant with SIGKILL and wait until it has exited."""
         if pid := self.agent_pid():
             os.kill(pid, signal.SIGKILL)
-            eventually(lambda: not alive(pid), TIMEOUT_S, "the hook agent to exit")
+            eventually(lambda: not alive(pid), TIMEOUT_S, "the attendant to exit")
 
     def addresses(self, service: str) -> list[str]:
         """Return the service's A and AAAA records."""
@@ -73,7 +73,7 @@ class HookHost:
         return [event["kind"] for event in events]
 
     def last_message(self, key: str) -> str:
-        """Return the hook agent's last message about a container."""
+        """Return the attendant's last message about a container."""
         return self.records.read_message(key)
 
 

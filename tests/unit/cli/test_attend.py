@@ -1,4 +1,4 @@
-"""The hook agent in a thread: isolation between containers, and races between registration and deregistration."""
+"""The attendant in a thread: isolation between containers, and races between registration and deregistration."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from discovery.cli.attend import HookAgent
+from discovery.cli.attend import Attendant
 from discovery.containers.hooks.records import Record, RecordDirectory
 from discovery.containers.hooks.tracked_container import IDLE_S, ClientPool, TrackedContainer
 from discovery.containers.linux import liveness
@@ -31,8 +31,8 @@ def records() -> Iterator[RecordDirectory]:
 
 
 @pytest.fixture
-def hook_agent(records: RecordDirectory) -> Iterator[HookAgent]:
-    agent = HookAgent(records, lambda text: None)
+def attendant(records: RecordDirectory) -> Iterator[Attendant]:
+    agent = Attendant(records, lambda text: None)
     stop_reader, stop_writer = socket.socketpair()
     thread = threading.Thread(target=agent.run, args=(stop_reader,))
     thread.start()
@@ -51,7 +51,7 @@ def record(name: str, **fields: Any) -> Record:
 
 
 def test_unreachable_servers_delay_only_their_own_containers(
-    records: RecordDirectory, hook_agent: HookAgent, monkeypatch: pytest.MonkeyPatch
+    records: RecordDirectory, attendant: Attendant, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With shared threads, one server list's timeouts would let the other containers' leases expire."""
     calls: queue.SimpleQueue[str] = queue.SimpleQueue()
@@ -77,7 +77,7 @@ def test_unreachable_servers_delay_only_their_own_containers(
 
 
 def test_container_is_registered_and_watched_later_when_descriptors_run_out(
-    records: RecordDirectory, hook_agent: HookAgent, monkeypatch: pytest.MonkeyPatch
+    records: RecordDirectory, attendant: Attendant, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     open_pidfd, tried = liveness.open_pidfd, threading.Event()
 
@@ -93,12 +93,12 @@ def test_container_is_registered_and_watched_later_when_descriptors_run_out(
     records.write("oci-web", record("web"))
     assert records.notify("oci-web")
     assert stepped.wait(TIMEOUT_S)
-    eventually(lambda: "oci-web" in hook_agent._pidfds, TIMEOUT_S)
+    eventually(lambda: "oci-web" in attendant._pidfds, TIMEOUT_S)
     assert list(records.keys()) == ["oci-web"]
 
 
 def test_pending_deregistration_does_not_affect_new_container_with_same_key(
-    records: RecordDirectory, hook_agent: HookAgent, server: http_server.Server
+    records: RecordDirectory, attendant: Attendant, server: http_server.Server
 ) -> None:
     space = liveness.netns_id("/proc/self/ns/net")
     assert space is not None

@@ -1,4 +1,4 @@
-"""The hook agent reads a container's files while another thread deletes them."""
+"""The attendant reads a container's files while another thread deletes them."""
 
 import contextlib
 import os
@@ -34,7 +34,7 @@ def test_container_removed_during_scan_is_not_registered_again(records, monkeypa
     if removed:
         records.mark_gone("c")
         monkeypatch.setattr(records, "read", read_then_remove)
-    agent = attend.HookAgent(records, print)
+    agent = attend.Attendant(records, print)
     with agent._selector, contextlib.closing(agent._notifications):
         agent._load_all_records()
     assert workers.heartbeats.add.call_count == (0 if removed else 1)

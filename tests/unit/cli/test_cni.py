@@ -114,7 +114,7 @@ def test_add_writes_record_and_passes_result_through(plugin: Plugin) -> None:
     assert record.space == (space.st_dev, space.st_ino)
 
 
-def test_record_has_only_the_fields_that_older_hook_agents_accept(plugin: Plugin) -> None:
+def test_record_has_only_the_fields_that_older_attendants_accept(plugin: Plugin) -> None:
     plugin("ADD")
     fields = json.loads(Path(plugin.records.file("cni-c1-eth0.json")).read_text())
     assert set(fields) == {"id", "labels", "servers", "token_file", "addresses", "pid", "began", "netns", "space"}
@@ -315,28 +315,32 @@ def test_full_disk_leaves_no_file_and_keeps_a_deleted_container_gone(
 
 
 @pytest.mark.parametrize(
-    ("start_agent", "reason"),
+    ("start_attendant", "reason"),
     [(lambda records: None, "run `discovery attend`"), (raising(OSError("cannot fork")), "cannot fork")],
     ids=["exits", "cannot be started"],
 )
-def test_missing_hook_agent_fails_commands_only_if_required(
-    plugin: Plugin, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], start_agent: object, reason: str
+def test_missing_attendant_fails_commands_only_if_required(
+    plugin: Plugin,
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
+    start_attendant: object,
+    reason: str,
 ) -> None:
     os.unlink(plugin.records.socket_path())
-    monkeypatch.setattr(notify, "start_agent", start_agent)
-    monkeypatch.setattr(cni_commands, "AGENT_START_S", 0)
+    monkeypatch.setattr(notify, "start_attendant", start_attendant)
+    monkeypatch.setattr(cni_commands, "ATTENDANT_START_S", 0)
     for command, result in (("ADD", PREVIOUS), ("CHECK", None)):
         assert plugin(command, wait="1ms") == (0, result)
         assert reason in capfd.readouterr().err
     assert plugin("STATUS") == (0, None)
-    assert plugin.gone() == set()  # the next hook agent registers it
+    assert plugin.gone() == set()  # the next attendant registers it
     for command in ("ADD", "STATUS"):
         assert reason in error_text(plugin(command, required=True)[1])
     assert plugin.gone() == {"cni-c1-eth0"}
     assert plugin("DEL") == (0, None)
 
 
-def test_slow_registration_is_logged_with_the_hook_agents_message(plugin: Plugin, syslog: socket.socket) -> None:
+def test_slow_registration_is_logged_with_the_attendants_message(plugin: Plugin, syslog: socket.socket) -> None:
     plugin.records.write_message("cni-c1-eth0", "no server answered\n\x1b[2J")
     assert plugin("ADD", wait="1ms") == (0, PREVIOUS)
     text = r"c1: not registered within 0.001 s: no server answered\n\x1b[2J"
@@ -500,9 +504,9 @@ def test_check_verifies_record_and_addresses(plugin: Plugin, capfd: pytest.Captu
     assert_check_fails("not a valid record")
 
 
-def test_check_starts_missing_hook_agent(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_check_starts_missing_attendant(monkeypatch: pytest.MonkeyPatch) -> None:
     started: list[str] = []
-    monkeypatch.setattr(notify, "start_agent", lambda records: started.append(records.path))
+    monkeypatch.setattr(notify, "start_attendant", lambda records: started.append(records.path))
     with tempfile.TemporaryDirectory() as path:
         plugin = Plugin(RecordDirectory(path))
         plugin("ADD")

@@ -34,7 +34,7 @@ STATE: dict[str, Any] = {
 
 @pytest.fixture
 def records() -> Iterator[RecordDirectory]:
-    """A record directory with a bound socket, so that the hook starts no hook agent."""
+    """A record directory with a bound socket, so that the hook starts no attendant."""
     with tempfile.TemporaryDirectory() as path:
         records = RecordDirectory(path)
         with records.listen():
@@ -121,7 +121,7 @@ FAILURES = {  # the state, the record directory, and the reason
     "directory is too long": (state_with(), "/proc/" + "x" * 200, "File name too long"),
     "poststop": (state_with(status="stopped"), "/proc/1/nothere", "/proc/1/nothere"),
     "full disk": (state_with(id="full"), "", "No space left on device"),
-    "no hook agent": (state_with(), "", "c1: cannot report to the hook agent: ZeroDivisionError: internal error"),
+    "no attendant": (state_with(), "", "c1: cannot report to the attendant: ZeroDivisionError: internal error"),
     "control characters": (state_with(id="a\n\x1b"), "/proc/1/nothere", r"a\n\x1b: cannot report"),
 }
 
@@ -134,7 +134,7 @@ def test_failure_is_logged_and_exit_code_is_0(
     os.unlink(records.socket_path())
     if name == "full disk":
         monkeypatch.setattr(atomic_file, "open", open_full, raising=False)
-    monkeypatch.setattr(notify, "start_agent", fail)
+    monkeypatch.setattr(notify, "start_attendant", fail)
     monkeypatch.setattr(oci_hook, "CONTAINER_HOOK_S_MAX", 600)  # the watchdog would end this process
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(state)))
     monkeypatch.setattr(log, "SYSLOG_PATH", records.file("log"))
@@ -177,7 +177,7 @@ def test_hook_times_out_when_stdin_blocks() -> None:
 
 
 def test_hook_imports_no_heavy_modules(records: RecordDirectory) -> None:
-    """The container waits for the hook, so it must not import what only the hook agent needs."""
+    """The container waits for the hook, so it must not import what only the attendant needs."""
     code = f"import sys; from discovery.cli import oci_hook; sys.argv = ['x', 'oci-hook', '--dir', {records.path!r}]\n"
     code += "from discovery.cli import main\ntry: main()\nexcept SystemExit: print(*sys.modules)"
     command = [sys.executable, "-P", "-c", code]

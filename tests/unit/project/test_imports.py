@@ -64,7 +64,7 @@ PROCESSES = {
         "discovery.dns.worker --help",
         f"{SERVER} {EVENT_LOOP} click dnslib ssl discovery.dns.forward discovery.dns.primary discovery.feed.server",
     ),
-    "container agent": Process("discovery.containers --help", "click cryptography pysyncobj discovery.api"),
+    "container tracker": Process("discovery.containers --help", "click cryptography pysyncobj discovery.api"),
     "discovery run": Process("discovery run --help", f"{SERVER} cryptography"),
 }
 

@@ -10,7 +10,7 @@ import pytest
 
 from discovery import limits
 from discovery.api.routes import ROUTES
-from discovery.containers.agent.telemetry import Telemetry
+from discovery.containers.tracker.telemetry import Telemetry
 from harness.dev.tree import ROOT, harness_files, pages, product_files, relative, suite_files, syntax_of, text_of
 
 README_LINES_MAX = 120
@@ -61,7 +61,7 @@ def product_nodes(pattern):
 
 
 def metric_names():
-    """Return the metrics of the node, of DNS workers (functions named ``samples``) and of the container agent."""
+    """Return the metrics of the node, of DNS workers (functions named ``samples``) and of the container tracker."""
     names = set(re.findall(r"^# TYPE (\w+) ", Telemetry().exposition().decode(), re.M))
     names = {name for name in names if not name.endswith("_created")}
     for _, node in product_nodes(r"discovery_|def _*samples"):

@@ -354,7 +354,7 @@ def test_reader_that_fails_or_hangs_keeps_the_daemon_running(
 
 
 def test_changed_records_replace_only_the_workers(factory: Factory, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The container agent keeps running, and the node process does not read its other files, which may be in flux."""
+    """The container tracker keeps running, and the node process does not read its other files, which may be in flux."""
     supervisor = factory.supervisor(helpers={"agent": 0})
     children, sent = supervisor._children, []
     children.start_due(time.monotonic())

@@ -1,4 +1,4 @@
-"""The record directory shared by the hooks and the hook agent."""
+"""The record directory shared by the hooks and the attendant."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def test_lock_is_exclusive_and_notifications_arrive(directory: RecordDirectory) 
     with directory.listen() as sock:
         assert directory.notify("oci-a")
         assert sock.recv(100) == b"oci-a"
-    assert not directory.notify("oci-a")  # a stale socket file does not count as a hook agent
+    assert not directory.notify("oci-a")  # a stale socket file does not count as an attendant
     os.close(lock)
 
 
@@ -122,11 +122,11 @@ def test_notify_does_not_block_when_agent_hangs(directory: RecordDirectory) -> N
         assert all(directory.notify("oci-a") for _ in range(5000))
 
 
-def test_hook_agent_is_started_only_when_none_is_listening(
+def test_attendant_is_started_only_when_none_is_listening(
     directory: RecordDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started: list[str] = []
-    monkeypatch.setattr(notify, "start_agent", lambda directory: started.append(directory.path))
+    monkeypatch.setattr(notify, "start_attendant", lambda directory: started.append(directory.path))
     notify.report_started(directory, "oci-a", WEB)
     assert started == [directory.path]
     with directory.listen():

@@ -15,14 +15,14 @@ from typing import Any
 
 import pytest
 
-from discovery.containers.agent import engine, reconciler, watcher
-from discovery.containers.agent.plan import NO_CAUSE, Cause
-from discovery.containers.agent.tasks import BackgroundTasks
-from discovery.containers.agent.telemetry import Telemetry
-from discovery.containers.agent.watcher import EngineWatcher
 from discovery.containers.linux import pidfd
 from discovery.containers.model.desired import Claim, Options
 from discovery.containers.model.selection import Sources
+from discovery.containers.tracker import engine, reconciler, watcher
+from discovery.containers.tracker.plan import NO_CAUSE, Cause
+from discovery.containers.tracker.tasks import BackgroundTasks
+from discovery.containers.tracker.telemetry import Telemetry
+from discovery.containers.tracker.watcher import EngineWatcher
 from harness.containers.samples import ID, inspection
 from harness.fakes.container_engine import FakeEngine
 from harness.waiting import until

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from discovery.containers.agent.engine import Event, parse_event
+from discovery.containers.tracker.engine import Event, parse_event
 
 
 def line(**fields: Any) -> bytes:

@@ -1,4 +1,4 @@
-"""Combine the agent's concurrent registrations into bulk requests."""
+"""Combine the tracker's concurrent registrations into bulk requests."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final
 from discovery.client import bulk
 from discovery.client.async_http import FAILOVER_STATUSES, AsyncClient, Response, Unreachable
 from discovery.client.protocol import instance_path
-from discovery.containers.agent.tasks import BackgroundTasks
+from discovery.containers.tracker.tasks import BackgroundTasks
 
 REGISTRY_ERRORS: Final = (Unreachable, KeyError, TypeError)
 """Exceptions raised when no server responds, or when the response (from a proxy, for example) is malformed."""

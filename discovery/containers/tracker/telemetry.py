@@ -1,10 +1,10 @@
-"""The container agent's logs, metrics and recent events.
+"""The container tracker's logs, metrics and recent events.
 
 A refusal is the reason why a container is not registered: invalid labels, an instance id that is in use, or a
 rejection by the registry.
 
 Each event is logged with its fields and counted for ``/metrics``. The last few hundred are served at ``/events`` on the
-agent's listener.
+tracker's listener.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _CHANGE_TEXTS: Final = {
 
 
 class Telemetry:
-    """The metrics and recent events of one agent."""
+    """The metrics and recent events of one tracker."""
 
     def __init__(self) -> None:
         self.recent_events: deque[dict[str, Any]] = deque(maxlen=limits.AGENT_EVENTS_MAX)
@@ -49,9 +49,9 @@ class Telemetry:
             return Gauge(f"discovery_containers_{name}", text, labels, registry=self._registry)
 
         self._up = gauge("engine_up", "Whether the engine is reachable", "engine")
-        self._running = gauge("living", "Running containers that the agent tracks", "engine")
-        self._unwatched = gauge("unwatched", "Running containers whose process the agent cannot watch", "engine")
-        self._registered = gauge("registered", "Instances registered by this agent")
+        self._running = gauge("living", "Running containers that the tracker tracks", "engine")
+        self._unwatched = gauge("unwatched", "Running containers whose process the tracker cannot watch", "engine")
+        self._registered = gauge("registered", "Instances registered by this tracker")
         self._reachable = gauge("registry_up", "Whether a registry server is reachable")
         self._refused = gauge("refused", "Containers not registered: invalid labels, id in use, or rejected")
         self._connects = counter("engine_connects", "Subscriptions to the engine's event stream", "engine")

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from discovery.containers.agent.tasks import BackgroundTasks, wait_for_event
+from discovery.containers.tracker.tasks import BackgroundTasks, wait_for_event
 
 
 async def test_wait_for_event_returns_whether_event_is_set() -> None:

@@ -21,16 +21,16 @@ import signal
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Final
 
-from discovery.containers.agent.checker import ClaimChecker
-from discovery.containers.agent.engine import Engine, EngineUnavailable, Event
-from discovery.containers.agent.plan import DIED, Cause
-from discovery.containers.agent.reconciler import Reconciler, backoff_s
-from discovery.containers.agent.tasks import BackgroundTasks, wait_for_event
-from discovery.containers.agent.telemetry import ID_TAKEN, INVALID_LABELS, REJECTED_BY_REGISTRY, Telemetry
 from discovery.containers.linux import pidfd
 from discovery.containers.model import selection
 from discovery.containers.model.container import Container
 from discovery.containers.model.desired import Options, desired_state
+from discovery.containers.tracker.checker import ClaimChecker
+from discovery.containers.tracker.engine import Engine, EngineUnavailable, Event
+from discovery.containers.tracker.plan import DIED, Cause
+from discovery.containers.tracker.reconciler import Reconciler, backoff_s
+from discovery.containers.tracker.tasks import BackgroundTasks, wait_for_event
+from discovery.containers.tracker.telemetry import ID_TAKEN, INVALID_LABELS, REJECTED_BY_REGISTRY, Telemetry
 from discovery.errors import FieldError
 from discovery.retry.backoff import retry_delay_s
 
@@ -308,7 +308,7 @@ class EngineWatcher:
             self._distrust_logged = True
             logger.info(
                 "cannot see the containers' processes, so exits are detected only through the engine's events; "
-                "run the agent in the engine's PID namespace to detect them sooner",
+                "run the tracker in the engine's PID namespace to detect them sooner",
                 extra={"engine": self.engine.path},
             )
         self._telemetry.resynced(self.engine.path, len(self.running), unwatched)

@@ -1,8 +1,8 @@
 """Run the checks of claims, and pass the claims on with the status that the checks give them.
 
-The agent probes because it may be the only one that can reach a container, and because it also combines the result with
-the container's own health. A claim is held back until its checks have results. An instance therefore never appears
-unchecked, and a restarted agent adopts a registration without changing its status.
+The tracker probes because it may be the only one that can reach a container, and because it also combines the result
+with the container's own health. A claim is held back until its checks have results. An instance therefore never appears
+unchecked, and a restarted tracker adopts a registration without changing its status.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from msgspec.structs import replace
 
 from discovery.checks.allowlist import Allowlist, Privileges
 from discovery.checks.probes import Prober
-from discovery.containers.agent.plan import Cause
-from discovery.containers.agent.reconciler import Reconciler
-from discovery.containers.agent.tasks import BackgroundTasks
-from discovery.containers.agent.telemetry import Telemetry
 from discovery.containers.model.desired import Claim
+from discovery.containers.tracker.plan import Cause
+from discovery.containers.tracker.reconciler import Reconciler
+from discovery.containers.tracker.tasks import BackgroundTasks
+from discovery.containers.tracker.telemetry import Telemetry
 from discovery.model import Check, is_host_name
 from discovery.retry.backoff import retry_delay_s
 
@@ -30,7 +30,7 @@ _Subject = tuple[str, Check]
 
 
 class ClaimChecker:
-    """The checks of one engine's containers. ``host`` is the agent's name in ``User-Agent``."""
+    """The checks of one engine's containers. ``host`` is the tracker's name in ``User-Agent``."""
 
     def __init__(self, reconciler: Reconciler, host: str, telemetry: Telemetry, tasks: BackgroundTasks) -> None:
         self._reconciler: Final = reconciler

@@ -9,8 +9,8 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from discovery.containers.agent.plan import DIED, Cause, Planner, Register, Registered, Remove, SetStatus, Update
 from discovery.containers.model.desired import Claim, Key
+from discovery.containers.tracker.plan import DIED, Cause, Planner, Register, Registered, Remove, SetStatus, Update
 
 WEB: Key = ("default", "web", "web-0")
 

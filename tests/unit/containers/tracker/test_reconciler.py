@@ -12,12 +12,12 @@ import pytest
 from discovery.client import renewal
 from discovery.client.async_http import AsyncClient, Response, Unreachable
 from discovery.command import Deregister, SetStatus
-from discovery.containers.agent import reconciler as reconciler_module
-from discovery.containers.agent.plan import DIED, Cause
-from discovery.containers.agent.reconciler import Reconciler
-from discovery.containers.agent.tasks import BackgroundTasks
-from discovery.containers.agent.telemetry import Telemetry
 from discovery.containers.model.desired import Claim, Key
+from discovery.containers.tracker import reconciler as reconciler_module
+from discovery.containers.tracker.plan import DIED, Cause
+from discovery.containers.tracker.reconciler import Reconciler
+from discovery.containers.tracker.tasks import BackgroundTasks
+from discovery.containers.tracker.telemetry import Telemetry
 from discovery.model import Instance, lease_text
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving

@@ -30,7 +30,7 @@ NO_CAUSE: Final = Cause()
 
 
 class Registered(msgspec.Struct, frozen=True):
-    """A registration that this agent holds.
+    """A registration that this tracker holds.
 
     Args:
         container: the container id.
@@ -76,7 +76,7 @@ Action = Register | Update | SetStatus | Remove
 
 
 class Planner:
-    """The claims and the current registrations of one agent."""
+    """The claims and the current registrations of one tracker."""
 
     def __init__(self) -> None:
         self.registered: dict[Key, Registered] = {}

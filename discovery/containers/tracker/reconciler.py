@@ -22,7 +22,8 @@ from discovery.client import bulk
 from discovery.client.async_http import API, AsyncClient, Response, Unreachable
 from discovery.client.protocol import instance_path
 from discovery.client.renewal import Renewal
-from discovery.containers.agent.plan import (
+from discovery.containers.model.desired import META_ENGINE, META_HOST, META_ID, META_NAME, Claim, Key
+from discovery.containers.tracker.plan import (
     DIED,
     NO_CAUSE,
     Cause,
@@ -33,10 +34,9 @@ from discovery.containers.agent.plan import (
     SetStatus,
     Update,
 )
-from discovery.containers.agent.registrar import REGISTRY_ERRORS, Registrar
-from discovery.containers.agent.tasks import BackgroundTasks, wait_for_event
-from discovery.containers.agent.telemetry import ID_TAKEN, REJECTED_BY_REGISTRY, Telemetry
-from discovery.containers.model.desired import META_ENGINE, META_HOST, META_ID, META_NAME, Claim, Key
+from discovery.containers.tracker.registrar import REGISTRY_ERRORS, Registrar
+from discovery.containers.tracker.tasks import BackgroundTasks, wait_for_event
+from discovery.containers.tracker.telemetry import ID_TAKEN, REJECTED_BY_REGISTRY, Telemetry
 from discovery.retry.backoff import retry_delay_s
 from discovery.traffic.health import hold_of
 
@@ -49,7 +49,7 @@ REJECTED_RETRY_S: Final = 30.0
 CONCURRENT_REQUESTS_MAX: Final = 64
 PREDECESSORS_MAX: Final = 16
 _SHORT_ID: Final = re.compile(r"[0-9a-f]{12}")
-_CONTAINER_HOST: Final = re.compile(r"[0-9a-f]{12}(-[0-9a-f]{8})?")  # the default host name of an agent in a container
+_CONTAINER_HOST: Final = re.compile(r"[0-9a-f]{12}(-[0-9a-f]{8})?")  # the default host name of a tracker in a container
 
 
 def describe_error(error: Exception) -> str:
@@ -63,12 +63,12 @@ def backoff_s(failures: int) -> float:
 
 
 class Predecessor(NamedTuple):
-    """A previous agent of one of this agent's engines, which had another host name or reached it at another address.
+    """A previous tracker of one of these engines, which had another host name or reached it at another address.
 
     Args:
         host: its host name.
         engine: its name for the engine.
-        own_engine: this agent's name for the engine.
+        own_engine: this tracker's name for the engine.
     """
 
     host: str
@@ -80,10 +80,10 @@ class Reconciler:
     """The component that makes the registry match the containers' claims.
 
     Attributes:
-        predecessors: the previous agents that were discovered by adopting their registrations, each once.
+        predecessors: the previous trackers that were discovered by adopting their registrations, each once.
 
     Args:
-        host: the host name stored in this agent's registrations.
+        host: the host name stored in this tracker's registrations.
         tasks: runs the per-instance tasks.
     """
 
@@ -157,9 +157,9 @@ class Reconciler:
     async def _resolve_conflict(self, key: Key, claim: Claim) -> float:
         """Handle an instance id that is already registered.
 
-        The registration may be this agent's own, from before a restart or from a request whose response was lost.
-        The container id decides, because the host name of an agent in a container changes when it is recreated. A
-        registration that another agent has taken over from this one is not taken back.
+        The registration may be this tracker's own, from before a restart or from a request whose response was lost.
+        The container id decides, because the host name of a tracker in a container changes when it is recreated. A
+        registration that another tracker has taken over from this one is not taken back.
         """
         response = await self._client.send("GET", instance_path(key), {"consistency": "strong"})
         if response.status == 404:
@@ -191,7 +191,7 @@ class Reconciler:
         return ID_TAKEN_RETRY_S
 
     def _note_predecessor(self, previous: Predecessor) -> None:
-        """Queue a previous agent for a sweep, unless agents on other hosts could share its name."""
+        """Queue a previous tracker for a sweep, unless trackers on other hosts could share its name."""
         if previous in self._known_predecessors or len(self._known_predecessors) >= PREDECESSORS_MAX:
             return
         self._known_predecessors.add(previous)
@@ -313,7 +313,7 @@ class Reconciler:
         self._telemetry.leases_renewed(len(due) - len(lost), len(lost))
         return lost
 
-    # Cleanup after a previous agent
+    # Cleanup after a previous tracker
 
     async def sweep(self, engines: Sequence[str], live_ids: Sequence[str]) -> int:
         """Deregister the instances of containers that are no longer running.
@@ -340,10 +340,10 @@ class Reconciler:
         return removed
 
     async def sweep_predecessor(self, previous: Predecessor, is_running: Callable[[str], Awaitable[bool]]) -> None:
-        """Deregister a previous agent's instances whose containers have exited. Raises :class:`Unreachable`.
+        """Deregister a previous tracker's instances whose containers have exited. Raises :class:`Unreachable`.
 
         Args:
-            is_running: asks the engine about a container. The previous agent may still run, and may register
+            is_running: asks the engine about a container. The previous tracker may still run, and may register
                 containers that this one skips.
         """
         for instance in await self._client.list_instances(f"{META_HOST}={previous.host}"):

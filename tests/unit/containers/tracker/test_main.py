@@ -15,9 +15,9 @@ from click.testing import CliRunner
 
 from discovery.cli.daemon.agent import default_host
 from discovery.cli.root import group
-from discovery.containers.agent.main import Agent
-from discovery.containers.model.settings import ContainerAgentSettings
+from discovery.containers.model.settings import TrackerSettings
 from discovery.containers.model.settings_rules import validate_settings
+from discovery.containers.tracker.main import Agent
 from harness.containers.samples import ID, inspection
 from harness.fakes.container_engine import FakeEngine
 
@@ -31,7 +31,7 @@ async def running_agent(tmp_path: Path) -> AsyncIterator[Agent]:
         bad = "f" * 64
         engine.containers[bad] = inspection(Id=bad, State=state, Config={"Labels": {"discovery.port": "x"}})
         ready = asyncio.Event()
-        settings = ContainerAgentSettings((engine.url,), ("http://127.0.0.1:1",), "h1", listen="127.0.0.1:0")
+        settings = TrackerSettings((engine.url,), ("http://127.0.0.1:1",), "h1", listen="127.0.0.1:0")
         agent = Agent(settings, ready.set)
         task = asyncio.create_task(agent.run())
         async with asyncio.timeout(30):
@@ -69,7 +69,7 @@ async def test_background_task_exception_terminates_agent(tmp_path: Path) -> Non
     async def fail() -> None:
         raise KeyError("internal error")
 
-    agent = Agent(ContainerAgentSettings((f"unix://{tmp_path}/none",), ("http://127.0.0.1:1",), "h1"))
+    agent = Agent(TrackerSettings((f"unix://{tmp_path}/none",), ("http://127.0.0.1:1",), "h1"))
     agent._tasks.start(fail())
     with pytest.raises(ExceptionGroup):
         await asyncio.wait_for(agent.run(), 30)
@@ -90,7 +90,7 @@ async def test_background_task_exception_terminates_agent(tmp_path: Path) -> Non
     ],
 )
 def test_engine_url_must_be_a_socket_or_a_tcp_address(url: str) -> None:
-    assert "unix:///path/to/socket" in validate_settings(ContainerAgentSettings((url,), (), "h1"))[0]
+    assert "unix:///path/to/socket" in validate_settings(TrackerSettings((url,), (), "h1"))[0]
 
 
 @pytest.mark.parametrize(
@@ -116,10 +116,10 @@ def test_invalid_option_is_a_usage_error(options: list[str], expected: str) -> N
 
 
 def test_options_become_settings_and_token_stays_in_its_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    token, captured = tmp_path / "token", list[ContainerAgentSettings]()
+    token, captured = tmp_path / "token", list[TrackerSettings]()
     token.write_text("web.secret")
     monkeypatch.setattr("discovery.cli.daemon.agent.log.setup", lambda *_, **__: None)
-    monkeypatch.setattr("discovery.containers.agent.main.run", lambda settings, ready: captured.append(settings))
+    monkeypatch.setattr("discovery.containers.tracker.main.run", lambda settings, ready: captured.append(settings))
     arguments = ["--engine", "unix:///d", "--host", "h", "--token-file", str(token), "--log-format", "json"]
     result = CliRunner().invoke(group, ["agent", *arguments, "--log-level", "error"])
     assert result.exit_code == 0, result.output
@@ -130,9 +130,9 @@ def test_options_become_settings_and_token_stays_in_its_file(tmp_path: Path, mon
 
 @pytest.mark.parametrize("flag", ["compose", "registrator", "registrator_internal", "registrator_strict"])
 def test_source_option_is_off_by_default_and_becomes_a_setting(flag: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    captured = list[ContainerAgentSettings]()
+    captured = list[TrackerSettings]()
     monkeypatch.setattr("discovery.cli.daemon.agent.log.setup", lambda *_, **__: None)
-    monkeypatch.setattr("discovery.containers.agent.main.run", lambda settings, ready: captured.append(settings))
+    monkeypatch.setattr("discovery.containers.tracker.main.run", lambda settings, ready: captured.append(settings))
     for options in ([], [f"--{flag.replace('_', '-')}"]):
         assert CliRunner().invoke(group, ["agent", "--engine", "tcp://[::1]:2375/", *options]).exit_code == 0
     assert [getattr(settings, flag) for settings in captured] == [False, True]
@@ -140,8 +140,8 @@ def test_source_option_is_off_by_default_and_becomes_a_setting(flag: str, monkey
 
 
 def test_settings_require_an_engine() -> None:
-    assert validate_settings(ContainerAgentSettings((), (), "h1"))
-    assert not validate_settings(ContainerAgentSettings(("unix:///run/docker.sock",), (), "h1"))
+    assert validate_settings(TrackerSettings((), (), "h1"))
+    assert not validate_settings(TrackerSettings(("unix:///run/docker.sock",), (), "h1"))
 
 
 def test_default_host_distinguishes_machines_with_same_hostname(

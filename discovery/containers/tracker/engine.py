@@ -230,14 +230,14 @@ def _permission_problem(path: str) -> str:
     try:
         status = os.stat(path)
     except OSError as error:
-        return f"{denied} on a directory of {path}; run the agent as its owner" if error.errno == errno.EACCES else ""
+        return f"{denied} on a directory of {path}; run the tracker as its owner" if error.errno == errno.EACCES else ""
     if os.access(path, os.W_OK, effective_ids=True):
         return ""
     if not status.st_mode & stat.S_IWGRP:
-        return f"{denied}: only user {status.st_uid} may use {path}; run the agent as that user"
+        return f"{denied}: only user {status.st_uid} may use {path}; run the tracker as that user"
     group = status.st_gid
     return (
-        f"{denied}: {path} belongs to group {group}; add the agent to that group "
+        f"{denied}: {path} belongs to group {group}; add the tracker to that group "
         f'(Compose: group_add: ["{group}"], docker run: --group-add {group}, systemd: SupplementaryGroups={group})'
     )
 

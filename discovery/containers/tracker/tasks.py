@@ -1,4 +1,4 @@
-"""Background tasks for the agent. An exception in such a task is an internal error and terminates the agent."""
+"""Background tasks for the tracker. An exception in such a task is an internal error and terminates the tracker."""
 
 from __future__ import annotations
 

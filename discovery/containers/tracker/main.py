@@ -1,6 +1,6 @@
-"""The container agent process: one watcher per engine, the reconciler, and a small HTTP listener.
+"""The container tracker process: one watcher per engine, the reconciler, and a small HTTP listener.
 
-On shutdown the agent deregisters nothing. The next agent adopts the registrations, and if none starts, the leases
+On shutdown the tracker deregisters nothing. The next tracker adopts the registrations, and if none starts, the leases
 expire. An exception in any task terminates the process, so that its supervisor restarts it.
 """
 
@@ -18,14 +18,14 @@ from aiohttp import web
 
 from discovery.client.async_http import AsyncClient
 from discovery.client.servers import to_list
-from discovery.containers.agent.reconciler import Reconciler, backoff_s, describe_error
-from discovery.containers.agent.registrar import REGISTRY_ERRORS
-from discovery.containers.agent.tasks import BackgroundTasks
-from discovery.containers.agent.telemetry import Telemetry
-from discovery.containers.agent.watcher import EngineWatcher
 from discovery.containers.model import address, desired
 from discovery.containers.model.selection import Sources
-from discovery.containers.model.settings import ContainerAgentSettings
+from discovery.containers.model.settings import TrackerSettings
+from discovery.containers.tracker.reconciler import Reconciler, backoff_s, describe_error
+from discovery.containers.tracker.registrar import REGISTRY_ERRORS
+from discovery.containers.tracker.tasks import BackgroundTasks
+from discovery.containers.tracker.telemetry import Telemetry
+from discovery.containers.tracker.watcher import EngineWatcher
 from discovery.system import listener, process
 
 logger: Final = logging.getLogger(__name__)
@@ -33,8 +33,8 @@ logger: Final = logging.getLogger(__name__)
 SWEEP_INTERVAL_S: Final = 600.0
 
 
-class Agent:
-    """The container agent. Create it inside a running event loop.
+class Tracker:
+    """The container tracker. Create it inside a running event loop.
 
     Attributes:
         listen_address: the host and port of the HTTP listener, once it is bound.
@@ -43,7 +43,7 @@ class Agent:
         ready: called once, after the first resync of every engine.
     """
 
-    def __init__(self, settings: ContainerAgentSettings, ready: Callable[[], None] = lambda: None) -> None:
+    def __init__(self, settings: TrackerSettings, ready: Callable[[], None] = lambda: None) -> None:
         self._settings = settings
         self._ready = ready
         self._ready_reported = False
@@ -87,7 +87,7 @@ class Agent:
                     watcher.close()
                 if runner is not None:
                     await runner.cleanup()
-        logger.info("agent stopped; registrations remain until their leases expire or an agent restarts")
+        logger.info("tracker stopped; registrations remain until their leases expire or a tracker restarts")
 
     async def _run_tasks(self, stop: asyncio.Event) -> None:
         async with asyncio.TaskGroup() as group:
@@ -105,7 +105,7 @@ class Agent:
             self._ready()
 
     async def _sweep(self) -> None:
-        """Deregister containers that exited while no agent was running.
+        """Deregister containers that exited while no tracker was running.
 
         Each engine is swept once its first resync has listed the running containers, and periodically after that.
         """
@@ -129,7 +129,7 @@ class Agent:
                 await asyncio.sleep(backoff_s(failures))
 
     async def _sweep_predecessors(self) -> None:
-        """Deregister exited containers that a previous agent registered under another host name."""
+        """Deregister exited containers that a previous tracker registered under another host name."""
         watchers = {watcher.engine.path: watcher for watcher in self._watchers}
         failures = 0
         while True:
@@ -163,7 +163,7 @@ class Agent:
         return runner
 
     async def _healthz(self, request: web.Request) -> web.Response:
-        """Return 200 and a status summary. An unavailable engine is not a reason to restart the agent."""
+        """Return 200 and a status summary. An unavailable engine is not a reason to restart the tracker."""
         engines = {
             # The JSON keys are fixed: "listed" means resynced at least once, "living" counts running containers.
             watcher.engine.path: {"listed": watcher.synced, "living": len(watcher.running)}
@@ -185,12 +185,12 @@ def _json(value: object) -> web.Response:
     return web.Response(text=json.dumps(value), content_type="application/json")
 
 
-def run(settings: ContainerAgentSettings, ready: Callable[[], None] = lambda: None) -> int:
-    """Run the agent and return its exit code."""
+def run(settings: TrackerSettings, ready: Callable[[], None] = lambda: None) -> int:
+    """Run the tracker and return its exit code."""
     process.raise_file_limit()  # two descriptors per container
 
     async def main() -> None:
-        await Agent(settings, ready).run()
+        await Tracker(settings, ready).run()
 
     with contextlib.suppress(KeyboardInterrupt):
         asyncio.run(main())

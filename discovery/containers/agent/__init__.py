@@ -1,1 +1,0 @@
-"""The container agent: watches Docker or Podman and keeps the registry up to date."""
