@@ -17,13 +17,13 @@ from discovery.cli.daemon.agent import default_host
 from discovery.cli.root import group
 from discovery.containers.model.settings import TrackerSettings
 from discovery.containers.model.settings_rules import validate_settings
-from discovery.containers.tracker.main import Agent
+from discovery.containers.tracker.main import Tracker
 from harness.containers.samples import ID, inspection
 from harness.fakes.container_engine import FakeEngine
 
 
 @pytest.fixture
-async def running_agent(tmp_path: Path) -> AsyncIterator[Agent]:
+async def running_agent(tmp_path: Path) -> AsyncIterator[Tracker]:
     """An agent whose engine has one valid and one invalid container, and whose registry is unreachable."""
     async with FakeEngine(tmp_path / "engine.sock") as engine:
         state = {"Status": "running", "Pid": os.getpid(), "StartedAt": "1"}
@@ -32,7 +32,7 @@ async def running_agent(tmp_path: Path) -> AsyncIterator[Agent]:
         engine.containers[bad] = inspection(Id=bad, State=state, Config={"Labels": {"discovery.port": "x"}})
         ready = asyncio.Event()
         settings = TrackerSettings((engine.url,), ("http://127.0.0.1:1",), "h1", listen="127.0.0.1:0")
-        agent = Agent(settings, ready.set)
+        agent = Tracker(settings, ready.set)
         task = asyncio.create_task(agent.run())
         async with asyncio.timeout(30):
             await ready.wait()
@@ -42,7 +42,7 @@ async def running_agent(tmp_path: Path) -> AsyncIterator[Agent]:
             await task
 
 
-async def get(agent: Agent, path: str) -> Any:
+async def get(agent: Tracker, path: str) -> Any:
     assert agent.listen_address is not None
     host, port = agent.listen_address
     async with aiohttp.ClientSession() as session, session.get(f"http://{host}:{port}{path}") as response:
@@ -50,7 +50,7 @@ async def get(agent: Agent, path: str) -> Any:
         return await (response.json() if response.content_type == "application/json" else response.text())
 
 
-async def test_listener_serves_health_events_and_metrics(running_agent: Agent) -> None:
+async def test_listener_serves_health_events_and_metrics(running_agent: Tracker) -> None:
     path = running_agent._settings.engines[0].removeprefix("unix://")
     health = await get(running_agent, "/healthz")
     assert health == {"engines": {path: {"listed": True, "living": 2}}, "registered": 0, "registry": False}
@@ -69,7 +69,7 @@ async def test_background_task_exception_terminates_agent(tmp_path: Path) -> Non
     async def fail() -> None:
         raise KeyError("internal error")
 
-    agent = Agent(TrackerSettings((f"unix://{tmp_path}/none",), ("http://127.0.0.1:1",), "h1"))
+    agent = Tracker(TrackerSettings((f"unix://{tmp_path}/none",), ("http://127.0.0.1:1",), "h1"))
     agent._tasks.start(fail())
     with pytest.raises(ExceptionGroup):
         await asyncio.wait_for(agent.run(), 30)
