@@ -16,12 +16,12 @@ from multidict import istr
 from discovery.api.auth import Authorizer
 from discovery.api.http.problem import BadRequest
 from discovery.api.http.server import Connection
+from discovery.api.request.client_place import HostNetworks
 from discovery.api.request.context import CLIENT, Call
-from discovery.api.request.locality import HostNetworks
 from discovery.api.request.token_access import AGENT_RULE, speaks_for
 from discovery.errors import Forbidden, NotApplied, Unauthorized
 from discovery.keys import consul_names, consul_records
-from discovery.keys.agents import AgentInfo, Caller, Locality
+from discovery.keys.agents import AgentInfo, Caller, ClientPlace
 from discovery.model import is_label
 from discovery.system import netlink
 
@@ -37,7 +37,7 @@ HOPS: Final = istr("X-Registry-Hops")
 """A random ID of each edge that the request has passed, separated by commas."""
 
 NETWORKS_TTL_S: Final = 1.0
-_LOCALITIES: Final = frozenset(get_args(Locality))
+_PLACES: Final = frozenset(get_args(ClientPlace))
 
 
 class Callers:
@@ -59,8 +59,8 @@ class Callers:
         assert isinstance(connection, Connection)
         address = peer_address(call)
         on_host = address.startswith("127.") or address in ("::1", _plain(connection.local))
-        locality = "host" if on_host else self._host_networks(agent).locality(address)
-        return Caller(agent.name, agent.address, address, locality)
+        place = "host" if on_host else self._host_networks(agent).place(address)
+        return Caller(agent.name, agent.address, address, place)
 
     def _host_networks(self, agent: AgentInfo) -> HostNetworks:
         if self._now() - self._read_at >= NETWORKS_TTL_S:
@@ -87,16 +87,16 @@ def _plain(address: str) -> str:
     return address.removeprefix("::ffff:").partition("%")[0]
 
 
-def described_client(call: Call) -> tuple[str, Locality]:
+def described_client(call: Call) -> tuple[str, ClientPlace]:
     """Parse the :data:`CLIENT` header. Raises BadRequest."""
-    address, _, locality = call.request.headers[CLIENT].partition(" ")
+    address, _, place = call.request.headers[CLIENT].partition(" ")
     try:
         address = _plain(str(ip_address(address)))
     except ValueError:
-        locality = ""
-    if locality not in _LOCALITIES:
+        place = ""
+    if place not in _PLACES:
         raise BadRequest(f"{CLIENT} must be an IP address followed by host, container or remote")
-    return address, cast(Locality, locality)
+    return address, cast(ClientPlace, place)
 
 
 async def is_from_edge(call: Call, authorizer: Authorizer | None) -> bool:
@@ -122,7 +122,7 @@ async def forwarded_caller(call: Call, trusted: bool) -> Caller:
         Unavailable: this node cannot find out whether the agent is registered.
     """
     own, name = call.app.agent, call.request.headers.get(AGENT)
-    address, locality = described_client(call)
+    address, place = described_client(call)
     if name is None:
         return Caller(own.name, own.address, address if trusted else peer_address(call), "remote")
     if not trusted:
@@ -135,7 +135,7 @@ async def forwarded_caller(call: Call, trusted: bool) -> Caller:
     record = _node_record(call, name)
     if is_reserved or (record is not None and record.role != "edge"):
         raise Forbidden(f"{name} is the name of a cluster member or a catalog node; give the edge another --id")
-    return Caller(name, "" if record is None else record.address, address, locality)
+    return Caller(name, "" if record is None else record.address, address, place)
 
 
 def missing_permission() -> Forbidden:

@@ -43,7 +43,7 @@ def _sign(token: Token, agent: str) -> str:
 def require_edge_itself(call: Call) -> Caller:
     """Return the caller, unless it is not the edge in the path but one of its clients. Raises Forbidden."""
     name, caller = requests.label("name", call.parameters["name"]), call.caller
-    if (caller.agent, caller.address, caller.locality) != (name, FILE_CLIENT, "host"):
+    if (caller.agent, caller.address, caller.place) != (name, FILE_CLIENT, "host"):
         require_agent(call, name)
         raise Forbidden(f"only the edge {name} itself may send this request")
     return caller

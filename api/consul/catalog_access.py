@@ -68,7 +68,7 @@ def scope_for(request: ConsulRequest) -> AgentScope:
     """Return the scope of the service and check IDs in a request."""
     call = request.call
     caller = call.caller
-    if caller.address == FILE_CLIENT and caller.locality == "host":
+    if caller.address == FILE_CLIENT and caller.place == "host":
         caller = replace(caller, address="127.0.0.1", from_file=True)
     return AgentScope(caller, call.app.agent, per_agent=call.agent_scoped, level=call.registry.level)
 

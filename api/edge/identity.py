@@ -93,9 +93,9 @@ class Identity:
         policies = [policy for policy in own + earlier if policy in ("none", "read", "register")]
         return {ANONYMOUS: min(policies, key=lambda policy: acl.LEVEL.get(policy, 0))} if policies else {}
 
-    def own_description(self, address: str, locality: str, agent: str = "") -> dict[str, str]:
+    def own_description(self, address: str, place: str, agent: str = "") -> dict[str, str]:
         """Return the headers that describe a client of this edge."""
-        headers = {CLIENT: f"{address} {locality}", HOPS: self._hop, AGENT: agent, AGENT_TOKEN: self._token()}
+        headers = {CLIENT: f"{address} {place}", HOPS: self._hop, AGENT: agent, AGENT_TOKEN: self._token()}
         headers[LEVEL] = str(feature_levels.supported())
         return {name: value for name, value in headers.items() if value}
 
@@ -105,7 +105,7 @@ class Identity:
             return await self._relayed_description(call)
         caller = call.caller
         if is_agent:
-            return self.own_description(caller.address, caller.locality, caller.agent)
+            return self.own_description(caller.address, caller.place, caller.agent)
         return self.own_description(caller.address if is_host_name(caller.origin) else caller.origin, "remote")
 
     async def _relayed_description(self, call: Call) -> dict[str, str]:

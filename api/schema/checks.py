@@ -171,7 +171,7 @@ def admit(spec: Instance, caller: Caller, allowlist: Allowlist, *, own_agent: st
     if level < feature_levels.AGENTS:
         rule = f"must not be checked below feature level {feature_levels.AGENTS}: upgrade all nodes, or use an IP"
         reject(special[0][0], f"{rule} address in checks.allow other than loopback", special[0][1])
-    return replace(spec, checks=replace(spec.checks, loopback=caller.locality == "host", local=caller.is_local))
+    return replace(spec, checks=replace(spec.checks, loopback=caller.place == "host", local=caller.is_local))
 
 
 def parse_checks(

@@ -204,7 +204,7 @@ def admit(check: CheckRecord, caller: Caller, allowlist: Allowlist, *, own_agent
     check = replace(check, file_agent=caller.file_agent)
     if check.kind == "script":
         if caller.from_file and check.definition.get("args") == COMMAND_IN_FILE:
-            return replace(check, agent=caller.agent, locality=caller.locality)
+            return replace(check, agent=caller.agent, locality=caller.place)
         return replace(check, status="critical", output=SCRIPT_OUTPUT)
     if check.kind not in ACTIVE_KINDS or _MONITOR in check.definition:
         return check
@@ -216,7 +216,7 @@ def admit(check: CheckRecord, caller: Caller, allowlist: Allowlist, *, own_agent
     host = _to_check(check.kind, check.definition).target
     if host and (rule := allowlist.registration_violation(host, caller, own_agent)):
         reject(f"Invalid check: {host} {rule}")
-    return replace(check, agent=caller.agent, locality=caller.locality)
+    return replace(check, agent=caller.agent, locality=caller.place)
 
 
 # Execution

@@ -65,7 +65,7 @@ class AgentScope:
 
     def of_host(self) -> AgentScope:
         """Return the scope of a client on the agent's own host."""
-        caller = replace(self.caller, address=self.caller.agent_address, locality="host")
+        caller = replace(self.caller, address=self.caller.agent_address, place="host")
         return AgentScope(caller, self._own, per_agent=self.node != CLUSTER, level=self._level)
 
     # Lookups
@@ -190,7 +190,7 @@ class AgentScope:
         """Return a check as this client's, on ``node``."""
         if node == CLUSTER:
             return replace(check, node=node)
-        return replace(check, node=node, origin=self._client.origin, locality=self.caller.locality)
+        return replace(check, node=node, origin=self._client.origin, locality=self.caller.place)
 
     def may_remove(self, entry: ServiceRecord | CheckRecord) -> bool:
         """Return false if an agent's files try to remove an entry that another client has registered since."""
@@ -229,7 +229,7 @@ class AgentScope:
             return True
         address = spec.addresses[0]
         if _is_loopback(address) and not record.origin and not registration.address:
-            return self.caller.locality == "host"  # earlier releases gave such a client the address that it called
+            return self.caller.place == "host"  # earlier releases gave such a client the address that it called
         return address == (registration.address or self._default_address()) or (
             not record.origin and not registration.address and address == self.caller.address
         )

@@ -111,7 +111,7 @@ class Allowlist:
         """
         if is_host_name(host) and not is_localhost(host):
             return None
-        privileges = Privileges(caller.locality == "host", caller.agent_address if caller.is_local else "")
+        privileges = Privileges(caller.place == "host", caller.agent_address if caller.is_local else "")
         rules = [
             self.violation(address, privileges) for address in (LOOPBACK_ADDRESSES if is_localhost(host) else (host,))
         ]

@@ -6,7 +6,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from discovery.keys.agents import Locality
+from discovery.keys.agents import ClientPlace
 from discovery.model import Check, Verdict
 
 Status = Literal["passing", "warning", "critical"]
@@ -66,7 +66,7 @@ class ConsulCheck(msgspec.Struct, frozen=True):
     service: str
     check: Check
     agent: str
-    locality: Locality = "remote"
+    locality: ClientPlace = "remote"
     fails_with_agent: bool = False
     failures_before_warning: int = 0
     redirects: bool = False

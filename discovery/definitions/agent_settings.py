@@ -94,7 +94,7 @@ _SETTINGS: Final = (
     _Setting("translate_wan_addrs", "use --network to give each network its own addresses"),
     _Setting("watches", "no handler runs; run `consul watch` against this agent for each"),
     _Setting("enable_agent_tls_for_checks", "checks send no client certificate; use a script check for that"),
-    _Setting("config_entries", "there is no service mesh; use a service's policy for its failover"),
+    _Setting("config_entries", "configuration entries are not supported; use a service's policy for its failover"),
 )
 
 

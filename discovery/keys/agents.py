@@ -29,7 +29,7 @@ FILE_CLIENT: Final = "0.0.0.0"  # noqa: S104
 LOCALITY_RULE: Final = "must be REGION or REGION/ZONE, each a DNS label, such as eu-west/a"
 
 Role = Literal["node", "edge"]
-Locality = Literal["host", "container", "remote"]
+ClientPlace = Literal["host", "container", "remote"]
 """Where a client runs: in the agent's network namespace, behind a container bridge of its host, or elsewhere."""
 
 
@@ -107,13 +107,13 @@ class Caller(msgspec.Struct, frozen=True):
     agent: str
     agent_address: str
     address: str
-    locality: Locality
+    place: ClientPlace
     from_file: bool = False
 
     @property
     def is_local(self) -> bool:
         """Whether the client runs on the agent's host, and so dies with it."""
-        return self.locality != "remote"
+        return self.place != "remote"
 
     @property
     def file_agent(self) -> str:

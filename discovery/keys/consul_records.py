@@ -13,7 +13,7 @@ import msgspec
 
 from discovery import limits
 from discovery.keys import consul_names
-from discovery.keys.agents import LIVENESS_CHECK, Locality
+from discovery.keys.agents import LIVENESS_CHECK, ClientPlace
 from discovery.model import KeyRecord
 from discovery.traffic import health
 
@@ -134,7 +134,7 @@ class CheckRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     deregister_after_ms: Annotated[int, msgspec.Meta(ge=0, le=2**53)] = 0
     definition: dict[str, Any] = {}
     agent: str = ""
-    locality: Locality = "remote"
+    locality: ClientPlace = "remote"
     origin: str = ""
     file_agent: str = ""
     create: int = 1

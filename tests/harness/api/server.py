@@ -18,7 +18,7 @@ from yarl import URL
 from discovery.api import Settings, app, make_app, serve
 from discovery.api.http.server import Server
 from discovery.api.request.router import Route, Router
-from discovery.keys.agents import AgentInfo, Locality
+from discovery.keys.agents import AgentInfo, ClientPlace
 from discovery.model import Token
 from discovery.naming.zones import Zones
 
@@ -79,7 +79,7 @@ class Client:
         self.server = server
         self.headers = headers or {}
 
-    def via(self, agent: str | None, address: str = "127.0.0.1", locality: Locality = "host") -> Client:
+    def via(self, agent: str | None, address: str = "127.0.0.1", locality: ClientPlace = "host") -> Client:
         """Return a client whose requests look as if the edge ``agent`` had forwarded them from ``address``."""
         headers = {"X-Registry-Client": f"{address} {locality}"} | ({"X-Registry-Agent": agent} if agent else {})
         return Client(self.session, self.port, self.server, headers)

@@ -71,4 +71,4 @@ def test_loopback_needs_the_privilege_and_an_entry(address):
 def test_registration_depends_on_locality_and_leaves_networks_of_an_edge_to_it(host, agent, allowed):
     callers = [Caller(agent, "203.0.113.1", "10.0.0.9", locality) for locality in ("host", "container", "remote")]
     accepted = [caller for caller in callers if Allowlist().registration_violation(host, caller, "n1") is None]
-    assert {caller.locality for caller in accepted} == allowed
+    assert {caller.place for caller in accepted} == allowed

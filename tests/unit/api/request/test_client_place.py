@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.api.request.locality import HostNetworks
+from discovery.api.request.client_place import HostNetworks
 from discovery.system.netlink import Address, Link
 
 LINKS = [
@@ -47,20 +47,20 @@ ADDRESSES = [
     ],
 )
 def test_locality(address: str, locality: str) -> None:
-    assert HostNetworks(LINKS, ADDRESSES, "10.0.0.4").locality(address) == locality
+    assert HostNetworks(LINKS, ADDRESSES, "10.0.0.4").place(address) == locality
 
 
 @given(st.ip_addresses(network="172.16.0.0/14"), st.permutations(ADDRESSES))
 def test_bridge_with_a_physical_port_has_no_containers(ip: IPv4Address, addresses: list[Address]) -> None:
-    assert HostNetworks([*LINKS, Link(12, "", 3)], addresses, "10.0.0.4").locality(str(ip)) != "container"
+    assert HostNetworks([*LINKS, Link(12, "", 3)], addresses, "10.0.0.4").place(str(ip)) != "container"
 
 
 @pytest.mark.system
 def test_real_bridge_is_recognized() -> None:
     program = (
-        "from discovery.api.request.locality import HostNetworks; from discovery.system import netlink; "
+        "from discovery.api.request.client_place import HostNetworks; from discovery.system import netlink; "
         "networks = HostNetworks(netlink.links(), netlink.addresses(), '10.0.0.4'); "
-        "print(networks.locality('172.17.0.2'), networks.locality('10.0.0.5'), networks.locality('10.0.0.4'))"
+        "print(networks.place('172.17.0.2'), networks.locality('10.0.0.5'), networks.locality('10.0.0.4'))"
     )
     script = (
         "ip link add docker0 type bridge && ip link add v0 master docker0 type veth peer name v1 && "

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from ipaddress import ip_address, ip_network
 from typing import Final, Protocol
 
-from discovery.keys.agents import Locality
+from discovery.keys.agents import ClientPlace
 
 VIRTUAL_PORTS: Final = frozenset({"veth", "netkit", "dummy"})
 """The kinds of bridge ports that lead only to namespaces of this host. Any other port may lead to other machines."""
@@ -45,15 +45,15 @@ class HostNetworks:
         networks = [(ip_network((ip, prefix), strict=False), link in bridges) for link, ip, prefix in addresses]
         # The longest prefix decides, as in routing. A bridge loses a tie with another link.
         self._networks: Final = sorted(networks, key=lambda entry: (-entry[0].prefixlen, entry[1]))
-        self._last: tuple[str, Locality] | None = None
+        self._last: tuple[str, ClientPlace] | None = None
 
-    def locality(self, address: str) -> Locality:
+    def place(self, address: str) -> ClientPlace:
         """Return where the client with this IP address runs. A bulk registration repeats the query for each item."""
         if self._last is None or self._last[0] != address:
             self._last = address, self._classify(address)
         return self._last[1]
 
-    def _classify(self, address: str) -> Locality:
+    def _classify(self, address: str) -> ClientPlace:
         ip = ip_address(address)
         if ip.is_loopback or address in self._own:
             return "host"
