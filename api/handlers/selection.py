@@ -21,13 +21,12 @@ from discovery.api.request.context import Call
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, SLICE, Page, in_slices, page_of, take_page
 from discovery.api.schema import codec, requests
 from discovery.api.schema.responses import Selection, SelectionGroup, SelectionOutcome
-from discovery.errors import Compacted
 from discovery.keys.agents import LOCALITY_RULE, is_locality
 from discovery.model import InstanceRecord, Policy, Service
 from discovery.naming import sites
+from discovery.registry.sized_cache import changed_instances
 from discovery.registry.topics import Topic, index_of, service_sites
 from discovery.registry.topics import service as service_topic
-from discovery.store import Store
 from discovery.traffic import selection
 from discovery.traffic.health import is_published
 from discovery.traffic.selection import Decision, Group, Position, Profile, Step
@@ -159,7 +158,7 @@ async def _candidates(call: Call, service: Service, position: Position) -> Candi
     filters = frozenset(call.query.get("tag") or ()), call.option("meta"), call.option("port")
     key = store.history, service, position, filters
     candidates, _ = cache.of(store).get(key) or (None, None)
-    if candidates is None or (ids := _changed_ids(store, names, candidates.revision)) is None:
+    if candidates is None or (ids := changed_instances(store, names, candidates.revision, _CHANGES_MAX)) is None:
         candidates = await _scan(call, service, position)
     elif not ids:
         candidates = msgspec.structs.replace(candidates, revision=revision)
@@ -173,20 +172,6 @@ async def _candidates(call: Call, service: Service, position: Position) -> Candi
             candidates.insert(place, record, selection.profile(record.spec, service.policy, position))
     candidate_cache.keep(cache.of(store), key, candidates)
     return candidates
-
-
-def _changed_ids(store: Store, names: tuple[str, str], since: int) -> set[str] | None:
-    """Return the IDs of a service's instances that changed after a revision, or ``None`` if it needs a new scan."""
-    if store.index_of_service(*names) <= since:
-        return set()
-    try:
-        groups = store.changes_since(since)
-    except Compacted:
-        return None
-    changes = list(itertools.islice((change for group in groups for change in group.changes), _CHANGES_MAX + 1))
-    if len(changes) > _CHANGES_MAX:
-        return None
-    return {each.name for each in changes if each.resource == "instance" and (each.namespace, each.service) == names}
 
 
 def _place(candidates: Candidates, id: str) -> int | None:

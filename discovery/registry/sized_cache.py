@@ -1,11 +1,19 @@
-"""The cache behind all encoded lists, selections and endpoints. Each user decides when its entries are out of date."""
+"""The cache behind all encoded lists, selections and endpoints.
+
+An entry records the revision that it was built at. A small one is built again once its service has changed, and a large
+one catches up through :func:`changed_instances`.
+"""
 
 from __future__ import annotations
 
 import weakref
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
+from itertools import islice
 from typing import Final, Generic, Self, TypeVar
+
+from discovery.errors import Compacted
+from discovery.store import Store
 
 K = TypeVar("K", bound=Hashable)
 V = TypeVar("V")
@@ -71,3 +79,21 @@ class SizedCache(Generic[K, V]):
         self.entries.clear()
         self._sizes.clear()
         self.bytes = 0
+
+
+def changed_instances(store: Store, service: tuple[str, str], since: int, changes_max: int) -> set[str] | None:
+    """Return the IDs of a service's instances that changed after a revision, or ``None`` if the caller must scan them.
+
+    Args:
+        changes_max: give up after this many changes of any service, because a scan is then cheaper.
+    """
+    if store.index_of_service(*service) <= since:
+        return set()
+    try:
+        groups = store.changes_since(since)
+    except Compacted:
+        return None
+    changes = list(islice((change for group in groups for change in group.changes), changes_max + 1))
+    if len(changes) > changes_max:
+        return None
+    return {each.name for each in changes if each.resource == "instance" and (each.namespace, each.service) == service}

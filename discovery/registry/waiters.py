@@ -131,19 +131,6 @@ class ChangeNotifier:
         self._topics.add(topic, waiter)
         return waiter
 
-    async def exceeds(self, topic: Topic, index: int, timeout_s: float) -> bool:
-        """Wait until the topic's index exceeds ``index``. Return False on timeout or shutdown."""
-        waiter = self.add_waiter(topic, index)
-        if waiter is None:
-            return not self.closed
-        try:
-            async with asyncio.timeout(timeout_s):
-                return await waiter.future
-        except TimeoutError:
-            return False
-        finally:
-            waiter.close()
-
     def discard(self, waiter: Waiter) -> None:
         """Remove a waiter."""
         self._topics.discard(waiter.topic, waiter)

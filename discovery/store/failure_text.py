@@ -2,7 +2,7 @@
 
 The text of a :class:`discovery.command.Failure` is replicated state, because the idempotency table stores it. Changing
 it in ``apply`` would make nodes of different versions diverge. Unclear texts are therefore rewritten here, after they
-have left the state machine.
+have left the state machine. The list is closed: give a new failure its final text in ``apply``.
 """
 
 from __future__ import annotations

@@ -431,14 +431,7 @@ class Supervisor:
 
     def _reap(self) -> None:
         """Reap all exited processes, including orphans adopted as PID 1."""
-        while True:
-            try:
-                pid, status = os.waitpid(-1, os.WNOHANG)
-            except ChildProcessError:
-                return
-            if pid == 0:
-                return
-            code = os.waitstatus_to_exitcode(status)
+        for pid, code in process.reap_children():
             if self._preflight is not None and self._preflight.pid == pid:
                 self._on_preflight_exit(code)
             if (reader := self._reader) is not None and reader.pid == pid:

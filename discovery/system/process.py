@@ -1,4 +1,4 @@
-"""Linux process facilities, using only the standard library: parent-death signals, file limits, a private directory."""
+"""Linux process facilities, using only the standard library: parent-death signals, file limits, exited children."""
 
 from __future__ import annotations
 
@@ -129,3 +129,10 @@ class PrivateDirectory(NamedTuple):
                 os.unlink(entry, dir_fd=self.fd)
             os.rmdir(self.path)
         os.close(self.fd)
+
+
+def reap_children() -> Iterator[tuple[int, int]]:
+    """Yield the pid and exit code of each child that has exited, also of adopted ones. A signal's code is negative."""
+    with contextlib.suppress(ChildProcessError):
+        while (exited := os.waitpid(-1, os.WNOHANG))[0]:
+            yield exited[0], os.waitstatus_to_exitcode(exited[1])

@@ -30,7 +30,7 @@ from discovery.api.http import read_budget
 from discovery.api.request.pagination import in_slices
 from discovery.model import InstanceRecord, Service
 from discovery.naming import sites
-from discovery.registry.sized_cache import SizedCache
+from discovery.registry.sized_cache import SizedCache, changed_instances
 from discovery.store import Store
 from discovery.traffic import selection
 from discovery.traffic.selection import Position
@@ -150,9 +150,8 @@ class _Assignment:
     async def _changed(self, store: Store, since: int, records: Mapping[str, InstanceRecord]) -> Collection[str]:
         """Return the IDs of the instances that changed: from the change log if that is shorter, else by comparison."""
         known = self._revisions
-        if since >= store.floor and store.revision - since < len(known):
-            changes = (change for group in store.changes_since(since) for change in group.changes)
-            return {c.name for c in changes if (c.namespace, c.service) == self._service and c.resource == "instance"}
+        if known and (logged := changed_instances(store, self._service, since, len(known))) is not None:
+            return logged
         items, changed = iter(records.items()), list(known.keys() - records.keys())
         for start in range(0, len(records), _COMPARE_STEP):
             if start:

@@ -18,6 +18,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from discovery.system import process
+
 TERMINATION_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT)
 UNFORWARDED_SIGNALS: Final = (
     signal.SIGKILL, signal.SIGSTOP,  # cannot be caught
@@ -96,14 +98,7 @@ class Child:
 
     def _reap(self) -> None:
         """Reap all exited children: the command and any adopted orphans."""
-        while True:
-            try:
-                pid, status = os.waitpid(-1, os.WNOHANG)
-            except ChildProcessError:
-                return
-            if pid == 0:
-                return
-            code = os.waitstatus_to_exitcode(status)
+        for pid, code in process.reap_children():
             if pid == self._popen.pid:
                 self._popen.returncode, self.exit_code = code, code if code >= 0 else 128 - code
             else:

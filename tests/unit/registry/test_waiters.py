@@ -27,9 +27,22 @@ def put(registry: MemoryRegistry, key: str) -> int:
     return registry.apply(Put(key, b"v")).revision
 
 
+async def exceeds(registry: MemoryRegistry, topic: Topic, index: int, timeout_s: float) -> bool:
+    """Wait as a blocking query does, and return False on timeout or shutdown."""
+    waiter = registry.waiting.add_waiter(topic, index)
+    if waiter is None:
+        return not registry.waiting.closed
+    try:
+        return await asyncio.wait_for(waiter.future, timeout_s)
+    except TimeoutError:
+        return False
+    finally:
+        waiter.close()
+
+
 def start_waiter(registry: MemoryRegistry, topic: Topic, index: int, timeout_s: float = LONG_S) -> asyncio.Task[bool]:
     """Start a waiter as a task."""
-    return asyncio.ensure_future(registry.waiting.exceeds(topic, index, timeout_s))
+    return asyncio.ensure_future(exceeds(registry, topic, index, timeout_s))
 
 
 async def run_loop(count: int = 8) -> None:
@@ -40,7 +53,7 @@ async def run_loop(count: int = 8) -> None:
 
 async def test_waiter_returns_at_once_if_topic_already_changed(registry: MemoryRegistry) -> None:
     revision = put(registry, "a")
-    assert await registry.waiting.exceeds(topics.key("a"), revision - 1, LONG_S)
+    assert await exceeds(registry, topics.key("a"), revision - 1, LONG_S)
 
 
 async def test_change_wakes_only_waiters_of_affected_topics(registry: MemoryRegistry) -> None:
@@ -66,7 +79,7 @@ async def test_deletion_wakes_waiters(registry: MemoryRegistry) -> None:
 
 
 async def test_waiter_times_out_without_change(registry: MemoryRegistry) -> None:
-    assert not await registry.waiting.exceeds(topics.key("a"), registry.store.revision, 0.01)
+    assert not await exceeds(registry, topics.key("a"), registry.store.revision, 0.01)
 
 
 async def test_waiter_with_future_index_is_not_woken_early(registry: MemoryRegistry) -> None:
@@ -136,7 +149,7 @@ async def test_close_releases_all_waiters(registry: MemoryRegistry) -> None:
     await run_loop()
     registry.waiting.close()
     assert await asyncio.gather(*tasks) == [False] * 3
-    assert not await registry.waiting.exceeds(topics.key("a"), 0, LONG_S)
+    assert not await exceeds(registry, topics.key("a"), 0, LONG_S)
 
 
 async def test_canceled_waiter_is_removed(registry: MemoryRegistry) -> None:

@@ -55,7 +55,7 @@ class Instance(NamedTuple):
     spelling: str = ""
 
 
-class ServiceSettings(NamedTuple):
+class ExportedSettings(NamedTuple):
     """The settings that the export uses. ``split`` has each tag with its share in hundredths of a percent."""
 
     type: str = "headless"
@@ -71,9 +71,9 @@ class Wanted(NamedTuple):
     services: tuple[str, ...] = ()
 
 
-def settings(view: Mapping[str, Any]) -> ServiceSettings:
+def settings(view: Mapping[str, Any]) -> ExportedSettings:
     """Convert the settings of a service from the API."""
-    return ServiceSettings(
+    return ExportedSettings(
         view["type"], tuple((tag, round(share * 100)) for tag, share in view.get("split", {}).items())
     )
 
@@ -194,7 +194,7 @@ def choose_ports(instances: Sequence[Instance], chosen: Sequence[Port]) -> tuple
 
 
 def objects(
-    name: str, settings: ServiceSettings, instances: Sequence[Instance], ports: Sequence[Port], routes: Resource | None
+    name: str, settings: ExportedSettings, instances: Sequence[Instance], ports: Sequence[Port], routes: Resource | None
 ) -> Iterator[Wanted]:
     """Yield the objects of a service. ``routes`` is the resource for a split, if the cluster has one."""
     yield from _service(name, instances, ports)
@@ -267,7 +267,7 @@ def _endpoint(address: str, status: str) -> Body:
 
 
 def warnings(
-    settings: ServiceSettings, instances: Sequence[Instance], ports: Sequence[Port], routes: Resource | None
+    settings: ExportedSettings, instances: Sequence[Instance], ports: Sequence[Port], routes: Resource | None
 ) -> Iterator[str]:
     """Yield what the consumers of the objects will miss."""
     counts = Counter(address for instance in instances for address in instance.addresses)

@@ -11,11 +11,11 @@ from discovery.sync.cluster.remote import Remote, View
 from discovery.sync.engine.model import Body, Outage
 from discovery.sync.kubernetes.client import Item
 from discovery.sync.kubernetes.export import convert
-from discovery.sync.kubernetes.export.convert import Instance, ServiceSettings
+from discovery.sync.kubernetes.export.convert import ExportedSettings, Instance
 from discovery.sync.kubernetes.export.plan import Ref, names_itself, owner
 from discovery.sync.kubernetes.objects import KINDS, Resource
 
-Entry = tuple[str, Instance | ServiceSettings | None]
+Entry = tuple[str, Instance | ExportedSettings | None]
 
 
 class OnChange(Protocol):
@@ -37,7 +37,7 @@ class Services:
         self.history = ""
         self._remote = remote
         self._on_change = on_change
-        self._entries: dict[str, dict[str, Instance | ServiceSettings]] = {}
+        self._entries: dict[str, dict[str, Instance | ExportedSettings]] = {}
         self._lock = threading.RLock()
 
     @staticmethod
@@ -84,11 +84,11 @@ class Services:
         with self._lock:
             return list(self._entries)
 
-    def get(self, name: str) -> tuple[ServiceSettings, list[Instance]]:
+    def get(self, name: str) -> tuple[ExportedSettings, list[Instance]]:
         """Return the settings and the instances of a service."""
         with self._lock:
             values = list(self._entries.get(name, {}).values())
-        settings = next((value for value in values if isinstance(value, ServiceSettings)), ServiceSettings())
+        settings = next((value for value in values if isinstance(value, ExportedSettings)), ExportedSettings())
         return settings, [value for value in values if isinstance(value, Instance)]
 
 

@@ -20,7 +20,7 @@ from discovery import model
 from discovery.keys import sync_keys
 from discovery.sync.engine.model import Body
 from discovery.sync.kubernetes.export import convert
-from discovery.sync.kubernetes.export.convert import Instance, Port, ServiceSettings, Wanted
+from discovery.sync.kubernetes.export.convert import ExportedSettings, Instance, Port, Wanted
 from discovery.sync.kubernetes.objects import (
     CUSTOM_RESOURCES,
     KINDS,
@@ -117,7 +117,7 @@ def owner(obj: Body) -> tuple[str, str]:
 
 
 def plan(
-    name: str, settings: ServiceSettings, instances: Sequence[Instance], owned: Mapping[Ref, Body],
+    name: str, settings: ExportedSettings, instances: Sequence[Instance], owned: Mapping[Ref, Body],
     find: Callable[[Ref], Body | None], target: Target,
 ) -> Plan:  # fmt: skip
     """Return the plan for a service. ``owned`` are its objects, and ``find`` returns any object of the namespace."""

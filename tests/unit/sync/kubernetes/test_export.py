@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 
 from discovery.sync.kubernetes.export import convert
-from discovery.sync.kubernetes.export.convert import ServiceSettings, derived_name
+from discovery.sync.kubernetes.export.convert import ExportedSettings, derived_name
 from discovery.sync.kubernetes.export.copies import Objects, Stored
 from discovery.sync.kubernetes.export.plan import Plan, Ref, Target, Write, owner, plan
 
 Json = dict[str, Any]
-SPLIT = ServiceSettings(split=(("v1", 9000), ("v2", 1000)))
-PLAIN = ServiceSettings()
+SPLIT = ExportedSettings(split=(("v1", 9000), ("v2", 1000)))
+PLAIN = ExportedSettings()
 GRACE_S = 600
 
 
@@ -71,12 +71,12 @@ class Kubernetes:
             assert all(owner(self.stored["services", name])[0] == registry for name in backends(write.body))
         return self.put(ref, write.body)
 
-    def plan(self, name: str, views: list[Json], settings: ServiceSettings = PLAIN) -> Plan:
+    def plan(self, name: str, views: list[Json], settings: ExportedSettings = PLAIN) -> Plan:
         instances = [instance for instance in map(convert.instance, views) if instance]
         owned = self.cache.owned(self.target.registry, name)
         return plan(name, settings, instances, owned, self.cache.find, self.target)
 
-    def export(self, name: str, views: list[Json], settings: ServiceSettings = PLAIN) -> Plan:
+    def export(self, name: str, views: list[Json], settings: ExportedSettings = PLAIN) -> Plan:
         """Apply plans until one has no writes, and return that."""
         self.writes = []
         for _ in range(3):
@@ -137,13 +137,13 @@ def test_instance_has_one_endpoint_per_family_preferably_without_a_network(k8s: 
         ("my_db", [view("10.0.0.1")], PLAIN, "must start with a letter"),
         ("1st", [view("10.0.0.1")], PLAIN, "must start with a letter"),
         ("web", [view("10.0.0.1", ports="mesh-http=1 envoy-metrics=2")], PLAIN, "no port"),
-        ("web", [], ServiceSettings("external"), "external services"),
-        ("web", [], ServiceSettings("virtual"), "virtual services"),
+        ("web", [], ExportedSettings("external"), "external services"),
+        ("web", [], ExportedSettings("virtual"), "virtual services"),
         ("web", [view("10.0.0.1", meta={"kubernetes-cluster": "blue"})], PLAIN, ""),
     ],
 )
 def test_service_is_not_exported(
-    k8s: Kubernetes, name: str, views: list[Json], settings: ServiceSettings, warning: str
+    k8s: Kubernetes, name: str, views: list[Json], settings: ExportedSettings, warning: str
 ) -> None:
     result = k8s.export(name, views, settings)
     assert (k8s.stored, result.problems) == ({}, [])
@@ -328,7 +328,7 @@ def test_conflict_with_another_registry_names_the_adoption(k8s: Kubernetes) -> N
     assert ("discovery kv put sync/kubernetes-export/id ours`" in problem, k8s.writes) == (True, [])
 
 
-def _random_service(rng: random.Random) -> tuple[list[Json], ServiceSettings]:
+def _random_service(rng: random.Random) -> tuple[list[Json], ExportedSettings]:
     ports = ["http=80", "http=81 grpc=80", "=5", "http=80 dns=53 dns=53/udp", "mesh-http=1", "a_b=1 a-b=2"]
     views = [
         view(
@@ -339,7 +339,7 @@ def _random_service(rng: random.Random) -> tuple[list[Json], ServiceSettings]:
         )
         for _ in range(rng.randrange(5))
     ]
-    return views, rng.choice([PLAIN, SPLIT, ServiceSettings(split=(("V 3", 10000), ("v2", 0)))])
+    return views, rng.choice([PLAIN, SPLIT, ExportedSettings(split=(("V 3", 10000), ("v2", 0)))])
 
 
 def _disturb(k8s: Kubernetes, rng: random.Random) -> None:
