@@ -18,7 +18,7 @@ from discovery.api.handlers import (
     leases,
     members,
     operator,
-    prometheus,
+    prometheus_targets,
     registrations,
     rotations,
     selection,
@@ -487,10 +487,10 @@ _API_ROUTES: Final = (
         "/api/v1/sd/prometheus",
         {
             "GET": Endpoint(
-                prometheus.targets,
+                prometheus_targets.targets,
                 "read",
-                prometheus.QUERY,
-                topic=prometheus.topic,
+                prometheus_targets.QUERY,
+                topic=prometheus_targets.topic,
                 responses={200: {JSON: list[responses.Targets]}},
                 permission="read",
                 scope="each",

@@ -25,7 +25,6 @@ from discovery.api.envoy.endpoints.groups import Chunks, Encoding, digest
 from discovery.api.envoy.endpoints.policy_layout import PolicyLayout
 from discovery.api.envoy.endpoints.priority_layout import PriorityLayout
 from discovery.api.envoy.endpoints.resources import Endpoint, ResourceName, Selector
-from discovery.api.handlers.endpoints import Owners
 from discovery.api.http import read_budget
 from discovery.api.request.pagination import in_slices
 from discovery.model import InstanceRecord, Service
@@ -34,6 +33,7 @@ from discovery.registry.sized_cache import SizedCache, changed_instances
 from discovery.store import Store
 from discovery.traffic import selection
 from discovery.traffic.selection import Position
+from discovery.traffic.socket_owners import Owners
 
 CACHED_INSTANCES_MIN: Final = 32  # a smaller service is encoded in less time than a request takes
 _COMPARE_STEP: Final = 10_000  # instances that take about a millisecond to compare

@@ -16,11 +16,11 @@ import msgspec
 
 from discovery import model
 from discovery.api.envoy.endpoints.groups import digest
-from discovery.api.handlers.endpoints import Owners, Rank, dual_stack_groups
 from discovery.api.schema import codec
 from discovery.model import InstanceRecord, Port, Service, Status
 from discovery.traffic.default_port import default_tcp_port
 from discovery.traffic.health import is_published
+from discovery.traffic.socket_owners import Owners, Rank, dual_stack_groups
 
 TYPE: Final = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
 _HEALTH_RANKS: Final = {"HEALTHY": 0, "DRAINING": 1, "UNHEALTHY": 2}

@@ -12,11 +12,11 @@ import pytest
 from discovery.api.envoy.endpoints.assignment import AssignmentCache
 from discovery.api.envoy.endpoints.resources import ResourceName
 from discovery.api.envoy.rest import ENCODING
-from discovery.api.handlers.endpoints import FAMILIES, Owners, dual_stack_groups, preferred
 from discovery.command import SetService
 from discovery.dns.zone.service import ServiceView
 from discovery.model import STATUSES, Instance, InstanceRecord, Port, Service
 from discovery.traffic.selection import Position
+from discovery.traffic.socket_owners import FAMILIES, Owners, dual_stack_groups, preferred
 
 ADDRESSES = [*(f"10.0.0.{number}" for number in range(1, 5)), *(f"fd00::{number}" for number in range(1, 5))]
 seeds = pytest.mark.parametrize("seed", range(40))

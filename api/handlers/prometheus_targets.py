@@ -15,7 +15,6 @@ from typing import Final, cast
 from aiohttp import web
 
 from discovery.api.handlers import instances, topics
-from discovery.api.handlers.endpoints import FAMILIES, Family, Owners, Rank, by_family, preferred
 from discovery.api.request.context import JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema import codec, requests
@@ -26,6 +25,7 @@ from discovery.naming import sites
 from discovery.registry.topics import Topic, index_of
 from discovery.store import Store
 from discovery.syntax import inputs
+from discovery.traffic.socket_owners import FAMILIES, Family, Owners, Rank, by_family, preferred
 
 QUERY: Final = frozenset({"namespace", "service", "port", "family"}) | instances.LIST_QUERY
 PREFIX: Final = "__meta_discovery_"
