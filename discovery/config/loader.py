@@ -198,7 +198,9 @@ def _convert(raw: RawConfig) -> Config:
             key = path.rstrip("`").split("[")[0] or "configuration"
             key = key if key in BY_KEY else key.split(".")[0]
             with raw.collecting_errors():
-                raw.reject(key, _describe_type_error(text))
+                rule = _describe_type_error(text)
+                wants_list = rule.startswith("must be a list") and key in BY_KEY
+                raw.reject(key, f'{rule}; write ["{BY_KEY[key].metavar}"]' if wants_list else rule)
             del raw.values[key]
 
 

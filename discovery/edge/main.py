@@ -421,7 +421,8 @@ class Edge:
         while missing := [problem.detail for problem in self._replica.readiness() if "dns" in problem.areas]:
             nodes = ", ".join(self._servers.urls)
             has_state = self._replica.store.history
-            self._control.waiting("; ".join(missing) if has_state else f"the initial state from one of: {nodes}")
+            rest = f"start-up to finish: {'; '.join(missing)}"
+            self._control.waiting(rest if has_state else f"the initial state from one of: {nodes}")
             await asyncio.sleep(0.02)
         syscalls.release_free_memory()  # the buffers that loaded the state and sent it to the workers
         self._control.ready()

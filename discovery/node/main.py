@@ -251,7 +251,8 @@ class Node:
             if REGISTERING in missing:
                 await self._agent.finish_startup()
                 continue
-            self._control.waiting(self._raft.waiting() or "; ".join(problem.detail for problem in missing))
+            details = "; ".join(problem.detail for problem in missing)
+            self._control.waiting(self._raft.waiting() or f"start-up to finish: {details}")
             await asyncio.sleep(READY_POLL_S)
         gc.collect()  # only now, because it would hold up the workers while they receive the state
         gc.freeze()

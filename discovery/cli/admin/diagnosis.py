@@ -215,12 +215,13 @@ def _cut_off(edge: NodeReport, view: ClusterView) -> Finding:
 def _check_leader(view: ClusterView) -> Iterator[Finding]:
     if not view.has_leader:
         down = ", ".join(node.id for node in view.nodes if node.error)
-        action = f"start {down}" if down else "check the problems below and the network between the nodes"
+        action = f"start {down}" if down else "check that the nodes reach each other on their Raft ports"
         if any(node.removed for node in view.reachable):  # a recovery on this side could bring back an old state
             remedy = "see the removed or fenced nodes below; the cluster may be running on other nodes"
             yield Finding("problem", "", "has no leader as seen from this host", remedy)
         elif view.half_reachable:
-            yield Finding("problem", "", "has no leader", f"{action}. {RECOVER_REMEDY}")
+            may_be_lost = down or any(dict(node.readiness_failures).keys() & {"history", "disk"} for node in view.nodes)
+            yield Finding("problem", "", "has no leader", f"{action}. {RECOVER_REMEDY}" if may_be_lost else action)
         else:
             remedy = (
                 f"first run `discovery status` on the hosts of {down}: they may still have a quorum. "

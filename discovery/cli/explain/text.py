@@ -110,7 +110,13 @@ def _instances(explanation: Explanation) -> Iterator[str]:
             text = check["output"].strip()
             if not text or text not in report.reason:
                 text = text if text.startswith(check["name"]) else f"{check['name']}: {text}".removesuffix(": ")
-                yield f"  check {check['status']}: {text}"
+                yield f"  check {_check_status(check)}: {text}"
+
+
+def _check_status(check: Json) -> str:
+    """Describe the status of a check. A native one has output only after a probe that did not pass."""
+    is_failing = check["status"] == "passing" and check["output"] and check.get("id", "").startswith("checks[")
+    return "still passing, but its last probe failed" if is_failing else str(check["status"])
 
 
 def _mesh(explanation: Explanation) -> Iterator[str]:

@@ -164,6 +164,7 @@ def test_unset_flags_are_ignored() -> None:
         ("[dns]\nworkers = true\n", "dns.workers: must be an integer (got True)"),
         ("[dns]\nworkers = 'two'\n", "dns.workers: must be an integer (got 'two')"),
         ("[http]\nlisten = 8500\n", "http.listen: must be a list, not an integer"),
+        ("[dns]\nforward = true\n", 'dns.forward: must be a list, not true or false; write ["UPSTREAM"]'),
         ("[http]\nlisten = [1]\n", "http.listen: must be text, not an integer"),
         ("[peers]\nn2 = 1\n", "peers: must be text, not an integer"),
         ("peers = 1\n", "peers: must be a table, not an integer"),

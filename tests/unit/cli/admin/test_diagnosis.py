@@ -169,6 +169,17 @@ def test_missing_leader_is_reported_once_and_first() -> None:
     assert "discovery recover --data-dir DIR" in findings[0].remedy
 
 
+def test_running_nodes_without_a_leader_get_no_advice_to_recover() -> None:
+    missing = (("leader", "no leader is known"),)
+    nodes = {id: node(id, {"leader": None}, readiness_failures=missing) for id in ("n1", "n2", "n3")}
+    finding = diagnose(view_with(cluster={"leader": None}, **nodes))[0]
+    assert finding.what == "has no leader"
+    assert "Raft ports" in finding.remedy
+    assert "discovery recover" not in finding.remedy
+    emptied = {id: node(id, {"leader": None}, readiness_failures=(*missing, ("history", ""))) for id in ("n2", "n3")}
+    assert "discovery recover" in diagnose(view_with(cluster={"leader": None}, **nodes | emptied))[0].remedy
+
+
 def test_fenced_nodes_get_no_advice_to_recover_or_delete_data() -> None:
     """They hold an outdated state after a real recovery, and the only current one after a mistaken recovery."""
     missing = (("member", "this node was removed: empty its data directory"), ("leader", "no leader is known"))

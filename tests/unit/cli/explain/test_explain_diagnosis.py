@@ -114,6 +114,13 @@ def test_verdict_names_why_the_only_instance_is_out_of_dns(member, checks, code,
     assert phrase in explanation.verdict
 
 
+def test_check_below_its_failure_threshold_is_shown_as_failing():
+    name = "http 10.0.0.1:80/"
+    check = {"id": "checks[0]", "name": name, "type": "http", "status": "passing", "output": f"{name}: timed out"}
+    rendered = text.render(diagnose(facts_of(instance(), results={"a": {"checks": [check]}})))
+    assert f"check still passing, but its last probe failed: {name}: timed out" in rendered
+
+
 def test_braked_instance_is_a_warning():
     facts = facts_of(instance(lease={"ttl": 10, "remaining": 0}), results={"a": {"braked": True}})
     facts.service["braked"] = 1
