@@ -232,6 +232,12 @@ def test_changing_a_split_fails_no_request(mesh: Mesh) -> None:
         split({}, *v1, "v2-a")
 
 
+def half_closed_ports() -> set[int]:
+    """Return the remote ports of the connections whose end a local client has not noticed yet (CLOSE_WAIT)."""
+    rows = [line.split() for table in Path("/proc/net").glob("tcp*") for line in table.read_text().splitlines()[1:]]
+    return {int(row[2].partition(":")[2], 16) for row in rows if row[3] == "08"}
+
+
 def test_dead_canary_fails_no_request_while_still_registered(mesh: Mesh) -> None:
     canaries = [f"v2-{number}" for number in range(8)]
     process = mesh.start_backends(*canaries)
@@ -241,6 +247,8 @@ def test_dead_canary_fails_no_request_while_still_registered(mesh: Mesh) -> None
     mesh.expect("canary.default", "v1-a", *canaries)
     process.kill()  # between requests: one that the canary is processing cannot be saved
     process.wait()
+    ports = {port for backend in canaries for port in mesh.ports[backend].values()}
+    eventually(lambda: not ports & half_closed_ports(), WAIT_S)  # nor one that gRPC has already written to it
 
     def check(description: str, client: Client) -> None:
         assert client("canary.default", 40) == {"v1-a": 40}, description

@@ -31,7 +31,7 @@ ADDRESSES = [
 
 
 @pytest.mark.parametrize(
-    ("address", "locality"),
+    ("address", "place"),
     [
         ("127.0.0.9", "host"),
         ("::1", "host"),
@@ -46,8 +46,8 @@ ADDRESSES = [
         ("198.51.100.1", "remote"),
     ],
 )
-def test_locality(address: str, locality: str) -> None:
-    assert HostNetworks(LINKS, ADDRESSES, "10.0.0.4").place(address) == locality
+def test_place(address: str, place: str) -> None:
+    assert HostNetworks(LINKS, ADDRESSES, "10.0.0.4").place(address) == place
 
 
 @given(st.ip_addresses(network="172.16.0.0/14"), st.permutations(ADDRESSES))
@@ -60,7 +60,7 @@ def test_real_bridge_is_recognized() -> None:
     program = (
         "from discovery.api.request.client_place import HostNetworks; from discovery.system import netlink; "
         "networks = HostNetworks(netlink.links(), netlink.addresses(), '10.0.0.4'); "
-        "print(networks.place('172.17.0.2'), networks.locality('10.0.0.5'), networks.locality('10.0.0.4'))"
+        "print(networks.place('172.17.0.2'), networks.place('10.0.0.5'), networks.place('10.0.0.4'))"
     )
     script = (
         "ip link add docker0 type bridge && ip link add v0 master docker0 type veth peer name v1 && "
