@@ -166,7 +166,9 @@ class Client:
         path = paths.get(entry.kind, f"/v1/agent/check/pass/service:{entry.id}")
         sent = time.monotonic()
         while not stop.wait(sent + BEAT_S - time.monotonic()):
-            sent = time.monotonic()
+            previous, sent = sent, time.monotonic()
+            if sent - previous > BEAT_S + BEAT_TIMEOUT_S:
+                self._log(f"THE TEST STALLED: {entry.id} sent no heartbeat for {sent - previous:.1f} s")
             response = attempt(self._host, "PUT", path, timeout_s=BEAT_TIMEOUT_S)
             if response and response.status != last:
                 last = response.status
