@@ -30,7 +30,7 @@ FORMATTERS = {  # the function that each read calls once per instance
     f"{NATIVE}?limit=1{{:03}}": "api.schema.views.instance",
     "/api/v1/instances?limit=1{:03}": "api.schema.views.instance",
     "/api/v1/events?limit=3{:02}": "api.schema.views.event",
-    "/api/v1/sd/prometheus?index={}": "api.handlers.prometheus._labels",
+    "/api/v1/sd/prometheus?index={}": "api.handlers.prometheus_targets._labels",
     f"{ENVOY}?{{}}": "api.envoy.endpoints.resources._endpoint",
     f"{HEALTH}?passing&near={{}}": "catalog.reader.CatalogReader._entry",
     "/v1/health/state/any?near={}": "catalog.reader.CatalogReader._entry",
