@@ -166,7 +166,7 @@ def _format_status(view: ClusterView, findings: Sequence[Finding]) -> str:
     cluster = view.cluster
     pairs = [(name, cluster[name]) for name in ("node", "leader", "term", "revision", "history")]
     pairs += [("level", cluster.get("level")), ("backup", _newest_backup(view))]
-    parts = [output.fields(pairs), output.table(HEADINGS, [_row(view, node) for node in view.nodes])]
+    parts = [output.fields(pairs), _node_table(view)]
     parts += edge_table(view.agents)
     if findings:
         parts.append("\n".join(map(_format_finding, findings)))
@@ -186,8 +186,13 @@ def _newest_backup(view: ClusterView) -> str | None:
 HEADINGS: Final = ("NODE", "ROLE", "READY", "REVISION", "VERSION", "API")
 
 
-def _row(view: ClusterView, node: NodeReport) -> tuple[object, ...]:
-    member = next((entry for entry in view.members if entry["id"] == node.id), {})
+def _node_table(view: ClusterView) -> str:
+    """Format a row for each member. The server that responded may not be one, for example if it is an edge."""
+    reports = {node.id: node for node in view.nodes}
+    return output.table(HEADINGS, [_row(member, reports[member["id"]]) for member in view.members])
+
+
+def _row(member: Mapping[str, Any], node: NodeReport) -> tuple[object, ...]:
     ready = ("?" if member.get("alive") else "down") if node.error else "no" if node.readiness_failures else "yes"
     return node.id, member.get("role"), ready, node.cluster.get("revision"), member.get("version"), node.url
 

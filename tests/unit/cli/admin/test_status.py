@@ -100,7 +100,7 @@ def test_status_json_has_the_findings_and_the_cluster(
 
 
 @pytest.mark.parametrize("ready", [True, False])
-def test_status_of_an_edge_includes_the_edge(
+def test_status_checks_an_edge_but_does_not_list_it_as_a_node(
     cli: Cli, server: http_server.Server, second_server: http_server.Server, cluster_status: dict[str, Any], ready: bool
 ) -> None:
     edge_view = cluster_status | {"node": "e1", "members": cluster_status["members"][1:2]}
@@ -111,7 +111,8 @@ def test_status_of_an_edge_includes_the_edge(
     assert result.exit_code == (not ready), result.output
     assert json.loads(result.stdout)["ready"] is ready
     queue_probe(server, edge_view, first=True)
-    assert "\ne1    -         yes" in cli("status").stdout
+    table = cli("status").stdout.split("\n\n")[1]
+    assert [line.split()[0] for line in table.splitlines()] == ["NODE", "n2"]
 
 
 def test_status_escapes_control_characters(
