@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import stat
 import sys
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus
@@ -19,12 +18,12 @@ from discovery.access import host_tokens, join_token, token_lifecycle
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Group
 from discovery.cli.setup import join_tokens
-from discovery.cli.setup.layout import Layout, default_layout
+from discovery.cli.setup.layout import Layout, default_layout, rewrite
 from discovery.client import http, profile
 from discovery.client.http import API, Client, Response, Unreachable
 from discovery.errors import InvalidInput, RegistryError
 from discovery.supervisor import upgrade_status
-from discovery.system import atomic_file, user_files
+from discovery.system import user_files
 
 PATH: Final = http.API + "tokens"
 FILE: Final = "operator-token"
@@ -410,7 +409,7 @@ def _update_files(token: Mapping[str, Any], servers: Sequence[str], own_file: Pa
         output.warn(f"${profile.TOKEN_VARIABLE} holds the old secret; set it to the new one before the overlap ends")
     for file in dict.fromkeys(file.resolve() for file in files):
         try:
-            _replace(file, token["token"])
+            rewrite(file, token["token"] + "\n")
         except OSError as error:
             output.fail(
                 f"cannot write the new secret to {file}: {error.strerror}. The old secret keeps working",
@@ -424,9 +423,3 @@ def _holds(file: Path, name: str) -> bool:
         return token_lifecycle.name_of(user_files.read_token(file)) == name
     except user_files.InvalidFile:
         return False
-
-
-def _replace(file: Path, text: str) -> None:
-    """Replace a file atomically, keeping its owner and mode. Raises OSError."""
-    before = file.stat()
-    atomic_file.write(file, f"{text}\n".encode(), stat.S_IMODE(before.st_mode), owner=(before.st_uid, before.st_gid))
