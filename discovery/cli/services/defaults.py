@@ -20,10 +20,8 @@ from urllib.parse import urlsplit
 
 from discovery import limits, validation
 from discovery.cli.common import options, output, targets
-from discovery.client import http
-from discovery.client.http import API, Body, Client, Response, Unreachable
-from discovery.system import host
-from discovery.system.host import has_address
+from discovery.client.http import API, Body, Client, Response, Unreachable, with_query
+from discovery.system.host import has_address, route_source
 
 Instance = Mapping[str, Any]
 
@@ -52,14 +50,14 @@ def default_id(ports: Sequence[Mapping[str, Any]], host: str = "") -> str:
 
 
 def choose_id(
-    client: http.Client, service: targets.Service, instance_id: str | None,
+    client: Client, service: targets.Service, instance_id: str | None,
     addresses: Sequence[str | Mapping[str, str]], ports: Sequence[Mapping[str, Any]], strong: bool,
 ) -> Slot:  # fmt: skip
     """Return ``instance_id`` if it is given; else ``HOST-PORT``, or ``ADDRESS-PORT`` if another address has that id."""
 
     def fetch(id: str) -> tuple[Instance | None, int | None]:
         query = {"consistency": "strong" if strong else None}
-        response = options.send(client, "GET", http.with_query(service.path("instances", id), query))
+        response = options.send(client, "GET", with_query(service.path("instances", id), query))
         if response.status == HTTPStatus.OK:
             return response.json(), response.json()["revision"]
         return None, 0 if response.status == HTTPStatus.NOT_FOUND else None
@@ -147,4 +145,4 @@ def _demands_address(response: Response) -> bool:
 
 
 def _source_for(url: str) -> str | None:
-    return host.route_source(urlsplit(url).hostname or "", 9, prefer_ipv4=True)
+    return route_source(urlsplit(url).hostname or "", 9, prefer_ipv4=True)

@@ -22,6 +22,7 @@ from discovery.cli.services import kv_file
 from discovery.cli.services.kv_file import CONSUL_PREFIX, Entry
 from discovery.client import http
 from discovery.client.problem import format_problem, printable
+from discovery.keys import consul_names, kv_entry
 from discovery.model import KeyRecord
 from discovery.system import user_files
 
@@ -65,8 +66,6 @@ def export(prefix: str, consul: bool, stale: bool, as_json: bool, **connection: 
 
 
 def _export_consul(prefix: str, stale: bool, connection: Mapping[str, Any]) -> list[Entry]:
-    from discovery.keys import consul_names, kv_entry
-
     entries = []
     stored_prefix, *others = consul_names.kv_prefixes(prefix)
     if others:

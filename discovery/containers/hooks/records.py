@@ -6,8 +6,8 @@ races::
 
     KEY.json    hook         the record
     KEY.gone    hook         an empty marker: the container has stopped
-    KEY.lease   attendant   the lease ids
-    KEY.said    attendant   the last log message about the container
+    KEY.lease   attendant    the lease ids
+    KEY.said    attendant    the last log message about the container
 
 The attendant removes all four files after deregistration. Hooks start often, so this module imports only a small part
 of the standard library.

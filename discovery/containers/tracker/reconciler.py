@@ -353,7 +353,7 @@ class Reconciler:
                 await self._remove_exited(instance)
 
     async def _remove_exited(self, instance: dict[str, Any]) -> None:
-        cause = Cause(DIED, f"exited while no agent was running; container {instance['meta'].get(META_NAME)}")
+        cause = Cause(DIED, f"exited while no tracker was running; container {instance['meta'].get(META_NAME)}")
         key = (instance["namespace"], instance["service"], instance["id"])
         await self._remove(key, Remove(_from_response("", instance), cause))
 

@@ -49,7 +49,7 @@ class Telemetry:
             return Gauge(f"discovery_containers_{name}", text, labels, registry=self._registry)
 
         self._up = gauge("engine_up", "Whether the engine is reachable", "engine")
-        self._running = gauge("living", "Running containers that the tracker tracks", "engine")
+        self._running = gauge("living", "Running containers known to the tracker", "engine")
         self._unwatched = gauge("unwatched", "Running containers whose process the tracker cannot watch", "engine")
         self._registered = gauge("registered", "Instances registered by this tracker")
         self._reachable = gauge("registry_up", "Whether a registry server is reachable")

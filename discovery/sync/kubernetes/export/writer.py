@@ -47,9 +47,9 @@ TICK_S: Final = 0.1
 ECHO_S_MAX: Final = 1.0  # how long a step waits to see its writes, so that the next does not repeat them
 RETRY_S_MAX: Final = 10.0
 ATTEMPTS_MAX: Final = 5  # steps in which --once may write a service
+STATUS_INTERVAL_S: Final = 0.5
 
 T = TypeVar("T")
-STATUS_INTERVAL_S: Final = 0.5
 
 
 class Exporter:
