@@ -294,7 +294,7 @@ class App:
             if self._key_reads is not None:
                 self._key_reads.finish(call)
         if member_news.HEADER in request.headers and endpoint.permission != "open":
-            self.member_news.add(call, response)
+            self.member_news.add(request, call.access, response)
         if endpoint.permission == "read" and method != "HEAD" and is_large(response):
             return await self.transfers.send(request, response)
         return self._serialized(request, response) if is_consul else response

@@ -57,7 +57,9 @@ async def stream_changes(
         call.app.watches.watcher(topic, format, connection, since, history, request.remote or "") as watcher,
         call.app.on_token_invalid(call, lambda: watcher.terminate("token", "the token has expired or was revoked")),
         call.app.quorum.on_loss(lambda: watcher.terminate("quorum", quorum.LOST)) if call.strong else nullcontext(),
-        call.app.member_news.on_change(call, lambda: watcher.terminate("members", member_news.CHANGED)) as news,
+        call.app.member_news.on_change(
+            request, call.access, lambda: watcher.terminate("members", member_news.CHANGED)
+        ) as news,
     ):
         response = call.app.stream(headers[hdrs.CONTENT_TYPE], {**_headers(call, topic), **headers, **news})
         response.force_close()

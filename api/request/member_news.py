@@ -11,17 +11,16 @@ import math
 import random
 from collections import Counter
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from aiohttp import web
 from multidict import istr
 
+from discovery.access.acl import Access
 from discovery.api.http.raw_response import RawResponse
 from discovery.model import Token
+from discovery.registry.metrics import NodeStats
 from discovery.retry import server_list
-
-if TYPE_CHECKING:
-    from discovery.api.request.context import Call, ServedRegistry
 
 HEADER: Final = istr(server_list.HEADER)
 REFRESH_S: Final = 0.25
@@ -38,7 +37,7 @@ class MemberNews:
         oldest_edges: the feeds to edges of release 0.1.0, by address. Those edges neither learn nor register.
     """
 
-    def __init__(self, registry: ServedRegistry, now: Callable[[], float], local_token: Token | None) -> None:
+    def __init__(self, registry: NodeStats, now: Callable[[], float], local_token: Token | None) -> None:
         self._local_name: Final = local_token and local_token.name
         self.oldest_edges: Counter[str] = Counter()
         self._registry: Final = registry
@@ -59,18 +58,20 @@ class MemberNews:
             self._read_at = self._now()
         return self._digest
 
-    def _known(self, call: Call) -> str:
+    def _known(self, request: web.BaseRequest, access: Access) -> str:
         """Return the digest that a client has sent, or an empty string if it does not learn."""
-        return "" if call.access.name == self._local_name else call.request.headers.get(HEADER, "")
+        return "" if access.name == self._local_name else request.headers.get(HEADER, "")
 
     def _headers(self, known: str) -> dict[str, str]:
         if not known or self._current_digest() in ("", known):
             return {}
         return {HEADER: " ".join(random.sample(self._urls, len(self._urls)))}  # so that clients spread over the nodes
 
-    def add(self, call: Call, response: web.StreamResponse) -> None:
-        """Add the members to the response of an authorized call, unless it has been sent or may be a refusal."""
-        if not (response.status < 400 or response.status == 404) or not (headers := self._headers(self._known(call))):
+    def add(self, request: web.BaseRequest, access: Access, response: web.StreamResponse) -> None:
+        """Add the members to the response of an authorized request, unless it has been sent or may be a refusal."""
+        if response.status >= 400 and response.status != 404:
+            return
+        if not (headers := self._headers(self._known(request, access))):
             return
         if isinstance(response, RawResponse):
             response.data = response.data.replace(b"\r\n", f"\r\n{HEADER}: {headers[HEADER]}\r\n".encode(), 1)
@@ -78,9 +79,11 @@ class MemberNews:
             response.headers.update(headers)
 
     @contextlib.contextmanager
-    def on_change(self, call: Call, end: Callable[[], object]) -> Iterator[dict[str, str]]:
+    def on_change(
+        self, request: web.BaseRequest, access: Access, end: Callable[[], object]
+    ) -> Iterator[dict[str, str]]:
         """Yield the headers for a stream, and call ``end`` if the members change within the block."""
-        headers = self._headers(known := self._known(call))
+        headers = self._headers(known := self._known(request, access))
         if known:
             self._streams[end] = self._digest if headers else known
             self._schedule_check()
