@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery import feature_levels, limits
-from discovery.api.consul.catalog_access import reject_if_mirrored
+from discovery.api.consul.catalog_access import reject_if_mirrored, writer_for
 from discovery.api.consul.protocol.formats import check_json, node_json, service_json
 from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.catalog.fields import ConsulError, reject
@@ -25,7 +25,6 @@ from discovery.catalog.parsing import ServiceRegistration
 from discovery.catalog.planner import CatalogPlan
 from discovery.catalog.reader import ServiceEntry
 from discovery.catalog.sessions import expired_delays
-from discovery.catalog.writer import CatalogWriter
 from discovery.command import Register, SetStatus
 from discovery.errors import RegistryError, TooLarge
 from discovery.keys import consul_names
@@ -245,7 +244,7 @@ def needs_batch(ops: Sequence[Op | CatalogOp]) -> bool:
 
 
 class _Evaluation:
-    """The operation for :class:`CatalogWriter`. It keeps the results of its last run."""
+    """The operation for the catalog's writer. It keeps the results of its last run."""
 
     def __init__(
         self, request: ConsulRequest, ops: Sequence[Op | CatalogOp], check_op: Callable[[CatalogOp], None]
@@ -302,7 +301,7 @@ async def execute_batch(
         )
     evaluation = _Evaluation(request, ops, check_op)
     while True:
-        writer = CatalogWriter(call.registry, call.actor, call.access)
+        writer = writer_for(request)
         try:
             await writer.request(evaluation)
         except _Aborted as aborted:

@@ -20,7 +20,7 @@ from typing import Final
 
 from discovery import limits
 from discovery.catalog.cache import CatalogCache, cache_key
-from discovery.keys import agents, consul_names, mirrored
+from discovery.keys import agents, consul_names, mirrored, sync_keys
 from discovery.keys.consul_records import (
     NodeRecord,
     ServiceRecord,
@@ -42,14 +42,12 @@ from discovery.store.tables.catalog import mirrored_node
 
 _KIND: Final = "consul"
 _SITE_PREFIX: Final = sites.mirror_namespace(consul_names.NAMESPACE, "")
-_SYNC_KEYS: Final = "sync/"
 ALL_NODES: Final[Topic] = (_KIND, "nodes")
 ALL_SERVICES: Final[Topic] = (_KIND, "services")
 ALL_CHECKS: Final[Topic] = (_KIND, "checks")
 SETTINGS: Final[Topic] = (_KIND, "settings")
 ABSENT_SERVICE: Final[Topic] = (_KIND, "absent")
 """A topic with the index of a service that never existed. It replaces one that the client may not read."""
-
 
 Location = tuple[str, str]
 """The service and the ID of an instance."""
@@ -300,7 +298,7 @@ class CatalogIndex:
         self._mirrors = {consul_names.NAMESPACE: local}
         self._nodes = _LastChanges(start, lambda name: name in local.names() or bool(_stored_node(current(), name)))
         # The log does not show which node a mirrored instance had before a change, so older changes count for all.
-        self._unplaced_until = store.revision if local or store.keys(_SYNC_KEYS, None, 1) else 0
+        self._unplaced_until = store.revision if local or store.keys(sync_keys.ALL, None, 1) else 0
         self._unplaced = 0
         self._cache.clear()
 

@@ -19,9 +19,9 @@ import msgspec
 
 from discovery import limits
 from discovery.catalog.fields import reject
-from discovery.catalog.plan import Plan
+from discovery.catalog.plan import Plan, Write
 from discovery.catalog.sessions import Remaining, expired_delays
-from discovery.command import Command, Compare, Delete, Get, Put, Txn, TxnDone, TxnOp, Written
+from discovery.command import Compare, Delete, Get, Put, Txn, TxnDone, TxnOp, Written
 from discovery.errors import PreconditionFailed
 from discovery.keys import consul_names, kv_entry
 from discovery.keys.consul_records import LockRecord, SessionRecord, encode, session_at
@@ -35,8 +35,6 @@ Verb = Literal[
 ]  # fmt: skip
 VERBS: Final[tuple[Verb, ...]] = get_args(Verb)
 READ_VERBS: Final = frozenset({"get", "get-or-empty", "get-tree", "check-index", "check-session", "check-not-exists"})
-
-
 ATTEMPTS_MAX: Final = 64
 
 
@@ -371,7 +369,7 @@ class TxnExecutor:
     def __init__(
         self,
         store: Callable[[], Store],
-        write: Callable[[Command], Awaitable[Written | TxnDone]],
+        write: Write,
         barrier: Callable[[], Awaitable[None]],
         get_remaining_ms: Remaining,
     ) -> None:

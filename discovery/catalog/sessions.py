@@ -22,7 +22,7 @@ from typing import Final
 from discovery import feature_levels, limits, validation
 from discovery.catalog import agent_membership
 from discovery.catalog.plan import Plan, Write, commit_keys
-from discovery.command import Command, Delete, Revoke, TxnDone, Written
+from discovery.command import Delete, Revoke
 from discovery.errors import ClientError, Overloaded, PreconditionFailed, RegistryError, TooLarge
 from discovery.keys import consul_names, kv_entry
 from discovery.keys.agents import LIVENESS_CHECK, TTL_MS
@@ -192,7 +192,7 @@ class SessionReaper:
     def __init__(
         self,
         store: Callable[[], Store],
-        write: Callable[[Command], Awaitable[Written | TxnDone]],
+        write: Write,
         status: Callable[[], RaftStatus],
     ) -> None:
         self._store = store

@@ -18,7 +18,7 @@ Lookup = Callable[[str], KeyRecord | None]
 """Returns the record of a key in a state."""
 
 MARKER: Final = f"{consul_names.ALL}withheld"
-_PRIVATE: Final = (consul_names.KV, f"{consul_names.ALL}lock/", f"{consul_names.ALL}lock-delay/")  # locks name keys
+_PRIVATE: Final = (consul_names.KV, consul_names.LOCKS, consul_names.DELAYS)  # locks name keys
 _SYNC_PARTS: Final = (
     sync_keys.LEASE, sync_keys.REPLICA, sync_keys.CONNECTED, sync_keys.STALE, sync_keys.SOURCE, sync_keys.CLAIM
 )  # fmt: skip

@@ -6,7 +6,7 @@ from typing import Final, Protocol
 
 import msgspec
 
-from discovery.keys.agents import LIVENESS_CHECK, liveness_key
+from discovery.keys.agents import LIVENESS_CHECK, is_loopback, liveness_key
 from discovery.keys.consul_names import ALIVE, NODES
 from discovery.model import Group, Instance, KeyRecord, is_label
 from discovery.registry.waiters import ChangeNotifier
@@ -140,6 +140,5 @@ def _entry(name: str, value: bytes) -> tuple[str, str] | None:
         return None
     if node.name != name:
         return None
-    is_loopback = node.address.startswith("127.") or node.address in ("::1", "localhost")
-    identifies_host = node.role and is_label(name) and not is_loopback
+    identifies_host = node.role and is_label(name) and not is_loopback(node.address)
     return placement.from_consul(node.locality), node.address if identifies_host else ""
