@@ -46,7 +46,7 @@ _PARAMETERS: Final[Mapping[str, _Feature]] = {
     "sameness-group": _SAMENESS,
     "sg": _SAMENESS,
     "peer": _Feature("cluster peering is not implemented; mirror the other cluster as a site, and use dc"),
-    "connect": _Feature("Consul Connect is not supported; remove it", _FALSE, "/v1/query/{id+}/execute"),
+    "connect": _Feature("Consul Connect is not implemented; remove it", _FALSE, "/v1/query/{id+}/execute"),
     "segment": _Feature("network segments are not implemented; remove it", ("", "_all"), "/v1/agent/members"),
     "wan": _Feature("there is no WAN pool; remove it", _FALSE, "/v1/agent/force-leave/{name+}"),
     "filter": _Feature("events cannot be filtered; use name", route="/v1/event/list"),

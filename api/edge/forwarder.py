@@ -143,9 +143,8 @@ class Forwarder:
         except ServerError as error:
             if not call.request.raw_path.startswith(CONSUL_PREFIX):
                 raise
-            return call.app.respond(
-                500, problem.plain_text(error), TEXT, problem.headers(error)
-            )  # Consul clients retry 500
+            # Consul clients retry after a 500.
+            return call.app.respond(500, problem.plain_text(error), TEXT, problem.headers(error))
         if reply.stream is not None:
             return await (self._relay_watch if route.name == "watch" else _relay_stream)(call, reply, reply.stream)
         response = _relay(call, reply)

@@ -1,4 +1,4 @@
-"""The route table of an edge: which requests it serves from its copy, and which it forwards to a node. No I/O."""
+"""The route table of an edge: which requests it serves from its copy, and which it forwards to a node."""
 
 from __future__ import annotations
 

@@ -75,9 +75,8 @@ def _aliased_checks(store: Store, reader: CatalogReader, alias: CheckRecord) -> 
         instances = store.mirrored_nodes.get(node_name)
         return mirrored.node(next(iter(instances.values()))).check_records() if instances else None
     service = reader.find(node_name, service_id)
-    if (
-        service is None and alias.node == consul_names.CLUSTER_NODE
-    ):  # with cluster-wide IDs, no service is on an agent's node
+    # With cluster-wide IDs, no service is on an agent's node.
+    if service is None and alias.node == consul_names.CLUSTER_NODE:
         service = reader.find(consul_names.CLUSTER_NODE, service_id)
     host = alias.agent if node_name == consul_names.CLUSTER_NODE else node_name
     entry = _mirrored_entry(store, reader, host, service_id) if service is None else reader.entry(service)

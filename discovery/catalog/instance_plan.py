@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from discovery import feature_levels, model, validation
+from discovery import feature_levels, validation
 from discovery.catalog.plan import CatalogView, Plan
 from discovery.command import Register, SetStatus
 from discovery.keys import consul_names
@@ -21,12 +21,10 @@ from discovery.keys.consul_records import (
     instance_of,
     state_of,
 )
-from discovery.model import Instance, InstanceRecord
+from discovery.model import Instance, InstanceRecord, is_host_name
 from discovery.traffic import health, placement
 
 NODE_SERVICES_PER_PLAN: Final = 256  # planning does not pause; removing this many takes about 0.1 s
-
-
 _FAMILY_TAGS: Final = ("lan_ipv4", "lan_ipv6")
 
 
@@ -159,7 +157,7 @@ class InstancePlan:
 
 def addresses(address: str, record: ServiceRecord, node: NodeRecord | None = None) -> tuple[str, ...]:
     """Return ``address``, followed by the tagged address of the other IP family if the service or ``node`` has one."""
-    if model.is_host_name(address):
+    if is_host_name(address):
         return (address,)
     tagged = [_tagged_address(record, tag) for tag in _FAMILY_TAGS]
     tagged += [node.tagged_addresses.get(tag, "") for tag in _FAMILY_TAGS] if node else []
@@ -188,14 +186,14 @@ def inherited_addresses(record: ServiceRecord, node: NodeRecord | None) -> tuple
     return addresses(address, record, node) if address else ()
 
 
-def at_caller(spec: model.Instance, caller: Caller, agent: NodeRecord | None) -> model.Instance:
+def at_caller(spec: Instance, caller: Caller, agent: NodeRecord | None) -> Instance:
     """Place an instance of the cluster node, which covers many hosts, like a registration through ``/api/v1``."""
     locality = placement.from_consul(agent.locality) if agent else ""
     host = caller.agent if caller.is_local else ""
     return replace(spec, host=host, locality=locality, inherits_host=True, inherits_locality=True)
 
 
-def located(spec: model.Instance, record: ServiceRecord, node: NodeRecord | None) -> model.Instance:
+def located(spec: Instance, record: ServiceRecord, node: NodeRecord | None) -> Instance:
     """Return the instance with the ``Locality`` of its service, or else that of its node.
 
     Without either, an instance from an earlier feature level stays as it is.

@@ -5,7 +5,7 @@ The nodes are the agents, the nodes registered through ``catalog/register``, and
 through the native API (``/api/v1``), each with one synthetic check for its status. A mirrored instance has the node and
 the checks that it has in its source (:mod:`discovery.keys.mirrored`); :class:`CatalogNodes` lists those nodes.
 
-A *label* is a service's name in the registry. A *topic* is a part of the state that a blocking query can wait on.
+A *label* is a service's name in the registry.
 """
 
 from __future__ import annotations

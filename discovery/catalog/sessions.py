@@ -43,10 +43,7 @@ from discovery.store import Store
 
 log: Final = logging.getLogger(__name__)
 
-BATCH_SIZE: Final = 32
-"""Number of locks released concurrently."""
-
-
+LOCKS_PER_BATCH: Final = 32  # locks that are released concurrently
 SESSIONS_PER_BATCH: Final = 32  # sessions that end concurrently, so that Raft commits them together
 PAGE_SIZE: Final = 1_000  # sessions examined per event loop iteration
 Remaining = Callable[[Sequence[int]], Awaitable[dict[int, int | None]]]
@@ -86,9 +83,9 @@ class SessionInvalidator:
 
     async def release_locks(self, session: str) -> bool:
         """Release one batch of the locks of an ended session. Return whether none are left."""
-        markers = self._store().keys(consul_names.locks_prefix(session), None, BATCH_SIZE)
+        markers = self._store().keys(consul_names.locks_prefix(session), None, LOCKS_PER_BATCH)
         released = await asyncio.gather(*(self._release_lock(session, marker) for marker, _ in markers))
-        return all(released) and len(markers) < BATCH_SIZE
+        return all(released) and len(markers) < LOCKS_PER_BATCH
 
     async def _release_lock(self, session: str, marker: str) -> bool:
         """Release one lock. Return false if the session still exists or a concurrent write interfered."""

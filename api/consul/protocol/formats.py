@@ -8,11 +8,7 @@ from typing import Any
 from discovery.catalog import check_definition
 from discovery.catalog.reader import CatalogReader, ServiceEntry
 from discovery.keys.consul_names import node_id
-from discovery.keys.consul_records import (
-    LIVENESS,
-    CheckRecord,
-    NodeRecord,
-)
+from discovery.keys.consul_records import LIVENESS, CheckRecord, NodeRecord
 from discovery.model import Instance, Port, is_host_name
 from discovery.traffic.default_port import consul_port
 

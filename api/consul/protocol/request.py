@@ -46,9 +46,7 @@ from discovery.catalog.fields import (
 from discovery.command import Command, Written
 from discovery.errors import RegistryError, Unavailable
 from discovery.keys import consul_names, sync_keys
-from discovery.keys.consul_records import (
-    Status,
-)
+from discovery.keys.consul_records import Status
 from discovery.naming import sites
 from discovery.registry.topics import Topic
 from discovery.registry.waiters import Waiter, WaiterGroup
@@ -67,8 +65,6 @@ _BLOCKING_PARAMETERS: Final = frozenset({"index", "wait"})
 _WAIT_PARAMETERS: Final = _BLOCKING_PARAMETERS | {"consistent", "leader", "max_stale"}
 OUTPUT_CHARS_MAX: Final = 4096  # same limit as Consul
 _REPORTED: Final[dict[str, Status]] = {"pass": "passing", "warn": "warning", "fail": "critical"}
-
-
 _encode: Final = msgspec.json.Encoder().encode
 
 

@@ -17,7 +17,7 @@ from discovery import errors, feature_levels
 from discovery.catalog import sessions as session_reaper
 from discovery.catalog.check_reaper import CheckReaper
 from discovery.catalog.kv_txn import Op, TxnExecutor, Verb
-from discovery.catalog.sessions import BATCH_SIZE, SessionInvalidator
+from discovery.catalog.sessions import LOCKS_PER_BATCH, SessionInvalidator
 from discovery.command import Batch, Delete, Evict, Failure, Grant, Meta, Put, Txn, TxnDone, encode
 from discovery.keys import consul_names, kv_entry
 from discovery.keys.consul_records import SessionRecord
@@ -78,7 +78,7 @@ async def test_new_leader_releases_leftover_locks(client: Any, registry: Any) ->
 
 async def test_many_locks_are_released_in_batches(client: Any, registry: Any, reaper: CheckReaper) -> None:
     dead = await create(client, TTL="10s", LockDelay="0s", Behavior="delete")
-    for number in range(BATCH_SIZE + 5):
+    for number in range(LOCKS_PER_BATCH + 5):
         await put(client, f"k{number}", f"acquire={dead}")
     expire(registry, 20_000)
     for _ in range(2):
