@@ -76,12 +76,12 @@ class LeaderLoop(ABC):
 
     async def step(self) -> bool:
         """Work once if this node is the leader, after a scan if its term is new. Return false after a failure."""
-        if not self._lead.ready:
+        if self._lead.ready and self._lead.term != self._term:
+            await self.start_term()
+        if not self._lead.ready:  # leadership may also have ended during the scan
             self._term = self._failures = 0
             self.reset()
             return True
-        if self._lead.term != self._term:
-            await self.start_term()
         return await self.try_work()
 
     async def start_term(self) -> None:

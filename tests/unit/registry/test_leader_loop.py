@@ -71,6 +71,12 @@ async def test_scans_once_in_each_term_and_works_only_as_leader() -> None:
     assert await task.calls_of_step() == ["reset"]
 
 
+async def test_leader_that_is_deposed_during_its_scan_does_no_work() -> None:
+    task = Task()
+    task.during_scan = lambda: task.lead.update("n2", 2, ready=False)
+    assert await task.calls_of_step() == ["reset", "scan", "reset"]
+
+
 async def test_rescan_during_a_scan_is_not_lost() -> None:
     task = Task()
     task.during_scan = task.rescan
