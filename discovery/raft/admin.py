@@ -28,7 +28,7 @@ _CHANGE_RPC: Final = "raft.change"
 _TRANSFER_RPC: Final = "raft.lead"
 _CONFIGURED_ADDRESS_RPC: Final = "raft.configured-address"
 _RETRY_S: Final = 0.02
-_RELOCATION_RETRY_S: Final = 1.0
+_ADDRESS_RETRY_S: Final = 1.0
 
 
 class RaftNode(Protocol):
@@ -203,8 +203,8 @@ class _AlreadyRemoved(NotFound):
     """The member is gone, so an earlier attempt whose outcome was unknown must have removed it."""
 
 
-class Relocation:
-    """The updater of this node's stored address, after the node has restarted at a new one.
+class AddressUpdater:
+    """The task that stores this node's address, after the node has restarted at a new one.
 
     A node cannot tell whether others can reach the address it listens on (NAT, a mistyped option). The address is
     therefore stored only if another member's ``--peer`` names it too, or if there is no other member.
@@ -232,7 +232,7 @@ class Relocation:
                 node,
                 address,
             )
-        self._task = asyncio.create_task(self._run(stored, address), name="relocation")
+        self._task = asyncio.create_task(self._run(stored, address), name="address-update")
 
     async def stop(self) -> None:
         """Cancel the update."""
@@ -252,13 +252,13 @@ class Relocation:
                         return
             except RegistryError as error:
                 _log.debug("cannot store the new Raft address yet: %s", error.detail)
-            await asyncio.sleep(_RELOCATION_RETRY_S)
+            await asyncio.sleep(_ADDRESS_RETRY_S)
 
     async def _is_confirmed(self, address: str) -> bool:
         others = [peer for peer in self._members.active.members if peer != self._members.node]
         for peer in others:
             with contextlib.suppress(RegistryError):  # disconnected, or an older version
-                configured = await self._raft.request(peer, _CONFIGURED_ADDRESS_RPC, b"", _RELOCATION_RETRY_S)
+                configured = await self._raft.request(peer, _CONFIGURED_ADDRESS_RPC, b"", _ADDRESS_RETRY_S)
                 if same_address(configured.decode(errors="replace"), address):
                     return True
         return not others

@@ -25,7 +25,7 @@ import msgspec
 from discovery import feature_levels, limits
 from discovery.errors import REPLACE_MEMBER, ConfigError, CorruptData, NotApplied, OutcomeUnknown, Unavailable
 from discovery.raft import status_report
-from discovery.raft.admin import Admin, Relocation
+from discovery.raft.admin import AddressUpdater, Admin
 from discovery.raft.core.engine import Engine
 from discovery.raft.driver import Driver
 from discovery.raft.membership import Membership, format_ids
@@ -126,7 +126,7 @@ class Raft:
         self._engine: Engine | None = None
         self._driver: Driver | None = None
         self.admin = Admin(self)
-        self._relocation = Relocation(self, self.admin, self._members)
+        self._address_updater = AddressUpdater(self, self.admin, self._members)
         self._calls: Final = PendingCalls()
         self._before_round: Callable[[], None] | None = None
         self._before_transfer: Callable[[], Awaitable[None]] = _no_hook
@@ -146,11 +146,11 @@ class Raft:
             _validate_socket(sock, protected=self._peers.transport.is_protected)
         await self._peers.transport.start(sockets)
         self._peers.start()
-        self._relocation.start()
+        self._address_updater.start()
 
     async def stop(self) -> None:
         """Transfer leadership if possible, then shut down. Pending calls fail with OutcomeUnknown."""
-        await self._relocation.stop()
+        await self._address_updater.stop()
         if self._driver is not None:
             await self.hand_over()
         self._peers.rpc.close()

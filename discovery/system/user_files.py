@@ -22,8 +22,7 @@ from discovery import limits
 from discovery.syntax import inputs
 
 STDIN: Final = "-"
-BLOCK_BYTES: Final = 256 * 1024
-_BLOCK_BYTES: Final = 1024 * 1024
+_BLOCK_BYTES: Final = 256 * 1024
 _TOML_POSITION: Final = re.compile(r" \(at line (\d+), column \d+\)\Z")
 _TOML_STRING: Final = r""""(?:\\.|[^"\\\n])*+"?|'[^'\n]*+'?"""
 _TOML_STRUCTURE: Final = re.compile(
@@ -167,5 +166,5 @@ def read_pem(path: UserPath) -> str:
 def read_blocks(file: Path) -> Iterator[bytes]:
     """Yield the contents of a large binary file, such as a backup. Raises OSError."""
     with file.open("rb") as source:
-        while data := source.read(BLOCK_BYTES):
+        while data := source.read(_BLOCK_BYTES):
             yield data
