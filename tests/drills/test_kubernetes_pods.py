@@ -147,6 +147,18 @@ def test_cluster_forms_and_survives_new_pod_addresses(installation: Installation
     assert (nodes[1].probe("readiness").status, nodes[1].probe("liveness").status) == (200, 200)
     assert query_dns((CONTROL_PLANE, 53), "db.default.svc.discovery.internal.").addresses == ["10.9.0.1"]
 
+    # After a restart it still answers, although it is not ready. The manual's command sends it traffic.
+    nodes[1].kill()
+    installation.start(nodes[1])
+    wait_for_probes(nodes[1], kinds=("readiness", "liveness"))
+    assert nodes[1].probe("startup").status == 503
+    last = nodes[1].address, nodes[1].port("dns")
+    assert query_dns(last, "db.default.svc.discovery.internal.").addresses == ["10.9.0.1"]
+    [patch] = re.findall(r"^kubectl (.* patch service .*)", MANUAL.read_text(), re.MULTILINE)
+    assert installation.api.kubectl(*shlex.split(patch)).returncode == 0
+    services = {service["metadata"]["name"]: service for service in installation.api.items("services", NAMESPACE)}
+    assert services["discovery-dns"]["spec"]["publishNotReadyAddresses"]
+
     # The two pods return with each other's addresses.
     addresses = nodes[0].address, nodes[2].address
     nodes[2].move(addresses[0])
