@@ -18,8 +18,8 @@ from typing import Any, Final, TypeVar
 from discovery import __version__, validation
 from discovery.checks import grpc_health, urls
 from discovery.checks.allowlist import NO_PRIVILEGES, Allowlist, Privileges
+from discovery.checks.http_messages import encode_request
 from discovery.checks.http_probe import HttpProbe
-from discovery.checks.http_response import encode_request
 from discovery.checks.resolver import Resolver
 from discovery.checks.results import ProbeResult
 from discovery.model import Check

@@ -2,6 +2,8 @@
 
 The leader makes the change (:mod:`.core.conf_change`). The receiving node retries against the current leader until it
 has a definite result or the timeout expires. Retrying is safe because each request describes the desired state.
+
+A node that restarts at a new address makes such a request itself (:class:`AddressUpdater`).
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ from typing import Any, Final, Protocol
 from urllib.parse import urlsplit
 
 from discovery import __version__, model
-from discovery.checks.http_response import ResponseParser, encode_request
+from discovery.checks.http_messages import ResponseParser, encode_request
 from discovery.security import client_tls
 from discovery.syntax import inputs
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from discovery.catalog import check_definition
 from discovery.catalog.fields import ConsulError, fold_keys
-from discovery.checks.http_response import encode_request
+from discovery.checks.http_messages import encode_request
 from discovery.keys.consul_records import CheckRecord
 from harness.scale import scaled
 

@@ -8,7 +8,7 @@ import pytest
 from discovery import limits
 from discovery.checks import http_probe
 from discovery.checks.allowlist import Allowlist, Privileges
-from discovery.checks.http_response import ResponseParser
+from discovery.checks.http_messages import ResponseParser
 from discovery.checks.probes import Prober
 from discovery.checks.resolver import Resolver
 from discovery.cli.services.run_check import HttpCheck
