@@ -20,9 +20,9 @@ from discovery.system import file_changes
 class _WatchedSource:
     """A :class:`Source` that can tell when its files have changed since it last read them. Its methods block."""
 
-    def __init__(self, config: Config) -> None:
-        self._source = Source(config)
-        self._directory = Path(config.services_dir)
+    def __init__(self, source: Source, directory: Path) -> None:
+        self._source = source
+        self._directory = directory
         self._changes = file_changes.ChangeDetector({})
 
     def load(self, is_automatic: bool) -> Directory:
@@ -56,8 +56,10 @@ class LocalServices:
         checks: Runner,
         reload_config: Callable[[], Awaitable[None]],
     ) -> None:
-        self._files = _WatchedSource(config) if config.services_dir else None
-        self.reconciler = Reconciler(self._files.load if self._files else None, host, transport, checks.scripts)
+        source = Source(config)
+        self._files = _WatchedSource(source, Path(config.services_dir)) if config.services_dir else None
+        load = (self._files or source).load if self._files or source.was_used else None
+        self.reconciler = Reconciler(load, host, transport, checks.scripts)
         self._host = host
         self._reload_config = reload_config
         host.prove, checks.on_result = checks.prove, host.probed

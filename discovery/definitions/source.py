@@ -41,7 +41,10 @@ class _Saved(msgspec.Struct, frozen=True):
 
 
 class Source:
-    """The reader of ``services_dir`` for a running agent. Call :meth:`load` from one thread at a time."""
+    """The reader of ``services_dir`` for a running agent. Call :meth:`load` from one thread at a time.
+
+    Without that option there are no files, so the agent removes what it had registered from them.
+    """
 
     def __init__(self, config: Config, clock: Callable[[], float] = time.monotonic) -> None:
         self._config: Final = config
@@ -53,6 +56,11 @@ class Source:
         self._shrunken: dict[str, tuple[File | None, float]] = {}  # the content, and since when a file has had it
         self._logged: set[str] = set()
 
+    @property
+    def was_used(self) -> bool:
+        """Whether the agent has ever read service files. It blocks."""
+        return self._path.exists()
+
     def load(self, is_automatic: bool) -> Directory:
         """Read the files, log what is wrong with them, and save the result. It blocks.
 
@@ -60,7 +68,8 @@ class Source:
             is_automatic: nobody has said that the files are complete. Only new problems are logged.
         """
         last = self._last or self._read_saved()
-        files = loader.read(Path(self._config.services_dir), self._config.datacenter)
+        folder = self._config.services_dir
+        files = loader.read(Path(folder), self._config.datacenter) if folder else {}
         shrunken = assembly.shrunken(files, last.definitions, last.awaited, self._sizes) if is_automatic else set()
         settling = self._settling(files, shrunken)
         self._sizes = {

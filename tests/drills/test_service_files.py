@@ -90,6 +90,13 @@ def test_files_are_applied_and_entries_of_clients_are_left_alone(agent: Node, fi
     eventually(lambda: agent.request("GET", "/v1/agent/services").headers["x-registry-history"] != history)
     eventually(is_applied, what="the files after a restore")
 
+    assert agent.query("new.default").addresses
+    agent.terminate()
+    agent.options = []
+    agent.start().wait_ready()
+    eventually(lambda: set(listed(agent, "services")) == {"http"}, what="the removal of the directory's services")
+    eventually(lambda: not agent.query("new.default").addresses)
+
 
 def test_only_the_command_in_the_file_runs(agent: Node, files: Path, tmp_path: Path) -> None:
     code, runs, forbidden = tmp_path / "code", tmp_path / "runs", tmp_path / "forbidden"
