@@ -10,16 +10,17 @@ from typing import Final
 
 import msgspec
 
+from discovery.keys import consul_names
+
 HIDDEN: Final = "<hidden>"
 SECRET_FIELDS: Final = ("header", "body")
 """The fields of a Consul check's stored definition that are hidden."""
-_CONSUL_CHECKS: Final = "consul/check/"
 _MARKERS: Final = tuple(f'"{name}"'.encode() for name in SECRET_FIELDS)
 
 
 def may_hold_secrets(key: str) -> bool:
     """Return whether a key is the record of a Consul check."""
-    return key.startswith(_CONSUL_CHECKS)
+    return key.startswith(consul_names.CHECKS)
 
 
 def public_value(key: str, value: bytes) -> bytes:

@@ -36,6 +36,7 @@ NODES: Final = "consul/node/"  # agents, and the nodes registered through catalo
 SERVICES: Final = "consul/service/"
 SERVICE_IDS: Final = "consul/service-id/"  # index: node and service ID -> service label, and "/INSTANCE" if stored
 CHECKS: Final = "consul/check/"
+NODE_CHECKS: Final = f"{CHECKS}/"  # they have an empty service label
 CHECK_IDS: Final = "consul/check-id/"  # index: node and check ID -> key of the check
 OWNERS: Final = "consul/owner/"  # index: service or check ID -> the nodes that have it
 FORMER_OWNERS: Final = "consul/former-owner/"  # on a lease: a remote client's replica of a shared ID was removed

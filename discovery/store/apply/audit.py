@@ -29,9 +29,8 @@ _INTERNAL: Final = (
     *(f"{sync_keys.ALL}{kind}/" for kind in _SYNC_KINDS),
     "drill/writes/",
 )
-_NODE_CHECKS: Final = "consul/check//"
 _NODE_MAINTENANCE: Final = "/_node_maintenance"
-_DESCRIBED: Final = (consul_names.SETTINGS, consul_names.NODES, consul_names.QUERIES, _NODE_CHECKS)
+_DESCRIBED: Final = (consul_names.SETTINGS, consul_names.NODES, consul_names.QUERIES, consul_names.NODE_CHECKS)
 _YEAR_9999_S: Final = 253_402_300_799
 
 
@@ -77,7 +76,7 @@ def internal_key(key: str, old: KeyRecord | None, value: bytes | None) -> Entry 
     if key.startswith(consul_names.QUERIES):
         return Entry("setting", _action(before, value), key, "prepared query")
     if key.endswith(_NODE_MAINTENANCE) and (before is None or value is None):
-        node = key.removeprefix(_NODE_CHECKS).removesuffix(_NODE_MAINTENANCE)
+        node = key.removeprefix(consul_names.NODE_CHECKS).removesuffix(_NODE_MAINTENANCE)
         return Entry("status", "resumed" if value is None else "maintenance", node, "all services of the node")
     return None
 

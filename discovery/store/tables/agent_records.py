@@ -12,16 +12,15 @@ from typing import Final
 
 import msgspec
 
-from discovery.keys import consul_names
 from discovery.keys.agents import LIVENESS_CHECK, SETTINGS_KEY
+from discovery.keys.consul_names import ALIVE, ALL, CHECK_IDS, NODE_CHECKS, NODES, OUTPUTS
 from discovery.model import KeyRecord
 from discovery.store.tables.leases import LeaseRecord
 
-_CHECKS: Final = "consul/check//"  # node checks have an empty service label
-_CHECK_PREFIXES: Final = (_CHECKS, f"{consul_names.ALIVE}/", "consul/check-id/", "consul/says//")
-PREFIXES: Final = (SETTINGS_KEY, consul_names.NODES, *_CHECK_PREFIXES)
+_CHECK_PREFIXES: Final = (NODE_CHECKS, f"{ALIVE}/", CHECK_IDS, f"{OUTPUTS}/")
+PREFIXES: Final = (SETTINGS_KEY, NODES, *_CHECK_PREFIXES)
 """Disjoint prefixes that cover all of these keys, among others."""
-_LIVENESS_KEY: Final = re.compile(rf"{consul_names.ALIVE}/([^/]+)/{LIVENESS_CHECK}")
+_LIVENESS_KEY: Final = re.compile(rf"{ALIVE}/([^/]+)/{LIVENESS_CHECK}")
 
 
 class _Record(msgspec.Struct):
@@ -48,7 +47,7 @@ def role(node: KeyRecord | None) -> str:
 
 def keys_of(agent: str) -> list[str]:
     """Return the keys that an agent can have. The first is that of its node."""
-    return [consul_names.NODES + agent, *(f"{prefix}{agent}/{LIVENESS_CHECK}" for prefix in _CHECK_PREFIXES)]
+    return [NODES + agent, *(f"{prefix}{agent}/{LIVENESS_CHECK}" for prefix in _CHECK_PREFIXES)]
 
 
 def lease_agent(lease: LeaseRecord) -> str:
@@ -61,10 +60,10 @@ def lease_agent(lease: LeaseRecord) -> str:
 
 def is_own_record(key: str, value: bytes) -> bool:
     """Return whether a key holds the cluster settings, or the node or liveness check of an agent."""
-    if key.startswith(consul_names.NODES):
+    if key.startswith(NODES):
         return bool(_read(value).role)
     if key.endswith(f"/{LIVENESS_CHECK}") and key.startswith(_CHECK_PREFIXES):
-        return not key.startswith(_CHECKS) or _read(value).kind == "serf"
+        return not key.startswith(NODE_CHECKS) or _read(value).kind == "serf"
     return key == SETTINGS_KEY
 
 
@@ -74,10 +73,10 @@ def is_own_key(key: str, records: Mapping[str, KeyRecord]) -> bool:
         return False
     if not key.startswith(_CHECK_PREFIXES):
         return True
-    node_key = consul_names.NODES + key.split("/")[-2]
+    node_key = NODES + key.split("/")[-2]
     return node_key in records and is_own_record(node_key, records[node_key].value)
 
 
 def hides_own_records(prefix: str) -> bool:
     """Return whether a read of a prefix omits the cluster's own records. A prefix under ``consul/`` shows them."""
-    return len(prefix) < len(consul_names.ALL) and consul_names.ALL.startswith(prefix)
+    return len(prefix) < len(ALL) and ALL.startswith(prefix)
