@@ -22,7 +22,7 @@ from discovery import limits
 from discovery.syntax import inputs
 
 STDIN: Final = "-"
-_BLOCK_BYTES: Final = 256 * 1024
+BLOCK_BYTES: Final = 256 * 1024
 _TOML_POSITION: Final = re.compile(r" \(at line (\d+), column \d+\)\Z")
 _TOML_STRING: Final = r""""(?:\\.|[^"\\\n])*+"?|'[^'\n]*+'?"""
 _TOML_STRUCTURE: Final = re.compile(
@@ -68,7 +68,7 @@ def _blocks(path: UserPath, stdin: bool, max_bytes: int) -> Iterator[bytes]:
             with contextlib.suppress(OSError):  # a pipe has no position
                 size = os.fstat(file.fileno()).st_size - file.tell()
             while max(size, total) <= max_bytes:
-                if not (block := file.read(_BLOCK_BYTES)):
+                if not (block := file.read(BLOCK_BYTES)):
                     return
                 total += len(block)
                 yield block
@@ -166,5 +166,5 @@ def read_pem(path: UserPath) -> str:
 def read_blocks(file: Path) -> Iterator[bytes]:
     """Yield the contents of a large binary file, such as a backup. Raises OSError."""
     with file.open("rb") as source:
-        while data := source.read(_BLOCK_BYTES):
+        while data := source.read(BLOCK_BYTES):
             yield data
