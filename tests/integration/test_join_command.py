@@ -169,7 +169,11 @@ def test_edge_joins_from_a_pasted_command_and_resumes_from_a_variable(first: Hos
     assert 'zone = "example.test"' in new.layout.config.read_text()
     assert re.search(r"^worker .* eu/b$", first.output("members"), re.M)
     new.kill()
-    succeeded(new.set_up("join", "--edge", DISCOVERY_JOIN_TOKEN=command.split()[2]))
+    other = new.layout.config_dir / "other.toml"
+    other.write_text('servers = ["https://127.0.0.1:1"]')
+    resumed = new.set_up("join", "--edge", DISCOVERY_JOIN_TOKEN=command.split()[2], DISCOVERY_PROFILE=str(other))
+    succeeded(resumed)
+    assert f"{other} was in the way, and is now {other}.old.1" in resumed.stderr
     assert b"DISCOVERY_JOIN_TOKEN" not in Path(f"/proc/{runners.running_pid(new.layout)}/environ").read_bytes()
     assert "already set up as an edge" in new.set_up("join", first.token()).stderr
 

@@ -130,10 +130,7 @@ class NewFiles:
     def write(self, path: Path, text: str, mode: int) -> None:
         """Write a file. A different file at that path is kept under another name."""
         self._create_directory(path.parent, 0o700)
-        previous = set_aside(path, text)
-        self._files.append((path, previous))
-        if previous not in (None, path):
-            output.note(f"note: {path} was in the way, and is now {previous}")
+        self._files.append((path, make_way(path, text)))
         write(path, text, mode)
 
     def remove(self) -> None:
@@ -146,6 +143,14 @@ class NewFiles:
         for directory in reversed(self._directories):
             with contextlib.suppress(OSError):  # already removed, or holds another program's files
                 directory.rmdir()
+
+
+def make_way(path: Path, replacement: str | None = None) -> Path | None:
+    """Call :func:`set_aside`, and tell the user if it has renamed the file."""
+    previous = set_aside(path, replacement)
+    if previous not in (None, path):
+        output.note(f"note: {path} was in the way, and is now {previous}")
+    return previous
 
 
 def set_aside(path: Path, replacement: str | None = None) -> Path | None:

@@ -16,7 +16,7 @@ from discovery.access import host_tokens, trust
 from discovery.access.join_token import JoinToken
 from discovery.cli.setup import remote
 from discovery.cli.setup.errors import Refused, SetupError
-from discovery.cli.setup.layout import PRIVATE, Layout, set_aside, write
+from discovery.cli.setup.layout import PRIVATE, Layout, make_way, write
 from discovery.cli.setup.runners import Runner
 from discovery.client import known_cluster, profile
 from discovery.client.http import API, Client, Unreachable, path
@@ -119,7 +119,7 @@ class LocalDaemon:
         if not response.ok:
             raise SetupError(f"cannot create the token {name}: {format_problem(response)}", "run this command again")
         token = response.json()["token"] + "\n"
-        set_aside(self.token_file)
+        make_way(self.token_file)
         write(self.token_file, token, PRIVATE)
 
     def trust_again(self, token: JoinToken) -> str | None:
@@ -149,7 +149,7 @@ class LocalDaemon:
         except profile.InvalidProfile:
             previous = None
         if previous is None or previous.ca_file != self.layout.client_ca:
-            set_aside(file)
+            make_way(file)
             servers = [self.url, *(member["http"] for member in self.members() if member["http"])]
         elif server_url(self.url) in previous.servers and previous.token_file and previous.token_file.exists():
             return file

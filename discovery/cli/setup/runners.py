@@ -19,7 +19,7 @@ from typing import Final, Protocol
 
 import discovery
 from discovery.cli.setup.errors import SetupError
-from discovery.cli.setup.layout import PRIVATE, PUBLIC, SYSTEM_DATA_DIR, Layout, set_aside, write
+from discovery.cli.setup.layout import PRIVATE, PUBLIC, SYSTEM_DATA_DIR, Layout, make_way, write
 from discovery.client import known_cluster
 from discovery.client.problem import printable
 from discovery.config.loader import load
@@ -169,7 +169,7 @@ class Systemd:
             raise SetupError("the daemon is running outside systemd", f"run `kill {pid}`, then this command again")
         self._give_files_to(_service_user())
         text = unit_text(UNIT_TEMPLATE.read_text("utf-8"), command(layout, self._is_edge), layout.data_dir)
-        self._previous_unit = set_aside(UNIT, text)
+        self._previous_unit = make_way(UNIT, text)
         write(UNIT, text, PUBLIC)
         self._installed = True
         _share_ca_file(layout.client_ca, is_running=False)
