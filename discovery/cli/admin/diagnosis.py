@@ -41,6 +41,7 @@ QUOTA_PERCENT_PROBLEM: Final = 95
 VOTERS_RECOMMENDED_MAX: Final = 5
 SUMMARY_NO_LEADER: Final = "BROKEN: writes fail, leases do not expire, and DNS serves the last known state"
 SUMMARY_PARTITIONED: Final = "BROKEN as seen from this host, which cannot reach most nodes"
+SUMMARY_CUT_OFF: Final = "BROKEN as seen from this host, whose edge is cut off"
 RECOVER_REMEDY: Final = (
     "If a majority is lost permanently, stop all survivors, run `discovery recover --data-dir DIR` on the one with the "
     "highest revision only, start it, and add the others again with empty data directories "
@@ -172,13 +173,12 @@ def summarize(view: ClusterView, findings: Sequence[Finding]) -> str:
         return "healthy" + (f", with {_plural(len(findings), 'piece')} of advice" if findings else "")
     if not view.bootstrapped:
         return "not bootstrapped yet"
-    state = (
-        "running, but needs attention"
-        if view.has_leader
-        else SUMMARY_NO_LEADER
-        if view.half_reachable and not view.cut_off_edge
-        else SUMMARY_PARTITIONED
-    )
+    if view.has_leader:
+        state = "running, but needs attention"
+    elif view.cut_off_edge:
+        state = SUMMARY_CUT_OFF
+    else:
+        state = SUMMARY_NO_LEADER if view.half_reachable else SUMMARY_PARTITIONED
     return f"{state}: {_plural(len(problems), 'problem')}"
 
 
@@ -206,8 +206,8 @@ def _cut_off(edge: NodeReport, view: ClusterView) -> Finding:
     if refusing := [node.id for node in view.reachable if node.error_status == 401]:
         what += f"; {', '.join(refusing)} refuse{'s' * (len(refusing) == 1)} this host's token"
     remedy = (
-        "see its log, and run `discovery status` on a node. If the nodes were replaced, moved or rebuilt, "
-        "run `discovery tokens join --edge` there, and the printed command on this edge's host"
+        "see its log, and run `discovery status` on a node. If the nodes refuse its token, or were replaced, moved or "
+        "rebuilt, run `discovery tokens join --edge` there, and the printed command on this edge's host"
     )
     return Finding("problem", edge.id, what, remedy)
 

@@ -39,6 +39,7 @@ _CAUSES: Final = {
         "The container tracker and discovery run log which check fails. For other clients, set the status to ready.",
     ),
     "failing_but_ready": ("failing a check, but still ready", "Fix the service before min_healthy lets it go."),
+    "probe_failed": ("failing their last probe", "Fix the service, or the target of the check, before it leaves DNS."),
     "source_status": ("not ready at their source", "Fix it at the source. The sync copies its status from there."),
     "query_filter": ("excluded by the query's filters", "Change the query or the instances."),
     "only_passing": ("left out by dns.only_passing", "Fix the check that warns, or use the name in the main zone."),
@@ -132,7 +133,8 @@ def _verdict(facts: Facts, resolves: bool | None, findings: list[Finding]) -> st
     name = facts.target.name
     if not resolves:
         outcome = f"Cannot tell whether {name} resolves." if resolves is None else f"{name} does not resolve."
-        return " ".join([outcome, *(finding.message for finding in findings[:1])])
+        reasons = [*findings[:1], *(finding for finding in findings[1:] if finding.code == "stale")]
+        return " ".join([outcome, *(finding.message for finding in reasons)])
     if facts.target.kind == "outside" and facts.host and facts.host.name:
         return f"{name} resolves to {brief(facts.host.name.addresses)}, outside the cluster's zones."
     if facts.position is not None and facts.selection is not None:
@@ -261,7 +263,11 @@ def _no_instances(facts: Facts, guess: str) -> Finding:
         return Finding("error", "no_service", f"The service {target.path} {state}.", remedy)
     event = removals[0]
     reason, remedy = {
-        "expired": ("expired without a heartbeat", "Keep it registered with discovery run or discovery heartbeat."),
+        "expired": (
+            "expired without a heartbeat",
+            "Keep it registered with discovery run or discovery heartbeat. "
+            "If it cannot send heartbeats, register it with --ttl none --check-tcp PORT.",
+        ),
         "check_failed": ("was removed by a failing check", "Fix the service and register it again."),
         "container_died": ("was removed when its container stopped", "Start the container."),
         "revoked": ("lost its lease", f"Register it again: {register}"),

@@ -183,7 +183,14 @@ def _health(facts: Facts, instance: Json, result: Json) -> tuple[str, str]:
     if instance.get("warning"):
         warning = next((_describe(check) for check in checks if check["status"] == "warning"), "")
         return "check_warning", f"has a warning: {warning}" if warning else "has a warning"
+    if probed := next(filter(has_failed_probe, checks), None):
+        return "probe_failed", f"failed its last probe, but is still ready: {_describe(probed)}"
     return "", ""
+
+
+def has_failed_probe(check: Json) -> bool:
+    """Return whether a check passes although its last probe failed. A native one has output only after a failure."""
+    return bool(check["status"] == "passing" and check["output"] and check.get("id", "").startswith("checks["))
 
 
 def _why_in_source(instance: Json) -> tuple[str, str]:

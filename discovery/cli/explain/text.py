@@ -11,7 +11,7 @@ from discovery.cli.explain import policy
 from discovery.cli.explain.diagnosis import Explanation
 from discovery.cli.explain.facts import Host, Json
 from discovery.cli.explain.host_diagnosis import brief
-from discovery.cli.explain.instances import InstanceReport
+from discovery.cli.explain.instances import InstanceReport, has_failed_probe
 from discovery.client.problem import printable
 
 RECORDS_MAX: Final = 10
@@ -110,13 +110,8 @@ def _instances(explanation: Explanation) -> Iterator[str]:
             text = check["output"].strip()
             if not text or text not in report.reason:
                 text = text if text.startswith(check["name"]) else f"{check['name']}: {text}".removesuffix(": ")
-                yield f"  check {_check_status(check)}: {text}"
-
-
-def _check_status(check: Json) -> str:
-    """Describe the status of a check. A native one has output only after a probe that did not pass."""
-    is_failing = check["status"] == "passing" and check["output"] and check.get("id", "").startswith("checks[")
-    return "still passing, but its last probe failed" if is_failing else str(check["status"])
+                status = "still passing, but its last probe failed" if has_failed_probe(check) else check["status"]
+                yield f"  check {status}: {text}"
 
 
 def _mesh(explanation: Explanation) -> Iterator[str]:

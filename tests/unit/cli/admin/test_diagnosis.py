@@ -249,6 +249,7 @@ def test_cut_off_edge_gets_no_advice_to_recover_the_cluster(members, report, cau
     [finding] = diagnose(view)
     assert (finding.kind, finding.node) == ("problem", "w1")
     assert (cause if members else "no contact") in finding.what
+    assert "refuse its token" in finding.remedy
     assert "discovery tokens join --edge" in finding.remedy
     assert "discovery recover" not in finding.remedy
-    assert summarize(view, [finding]).startswith("BROKEN as seen from this host")
+    assert summarize(view, [finding]) == "BROKEN as seen from this host, whose edge is cut off: 1 problem"

@@ -117,8 +117,11 @@ def test_verdict_names_why_the_only_instance_is_out_of_dns(member, checks, code,
 def test_check_below_its_failure_threshold_is_shown_as_failing():
     name = "http 10.0.0.1:80/"
     check = {"id": "checks[0]", "name": name, "type": "http", "status": "passing", "output": f"{name}: timed out"}
-    rendered = text.render(diagnose(facts_of(instance(), results={"a": {"checks": [check]}})))
-    assert f"check still passing, but its last probe failed: {name}: timed out" in rendered
+    explanation = diagnose(facts_of(instance(), results={"a": {"checks": [check]}}))
+    [finding] = explanation.findings
+    assert (explanation.resolves, finding.severity, finding.code) == (True, "warning", "probe_failed")
+    assert f"failed its last probe, but is still ready: {name}: timed out" in finding.message
+    assert "check passing" not in text.render(explanation)
 
 
 def test_braked_instance_is_a_warning():
@@ -135,6 +138,11 @@ def test_last_heartbeat_follows_from_the_time_left():
 
 def test_stale_data_is_reported():
     assert codes(facts_of(instance(), cluster={"leader": None})) == ["stale"]
+
+
+def test_verdict_from_stale_data_says_so():
+    explanation = diagnose(facts_of(staleness_ms=60_000))
+    assert explanation.verdict.endswith("has no contact with a leader. Its data may be 60 s old.")
 
 
 def test_verdict_is_open_without_permission_to_resolve():
