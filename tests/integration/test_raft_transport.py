@@ -216,11 +216,11 @@ async def test_full_send_buffer_closes_the_connection(pair, monkeypatch):
         assert sent < 100
         await asyncio.sleep(0)
 
-    def is_disconnected():
-        other.transport.mark_processed()  # a receiver that has paused would not read up to the end of the stream
-        return ("disconnected", "n1", True) in other.events
-
-    await until(is_disconnected)
+    # The receiver learns of the loss from the end of the stream or from the next connection, whichever comes first.
+    await until(lambda: other.events.count(("connected", "n1")) == 2)
+    _, *received, lost, _ = other.events
+    assert lost[:2] == ("disconnected", "n1")
+    assert received == [("message", number) for number in range(len(received))]
 
 
 async def test_address_of_the_wrong_node_is_logged(pair, caplog, reloader_of):
