@@ -6,8 +6,8 @@ PROCESS_FILES := $(sort $(wildcard tests/drills/test_*.py tests/integration/test
 
 # The tests of a file share a worker, so a slow file that starts late would run alone at the end.
 SLOW_FILES := $(call files,drills,rolling_upgrade containers image fleet drill) \
-	$(call files,integration,tutorial setup_hosts openapi ui ui_pages kubernetes) \
-	$(call files,drills,first_use sync_cluster host_record migration_guide service_files consul_sync agents failover) \
+	$(call files,integration,tutorial setup_hosts ui ui_pages kubernetes) \
+	$(call files,drills,sync_cluster host_record service_files consul_sync agents failover) \
 	$(call files,integration,cluster mtls join_command edge upgrade enroll)
 ORDERED_FILES := $(SLOW_FILES) $(filter-out $(SLOW_FILES),$(PROCESS_FILES))
 

@@ -7,6 +7,8 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
+import pytest
+
 from harness.cluster.cli import run_cli
 from harness.cluster.nodes import Cluster, Node, free_port
 from harness.waiting import eventually
@@ -36,6 +38,7 @@ def move(node: Node) -> Node:
     return node
 
 
+@pytest.mark.long
 def test_addresses_are_stored_when_all_nodes_move_at_once(live_cluster: Cluster):
     assert live_cluster.leader().request("PUT", "kv/key", b"value").status == 200
     n1, n2, n3 = live_cluster

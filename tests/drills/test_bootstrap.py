@@ -59,6 +59,7 @@ def new_cluster(tmp_path: Path) -> Iterator[Cluster]:
             yield cluster
 
 
+@pytest.mark.long
 def test_restore_on_one_node_resumes_after_a_crash_even_without_the_flag(new_cluster: Cluster, tmp_path: Path) -> None:
     source = new_cluster["n3"]
     source.options = ["--restore", write_backup(tmp_path / "backup", 300)]
@@ -73,6 +74,7 @@ def test_restore_on_one_node_resumes_after_a_crash_even_without_the_flag(new_clu
     wait_restored(new_cluster, 300)
 
 
+@pytest.mark.long
 def test_different_backups_block_the_bootstrap_until_corrected(new_cluster: Cluster, tmp_path: Path) -> None:
     first, second = new_cluster["n1"], new_cluster["n2"]
     first.options = ["--restore", write_backup(tmp_path / "older", 1)]

@@ -42,6 +42,7 @@ def services(node: Node, namespace: str) -> list[str]:
     return [service["name"] for service in node.request("GET", f"namespaces/{namespace}/services").json()["services"]]
 
 
+@pytest.mark.long
 @pytest.mark.timeout(180)
 def test_all_skips_the_read_storm_if_the_token_does_not_allow_it(tmp_path: Path) -> None:
     with single_node(tmp_path, "--http-anonymous", "read") as node:
@@ -52,6 +53,7 @@ def test_all_skips_the_read_storm_if_the_token_does_not_allow_it(tmp_path: Path)
         assert "does not have permission to register" in drill(node, "read-storm", token)["read-storm"].failure
 
 
+@pytest.mark.long
 @pytest.mark.timeout(180)
 def test_all_bypasses_a_default_brake_and_skips_the_read_storm_under_a_rate_limit(tmp_path: Path) -> None:
     with single_node(tmp_path, "--http-rate-limit", "120") as node:

@@ -64,6 +64,7 @@ def test_edge_follows_a_new_cluster_once_it_is_restored_and_does_not_return(
     assert_refused(edge.restart(), history(node))
 
 
+@pytest.mark.long
 def test_edge_follows_an_unrelated_cluster_only_if_the_operator_names_it(site: tuple[Node, Edge]) -> None:
     node, edge = site
     assert edge.terminate() == 0

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster import light_drill
 from harness.cluster.hosts import hosts
 from harness.cluster.requirements import require, require_root, require_tool
 from harness.waiting import eventually
@@ -51,21 +50,12 @@ def install(source, home):
         subprocess.run(["env", "-u", "PYTHONSAFEPATH", *pip, *packages], check=True, cwd=home)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(
-    ("source", "scenarios"),
-    [
-        ("wheel", ["leader-kill"]),
-        pytest.param("wheel", ["all"], marks=pytest.mark.long),
-        pytest.param("git", ["all"], marks=pytest.mark.long),
-    ],
-)
-def test_dev_cluster_serves_the_client_and_passes_a_drill(home, source, scenarios, measured):
-    """Only the long variants apply the drill's default load and limits, which a busy machine cannot meet."""
+@pytest.mark.parametrize("source", ["wheel", "git"])
+def test_dev_cluster_serves_the_client_and_passes_a_drill(home, source):
     require_tool("ip", "iproute2")
     install(source, home)
-    light = ["python", shutil.copy(light_drill.__file__, home), "drill", *light_drill.WIDE_LIMIT_FLAGS]
-    drill = ["discovery", "drill"] if measured else light
     env = {"PATH": str(home / "env/bin"), "HOME": str(home), "TMPDIR": str(home), "DISCOVERY_PROFILE": ""}
     user = {"user": NOBODY, "group": NOBODY, "extra_groups": [], "cwd": home, "env": env, "stdin": subprocess.DEVNULL}
 
@@ -81,7 +71,7 @@ def test_dev_cluster_serves_the_client_and_passes_a_drill(home, source, scenario
             eventually(lambda: "Press Ctrl-C" in log.read_text(), 90, "the greeting")
             assert run("python", "-c", SNIPPET) == "127.0.0.1 8080\n127.0.0.1 8088\n"
             assert json.loads(run("discovery", "instances", "web", "--json"))["instances"] == []
-            report = json.loads(run(*drill, *scenarios, "--short", "--yes", "--json"))
+            report = json.loads(run("discovery", "drill", "all", "--short", "--yes", "--json"))
             assert report["verdict"] == "passed"
         finally:
             dev.send_signal(signal.SIGINT)

@@ -104,8 +104,9 @@ def wait_until_healthy(host: DockerHost, service: str) -> dict[str, Any]:
     return host.inspect(container["Id"])
 
 
+@pytest.mark.long
 class TestComposeExample:
-    @pytest.fixture(scope="class", params=["plugin", pytest.param("standalone-1.29", marks=pytest.mark.long)])
+    @pytest.fixture(scope="class", params=["plugin", "standalone-1.29"])
     @staticmethod
     def example(request: pytest.FixtureRequest, host: DockerHost) -> Iterator[DockerHost]:
         """Start the example with one command, which also builds the image."""
@@ -157,7 +158,7 @@ class TestComposeExample:
         assert agent["Id"] != old_agent["Id"]
         assert re.match(r"http://127.0.0.1:8501: 200 ", agent["State"]["Health"]["Log"][-1]["Output"])
         assert "not registered: instance id" not in example.shell(f"docker logs {agent['Id']} 2>&1")
-        if example.compose != "docker compose":  # only in the long variant: outlive the leases of the old agent
+        if example.compose != "docker compose":  # once is enough: outlive the leases of the old agent
             time.sleep(EXAMPLE_TTL_S)
         requests.wait_for_more()
 
@@ -168,7 +169,6 @@ class TestComposeExample:
         print_result(f"{len(responses)} requests, none failed, to {len(set(responses))} of 3 containers")
         example.shell("docker rm --force one-off")
 
-    @pytest.mark.long
     def test_second_project_is_reachable_under_its_own_namespace(self, example: DockerHost) -> None:
         """Both projects have a service ``web`` on one network, which Docker's own DNS would mix up."""
         example.shell("docker compose up --detach", f"{EXAMPLE}/second-project")

@@ -123,6 +123,7 @@ def polling(agent: Node, is_correct: Callable[[Counter[str]], bool]) -> Iterator
     assert rounds
 
 
+@pytest.mark.long
 def test_hosts_move_and_roll_back_without_a_gap(tmp_path: Path) -> None:
     require_tool("dig", "bind9-dnsutils")
     require_tool("curl", "curl")

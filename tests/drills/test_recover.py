@@ -28,6 +28,7 @@ def add(member: Node, node: Node) -> None:
     run_cli("members", "add", node.id, "--raft", node.raft, "--server", member.url)
 
 
+@pytest.mark.long
 def test_recover_resynchronizes_an_edge_a_watcher_and_a_client_that_were_ahead(cluster: Cluster, tmp_path: Path):
     n1, n2, survivor = cluster
     register_with_retries(n1, "db", "10.0.0.1")

@@ -69,6 +69,7 @@ def test_unfence_brings_back_the_old_cluster_with_all_its_writes(cluster: Cluste
     assert view(n1)["history"] == history
 
 
+@pytest.mark.long
 def test_undo_returns_nodes_edge_and_client_to_the_old_cluster(cluster: Cluster, tmp_path: Path):
     survivor, *others = cluster
     register_with_retries(survivor, "db", "10.0.0.1")

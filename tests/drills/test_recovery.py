@@ -88,6 +88,7 @@ def test_expired_peer_certificates_are_renewed_without_a_restart(tmp_path: Path)
                 assert "loaded the certificate" in node.wait_ready().log()
 
 
+@pytest.mark.long
 def test_wrong_peer_list_is_fixable_before_bootstrap_and_ignored_after(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
     correct = {node.id: node.raft for node in cluster}

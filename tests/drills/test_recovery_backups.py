@@ -89,6 +89,7 @@ def test_forced_restore_rolls_back_a_running_cluster(tmp_path: Path) -> None:
                 assert_filled(server)
 
 
+@pytest.mark.long
 def test_all_lost_restores_a_backup_into_a_new_node(live_node: Node, tmp_path: Path) -> None:
     fill(live_node)
     lease = live_node.request("GET", "namespaces/default/services/web/instances/web-0").json()["lease"]["id"]

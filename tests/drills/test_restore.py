@@ -41,6 +41,7 @@ def keys(node: Node) -> int:
     return len(node.request("GET", "kv/?prefix=true&consistency=strong").json()["items"])
 
 
+@pytest.mark.long
 def test_killing_the_node_that_receives_a_restore_leaves_the_cluster_empty(cluster: Cluster, data: bytes) -> None:
     leader = cluster.leader()
     others = cluster.followers()
@@ -62,6 +63,7 @@ def test_killing_the_node_that_receives_a_restore_leaves_the_cluster_empty(clust
     assert [keys(node) for node in cluster] == [KEYS] * 3
 
 
+@pytest.mark.long
 def test_large_restore_into_a_non_empty_cluster_gets_an_explanation(node: Node, data: bytes) -> None:
     connection = http.client.HTTPConnection(HOST, node.http_port, timeout=10)
     with contextlib.suppress(ConnectionError):  # the node responds without reading the rest of the body

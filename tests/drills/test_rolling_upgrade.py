@@ -22,7 +22,7 @@ from discovery import __version__
 from discovery.feature_levels import EXACT, LEVEL, SITES
 from harness.cluster.installations import Deployment, EdgeHost, Host
 from harness.cluster.nodes import HOST, free_port
-from harness.cluster.releases import RELEASES, source_of
+from harness.cluster.releases import source_of
 from harness.cluster.site import probing
 from harness.dev.tree import ROOT
 from harness.waiting import eventually
@@ -628,7 +628,7 @@ class Upgrade:
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", [pytest.param("0.1.0", marks=pytest.mark.long), "0.7.0"])
 def test_rolling_upgrade_keeps_all_data_and_loses_no_write_or_answer(tmp_path, release):
     with ExitStack() as stack:
         upgrade = Upgrade(release, tmp_path, stack)

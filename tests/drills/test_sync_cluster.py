@@ -153,6 +153,7 @@ def test_own_cluster_own_site_name_and_a_mix_of_sites_are_refused(east: Node, we
     assert "name of the local one" in sync_once("--source", east.url, "--server", west.url, "--site", "WEST", code=2)
 
 
+@pytest.mark.long
 def test_source_restart_keeps_the_mirror_and_the_sync_starts_without_it(east: Node, west: Node, log: Path) -> None:
     put(east, "restart", "a", A)
     arguments = options(east.url, west, "restart")
@@ -234,6 +235,7 @@ def test_restored_source_replaces_the_mirror(east: Node, west: Node, log: Path) 
         assert "the source was restored or replaced" in log.read_text()
 
 
+@pytest.mark.long
 def test_second_source_is_refused_unless_replacing(
     east: Node, west: Node, log: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

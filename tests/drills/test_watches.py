@@ -165,6 +165,7 @@ def test_watches_miss_no_change_across_kills_shutdowns_and_compaction(
     assert sum(checker.connections for checker in checkers) > 20
 
 
+@pytest.mark.long
 def test_watches_at_an_edge_miss_no_change(
     reused_cluster: Cluster, tmp_path: Path, print_result: Callable[[str], None]
 ) -> None:

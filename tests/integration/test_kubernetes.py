@@ -337,18 +337,13 @@ def test_api_server_outage_removes_nothing(node: Node, api: ApiServer, ns: str, 
     wait_for_readiness(url, 200)
 
 
-@pytest.mark.parametrize(
-    ("changes", "measured"),
-    [pytest.param(20, False, id="behavior"), pytest.param(200, True, id="measured", marks=pytest.mark.long)],
-)
-def test_dns_converges_after_changes_and_faults(
-    node: Node, api: ApiServer, ns: str, start: Start, changes: int, measured: bool
-) -> None:
+@pytest.mark.long
+def test_dns_converges_after_changes_and_faults(node: Node, api: ApiServer, ns: str, start: Start) -> None:
     """Two replicas follow random changes, a replica kill, an API server restart and an etcd restore.
 
     A delay counts from before the write, or from when the restarted API server is ready.
     """
-    replicas, churn = start_pair(start), Churn(api, ns, seed=19)
+    replicas, churn, changes = start_pair(start), Churn(api, ns, seed=19), 200
     delays: dict[str, list[float]] = {}
 
     def converge(event: str, since: float) -> None:
@@ -368,11 +363,10 @@ def test_dns_converges_after_changes_and_faults(
         replica.start()
         converge("change", churn.change())
         wait_for_readiness(url, 200)
-    if measured:  # in CI, the outage test covers a restart
-        api.restart()
-        since = time.monotonic()
-        churn.change()
-        converge("API server restart", since)
+    api.restart()
+    since = time.monotonic()
+    churn.change()
+    converge("API server restart", since)
     assert churn.expected() != restored
     api.restore(snapshot)
     since = time.monotonic()
@@ -382,8 +376,7 @@ def test_dns_converges_after_changes_and_faults(
         converge("change after the restore", churn.change())
     worst = {event: round(max(times), 2) for event, times in delays.items()}
     print(f"worst delays in seconds: {worst}")
-    if measured:
-        assert all(delay <= (30 if event == "etcd restore" else 5) for event, delay in worst.items()), worst
+    assert all(delay <= (30 if event == "etcd restore" else 5) for event, delay in worst.items()), worst
 
 
 @pytest.mark.long

@@ -22,21 +22,13 @@ ENDLESS = ("/api/v1/watch", "/api/v1/feed", "/api/v1/snapshot")
 
 
 @pytest.mark.system
-@pytest.mark.timeout(1800)  # even three examples need a minute of CPU time, of which busy daemons leave little
-@pytest.mark.parametrize("examples", [3, pytest.param(60, marks=pytest.mark.long)])
-def test_responses_conform_to_openapi(node: Node, examples: int, tmp_path: Path) -> None:
+@pytest.mark.long  # even three examples need a minute of CPU time
+@pytest.mark.timeout(1800)
+def test_responses_conform_to_openapi(node: Node, tmp_path: Path) -> None:
     """Valid and invalid requests cause no 5xx and no undocumented status, header or body."""
     line = [require_client("schemathesis"), "--config-file", str(Path(__file__).with_name("schemathesis.toml"))]
     line += ["run", f"{node.url}/openapi.json", "--mode", "all", "--phases", "coverage,fuzzing", "--seed", "1"]
-    line += [
-        "--max-examples",
-        str(examples),
-        "--checks",
-        ",".join(CHECKS),
-        "--no-color",
-        "--generation-database",
-        "none",
-    ]
+    line += ["--max-examples", "60", "--checks", ",".join(CHECKS), "--no-color", "--generation-database", "none"]
     for path in ENDLESS:
         line += ["--exclude-path", path]
     result = subprocess.run(line, capture_output=True, text=True, cwd=tmp_path, check=False, timeout=1700)

@@ -27,6 +27,7 @@ def roles(machine: Machine) -> dict[str, str]:
     }
 
 
+@pytest.mark.long
 def test_guide_secures_three_nodes_and_an_edge_with_four_commands(
     tmp_path: Path, require_tool: Callable[[str, str], str]
 ) -> None:
@@ -54,6 +55,7 @@ def test_guide_secures_three_nodes_and_an_edge_with_four_commands(
         assert worker.shell("discovery tokens join").returncode == 1
 
 
+@pytest.mark.long
 def test_unreachable_raft_port_changes_nothing_and_the_same_command_works_later(tmp_path: Path) -> None:
     with machines(tmp_path, ["First.example.net", "second"]) as (first, second):
         command = join_commands(first.output("discovery init"))[0]
