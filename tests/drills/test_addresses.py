@@ -58,6 +58,7 @@ def test_addresses_are_stored_when_all_nodes_move_at_once(live_cluster: Cluster)
     assert "advertises" not in discovery(n1, "status")[1]
 
 
+@pytest.mark.long
 def test_status_reports_a_moved_member_until_members_update_stores_its_address(live_cluster: Cluster):
     n1, n2, n3 = live_cluster
     move(n1).restart()  # n1 dials the others, so it rejoins although its stored address is wrong

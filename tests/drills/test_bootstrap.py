@@ -88,6 +88,7 @@ def test_different_backups_block_the_bootstrap_until_corrected(new_cluster: Clus
     wait_restored(new_cluster, 2)
 
 
+@pytest.mark.long
 def test_corrupt_backup_is_refused_and_restore_applies_only_once(tmp_path: Path) -> None:
     file = tmp_path / "backup"
     with closing(Node("n1", tmp_path, options=["--restore", write_backup(file, 1)])) as node:

@@ -210,6 +210,7 @@ def probe_count(node: Node) -> float:
     return sum(float(line.split()[-1]) for line in lines if line.startswith("discovery_checks_tried_total"))
 
 
+@pytest.mark.long
 def test_probe_rate_is_limited_under_overload(tmp_path: Path, print_result: Callable[[str], None]) -> None:
     """The limit leaves the node time for heartbeats, which took 0.1 s each at 2,400 probes per second."""
     max_rate = runner.PROBES_PER_ROUND / runner.ROUND_INTERVAL_S

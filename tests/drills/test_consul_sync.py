@@ -182,6 +182,7 @@ def test_replicas_copy_health_to_consul_and_repair_the_copies(pair: Pair) -> Non
         assert not pair.mirrored("pay")
 
 
+@pytest.mark.long
 def test_once_dry_run_and_remove_leave_the_entries_of_others(pair: Pair) -> None:
     pair.register_own("mail", "mail-1")
     pair.register("host-d", "mail", "theirs")
@@ -204,6 +205,7 @@ def test_once_dry_run_and_remove_leave_the_entries_of_others(pair: Pair) -> None
     assert pair.consul.call("GET", f"/v1/catalog/node/{own}")["Node"]["Address"] == "10.9.9.9"
 
 
+@pytest.mark.long
 def test_other_consul_with_the_same_datacenter_is_refused(pair: Pair, tmp_path: Path) -> None:
     pair.register("host", "only-first")
     pair.once("--once", "--tag", pair.name)
@@ -250,6 +252,7 @@ def test_source_must_not_be_a_discovery_agent(node: Node, tmp_path: Path) -> Non
     assert (result.returncode, "is a discovery agent, not Consul" in result.stderr) == (1, True)
 
 
+@pytest.mark.long
 def test_handover_refuses_sessions_and_other_names(node: Node, tmp_path: Path) -> None:
     with running_consul(tmp_path, "n1") as agent, running_consul(tmp_path, "other") as other:
         command = "consul-handover", "--server", node.url, "--one-way", "--source"

@@ -80,6 +80,7 @@ def test_container_with_restart_policy_is_registered_again(env: ContainerEnv) ->
         env.wait_resolvable(web)
 
 
+@pytest.mark.long
 def test_exit_is_detected_while_containerd_is_down(env: ContainerEnv, engine: Docker) -> None:
     web, other = env.run("web"), env.run("other")
     env.wait_resolvable(web, other)
@@ -101,6 +102,7 @@ def test_container_is_deregistered_when_its_shim_is_killed(env: ContainerEnv, en
     env.wait_resolvable(other)
 
 
+@pytest.mark.long
 def test_one_agent_watches_two_engines(env: ContainerEnv, tmp_path: Path) -> None:
     with podman() as other:
         agent = Agent(tmp_path, other, env.cluster.urls, ["--engine", env.engine.url])

@@ -28,6 +28,7 @@ def engine(env: ContainerEnv) -> Podman:
     return env.engine
 
 
+@pytest.mark.long
 def test_exited_container_stays_deregistered_after_conmon_is_killed(env: ContainerEnv, engine: Podman) -> None:
     web, other = env.run("web"), env.run("other")
     env.wait_resolvable(web, other)

@@ -77,6 +77,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
             yield site
 
 
+@pytest.mark.long
 def test_edge_converges_and_its_lock_has_one_holder(site: Site, print_result: Callable[[str], None]) -> None:
     drill = site.drill()
     out, err = drill.communicate(timeout=200)
@@ -91,6 +92,7 @@ def test_edge_converges_and_its_lock_has_one_holder(site: Site, print_result: Ca
     site.assert_clean()
 
 
+@pytest.mark.long
 def test_sigterm_heals_the_edge_and_cleans_up(site: Site) -> None:
     drill = site.drill()
     eventually(site.partitioned, 90, "the partition")

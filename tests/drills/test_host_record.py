@@ -214,6 +214,7 @@ def test_checks_decide_at_the_end_of_maintenance(tmp_path: Path, port: socket.so
         assert not resolves(node, "dead")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("role", ["node", "edge"])
 def test_crash_does_not_undo_what_an_agent_has_acknowledged(tmp_path: Path, role: str) -> None:
     """The agent starts without a leader, from a saved state or a commit index that is older than its last answers."""

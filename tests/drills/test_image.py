@@ -245,6 +245,7 @@ def test_image_runs_unprivileged_with_read_only_root(deployed: DockerHost) -> No
         assert re.search(r"^NSpid:\s+\d+\s+1$", status, re.M), "the supervisor must be PID 1"
 
 
+@pytest.mark.long
 def test_health_check_suits_edge_sync_and_custom_data_directory(deployed: DockerHost) -> None:
     """The example covers the agent. None of these can reach its peer, which is no reason to restart it."""
     commands = {

@@ -32,6 +32,7 @@ def recovered_copy(node: Node, folder: Path) -> Node:
     return copy
 
 
+@pytest.mark.long
 def test_recovered_copy_does_not_fence_a_working_cluster_during_restarts(cluster: Cluster, tmp_path: Path):
     n1, n2, n3 = cluster
     with contextlib.closing(recovered_copy(n1, tmp_path)) as copy:

@@ -30,6 +30,7 @@ def test_lost_minority_rejoins_on_its_own(live_cluster: Cluster) -> None:
     assert all("has a slow disk" in line for line in advice)  # a loaded host may have slow syncs
 
 
+@pytest.mark.long
 def test_wiped_node_is_refused_until_it_is_removed_and_added_again(live_cluster: Cluster) -> None:
     fill(live_cluster["n1"])
     lost = live_cluster["n3"]

@@ -131,6 +131,7 @@ def test_only_the_command_in_the_file_runs(agent: Node, files: Path, tmp_path: P
     assert not forbidden.exists()
 
 
+@pytest.mark.long
 def test_cluster_scope_and_disabled_scripts(tmp_path: Path, files: Path) -> None:
     options = ["--services-dir", str(files)]
     with (
@@ -186,6 +187,7 @@ def test_registration_waits_for_a_quorum(tmp_path: Path, files: Path) -> None:
         eventually(lambda: len(first.request("GET", "/v1/catalog/service/web?stale").json()) == 2)
 
 
+@pytest.mark.long
 def test_cut_off_edge_stops_serving_what_its_files_have_removed_or_moved(tmp_path: Path, files: Path) -> None:
     def define(**addresses: str) -> None:
         write(files / "a.json", services=[{"name": name, "address": at, "port": 80} for name, at in addresses.items()])

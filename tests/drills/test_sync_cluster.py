@@ -256,6 +256,7 @@ def test_second_source_is_refused_unless_replacing(
         assert list(instances(west, "two@two")) == ["b"]
 
 
+@pytest.mark.long
 def test_site_of_a_frozen_sync_is_tried_last_until_the_sync_resumes(east: Node, west: Node, log: Path) -> None:
     def observed() -> tuple[object, ...]:
         [view] = [view for view in west.request("GET", "syncs").json()["syncs"] if view["name"] == "frozen"]
@@ -373,6 +374,7 @@ class SecureSite:
             issue_token(client, self.token_file, name, *rules)
 
 
+@pytest.mark.long
 def test_tls_with_least_privilege_and_a_revoked_token(tmp_path: Path, log: Path) -> None:
     source, local = SecureSite(tmp_path, "east"), SecureSite(tmp_path, "west")
     with running(source.node, local.node), source.operator() as writer, local.operator() as reader:

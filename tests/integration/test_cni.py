@@ -178,6 +178,7 @@ def test_deleted_network_namespace_deregisters_container(
     eventually(lambda: not list(hook_host.records.keys()), TIMEOUT_S, "no record left")
 
 
+@pytest.mark.long
 def test_add_and_del_are_bounded_and_catch_up_after_registry_outage(
     hook_host: HookHost, chain: ChainFactory, netns: Callable[[], str]
 ) -> None:

@@ -196,6 +196,7 @@ def test_keys_that_no_url_can_name_are_copied_and_deleted(sides: Sides) -> None:
     assert (status, list(sides.tree(node, "d/"))) == (0, ["d/x"]), log
 
 
+@pytest.mark.long
 def test_restoring_consul_loses_no_later_write(sides: Sides) -> None:
     consul, node = sides.consul, sides.node
     options = ("consul", "--name", "e", "--kv", "e/", "--direction", "to-consul", "--once")

@@ -127,6 +127,7 @@ def test_envoy_rejects_a_certificate_for_another_name(site: Site, tmp_path: Path
         eventually(lambda: "CERTIFICATE_VERIFY_FAILED" in (tmp_path / "envoy.log").read_text(), WAIT_S, "the rejection")
 
 
+@pytest.mark.long
 def test_envoy_follows_the_edge_through_an_upgrade_and_an_outage(
     site: Site, tmp_path: Path, backend_ports: list[int]
 ) -> None:

@@ -12,6 +12,7 @@ from harness.cluster.systemd import running_systemd
 pytestmark = pytest.mark.system
 
 
+@pytest.mark.long
 def test_single_node_is_moved_and_rebuilt_under_systemd(tmp_path: Path) -> None:
     discovery = ["env", "-u", "DISCOVERY_PROFILE", f"XDG_CONFIG_HOME={tmp_path}", "PYTHONPATH=/opt/tree:/opt/packages"]
     discovery += ["LD_LIBRARY_PATH=/opt/python/lib", "/opt/discovery/bin/discovery"]

@@ -272,6 +272,7 @@ def test_rejected_token_is_logged_and_rotated_token_is_used(
     assert "not-a-valid-token" not in sync.log.read_text()
 
 
+@pytest.mark.long
 def test_forbidden_namespace_does_not_block_the_others(node: Node, api: ApiServer, ns: str, start: Start) -> None:
     other, user = api.namespace(), account_user("sync", ns)
     for namespace in (ns, other):

@@ -123,6 +123,7 @@ def test_installed_wheel_serves_and_resolves(installed: Path, tmp_path: Path) ->
     assert_serves_and_resolves(installed, tmp_path)
 
 
+@pytest.mark.long
 @pytest.mark.system
 def test_installed_wheel_serves_and_resolves_with_oldest_aiohttp(installed: Path, tmp_path: Path) -> None:
     require((CLIENTS / "oldest/aiohttp").is_dir(), "the oldest aiohttp: make clients")

@@ -173,7 +173,9 @@ async def test_paused_and_deposed_leader_acknowledges_no_lost_write(members):
     assert_no_write_lost(members, keys(await items_of(await leader_of(members.values()))))
 
 
-@pytest.mark.parametrize("lying_disk", [False, True], ids=["synced", "never synced"])
+@pytest.mark.parametrize(
+    "lying_disk", [False, pytest.param(True, marks=pytest.mark.long)], ids=["synced", "never synced"]
+)
 async def test_power_loss_on_all_hosts_loses_no_synced_write(tmp_path, lying_disk, require_root, require_tool):
     require_root()
     require_tool("mkfs.ext4", "e2fsprogs")

@@ -186,6 +186,7 @@ def test_member_without_a_leader_is_unavailable(own_etcd: Etcd) -> None:
         assert sink.addresses() == [A]
 
 
+@pytest.mark.long
 def test_tls_and_login(own_etcd: Etcd, node: Node, tmp_path: Path) -> None:
     ca, url = ClusterCa(tmp_path / "pki"), f"https://{HOST}:{free_port()}"
     cert, key = ca.server([], [HOST], is_client=True)  # the gateway connects to etcd with this certificate
@@ -312,6 +313,7 @@ def test_sync_survives_kill_and_source_restart(etcd: Etcd, node: Node, tmp_path:
     assert (after["revision"], after["mirror"]) == (before["revision"], {"sync": "etcd/etcd"})
 
 
+@pytest.mark.long
 def test_only_another_cluster_is_refused(etcd: Etcd, own_etcd: Etcd, node: Node, tmp_path: Path) -> None:
     def sync_once(source: Etcd) -> subprocess.CompletedProcess[str]:
         options = "--name", "two", "--domain", "two", "--namespace", "two", "--once"

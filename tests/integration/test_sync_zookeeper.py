@@ -172,6 +172,7 @@ def test_lost_permission_is_noticed(server: ZooKeeper, zk: KazooClient, monkeypa
     assert (sink.listings, sink.failures) == (1, [])
 
 
+@pytest.mark.long
 def test_unreadable_znode_is_skipped_but_keeps_its_instances(
     server: ZooKeeper, zk: KazooClient, node: Node, tmp_path: Path
 ) -> None:

@@ -19,7 +19,6 @@ from discovery.command import Meta, Register, StartHistory, encode
 from discovery.model import Instance, Port
 from discovery.store import Store
 from discovery.store.snapshot import backup
-from harness.cluster.measuring import also_measured
 from harness.cluster.nodes import Cluster, Node, running_node
 from harness.cluster.processes import freeze
 from harness.cluster.requirements import require_npm
@@ -86,11 +85,9 @@ def row(page: Any, id: str) -> Any:
     return page.locator(f"#table .row:has(.name:text-is('{id}'))")
 
 
-@also_measured
-def test_registration_and_expiry_appear_live_among_10000_instances(
-    large_page: Any, large_node: Node, measured: bool
-) -> None:
-    service = "timed" if measured else "live"  # both variants may run on one node
+@pytest.mark.long
+def test_registration_and_expiry_appear_live_among_10000_instances(large_page: Any, large_node: Node) -> None:
+    service = "live"
     large_page.evaluate(f"location.hash = 'default/{service}'")
     started = time.monotonic()
     large_node.register(service, "live-0", "10.0.0.7", ports={"http": 8080}, ttl=1)
@@ -101,8 +98,7 @@ def test_registration_and_expiry_appear_live_among_10000_instances(
     assert [event["kind"] for event in events] == ["registered", "expired"]
     large_page.locator("#events .failure", has_text="live-0 expired").wait_for()
     print(f"seen after {delay_s:.3f} s")
-    if measured:
-        assert delay_s < LIVE_S_MAX
+    assert delay_s < LIVE_S_MAX
     large_node.register(service, "live-0", "10.0.0.7", ttl=None)
     large_page.locator("#table .instance", has_text="no expiry").wait_for()
     large_page.locator("#table .dead").wait_for(state="detached")
@@ -323,6 +319,7 @@ def test_hosts_page_lists_agents_and_renders_their_metadata_as_text(page: Any, n
     page.locator("#hosts .host[data-state=bad]", has_text="failed").wait_for()  # it never renews its lease
 
 
+@pytest.mark.long
 def test_search_among_10000_instances_renders_few_rows(large_page: Any) -> None:
     assert large_page.locator("#table .row").count() < 60
     started = time.monotonic()
@@ -334,6 +331,7 @@ def test_search_among_10000_instances_renders_few_rows(large_page: Any) -> None:
     large_page.keyboard.press("Tab")
 
 
+@pytest.mark.long
 def test_selection_is_requested_only_for_the_visible_rows(large_page: Any, large_node: Node) -> None:
     page, path, urls = large_page, "namespaces/many/services/s07", []
     page.on("request", lambda request: urls.append(request.url))
@@ -350,6 +348,7 @@ def test_selection_is_requested_only_for_the_visible_rows(large_page: Any, large
     assert all("limit=1&" in url and url.count(",") < EACH / 2 for url in requests)
 
 
+@pytest.mark.long
 def test_keyboard_navigation(large_page: Any) -> None:
     large_page.evaluate("location.hash = '%'")  # a truncated link
     large_page.locator("#empty", has_text="Nothing to show").wait_for()
@@ -365,8 +364,8 @@ def test_keyboard_navigation(large_page: Any) -> None:
     assert large_page.evaluate("document.activeElement.querySelector('.name').textContent") == "i98"
 
 
-@also_measured
-def test_page_keeps_up_with_300_changes(large_page: Any, large_node: Node, measured: bool) -> None:
+@pytest.mark.long
+def test_page_keeps_up_with_300_changes(large_page: Any, large_node: Node) -> None:
     """The frame time is measured in CPU time, which does not grow on a busy machine."""
     session = large_page.context.new_cdp_session(large_page)
     session.send("Performance.enable", {"timeDomain": "threadTicks"})
@@ -389,8 +388,7 @@ def test_page_keeps_up_with_300_changes(large_page: Any, large_node: Node, measu
     large_page.locator("#services .entry", has_text="burst").locator(".size", has_text="300").wait_for()
     frame_ms = (spent_ms() - before_ms) / large_page.evaluate("window.frames_drawn")
     print(f"{frame_ms:.1f} ms of processor time a frame")
-    if measured:
-        assert frame_ms < FRAME_MS_MAX
+    assert frame_ms < FRAME_MS_MAX
 
 
 def test_hidden_tab_closes_its_watch_and_catches_up(page: Any, node: Node) -> None:

@@ -477,6 +477,7 @@ def test_sessions_and_audit_trail_are_accessible(page: Any, node: Node, audit: A
     node.request("PUT", f"/v1/session/destroy/{session}")
 
 
+@pytest.mark.long
 def test_pages_name_the_missing_permission(page: Any, tmp_path: Path, audit: Audit) -> None:
 
     def use(token: str) -> None:
