@@ -147,8 +147,9 @@ def _verdict(facts: Facts, resolves: bool | None, findings: list[Finding]) -> st
     if len((facts.selection or {}).get("groups", ())) > 1:
         verdict += " (each answer has one group of the split)"
     if any(code.startswith("resolver_") for code in codes):
-        return f"{verdict} in the cluster, but not with this host's resolver."
-    return verdict if verdict.endswith(".") else f"{verdict}."
+        verdict += " in the cluster, but not with this host's resolver"
+    failing = (finding.message for finding in findings if finding.code == "probe_failed")
+    return " ".join([verdict if verdict.endswith(".") else f"{verdict}.", *failing])
 
 
 def _similar(facts: Facts) -> list[str]:

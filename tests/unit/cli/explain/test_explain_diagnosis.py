@@ -121,6 +121,7 @@ def test_check_below_its_failure_threshold_is_shown_as_failing():
     [finding] = explanation.findings
     assert (explanation.resolves, finding.severity, finding.code) == (True, "warning", "probe_failed")
     assert f"failed its last probe, but is still ready: {name}: timed out" in finding.message
+    assert explanation.verdict.endswith(finding.message)
     assert "check passing" not in text.render(explanation)
 
 
