@@ -5,7 +5,8 @@ Each node announces the highest level that it supports. The level *in force* is 
 announced a higher one, and it never decreases. Every new or changed command, log entry, peer message or snapshot
 section gets a level and is used only when that level is in force (docs/decisions/011-feature-levels.md).
 
-Release 0.1.0 supports level 6 and release 0.7.0 level 11. The levels between the releases occur only in stored data.
+Release 0.1.0 supports level 6, 0.7.0 level 11, and 0.8.0 level 12. The levels between the releases occur only in stored
+data.
 """
 
 from __future__ import annotations
@@ -67,7 +68,9 @@ AUDIT: Final = 12
 """The state holds an audit trail. Its records, events and tokens are dated by the leader's wall clock."""
 MESH: Final = 12
 """A service can list the services that may call it."""
-LEVEL: Final = 12
+CONTAINERS: Final = 13
+"""An edge's token can register its host's containers, and agents report their host's conditions."""
+LEVEL: Final = 13
 """The highest level that this version supports."""
 
 _VARIABLE: Final = "DISCOVERY_TESTING_LEVEL"

@@ -19,7 +19,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from discovery import __version__
-from discovery.feature_levels import EXACT, LEVEL, SITES
+from discovery.feature_levels import CONVERGENCE, EXACT, LEVEL, SITES
 from harness.cluster.installations import Deployment, EdgeHost, Host
 from harness.cluster.nodes import HOST, free_port
 from harness.cluster.releases import source_of
@@ -27,7 +27,8 @@ from harness.cluster.site import probing
 from harness.dev.tree import ROOT
 from harness.waiting import eventually
 
-LEVELS = {"0.1.0": EXACT, "0.7.0": SITES}
+LEVELS = {"0.1.0": EXACT, "0.7.0": SITES, "0.8.0": CONVERGENCE}
+*OLDER, LATEST = LEVELS
 WAIT_S = 60
 AWAY_S_MAX = 8  # an agent that is away for 9 s may fail
 SERVICES = "namespaces/default/services"
@@ -358,7 +359,8 @@ class Upgrade:
         for request in () if self.has_agents else NEWER_THAN_0_1:
             refusal = new.request(*request)
             assert (refusal.status, b"feature level" in refusal.body) == (409, True), request
-        assert not has_adopted(new)  # its corrections would need level 12
+        if LEVELS[self.release] < CONVERGENCE:
+            assert not has_adopted(new)  # its corrections would need that level
         eventually(lambda: self.stored(new) == self.stored(self.nodes[2]), WAIT_S, "the same state in both versions")
 
     def stored(self, node):
@@ -628,7 +630,7 @@ class Upgrade:
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("release", [pytest.param("0.1.0", marks=pytest.mark.long), "0.7.0"])
+@pytest.mark.parametrize("release", [*(pytest.param(old, marks=pytest.mark.long) for old in OLDER), LATEST])
 def test_rolling_upgrade_keeps_all_data_and_loses_no_write_or_answer(tmp_path, release):
     with ExitStack() as stack:
         upgrade = Upgrade(release, tmp_path, stack)

@@ -71,7 +71,7 @@ def test_list_survives_older_clients_an_upgrade_an_outage_and_a_rebuild(tmp_path
         assert "mesh_level" in explain("api", "--from", "web", *flags)[1]
         for node in site.nodes[1:]:
             upgrade(node)
-        eventually(lambda: first.request("GET", "cluster").json()["level"] == 12, WAIT_S, "level 12")
+        eventually(lambda: first.request("GET", "cluster").json()["level"] >= 12, WAIT_S, "level 12")
         run_cli(*allow, *flags)
         assert explain("api", "--from", "web", *flags) == (True, {})
         assert "allow_from none -> default/web" in run_cli("audit", *flags).stdout

@@ -19,24 +19,31 @@ from harness.dev.tree import ROOT
 RELEASES: Final = {
     "0.1.0": "54fe0b124b16964212045399cfd2209a837bd27c",
     "0.7.0": "bfb8c97817afe9aeb379fe0e3de3995dd2006d99",
+    "0.8.0": "432e9e083fdcb9c4355360d20b719902f9ec4eb7",
 }
 RELEASED_LIBRARY: Final = Path(sys.prefix, "released", "pysyncobj")
-"""The PySyncObj of these releases, from ``requirements/released.txt``. They refuse to start with any other."""
+"""The PySyncObj from ``requirements/released.txt``."""
+NEED_RELEASED_LIBRARY: Final = {"0.1.0", "0.7.0"}
+"""The releases that refuse to start with the PySyncObj of this tree."""
 
 
 def source_of(version: str) -> Path:
-    """Return a directory with a release and its PySyncObj. It is unpacked once, and keeps its bytecode between runs."""
+    """Return a directory with a release and any older PySyncObj that it needs.
+
+    It is unpacked once, and keeps its bytecode between runs.
+    """
     commit = RELEASES[version]
     target = cache() / f"release-{version}-{commit}"
     if not target.exists():
-        require(RELEASED_LIBRARY.is_dir(), f"{RELEASED_LIBRARY}: make test-setup")
         command = ["git", "-C", str(ROOT), "archive", commit, "discovery", "dns", "api"]
         archive = subprocess.run(command, capture_output=True, check=False)  # noqa: S603
         require(archive.returncode == 0, f"the git history: {archive.stderr.decode().strip()}")
         with tempfile.TemporaryDirectory(dir=cache()) as folder:
             (unpacked := Path(folder, "source")).mkdir()
             subprocess.run(["tar", "-xC", str(unpacked)], input=archive.stdout, check=True)  # noqa: S603, S607
-            shutil.copytree(RELEASED_LIBRARY, unpacked / "pysyncobj")
+            if version in NEED_RELEASED_LIBRARY:
+                require(RELEASED_LIBRARY.is_dir(), f"{RELEASED_LIBRARY}: make test-setup")
+                shutil.copytree(RELEASED_LIBRARY, unpacked / "pysyncobj")
             with suppress(OSError):  # another process was faster
                 unpacked.rename(target)
     return target
