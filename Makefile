@@ -44,7 +44,7 @@ export PYTHONSAFEPATH := 1
 # The tests start hundreds of processes. Without cached bytecode, each would take twice as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-setup test-system test-long check lint types coverage simulate bench soak fmt man protos pictures packages clients programs slow-programs wheels lock clean
+.PHONY: help run test test-setup test-system test-long check lint types coverage simulate bench soak fmt man protos pictures packages clients programs slow-programs layers wheels lock clean
 
 help:
 	@echo 'make run          Run three nodes and a sample service. Ctrl-C stops them. Data is in .run/.'
@@ -90,7 +90,7 @@ test-system: test-setup
 
 # The parts run one after another, because some measure speed. A failed part does not stop the others.
 test-long: export TESTS_FULL := 1
-test-long: $(STAMP) packages clients programs slow-programs wheels
+test-long: $(STAMP) packages clients programs slow-programs layers wheels
 ifdef T
 	$(PYTEST) -m long -s $(T)
 else
@@ -209,6 +209,10 @@ $(CLIENTS)/bin/grpc-node-client: $(wildcard tests/drills/programs/grpc/node/*)
 $(CLIENTS)/kubernetes-crds: $(wildcard requirements/kubernetes-crds/*)
 $(addprefix $(CLIENTS)/bin/,consul consul-go-client $(SLOW_PROGRAMS)) $(CLIENTS)/kubernetes-crds: | packages
 	@tests/install-programs $(@F)
+
+# The root file systems of the hosts that the long tests boot. The script skips those that are current.
+layers: $(STAMP) packages
+	@tests/install-layers
 
 # A virtual environment of the newest Python with the runtime packages.
 $(CLIENTS)/newest: requirements/run.txt $(CLIENTS)/bin/consul

@@ -3,6 +3,8 @@
 It gets a copy of ``/etc`` and its own ``/run``, ``/var/lib``, ``/opt``, processes, network and cgroups, so the
 machine's services are neither started nor changed. ``/opt/discovery`` runs this checkout with the tests' Python. Needs
 root and the Debian package systemd.
+
+It starts in a second, but runs none of the boot units. :mod:`harness.cluster.debian_hosts` boots whole systems.
 """
 
 from __future__ import annotations
@@ -98,10 +100,24 @@ class Systemd:
             path.read_text(errors="replace") for path in (self.folder / "log", self.folder / "output") if path.exists()
         )
 
+    def argv(self, *argv: str) -> list[str]:
+        """Return the arguments that run a command in systemd's namespaces."""
+        return [
+            "nsenter",
+            f"--target={self.pid}",
+            "--mount",
+            "--pid",
+            "--net",
+            "--uts",
+            "--ipc",
+            "--cgroup",
+            "--",
+            *argv,
+        ]
+
     def run(self, *argv: str) -> str:
         """Run a command in systemd's namespaces and return its stdout. Raises :class:`OSError` if it fails."""
-        nsenter = ["nsenter", f"--target={self.pid}", "--mount", "--pid", "--net", "--uts", "--ipc", "--cgroup", "--"]
-        result = subprocess.run([*nsenter, *argv], capture_output=True, text=True, timeout=TIMEOUT_S, check=False)  # noqa: S603
+        result = subprocess.run(self.argv(*argv), capture_output=True, text=True, timeout=TIMEOUT_S, check=False)  # noqa: S603
         if result.returncode:
             raise OSError(f"{' '.join(argv)}: {result.stderr}{result.stdout}\n{self.log()}")
         return result.stdout
@@ -157,7 +173,7 @@ def running_systemd(folder: Path, configuration: Mapping[str, str], service: str
     finally:
         process.kill()
         process.wait()
-        eventually(lambda: _remove_cgroups(name), TIMEOUT_S, "empty control groups")
+        eventually(lambda: remove_cgroups(name), TIMEOUT_S, "empty control groups")
         shutil.rmtree(folder / "etc", ignore_errors=True)
 
 
@@ -168,7 +184,8 @@ def _write(folder: Path, files: Mapping[str, str]) -> None:
         (folder / name).write_text(text)
 
 
-def _remove_cgroups(name: str) -> bool:
+def remove_cgroups(name: str) -> bool:
+    """Remove the empty cgroups below ``name`` in every hierarchy, and return whether none is left."""
     cgroups = [path for root in cgroup_roots() for path in (root / name).glob("**/")]
     for cgroup in sorted(cgroups, key=lambda path: -len(path.parts)):
         with contextlib.suppress(OSError):

@@ -128,6 +128,8 @@ def test_every_module_is_used():
     assert modules - used == set()
 
 
-@pytest.mark.parametrize("script", [".ci/run", "tests/install-packages", "tests/install-programs"])
+@pytest.mark.parametrize(
+    "script", [".ci/run", "tests/install-layers", "tests/install-packages", "tests/install-programs"]
+)
 def test_script_is_executable(script):
     assert os.access(ROOT / script, os.X_OK)
