@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import io
 import os
+import signal
 import sys
 
 from discovery.supervisor import STARTUP_VARIABLE
@@ -33,6 +34,8 @@ def main() -> None:
         from discovery.cli import oci_hook
 
         sys.exit(oci_hook.main(sys.argv[2:]))
+    # The imports are slow. A daemon must survive a reload meanwhile; the group unblocks SIGHUP for other commands.
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
     from discovery.cli.root import group
 
     if isinstance(sys.stdout, io.TextIOWrapper):  # escape characters that the terminal's encoding lacks

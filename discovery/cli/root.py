@@ -7,6 +7,7 @@ Exit codes: 0 success, 1 failure, 2 usage or configuration error. Click reports 
 from __future__ import annotations
 
 import pkgutil
+import signal
 import sys
 from collections.abc import Iterator, Mapping
 from typing import Final
@@ -129,6 +130,8 @@ class _LazyCommands(Mapping[str, click.Command]):
 @click.pass_context
 def group(ctx: click.Context) -> None:
     """Service discovery: register services over HTTP and find them through DNS."""
+    if ctx.invoked_subcommand not in ("serve", "edge"):  # their supervisor unblocks it once it can reload
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})
     if ctx.invoked_subcommand in LINUX_COMMANDS and not sys.platform.startswith("linux"):
         click.echo(
             f"error: `discovery {ctx.invoked_subcommand}` runs only on Linux, not on {sys.platform}; "

@@ -2,9 +2,10 @@
 
 import sys
 
-from discovery.system import libraries
+from discovery.system import libraries, process
 
 if __name__ == "__main__":
+    process.discard_sighup()
     libraries.import_aiohttp()
 
     from discovery.edge.main import main

@@ -3,9 +3,10 @@
 import gc
 import sys
 
-from discovery.system import libraries
+from discovery.system import libraries, process
 
 if __name__ == "__main__":
+    process.discard_sighup()
     # Collect rarely, from the first import on. The collector does not track the store's records, so it finds little.
     gc.set_threshold(50_000, 50, 100)
     libraries.import_aiohttp()

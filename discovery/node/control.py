@@ -55,7 +55,7 @@ class Control:
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
         self._received = b""
-        self._last_waiting = ""
+        self._last_waiting: dict[str, object] = {}
         self._on_workers: Callable[[WorkerList], None] = lambda workers: None
         self._on_reload: Callable[[dict[str, Any]], None] = lambda settings: None
         self._on_records: Callable[[dict[str, Any]], None] = lambda settings: None
@@ -127,11 +127,12 @@ class Control:
         """Report that the node is serving."""
         self._send({"ready": True})
 
-    def waiting(self, reason: str) -> None:
-        """Report what the node is waiting for, unless that is unchanged."""
-        if reason != self._last_waiting:
-            self._last_waiting = reason
-            self._send({"waiting": reason})
+    def waiting(self, reason: str, *, serves_dns: bool = False) -> None:
+        """Report what the node is waiting for and whether DNS answers meanwhile, unless both are unchanged."""
+        message = {"waiting": reason, "dns": serves_dns}
+        if message != self._last_waiting:
+            self._last_waiting = message
+            self._send(message)
 
     def serving(self, workers: list[int]) -> None:
         """Report the pids of the workers that are serving on the DNS port."""

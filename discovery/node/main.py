@@ -252,7 +252,8 @@ class Node:
                 await self._agent.finish_startup()
                 continue
             details = "; ".join(problem.detail for problem in missing)
-            self._control.waiting(self._raft.waiting() or f"start-up to finish: {details}")
+            serves_dns = not any("dns" in problem.areas for problem in missing)
+            self._control.waiting(self._raft.waiting() or f"start-up to finish: {details}", serves_dns=serves_dns)
             await asyncio.sleep(READY_POLL_S)
         gc.collect()  # only now, because it would hold up the workers while they receive the state
         gc.freeze()

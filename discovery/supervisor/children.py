@@ -32,6 +32,7 @@ class Children:
         retiring: old workers that are being replaced, with their indexes.
         ready: whether the node has been ready at any time since the daemon started.
         node_ready: whether the current node process is serving.
+        serves_dns: whether it feeds the DNS workers, which it also does without a quorum.
         serving: the pids of the workers that are serving on the DNS port.
         control: the channel to the node process, if it is open.
         udp_keeper: keeps the UDP port open if the only worker dies. With more workers, the others take its queries.
@@ -52,7 +53,7 @@ class Children:
         ]
         self.helpers: Final = [Child(name, self._start_helper) for name in launcher.helpers()]
         self.retiring: dict[Child, int] = {}
-        self.ready = self.node_ready = False
+        self.ready = self.node_ready = self.serves_dns = False
         self.serving: list[int] = []
         self.control: Channel | None = None
         self.udp_keeper: Final = Keeper()
@@ -110,7 +111,7 @@ class Children:
 
     def resume(self, handover: upgrade.Handover) -> upgrade.Rollout:
         """Adopt the previous version's children, and return the rollout that replaces them."""
-        self.ready = self.node_ready = True
+        self.ready = self.node_ready = self.serves_dns = True
         self.node.adopt(handover.node)
         fd, received = handover.control
         os.set_inheritable(fd, False)
@@ -193,7 +194,7 @@ class Children:
 
     def on_node_exit(self) -> None:
         """Read the exited node's last messages, which may give the reason, and close the channel."""
-        self.node_ready = False
+        self.node_ready = self.serves_dns = False
         self._read()
         self.close()
 
@@ -220,4 +221,6 @@ class Children:
             self.serving = list(message["serving"])
         if message.get("ready"):
             self.node_ready = True
+        if message.get("ready") or message.get("dns"):
+            self.serves_dns = True
         self._message_handler(message)

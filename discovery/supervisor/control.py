@@ -12,7 +12,8 @@ To the node:
 
 From the node:
 
-* ``{"waiting": "…"}`` until it is ready, then ``{"ready": true}`` once.
+* ``{"waiting": "…"}`` until it is ready, then ``{"ready": true}`` once. The former has ``"dns": true`` if DNS already
+  answers from the stored state.
 * ``{"serving": [pid, …]}``: the workers that are serving on the DNS port.
 * ``{"reread": "…"}``: the hosts or zone files have changed and settled. The value is the digest of their versions.
 * ``{"fatal": {"exit": 1 | 2, "text": "…"}}`` before it exits for a reason that a restart cannot fix.

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 import selectors
 import signal
@@ -42,6 +43,7 @@ logger: Final = logging.getLogger(__name__)
 
 SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2, signal.SIGCHLD)
 REPORT_INTERVAL_S: Final = 3.0
+START_WAIT_S: Final = 10.0  # how long a node that cannot serve DNS may hold up the boot, once it has read its disk
 DRAIN_TIMEOUT_S: Final = 20.0  # for the leadership transfer and requests in flight
 STOP_TIMEOUT_S: Final = 3.0  # for workers, and after a second signal
 FORCE_STOP_AFTER_S: Final = 0.3  # a terminal and a process manager may both forward the same Ctrl-C
@@ -160,6 +162,7 @@ class Supervisor:
         self._exit_code = 0
         self._waiting = "the node process to start"
         self._report_at = time.monotonic() + REPORT_INTERVAL_S
+        self._start_ends_at = math.inf  # from then on, the service manager is told that the daemon has started
         if handover is not None:
             logger.info("re-executed as the installed version; replacing the node process and workers")
             self._rollout = self._children.resume(handover)
@@ -171,8 +174,9 @@ class Supervisor:
         try:
             while not self._finished():
                 self._advance_rollout()
-                self._reload()
-                self._children.start_due(time.monotonic())
+                with process.blocked(signal.SIGHUP):  # for the children, because `systemctl kill` signals them too
+                    self._reload()
+                    self._children.start_due(time.monotonic())
                 self._progress.write(self._preflight, self._rollout, self._children.node, self._children.workers)
                 for key, _ in self._selector.select(self._timeout_s()):
                     key.data()
@@ -218,13 +222,22 @@ class Supervisor:
         return self._children.unresponsive(now) if self._phase == "running" else ()
 
     def _report_waiting(self) -> None:
-        """Log what the node is waiting for every few seconds, until it is ready."""
+        """Log what the node is waiting for every few seconds, until it is ready.
+
+        The host's boot waits for the service manager's start job, so that must end even if no other host ever responds.
+        """
         now = time.monotonic()
         if self._children.ready or self._phase != "running" or now < self._report_at:
             return
         self._report_at = now + REPORT_INTERVAL_S
         logger.info("not ready yet: waiting for %s", self._waiting)
-        self._notifier.starting(self._waiting)
+        if now < self._start_ends_at:
+            self._notifier.starting(self._waiting)
+        else:
+            self._notifier.ready(f"waiting for {self._waiting}")
+
+    def _end_start_within(self, delay_s: float) -> None:
+        self._start_ends_at = min(self._start_ends_at, time.monotonic() + delay_s)
 
     # Signals
 
@@ -296,7 +309,7 @@ class Supervisor:
         upgrading = self._preflight is not None or (self._rollout is not None and self._rollout.is_upgrade)
         if not upgrading and self._reader is None and self._phase == "running":
             self._start_reading()
-        if self._workers_outdated and self._rollout is None and self._children.node_ready:
+        if self._workers_outdated and self._rollout is None and self._children.serves_dns:
             self._rollout = self._children.restart_for_reload(helpers=self._helpers_outdated)
             self._workers_outdated = self._helpers_outdated = False
 
@@ -386,7 +399,8 @@ class Supervisor:
         self._progress.start("SIGUSR2: running the preflight check of the installed version")
         preflight = upgrade.Preflight(self._launcher.sockets.addresses())
         try:
-            preflight.start(time.monotonic())
+            with process.blocked(signal.SIGHUP):
+                preflight.start(time.monotonic())
             self._preflight = preflight
         except OSError as error:
             self._progress.fail(f"cannot start the preflight check: {error}")
@@ -405,26 +419,27 @@ class Supervisor:
         if handover is None:
             self._progress.fail("the node process is restarting; try again")
             return
-        signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
         self._notifier.reloading("upgrading to the installed version")
         try:
-            upgrade.reexec(handover)
+            with process.blocked(*SIGNALS):
+                upgrade.reexec(handover)
         except OSError as error:
             self._progress.fail(f"cannot execute the installed version: {error}")
             self._notifier.ready(self._launcher.ready_line())
-        finally:
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
 
     def _advance_rollout(self) -> None:
         if self._preflight is not None:
             self._preflight.enforce_deadline()
         if self._rollout is None or self._phase != "running":
             return
-        self._rollout.step(self._children.node_ready, self._children.serving)
+        # An upgrade waits for a leader, so that the next host's upgrade cannot cost the quorum.
+        ready = self._children.node_ready if self._rollout.is_upgrade else self._children.serves_dns
+        self._rollout.step(ready, self._children.serving)
         if self._rollout.done:
             event = "upgrade complete" if self._rollout.is_upgrade else "reload complete"
             self._rollout = None
-            self._notifier.ready(self._launcher.ready_line())
+            if self._children.node_ready:
+                self._notifier.ready(self._launcher.ready_line())
             logger.info("%s", event)
 
     # Children
@@ -455,6 +470,7 @@ class Supervisor:
             children.udp_keeper.on_exit(now)
         if child is children.node:
             children.on_node_exit()
+            self._end_start_within(START_WAIT_S)
             if self._phase == "running" and status == 2:
                 self._fail(2, "the node process rejected its configuration")
         delay = child.on_exit(status, now, restart=self._phase == "running")
@@ -472,6 +488,9 @@ class Supervisor:
         """Handle a control message from the node process."""
         if "waiting" in message:
             self._waiting = message["waiting"]
+            self._end_start_within(START_WAIT_S)
+        if message.get("dns"):
+            self._report_at = self._start_ends_at = time.monotonic()
         if message.get("ready"):
             self._notifier.status(self._launcher.ready_line())
             if not self._children.ready:

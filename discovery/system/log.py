@@ -2,18 +2,23 @@
 
 This module uses only the standard library, because the supervisor and the DNS workers import it. Pass structured fields
 in ``extra``: ``logger.info("peer connected", extra={"peer": "n2"})``. Nothing is redacted, so never log a secret.
+If the destination is systemd's journal, each line starts with its priority, as in sd-daemon(3).
 """
 
 from __future__ import annotations
 
 import json
 import logging
+import os
 import sys
 from datetime import UTC, datetime
 from typing import Any, Final, TextIO
 
+logger: Final = logging.getLogger(__name__)
+
 _STANDARD_ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 _PLAIN_CHARS: Final = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_.:/[]@+%")
+_PRIORITIES: Final = {logging.DEBUG: 7, logging.INFO: 6, logging.WARNING: 4, logging.ERROR: 3, logging.CRITICAL: 2}
 
 
 def setup(format: str = "text", level: str = "info", *, process: str, stream: TextIO | None = None) -> None:
@@ -25,12 +30,41 @@ def setup(format: str = "text", level: str = "info", *, process: str, stream: Te
         process: the process name for each line, such as ``supervisor``, ``node`` or ``dns-1``.
         stream: the destination; stderr by default.
     """
-    handler = logging.StreamHandler(stream or sys.stderr)
+    stream = stream or sys.stderr
+    handler = _JournalHandler(stream) if _is_journal(stream) else logging.StreamHandler(stream)
     handler.setFormatter(JsonFormatter(process) if format == "json" else TextFormatter(process))
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(level.upper())
     logging.captureWarnings(True)
+    if _is_journal(stream):  # Python's own traceback would have no priority
+        sys.excepthook = lambda *error: logger.critical("uncaught exception", exc_info=error)
+
+
+def for_stderr(error: str) -> str:
+    """Return an error message that is printed rather than logged, with its priority if stderr is the journal."""
+    return _with_priority(error, logging.ERROR) if _is_journal(sys.stderr) else error
+
+
+def _is_journal(stream: TextIO) -> bool:
+    """Compare the stream with ``JOURNAL_STREAM``, which a process with redirected output also inherits."""
+    try:
+        status = os.fstat(stream.fileno())
+    except (AttributeError, OSError, ValueError):  # it is absent, closed or not a file
+        return False
+    return os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"
+
+
+def _with_priority(text: str, level: int) -> str:
+    prefix = f"<{_PRIORITIES.get(level, _PRIORITIES[logging.INFO])}>"
+    return prefix + text.replace("\n", f"\n{prefix}")
+
+
+class _JournalHandler(logging.StreamHandler[TextIO]):
+    """A handler for the journal, which makes a separate entry of each line."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        return _with_priority(super().format(record), record.levelno)
 
 
 def _fields(record: logging.LogRecord) -> dict[str, Any]:

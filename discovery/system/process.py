@@ -90,6 +90,22 @@ def signal_pipe(numbers: Collection[signal.Signals]) -> Iterator[socket.socket]:
         writer.close()
 
 
+@contextlib.contextmanager
+def blocked(*numbers: signal.Signals) -> Iterator[None]:
+    """Postpone signals until the end of the block. A program that is started within it keeps them blocked."""
+    previous = signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous)
+
+
+def discard_sighup() -> None:
+    """Survive SIGHUP without passing that on to script checks, which would inherit a blocked or ignored signal."""
+    signal.signal(signal.SIGHUP, lambda *_: None)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})
+
+
 def name() -> bytes:
     """Return the name that ``ps`` and ``pgrep`` show for this process. It changes with each ``execve``."""
     buffer = ctypes.create_string_buffer(_NAME_BYTES)

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 import os
+import re
 import signal
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from harness.cluster.nodes import Node, querying, running_node
+from harness.cluster.edges import Edge
+from harness.cluster.nodes import Node, querying, running_cluster, running_node
+from harness.cluster.processes import children
 from harness.waiting import eventually
 
 TIMEOUT_S = 30.0
@@ -80,3 +85,76 @@ def test_worker_is_restarted_and_node_can_stop_while_a_reload_reads_its_files(co
     with file.open("w"):
         os.kill(configured.supervisor, signal.SIGTERM)
         assert configured.process.wait(TIMEOUT_S) == 0
+
+
+def signal_masks(status: str) -> int:
+    """Return the signals that a process blocks or ignores, from the text of ``/proc/PID/status``."""
+    blocked, ignored = re.findall(r"Sig(?:Blk|Ign):\s+([0-9a-f]+)", status)
+    return int(blocked, 16) | int(ignored, 16)
+
+
+SIGHUP_BIT = 1 << (signal.SIGHUP - 1)
+
+
+def send_sighup_to_all_until(daemon: Node, message: str) -> None:
+    """Keep signaling the supervisor and its children, as ``systemctl kill`` does, until the log has the message."""
+
+    def has_logged() -> bool:
+        assert daemon.process is not None
+        assert daemon.process.poll() is None, daemon.log()
+        for pid in (daemon.supervisor, *children(daemon.supervisor)):
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGHUP)
+        return message in daemon.log()
+
+    eventually(has_logged, 2 * TIMEOUT_S, message)
+
+
+def wait_until_importing(daemon: Node) -> None:
+    """Wait until the interpreter has started, and the command loads its first library."""
+    maps = Path(f"/proc/{daemon.supervisor}/maps")
+    while "msgspec" not in maps.read_text():
+        assert daemon.process is not None
+        assert daemon.process.poll() is None, daemon.log()
+
+
+@pytest.mark.parametrize("role", ["node", "edge"])
+def test_sighup_ends_no_process_during_the_start_or_an_upgrade(role: str, node: Node, tmp_path: Path) -> None:
+    with contextlib.closing(
+        Node("n1", tmp_path) if role == "node" else Edge("e1", tmp_path, follow=[node.url])
+    ) as daemon:
+        wait_until_importing(daemon.start())
+        send_sighup_to_all_until(daemon, "ready id=")
+        os.kill(daemon.supervisor, signal.SIGUSR2)
+        send_sighup_to_all_until(daemon, "upgrade complete")
+        assert "(SIGHUP)" not in daemon.log()
+        assert " ERROR " not in daemon.log()
+
+
+def test_reload_requested_during_the_start_is_not_lost(tmp_path: Path, file: Path) -> None:
+    with contextlib.closing(Node("n1", tmp_path, options=("--config", str(file)))) as node:
+        wait_until_importing(node.start())
+        send_sighup(node, "SIGHUP: no option changed")
+
+
+def test_script_check_does_not_inherit_the_protection_from_sighup(tmp_path: Path) -> None:
+    services, status = tmp_path / "services", tmp_path / "status"
+    services.mkdir()
+    check = {"args": ["cp", "/proc/self/status", str(status)], "interval": "1s"}
+    (services / "web.json").write_text(json.dumps({"service": {"name": "web", "check": check}}))
+    with running_node(tmp_path, options=("--services-dir", str(services), "--checks-scripts")):
+        eventually(lambda: "SigCgt" in status.read_text(), TIMEOUT_S, "the script")
+    assert not signal_masks(status.read_text()) & SIGHUP_BIT
+
+
+def test_reload_applies_on_a_node_that_started_without_a_quorum(tmp_path: Path, file: Path) -> None:
+    with running_cluster(tmp_path, size=2, options=("--config", str(file))) as cluster:
+        node = cluster.leader()
+        node.register("web", "web-0", "10.0.0.7", ttl=None)
+        node.terminate()
+        cluster.close()
+        node.start()
+        eventually(lambda: node.query("web.default").addresses == ["10.0.0.7"], TIMEOUT_S, "the stored state")
+        file.write_text("[dns]\nttl = 9\n")
+        send_sighup(node, "reload complete")
+        assert node.query("web.default").message.a.ttl == 9

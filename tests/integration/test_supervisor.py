@@ -243,3 +243,23 @@ def test_port_in_use_exits_2_and_names_the_option(start: Start) -> None:
         supervised = start(http=f"127.0.0.1:{port}")
         assert supervised.exit_code() == 2
     assert f"--http (key http.listen): 127.0.0.1:{port}: TCP port {port} is in use" in supervised.text("err")
+
+
+@pytest.mark.parametrize(
+    ("mode", "wait_s", "status"),
+    [("serves DNS", 3600, "a leader"), ("waits", 0.2, "a leader"), ("crashes", 0.2, "the node process to start")],
+)
+def test_start_ends_for_the_service_manager_although_the_node_is_not_ready(
+    start: Start, monkeypatch: pytest.MonkeyPatch, mode: str, wait_s: float, status: str
+) -> None:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        manager.bind("")  # an abstract address
+        monkeypatch.setenv("NOTIFY_SOCKET", f"@{manager.getsockname()[1:].decode()}")
+        monkeypatch.setenv("START_WAIT_S", str(wait_s))
+        supervised = start(mode)
+        manager.settimeout(30)
+        deadline = time.monotonic() + 30
+        while "READY=1" not in (lines := manager.recv(4096).decode().splitlines()):
+            assert time.monotonic() < deadline
+    assert f"STATUS=waiting for {status}" in lines
+    assert supervised.text("out") == ""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from discovery.cli.setup import runners
 from harness.cluster.dns_query import query_dns
 from harness.cluster.nodes import request
 from harness.cluster.systemd import ROOT, UNITS, Systemd, running_systemd
@@ -80,6 +82,21 @@ def test_node_unit_has_required_settings() -> None:
     assert float(values["TimeoutStopSec"][0]) > 23, "must exceed the longest shutdown"
 
 
+@pytest.mark.parametrize("role", [["serve"], ["edge", "--ca-file", "/srv/ca.pem"]], ids=["node", "edge"])
+def test_reload_checks_the_file_that_init_or_join_chose(role: list[str]) -> None:
+    command = [*runners.program(), *role, "--config", "/srv/my $conf/discovery.toml"]
+    unit = runners.unit_text(runners.UNIT_TEMPLATE.read_text(), command, Path("/srv/data"))
+    send, check = re.findall(r"^ExecReload=(.*)$", unit, re.M)
+    assert send == "/bin/kill -HUP $MAINPID"
+    assert shlex.split(check) == [
+        *runners.program(),
+        "check-config",
+        "--quiet",
+        "--config",
+        "/srv/my $$conf/discovery.toml",
+    ]
+
+
 def test_node_unit_restarts_after_any_exit_code() -> None:
     """Exit code 2 includes an address that is not up yet after a boot, and a port that is briefly in use."""
     values = settings("discovery")
@@ -105,6 +122,13 @@ def test_systemd_starts_watches_and_stops_the_node(tmp_path: Path) -> None:
             assert request(URL, "PUT", path, body).status == 201
             assert query_dns(DNS, "web.default.svc.cluster.local.").addresses == ["10.1.2.3"]
 
+        systemd.run("systemctl", "reload", "discovery")
+        systemd.run("sh", "-c", "echo 'bogus = = 1' >>/etc/discovery/discovery.toml")
+        with pytest.raises(OSError, match=r"Job for discovery\.service failed"):
+            systemd.run("systemctl", "reload", "discovery")
+        eventually(lambda: "SIGHUP: reload failed" in systemd.log(), TIMEOUT_S, "the daemon's own report")
+        systemd.run("sed", "-i", "/bogus/d", "/etc/discovery/discovery.toml")
+
         systemd.run("systemctl", "kill", "--signal=USR2", "--kill-whom=main", "discovery")
         eventually(lambda: "upgrade complete" in systemd.log(), TIMEOUT_S, "an upgrade")
         eventually(lambda: systemd.show("ActiveState") == "active", TIMEOUT_S, "active again")
@@ -128,15 +152,13 @@ def test_systemd_starts_watches_and_stops_the_node(tmp_path: Path) -> None:
 
 @pytest.mark.system
 @pytest.mark.timeout(240)
-def test_systemd_does_not_kill_node_without_quorum(tmp_path: Path) -> None:
-    """The start timeout is five seconds and the peer never starts. The node extends the timeout until it is stopped."""
+def test_unit_of_a_node_without_state_or_peers_finishes_starting(tmp_path: Path) -> None:
+    """The start timeout is five seconds and the peer never starts. The node extends the timeout while it waits."""
     with running_systemd(tmp_path, {"discovery.toml": MISSING_PEER}, "TimeoutStartSec=5\nWatchdogSec=2\n") as systemd:
-        systemd.run("systemctl", "start", "--no-block", "discovery")
-        eventually(lambda: "n2" in systemd.show("StatusText"), TIMEOUT_S, "the missing peer in the status")
-        eventually(
-            lambda: systemd.log().count("not ready yet: waiting for") >= 2, TIMEOUT_S, "repeated waiting messages"
-        )
-        assert systemd.show("SubState") == "start"
+        systemd.run("systemctl", "start", "discovery")
+        assert systemd.show("StatusText").startswith("waiting for peers n2")
+        assert systemd.log().count("not ready yet: waiting for") >= 2
+        assert "ready id=" not in systemd.log()
         assert systemd.show("NRestarts") == "0"
         systemd.run("systemctl", "stop", "discovery")
         assert systemd.show("Result") == "success"

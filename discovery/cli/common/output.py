@@ -135,12 +135,14 @@ def fail(message: str, *, code: int = 1, hint: str = "", problem: object = None)
         hint: the remedy, printed on a line of its own.
         problem: the server's error document (RFC 9457), included in JSON output only.
     """
+    from discovery.system import log  # imported late, so that client commands start without logging
+
     progress.stop()
     context = click.get_current_context(silent=True)
     if context is not None and context.params.get("as_json"):
         details = {"hint": hint, "problem": problem}
         fail_as_json({"error": message} | {name: value for name, value in details.items() if value}, code)
-    click.echo(f"error: {message}" + (f"\nhint: {printable(hint)}" if hint else ""), err=True)
+    click.echo(log.for_stderr(f"error: {message}" + (f"\nhint: {printable(hint)}" if hint else "")), err=True)
     sys.exit(code)
 
 

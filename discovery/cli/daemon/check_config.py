@@ -22,6 +22,7 @@ from discovery.config.addresses import advertised_host
 from discovery.config.loader import load_with_errors
 from discovery.config.schema import OPTIONS, Config, RawConfig, value_of
 from discovery.errors import ConfigError
+from discovery.system import log
 
 EPILOG: Final = """\b
 Check the configuration before a restart:
@@ -33,7 +34,7 @@ secret, certificate and service files. It opens no ports, so it can run next to 
 Exit codes: 0 the configuration is valid; 2 it has errors, each listed with its source, key and rule."""
 
 
-def _check_config(as_json: bool, config: Path | None, **flags: Any) -> None:
+def _check_config(as_json: bool, quiet: bool, config: Path | None, **flags: Any) -> None:
     """Validate the configuration and show where each value is set."""
     effective, raw = load_with_errors(config, os.environ, flags)
     errors = [error.detail for error in raw.errors] + [*_data_dir_errors(effective), *_backup_errors(effective)]
@@ -47,6 +48,9 @@ def _check_config(as_json: bool, config: Path | None, **flags: Any) -> None:
     if as_json:
         values = {key: {"value": value, "from": origin} for key, value, origin in _values(effective, raw)}
         output.print_json({"values": values, "faults": errors, "notes": notes})
+    elif quiet:
+        for text in errors:
+            click.echo(log.for_stderr(output.row(["error:", text])), err=True)
     else:
         click.echo(output.table(("KEY", "FROM", "VALUE"), map(_row, _values(effective, raw))))
         for kind, texts in (("note", notes), ("error", errors)):
@@ -148,6 +152,7 @@ check_config = Command(
     epilog=EPILOG,
     params=[
         click.Option(["--json", "as_json"], is_flag=True, help="Print the result and errors as JSON"),
+        click.Option(["--quiet"], is_flag=True, help="Print only the errors"),
         *serve.params,
     ],
     option_sections=OPTION_SECTIONS,

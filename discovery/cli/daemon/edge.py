@@ -13,6 +13,7 @@ from discovery.cli.common.command import Command
 from discovery.cli.daemon.serve import CONFIG_OPTION, OPTION_SECTIONS, load_at_start, to_click_option
 from discovery.config.schema import EDGE, OPTIONS
 from discovery.errors import ConfigError
+from discovery.system import log
 
 EPILOG: Final = """\b
 Serve DNS and the API on a host that is not a cluster member:
@@ -43,7 +44,7 @@ def _edge(config: Path | None, **flags: Any) -> None:
                 "--follow (key edge.follow): is required; set it to a node's URL, such as http://10.0.0.1:8500"
             )
     except ConfigError as error:
-        click.echo(f"discovery edge: {error.detail}", err=True)
+        click.echo(log.for_stderr(f"discovery edge: {error.detail}"), err=True)
         sys.exit(2)
     sys.exit(start.serve(edge_config, Sources(None if config is None else bytes(config), flags)))
 

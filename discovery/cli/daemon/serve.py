@@ -82,7 +82,7 @@ def _serve(config: Path | None, **flags: Any) -> None:
         if node_config.edge.follow:
             raise ConfigError("edge.follow: is for `discovery edge` only; remove it to run a node")
     except ConfigError as error:
-        click.echo(f"discovery serve: {error.detail}", err=True)
+        click.echo(log.for_stderr(f"discovery serve: {error.detail}"), err=True)
         sys.exit(2)
     sys.exit(start.serve(node_config, Sources(None if config is None else bytes(config), flags)))
 

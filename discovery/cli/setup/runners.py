@@ -289,8 +289,11 @@ def check_systemd(layout: Layout) -> None:
 
 
 def unit_text(template: str, arguments: Sequence[str], data_dir: Path) -> str:
-    """Return the unit with a command line, and with write access to the data directory."""
-    lines = "ExecStart=" + " ".join(_quote(argument).replace("$", "$$") for argument in arguments)
+    """Return the unit with a command line from :func:`command`, and with write access to the data directory."""
+    words = [_quote(argument).replace("$", "$$") for argument in arguments]
+    check = [*words[: len(program())], "check-config", "--quiet", "--config", words[words.index("--config") + 1]]
+    template = re.sub(r"(?m)^ExecReload=.* check-config .*$", lambda _: "ExecReload=" + " ".join(check), template)
+    lines = "ExecStart=" + " ".join(words)
     if data_dir != SYSTEM_DATA_DIR:
         lines += f"\nReadWritePaths={_quote(str(data_dir))}"
     return re.sub(r"(?m)^ExecStart=.*$", lambda _: lines, template)

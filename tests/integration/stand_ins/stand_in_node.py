@@ -51,8 +51,8 @@ if mode == "orphans":
     shell.wait()
 if mode == "garbage":
     channel.sendall(b'not json\n{"fatal": 3}\n[]\n{"ready": false}\n')
-if mode == "waits":
-    send({"waiting": "a leader"})
+if mode in ("waits", "serves DNS"):
+    send({"waiting": "a leader", "dns": mode == "serves DNS"})
 else:
     send({"ready": True})
 while data := channel.recv(4096):

@@ -24,6 +24,7 @@ class FakeLauncher(launch.Launcher):
 
 launch.Launcher = FakeLauncher  # type: ignore[misc]
 main.REPORT_INTERVAL_S = 0.05  # type: ignore[misc]
+main.START_WAIT_S = float(os.environ.get("START_WAIT_S", "10"))  # type: ignore[misc]
 if os.environ["MODE"] == "orphans":
     ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)  # PR_SET_CHILD_SUBREAPER: adopt orphans, as PID 1 does
 flags = {"http": (sys.argv[1],), "dns": ("127.0.0.1:0",), "raft": "127.0.0.1:0", "dns_workers": 2}

@@ -51,9 +51,15 @@ def test_unchanged_waiting_reason_is_sent_once(pair: Pair) -> None:
     supervisor, control = pair
     control.waiting("a leader")
     control.waiting("a leader")
+    control.waiting("a leader", serves_dns=True)
     control.waiting("DNS workers")
     control.ready()
-    assert received(supervisor) == [{"waiting": "a leader"}, {"waiting": "DNS workers"}, {"ready": True}]
+    assert received(supervisor) == [
+        {"waiting": "a leader", "dns": False},
+        {"waiting": "a leader", "dns": True},
+        {"waiting": "DNS workers", "dns": False},
+        {"ready": True},
+    ]
 
 
 def test_fatal_can_be_sent_without_an_event_loop(pair: Pair) -> None:

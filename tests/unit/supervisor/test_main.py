@@ -358,7 +358,7 @@ def test_changed_records_replace_only_the_workers(factory: Factory, monkeypatch:
     supervisor = factory.supervisor(helpers={"agent": 0})
     children, sent = supervisor._children, []
     children.start_due(time.monotonic())
-    children.node_ready = True
+    children.serves_dns = True
     monkeypatch.setattr(children, "notify_node", lambda **news: sent.append(news))
     monkeypatch.setattr(supervisor, "_save_records", lambda reading: True)
     monkeypatch.setattr(supervisor._launcher, "settings", lambda: {"ttl": 5}, raising=False)

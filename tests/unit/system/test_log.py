@@ -5,7 +5,11 @@ from __future__ import annotations
 import io
 import json
 import logging
+import os
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import pytest
 
@@ -70,3 +74,50 @@ def test_messages_below_the_level_are_dropped(logged: Callable[[str, str], io.St
     logging.getLogger("x").error("shown")
     assert "not shown" not in stream.getvalue()
     assert "shown" in stream.getvalue()
+
+
+def run_with_journal(folder: Path, *arguments: str, stderr: str = "journal") -> list[str]:
+    """Run Python with the file ``journal`` as its ``JOURNAL_STREAM``, and return the lines of the file ``stderr``."""
+    (folder / "journal").touch()
+    status = (folder / "journal").stat()
+    environment = os.environ | {"JOURNAL_STREAM": f"{status.st_dev}:{status.st_ino}"}
+    with (folder / stderr).open("w") as file:
+        subprocess.run([sys.executable, *arguments], stderr=file, env=environment, timeout=60, check=False)
+    return (folder / stderr).read_text().splitlines()
+
+
+def logging_script(format: str, statement: str) -> str:
+    return f"import logging; from discovery.system import log; log.setup({format!r}, 'debug', process='p'); {statement}"
+
+
+@pytest.mark.parametrize("format", ["text", "json"])
+def test_journal_gets_the_priority_of_each_level(format: str, tmp_path: Path) -> None:
+    script = logging_script(format, "[logging.log(level, 'event') for level in (10, 20, 30, 40, 50)]")
+    lines = run_with_journal(tmp_path, "-c", script)
+    assert [line[:3] for line in lines] == ["<7>", "<6>", "<4>", "<3>", "<2>"]
+
+
+@pytest.mark.parametrize("format", ["text", "json"])
+def test_journal_gets_a_priority_on_each_line_of_an_uncaught_exception(format: str, tmp_path: Path) -> None:
+    lines = run_with_journal(tmp_path, "-c", logging_script(format, "raise ValueError('broken')"))
+    assert "ValueError: broken" in lines[-1]
+    assert {line[:3] for line in lines} == {"<2>"}
+
+
+def test_redirected_output_has_no_priority_despite_an_inherited_variable(tmp_path: Path) -> None:
+    (line,) = run_with_journal(tmp_path, "-c", logging_script("json", "logging.error('event')"), stderr="file")
+    assert json.loads(line)["message"] == "event"
+
+
+@pytest.mark.parametrize("command", ["serve", "edge", "check-config --quiet"])
+def test_journal_gets_an_invalid_configuration_as_an_error(command: str, tmp_path: Path) -> None:
+    file = tmp_path / "discovery.toml"
+    file.write_text("bogus = = 1\n")
+    (line,) = run_with_journal(tmp_path, "-m", "discovery", *command.split(), "--config", str(file))
+    assert line.startswith("<3>")
+    assert str(file) in line
+
+
+def test_journal_gets_the_failure_of_a_command_as_an_error(tmp_path: Path) -> None:
+    script = "from discovery.cli.common import output; output.fail('no address', hint='wait')"
+    assert run_with_journal(tmp_path, "-c", script) == ["<3>error: no address", "<3>hint: wait"]

@@ -67,7 +67,7 @@ def test_top_level_commands_are_grouped() -> None:
 @pytest.mark.parametrize("path", ["serve", "edge", "check-config"])
 def test_server_options_are_grouped(path: str) -> None:
     listed = sections(help_of(path))
-    assert set(listed["Options"]) <= {"--config", "--json", "-h", "--help"}
+    assert set(listed["Options"]) <= {"--config", "--json", "--quiet", "-h", "--help"}
     assert listed["Logging"] == ["--dns-query-log", "--log-format", "--log-level"]
 
 
