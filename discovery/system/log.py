@@ -38,7 +38,7 @@ def setup(format: str = "text", level: str = "info", *, process: str, stream: Te
     root.setLevel(level.upper())
     logging.captureWarnings(True)
     if _is_journal(stream):  # Python's own traceback would have no priority
-        sys.excepthook = lambda *error: logger.critical("uncaught exception", exc_info=error)
+        sys.excepthook = lambda *error: logger.critical("exiting after an uncaught exception", exc_info=error)
 
 
 def for_stderr(error: str) -> str:
