@@ -20,7 +20,7 @@ LONG_faults := $(call files,drills,clocks disk* expiry_bound failover host_fault
 LONG_load := $(call files,drills,edge_load first_use mass_expiry read_storm stall transfer_ttls visibility watch_load) \
 	$(call files,integration,disk_bound dns_floods dns_transfer dns_worker quotas raft*)
 LONG_containers := $(call files,drills,compose_hosts containers* image) $(call files,integration,engines)
-LONG_systemd := $(call files,drills,debian_hosts)
+LONG_systemd := $(call files,drills,debian_*)
 LONG_kubernetes := $(call files,drills,kubernetes_export kubernetes_pods) $(call files,integration,kube*)
 LONG_consul := $(call files,drills,consul* patroni) $(call files,integration,consul*)
 LONG_grpc := $(call files,integration,grpc_clients)

@@ -153,7 +153,8 @@ def _not_connected(facts: Facts, host: Host, control: Lookup, zone: str) -> Find
     if RESOLVED_STUBS.intersection(host.nameservers):
         remedy = (
             f'Put "[Resolve]", "DNS={servers}" and "Domains=~{zone}" in /etc/systemd/resolved.conf.d/discovery.conf, '
-            "then run: systemctl restart systemd-resolved"
+            'and run `systemctl restart systemd-resolved`. Also give the link of your usual name servers "Domains=~.", '
+            "or a dead node will delay lookups; docs/deploy/hosts.md has the commands."
         )
         return Finding("warning", "resolver_systemd", f"{problem} systemd-resolved does not forward the zone.", remedy)
     if DOCKER_RESOLVER in host.nameservers:

@@ -34,6 +34,8 @@ from harness.waiting import eventually
 LAYERS: Final = CLIENTS / "layers"
 ENGINES: Final = "engines"
 """The layer with Docker, Compose, Buildx and Podman."""
+PODMAN: Final = "podman"
+"""The layer with only Podman. Docker's firewall drops the packets that other hosts send to Podman's containers."""
 GATEWAY: Final = f"{NETWORK}.254"
 OUTSIDE_NAME, OUTSIDE_ADDRESS = "www.example.com", "192.0.2.80"
 BUSYBOX: Final = "busybox:1.37"

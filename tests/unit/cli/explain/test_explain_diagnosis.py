@@ -185,6 +185,13 @@ def test_findings_about_the_resolver(resolver, port, expected):
     assert (diagnose(facts).resolves, codes(facts)) == (True, expected)
 
 
+def test_remedy_for_systemd_resolved_keeps_other_names_from_the_nodes():
+    facts = facts_of(instance(), host=Host(("127.0.0.53",), name=FAILED, control=FAILED))
+    [finding] = diagnose(facts).findings
+    assert '"Domains=~cluster.local"' in finding.remedy
+    assert '"Domains=~."' in finding.remedy
+
+
 def test_cname_that_the_resolver_does_not_follow_is_reported():
     facts = facts_of(instance(), host=Host(("10.0.0.1",), name=FAILED, control=FOUND))
     facts.responses["A"]["answers"][0].update(type="CNAME", data="db.example.")
