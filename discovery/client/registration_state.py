@@ -251,6 +251,7 @@ class RegistrationState(Renewal):
 
     def _on_renew_response(self, response: Response) -> float:
         if response.ok:
+            self.ttl_s = float(response.json().get("ttl") or self.ttl_s)  # unknown so far if the lease was adopted
             self.phase, self.error, self._last_message = "registered", "", ""
             return self.schedule()
         if response.status == 404:
