@@ -329,6 +329,7 @@ def attend(directory: str) -> None:
     """Run the attendant for OCI hooks and the CNI plugin.
 
     The attendant registers the containers that they report, renews their leases, and deregisters them when they exit.
+    It takes the servers, the CA and the token from the environment or the profile, unless a hook names its own.
     """
     try:
         records = RecordDirectory(directory)

@@ -30,8 +30,8 @@ Usage: discovery oci-hook [--server URL]... [--token-file FILE] [--dir DIR]
   attendant (`discovery attend`), a daemon that registers it and renews its lease.
 
   --server URL       Server to register with; repeat to add fallbacks
-                     [DISCOVERY_SERVER or http://127.0.0.1:8500]
-  --token-file FILE  File that contains a bearer token
+                     [DISCOVERY_SERVER, the profile or http://127.0.0.1:8500]
+  --token-file FILE  File that contains a bearer token  [the profile's]
   --dir DIR          Directory of container records  [/run/discovery-attend]
 
   poststart:     Register the addresses in the container's network namespace.

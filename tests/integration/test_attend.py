@@ -94,6 +94,7 @@ def test_container_is_registered_renewed_and_deregistered_on_exit(
     first = server.requests[0]
     assert request_lines(server)[:2] == ["PUT ?if_revision=0", "PUT /heartbeat?lease=00aa"]
     assert first.json() == {
+        "meta": {"container.id": "web-0"},
         "addresses": ["10.0.0.7"],
         "ports": [{"port": 80, "protocol": "tcp", "name": "http"}],
         "ttl": 3,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import socket
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -135,11 +135,13 @@ def status(config: Config, _environment: Environment) -> None:
         notify.start_attendant(records)
         if not _wait(records.has_attendant, ATTENDANT_START_S):
             raise CniError(cni_protocol.ERR_PLUGIN, "the attendant does not start; run `discovery attend` to see why")
-    if network.servers:  # otherwise the attendant's environment names them
-        _connect_to_any(network.servers)
+    from discovery.client import profile  # imported late, because ADD must start quickly
+
+    if network.servers or profile.find():  # otherwise the attendant's environment names them
+        _connect_to_any(profile.resolve(network.servers).servers)
 
 
-def _connect_to_any(servers: list[str]) -> None:
+def _connect_to_any(servers: Sequence[str]) -> None:
     """Raise unless a server accepts a TCP connection. A request would need the attendant's TLS settings."""
     failures = []
     for server in map(urlsplit, servers):

@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
+import functools
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from discovery.client.http import DEFAULT_SERVER, Client, Response, Unreachable, path
+from discovery.client import profile
+from discovery.client.http import Client, Response, Unreachable, path
 from discovery.client.protocol import HEARTBEATS_PER_TTL
 from discovery.client.registration import Registration
 from discovery.client.servers import to_list
 from discovery.containers.hooks.records import Record, RecordDirectory
 from discovery.containers.linux import liveness, netns
 from discovery.containers.model import labels, services
+from discovery.containers.model.desired import META_ID
 from discovery.retry.backoff import retry_delay_s
 from discovery.retry.server_list import ServerList
+from discovery.security import client_tls
 from discovery.system import user_files
 from discovery.system.host import source_address
 
@@ -28,8 +31,19 @@ DEREGISTER_RETRY_S: Final = 0.5
 LogFunction = Callable[[str], None]
 
 
+def _settings(servers: Sequence[str], token_file: str = "") -> profile.ConnectionSettings:
+    """Complete a record's settings from the environment and the profile. Raises :class:`Unreachable`.
+
+    The profile is read each time, because ``init`` or ``join`` may write it after the attendant has started.
+    """
+    try:
+        return profile.resolve(servers, token_file=token_file)
+    except ValueError as error:
+        raise Unreachable(str(error)) from error
+
+
 class ClientPool:
-    """A cache of HTTP clients by thread and server list. A connection serves one request at a time."""
+    """A cache of HTTP clients by thread and settings. A connection serves one request at a time."""
 
     def __init__(self) -> None:
         self._local = threading.local()
@@ -38,17 +52,19 @@ class ClientPool:
     def client(self, servers: tuple[str, ...], token_file: str) -> Client:
         """Return the calling thread's client.
 
-        Raises :class:`Unreachable` if the token file cannot be read initially.
+        Raises :class:`Unreachable` if the profile is invalid, or if the token file cannot be read initially.
         """
-        clients: dict[tuple[tuple[str, ...], str], Client] = self._local.__dict__.setdefault("clients", {})
-        if (servers, token_file) not in clients:
+        settings = _settings(servers, token_file)
+        clients: dict[profile.ConnectionSettings, Client] = self._local.__dict__.setdefault("clients", {})
+        if settings not in clients:
             try:
-                token = user_files.read_token(token_file) if token_file else ""
+                token = user_files.read_token(settings.token_file) if settings.token_file else settings.token
             except user_files.InvalidFile as error:
                 raise Unreachable(f"cannot read the token file: {error}") from error
-            shared = self._servers.setdefault(servers, to_list(servers, learns=True))
-            clients[servers, token_file] = Client(shared, token, token_file=Path(token_file) if token_file else None)
-        return clients[servers, token_file]
+            shared = self._servers.setdefault(settings.servers, to_list(settings.servers, learns=True))
+            tls_context = functools.partial(client_tls.context, settings.ca_file)
+            clients[settings] = Client(shared, token, token_file=settings.token_file, tls_context=tls_context)
+        return clients[settings]
 
 
 class ThreadLocalSender:
@@ -165,7 +181,9 @@ class TrackedContainer:
             "namespaces", spec.namespace, "services", spec.service, "instances", spec.id or self.record.id
         )
         sender = ThreadLocalSender(self._clients, self.record)
-        registration = Registration(sender, instance_path, spec.body(tuple(addresses)), None, self.log, only_new=True)
+        body = spec.body(tuple(addresses))
+        body.setdefault("meta", {})[META_ID] = self.record.id  # the token of an edge may register only containers
+        registration = Registration(sender, instance_path, body, None, self.log, only_new=True)
         registration.lease = self._leases.get(instance_path)
         return registration
 
@@ -178,10 +196,10 @@ class TrackedContainer:
             return explicit, ""
         netns_path = self.record.netns or f"/proc/{self.record.pid}/ns/net"
         if spec.address_mode == labels.HOST or liveness.netns_id(netns_path) == liveness.netns_id("/proc/self/ns/net"):
-            server = urlsplit((self.record.servers or [DEFAULT_SERVER])[0])
-            host_address = source_address(server.hostname or "", server.port or 80)
-            reason = "the host has no non-loopback route to the server; set discovery.address"
-            return [host_address] if host_address else [], reason
+            servers = map(urlsplit, _settings(self.record.servers).servers)
+            sources = (source_address(server.hostname or "", server.port or 80) for server in servers)
+            reason = "the host has no non-loopback route to a server; set discovery.address"
+            return list(filter(None, sources))[:1], reason
         try:
             addresses = netns.addresses(netns_path, spec.network)
         except OSError as error:

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from discovery.cli.attend import Attendant
+from discovery.client import profile
 from discovery.containers.hooks.records import Record, RecordDirectory
 from discovery.containers.hooks.tracked_container import IDLE_S, ClientPool, TrackedContainer
 from discovery.containers.linux import liveness
@@ -142,3 +143,50 @@ def test_rotated_token_file_is_used_for_next_request(server: http_server.Server,
         file.write_text("next\n")
         client.get("/")
     assert [request.headers["Authorization"] for request in server.requests] == ["Bearer first", "Bearer next"]
+
+
+def use_profile(server: http_server.Server, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (folder / "token").write_text("of-the-profile\n")
+    profile.write(folder / "client.toml", profile.Profile((server.url,), token_file=folder / "token"))
+    monkeypatch.setenv(profile.VARIABLE, str(folder / "client.toml"))
+
+
+def test_record_without_settings_uses_a_profile_that_appears_later(
+    server: http_server.Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clients = ClientPool()
+    assert clients.client((), "").token == ""
+    use_profile(server, tmp_path, monkeypatch)
+    with clients.client((), "") as client:
+        client.get("/")
+    assert [request.headers["Authorization"] for request in server.requests] == ["Bearer of-the-profile"]
+
+
+def test_token_of_the_profile_does_not_go_to_other_servers(
+    server: http_server.Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    use_profile(server, tmp_path, monkeypatch)
+    with http_server.server() as other, ClientPool().client((other.url,), "") as client:
+        client.get("/")
+    assert "Authorization" not in other.requests[0].headers
+
+
+def test_invalid_profile_is_the_reason_for_a_retry(
+    records: RecordDirectory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "client.toml").write_text("servers = =")
+    monkeypatch.setenv(profile.VARIABLE, str(tmp_path / "client.toml"))
+    messages: list[str] = []
+    web = record("web", servers=[], addresses=("10.0.0.7",))
+    assert TrackedContainer("cni-web", web, records, ClientPool(), messages.append, {}).step() < IDLE_S
+    assert "invalid client profile" in messages[0]
+
+
+def test_lease_of_a_previous_attendant_is_renewed_within_its_own_ttl(
+    records: RecordDirectory, server: http_server.Server
+) -> None:
+    web, clients = record("web", servers=[server.url], addresses=("10.0.0.7",)), ClientPool()
+    leases = {"/api/v1/namespaces/default/services/web/instances/web": "00aa"}
+    server.respond_with((200, {"ttl": 3.0, "remaining": 3.0}))
+    assert TrackedContainer("cni-web", web, records, clients, lambda text: None, leases).step() <= 1.0
+    clients.client((server.url,), "").close()
