@@ -24,11 +24,12 @@ from discovery.access.acl import EVERYTHING, Access, AccessTarget, permission_er
 from discovery.api.consul.protocol.request import ConsulRequest
 from discovery.api.handlers import kv
 from discovery.api.http.problem import BadRequest
+from discovery.api.request import containers
 from discovery.api.request.context import Call, ServedRegistry
 from discovery.api.request.router import Endpoint, Route, Scope
 from discovery.api.request.token_access import EdgeAccess, TokenAccess, access_of
 from discovery.api.request.token_index import TokenIndex
-from discovery.api.schema import codec
+from discovery.api.schema import codec, requests
 from discovery.catalog.fields import ConsulError
 from discovery.errors import HostRemoved, RegistryError, Unauthorized, Unavailable
 from discovery.keys import consul_names, edge_keys
@@ -79,6 +80,8 @@ def _consul_key_resources(call: Call) -> Sequence[AccessTarget]:
 
 _RESOURCES_BY_SCOPE: Final[Mapping[Scope, Callable[[Call], Sequence[AccessTarget]]]] = {
     "path": _path_resources,
+    "instance": _path_resources,
+    "holder": _path_resources,
     "query": _query_resources,
     "all": lambda _: [EVERYTHING],
     "default": lambda _: [AccessTarget(consul_names.NAMESPACE)],
@@ -130,6 +133,12 @@ class Authorizer:
                 raise permission_error(access, endpoint.permission, "anything")
             return
         resources = _RESOURCES_BY_SCOPE[endpoint.scope](call)
+        if isinstance(access, EdgeAccess) and endpoint.scope in ("instance", "holder"):
+            if containers.authorize_service(call, resources[0]) and endpoint.scope == "holder":
+                await self._registry.barrier()
+                names = requests.names(*(call.parameters[name] for name in ("namespace", "service", "id")))
+                containers.require_own_lease(call, names, call.lease_option())
+            return
         for resource in resources:
             call.require(endpoint.permission, resource)
         if isinstance(access, EdgeAccess) and resources[0].key is not None:

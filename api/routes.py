@@ -182,9 +182,15 @@ _API_ROUTES: Final = (
                 body=requests.INSTANCE,
                 responses={200: views.InstanceView, 201: views.InstanceView},
                 permission="register",
+                scope="instance",
             ),
             "DELETE": Endpoint(
-                instance_status.delete, "write", instances.DELETE_QUERY, responses={204: None}, permission="register"
+                instance_status.delete,
+                "write",
+                instances.DELETE_QUERY,
+                responses={204: None},
+                permission="register",
+                scope="holder",
             ),
         },
     ),
@@ -193,7 +199,12 @@ _API_ROUTES: Final = (
         _INSTANCE + "/heartbeat",
         {
             "PUT": Endpoint(
-                instances.heartbeat, "write", _LEASE_QUERY, responses={200: responses.Heartbeat}, permission="register"
+                instances.heartbeat,
+                "write",
+                _LEASE_QUERY,
+                responses={200: responses.Heartbeat},
+                permission="register",
+                scope="holder",
             )
         },
     ),
@@ -209,6 +220,7 @@ _API_ROUTES: Final = (
                 body=requests.SET_STATUS,
                 responses={200: views.InstanceView},
                 permission="register",
+                scope="holder",
             )
         },
     ),

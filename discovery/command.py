@@ -458,6 +458,8 @@ def level_of(command: Command) -> int:
 
 def _value_level(command: Command) -> int:
     """Return the feature level that allows the values in the command's fields."""
+    if isinstance(command, PutToken) and validation.has_container_rule(command.token):
+        return feature_levels.CONTAINERS
     if _names_site(command):
         return feature_levels.SITES
     if isinstance(command, PutToken) and validation.has_alias_rule(command.token):

@@ -27,6 +27,8 @@ ServiceType = Literal["headless", "virtual", "external"]
 CheckType = Literal["http", "tcp", "grpc", "https", "alias"]
 OnFailure = Literal["not_ready", "deregister"]
 
+CONTAINER_ID: Final = "container.id"
+"""The key of the metadata that marks an instance as a container."""
 OWN_SERVICE: Final = ("system", "discovery")
 """Namespace and name of the service whose instances are the nodes themselves."""
 DEFAULTS_SERVICE: Final = ("system", "defaults")

@@ -16,7 +16,7 @@ from typing import Any, Final
 from discovery import limits
 from discovery.access import acl, mesh
 from discovery.errors import FieldError
-from discovery.feature_levels import AGENTS, LEVEL, NAMES, POLICIES, SITES
+from discovery.feature_levels import AGENTS, CONTAINERS, LEVEL, NAMES, POLICIES, SITES
 from discovery.keys import consul_names
 from discovery.model import (
     Check,
@@ -731,6 +731,11 @@ def has_site_rule(spec: Token) -> bool:
     return any(rule is not None and rule.site for rule in map(acl.parse_rule, spec.rules))
 
 
+def has_container_rule(spec: Token) -> bool:
+    """Return whether a token has a rule for containers, which is valid only from feature level 13."""
+    return any(rule is not None and rule.containers for rule in map(acl.parse_rule, spec.rules))
+
+
 def is_extended_key(key: str, value: bytes = b"") -> bool:
     """Return whether a key or its value has a size that is valid only from feature level 8."""
     return key.startswith(consul_names.ALL) and (
@@ -808,7 +813,7 @@ def _is_rule(text: str, level: int) -> bool:
     rule = acl.parse_rule(text) if len(text) <= limits.TOKEN_RULE_CHARS_MAX else None
     if rule is None or (level < NAMES and _is_relaxed_rule(text)) or (level < SITES and rule.site):
         return False
-    return rule.alias is None or level >= POLICIES
+    return (rule.alias is None or level >= POLICIES) and (not rule.containers or level >= CONTAINERS)
 
 
 def revision(number: int | None, field: str = "if_revision") -> list[FieldError]:

@@ -14,9 +14,11 @@ from discovery import feature_levels, limits, validation
 from discovery.access import acl
 from discovery.access.acl import AccessTarget
 from discovery.api.http import read_budget
+from discovery.api.request import containers
 from discovery.api.request.context import JSON, Call
 from discovery.api.request.list_cache import CachedList, build_list, list_body
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, SLICE, in_slices, names_after, page_of, take_page
+from discovery.api.request.token_access import EdgeAccess
 from discovery.api.schema import checks, codec, requests, resubmission, views
 from discovery.api.schema.requests import Registration
 from discovery.api.schema.responses import Heartbeats
@@ -107,7 +109,7 @@ async def register_command(
         instance = _admit_checks(call, registration.instance)
     if instance.checks is not None and targets_are_limited(call.store, call.access):
         require_own_targets((check.target for check in instance.checks.items), instance.addresses)
-    return Register(
+    command = Register(
         instance=_place(call, instance, registration, is_resubmission=is_resubmission),
         status_given=registration.status_given,
         ttl_ms=registration.ttl_ms,
@@ -117,6 +119,10 @@ async def register_command(
         new_lease=new_lease_id(),
         if_revision=if_revision,
     )
+    target = AccessTarget(instance.namespace, instance.service)
+    if type(call.access) is EdgeAccess and containers.authorize_service(call, target):
+        await containers.require_own_registration(call, command)
+    return command
 
 
 def _authorize_mirror(call: Call, namespace: str, sync: str) -> None:
@@ -215,7 +221,11 @@ async def heartbeat(call: Call) -> web.StreamResponse:
 async def heartbeats(call: Call) -> web.StreamResponse:
     """Renew the leases of many instances."""
     items, records = read_batch(call.store, call.body)
-    if call.access is not acl.FULL:
+    if type(call.access) is EdgeAccess:
+        for namespace, service, id, lease in items:
+            if containers.authorize_service(call, AccessTarget(namespace, service)):
+                containers.require_own_lease(call, (namespace, service, id), lease)
+    elif call.access is not acl.FULL:
         for resource in {AccessTarget(namespace, service) for namespace, service, *_ in items}:
             call.require("register", resource)
     result = await call.registry.heartbeat(items, records)

@@ -19,6 +19,7 @@ from discovery import limits
 from discovery.access.acl import AccessTarget
 from discovery.api.handlers import instances
 from discovery.api.http import problem
+from discovery.api.request import containers
 from discovery.api.request.context import Call
 from discovery.api.schema import codec, requests
 from discovery.api.schema.responses import RegistrationResult, Registrations
@@ -149,7 +150,7 @@ class _Writer:
 
     async def _write(self, position: int, item: _Item) -> Written:
         call, namespace, service = self._call, item["namespace"], item["service"]
-        call.require("register", AccessTarget(namespace, service))
+        containers.authorize_service(call, AccessTarget(namespace, service))
         body, size_max = item["body"], limits.HTTP_BODY_BYTES_MAX
         if len(call.body) > size_max and len(_to_json(body).encode()) > size_max:
             raise TooLarge(f"the body of an item must be at most {size_max} bytes")

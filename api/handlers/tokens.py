@@ -10,7 +10,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from discovery import feature_levels, limits, validation
-from discovery.access import acl, token_lifecycle
+from discovery.access import acl, join_token, token_lifecycle
 from discovery.api.handlers import topics
 from discovery.api.request.context import IDEMPOTENCY_KEY, Call
 from discovery.api.request.pagination import PAGE_QUERY, names_after, page_of, take_page
@@ -104,6 +104,9 @@ async def create(call: Call) -> web.StreamResponse:
     expires_ms = 0 if fields.get("ttl") is None else _now_ms() + fields["ttl"]
     text, token = tokens.generate(fields["name"], tuple(fields["allow"]), expires_ms)
     codec.reject_all(codec.field_error(error.field, error.rule, error.value) for error in validation.token(token))
+    if validation.has_container_rule(token) and join_token.RULES["edge"] not in token.rules:
+        rule = "can have a rule for containers only in a join token: use `discovery tokens join --edge --containers`"
+        codec.reject("allow", rule)
     if "secret" in fields:
         text, token = fields["secret"], replace(token, digest=tokens.imported_digest(fields["secret"]))
         await _check_importable(call, token)

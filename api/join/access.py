@@ -86,6 +86,6 @@ def _refusal(call: Call) -> str:
     token = call.store.token(name)
     if token is not None and tokens.matches(token, secret) and 0 < token.expires_ms <= time.time() * 1000:
         return f"the join token expired at {views.timestamp(token.expires_ms)}"
-    if token is not None and set(token.rules) <= set(join_token.RULES.values()):
+    if token is not None and join_token.is_join_token(token.rules):
         return "the join token is wrong: its secret does not match"
     return "the join token was revoked, or was removed after it expired"

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from discovery import limits
-from discovery.access.host_tokens import EDGE_RULES
+from discovery.access.host_tokens import is_host_token
 from discovery.config.addresses import is_loopback
 from discovery.errors import Conflict
 from discovery.model import Token
@@ -20,7 +20,7 @@ RESERVED_TOKENS: Final = 100  # joins leave room for operators to create tokens
 def check_token(name: str, tokens: Sequence[Token], now_ms: float) -> None:
     """Check that an edge's token may be created or replaced. Raises Conflict."""
     valid = {token.name: token for token in tokens if not token.expires_ms or token.expires_ms > now_ms}
-    if name in valid and valid[name].rules != EDGE_RULES:
+    if name in valid and not is_host_token(name, valid[name].rules):
         raise Conflict(f"the token {name} exists and was not created by a join: revoke it, or choose another --id")
     if name not in valid and len(valid) >= limits.TOKENS_MAX - RESERVED_TOKENS:
         raise Conflict(f"the cluster has {len(valid)} tokens: revoke those of hosts that are gone, then join again")

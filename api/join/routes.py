@@ -12,14 +12,16 @@ import msgspec
 from aiohttp import hdrs, web
 
 from discovery import limits
-from discovery.access import host_tokens, trust
+from discovery.access import host_tokens, token_lifecycle, trust
 from discovery.api.handlers import members
+from discovery.api.handlers.tokens import change as change_token
 from discovery.api.join import access, admission
 from discovery.api.join.authority import Certificates
 from discovery.api.request.context import JSON, VISIBLE, Call
 from discovery.api.request.router import Endpoint, Route
+from discovery.api.request.token_access import TokenAccess
 from discovery.api.schema import codec, requests
-from discovery.api.schema.types import Body, Field
+from discovery.api.schema.types import TEXT, Body, Field
 from discovery.catalog import agent_membership
 from discovery.command import DropToken, PutToken
 from discovery.config.addresses import split_address
@@ -29,7 +31,12 @@ from discovery.raft.protocol.status import MemberStatus
 from discovery.registry import audit
 from discovery.security import client_tls, tokens
 
-EDGE: Final = Body({"id": Field(requests.LABEL, "The ID of the edge", required=True)})
+EDGE: Final = Body(
+    {
+        "id": Field(requests.LABEL, "The ID of the edge", required=True),
+        "token": Field(TEXT, "The token of an edge that has joined. It gets the join token's rules for containers"),
+    }
+)
 PROBE_TIMEOUT_S: Final = 3.0
 _HEADERS: Final[dict[str, str]] = {hdrs.CACHE_CONTROL: "no-store", VISIBLE: "true"}
 
@@ -132,17 +139,30 @@ async def add_member(call: Call) -> web.StreamResponse:
 async def join_edge(call: Call) -> web.StreamResponse:
     """Give a new edge the CA certificate, the cluster's settings and a token. Needs a join token for edges."""
     authority = await access.authorize(call, "edge")
-    id = EDGE.read(call.body)["id"]
+    fields = EDGE.read(call.body)
+    id, text = fields["id"], fields.get("token", "")
     if any(member.id == id for member in call.registry.status().members):
         raise Conflict(f"{id} is the ID of a node: choose another --id")
-    _refuse_live_edge(call, id)
     ca, name = authority.certificates().trusted, host_tokens.of_edge(id)
+    assert isinstance(call.access, TokenAccess)
+    rules = (*host_tokens.EDGE_RULES, *host_tokens.container_rules(call.access.token.rules))
     admission.check_token(name, list(call.store.tokens()), time.time() * 1000)
-    text, token = tokens.generate(name, host_tokens.EDGE_RULES)
-    if call.store.token(name) is not None:
-        await call.registry.write(DropToken(name), actor=call.actor)
-    await call.registry.write(PutToken(token), actor=call.actor)
+    if _is_secret_of(call, text, name):
+        await change_token(call, name, lambda token, _: msgspec.structs.replace(token, rules=rules))
+    else:
+        _refuse_live_edge(call, id)
+        text, token = tokens.generate(name, rules)
+        if call.store.token(name) is not None:
+            await call.registry.write(DropToken(name), actor=call.actor)
+        await call.registry.write(PutToken(token), actor=call.actor)
     return _respond(call, EdgeGrant(*_settings(call, id, ca), text, name))
+
+
+def _is_secret_of(call: Call, text: str, name: str) -> bool:
+    secret = call.app.tokens.verify(text)
+    if secret is None or token_lifecycle.is_expired(secret, time.time() * 1000):
+        return False
+    return token_lifecycle.name_of(secret.name) == name
 
 
 def _node_fields(call: Call) -> tuple[str, str, str]:

@@ -17,7 +17,7 @@ from discovery.api.schema.codec import percent_decode
 from discovery.api.schema.types import Body
 
 Kind = Literal["read", "write", "stream", "plain"]
-Scope = Literal["path", "query", "each", "exact", "all", "default", "consul key", "consul keys"]
+Scope = Literal["path", "query", "each", "exact", "all", "default", "consul key", "consul keys", "instance", "holder"]
 
 _STEM_CHARS: Final = 5  # segments that agree this far count as similar: health and healthz, service and services
 _PREFIX_STEMS: Final = frozenset({"api", "v1", "v3"})  # too common to suggest a path on their own
@@ -32,6 +32,8 @@ class AccessRule(msgspec.Struct, frozen=True, kw_only=True):
             that it touches and filters its lists. ``all`` for everything. For the Consul API: ``default`` for that
             namespace, ``consul key`` for the key in the path, ``consul keys`` for all Consul keys. ``exact`` if
             only a rule for exactly the service in the path counts; the handler checks the token itself.
+            ``instance`` and ``holder`` are like ``path``, and also admit an edge for its containers
+            (:mod:`.containers`): the handler checks the registration, or the authorizer checks ``?lease=``.
     """
 
     permission: Permission

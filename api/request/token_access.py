@@ -11,7 +11,7 @@ from discovery.api.request.context import Call
 from discovery.errors import Forbidden
 from discovery.keys import edge_keys
 from discovery.keys.agents import PERMISSION_TARGET
-from discovery.model import Token
+from discovery.model import CONTAINER_ID, Instance, Token
 
 AGENT_RULE: Final = f"register:{PERMISSION_TARGET.namespace}/{PERMISSION_TARGET.service}"
 
@@ -35,13 +35,15 @@ class EdgeAccess(TokenAccess):
         reads_keys: the keys that a request reads, if this object belongs to that request alone.
     """
 
-    __slots__ = ("_for_keys", "_hides_keys", "is_bound", "reads_keys")
+    __slots__ = ("_container_rules", "_for_keys", "_hides_keys", "is_bound", "reads_keys")
 
     def __init__(self, token: Token, anonymous: Access, hides_keys: Callable[[], bool]) -> None:
-        self.is_bound: Final = token.name.startswith(host_tokens.of_edge("")) and token.rules == host_tokens.EDGE_RULES
+        self.is_bound: Final = host_tokens.is_of_edge(token.name) and host_tokens.is_host_token(token.name, token.rules)
         super().__init__(token, anonymous, AGENT_RULE if self.is_bound else "")
         self.reads_keys: tuple[AccessTarget, ...] = ()
         self._hides_keys: Final = hides_keys
+        texts = host_tokens.container_rules(token.rules) if self.is_bound else ()
+        self._container_rules: Final = tuple(filter(None, map(acl.parse_rule, texts)))
         self._for_keys: Final = Access((*anonymous.rules, *(rule for rule in self.rules if rule.key is not None)))
 
     def allows(self, permission: Permission, target: AccessTarget = EVERYTHING) -> bool:
@@ -49,6 +51,17 @@ class EdgeAccess(TokenAccess):
         if target.key is not None and edge_keys.is_of_users(target.key, target.prefix) and self._hides_keys():
             return self._for_keys.allows(permission, target)
         return super().allows(permission, target)
+
+    def registers_containers(self, namespace: str) -> bool:
+        """Return whether a rule for containers covers the namespace. None covers the cluster's own."""
+        is_covered = any(rule.covers_any_in(namespace, rule.level) for rule in self._container_rules)
+        return is_covered and namespace != PERMISSION_TARGET.namespace
+
+    def owns(self, instance: Instance) -> bool:
+        """Return whether an instance is a container of this edge's host, in a namespace that its rules cover."""
+        is_container = CONTAINER_ID in dict(instance.meta) and not (instance.node or instance.is_mirrored)
+        is_on_host = host_tokens.of_edge(instance.host) == self.name
+        return is_container and is_on_host and self.registers_containers(instance.namespace)
 
     def allows_any(self, permission: Permission) -> bool:
         """Return whether the edge has the permission on anything. It may always register an agent."""

@@ -9,7 +9,9 @@ There are three permissions, and each includes the ones before it: ``read``, ``r
   no site lets the client read, but not write, the mirrors of its services at all sites;
 - ``read:key:config/*``: keys;
 - ``operate:alias:db.example``, ``operate:alias:*.example``, ``operate:alias:*``: the aliases that the client may add to
-  a service that it operates. Such a rule grants nothing else.
+  a service that it operates. Such a rule grants nothing else;
+- ``register:containers:shop``, ``register:containers:*``: the containers of an edge's host, by namespace. Such a rule
+  counts only in the token that the edge got from its join.
 
 In the names of namespaces, sites, services and keys, ``*`` is allowed only at the end and matches any suffix. In an
 alias it is the first label, and matches one or more labels.
@@ -24,7 +26,7 @@ from typing import Final, Literal
 import msgspec
 
 from discovery.errors import Forbidden, RegistryError, Unauthorized
-from discovery.model import is_name
+from discovery.model import Instance, is_name
 from discovery.naming import sites
 
 Permission = Literal["open", "read", "register", "operate"]
@@ -37,6 +39,7 @@ RULE_SYNTAX: Final = (
     "register:NAMESPACE@SITE, read:key:KEY; a name may end in *; for aliases, use operate:alias:NAME or "
     "operate:alias:*.SUFFIX in lower case"
 )
+CONTAINERS_PREFIX: Final = "register:containers:"
 _ALIAS_PREFIX: Final = "alias:"
 _KEY_PREFIX: Final = "key:"
 
@@ -66,7 +69,7 @@ EVERYTHING: Final = AccessTarget()
 
 
 class Rule(msgspec.Struct, frozen=True, gc=False):
-    """A permission (as its :data:`LEVEL`) and its scope: everything, some services, some keys or some aliases."""
+    """A permission (as its :data:`LEVEL`) and its scope: everything, or some services, keys, aliases or containers."""
 
     level: int
     namespace: str | None = None
@@ -74,6 +77,7 @@ class Rule(msgspec.Struct, frozen=True, gc=False):
     key: str | None = None
     alias: str | None = None
     site: str = ""
+    containers: bool = False
 
     def covers(self, target: AccessTarget, level: int) -> bool:
         """Return whether the scope includes all of ``target``, for the permission with this level."""
@@ -116,6 +120,9 @@ def parse_rule(text: str) -> Rule | None:
         return None
     if not colon:
         return Rule(level)
+    if text.startswith(CONTAINERS_PREFIX):
+        namespace = text.removeprefix(CONTAINERS_PREFIX)
+        return Rule(level, namespace, containers=True) if namespace and _is_pattern(namespace) else None
     if scope.startswith(_KEY_PREFIX):
         return Rule(level, key=scope.removeprefix(_KEY_PREFIX)) if len(scope) > len(_KEY_PREFIX) else None
     if scope.startswith(_ALIAS_PREFIX):
@@ -154,7 +161,7 @@ class Access:
 
     def __init__(self, rules: Iterable[Rule], name: str = "") -> None:
         rules = tuple(rules)
-        self.rules: Final = tuple(rule for rule in rules if rule.alias is None)
+        self.rules: Final = tuple(rule for rule in rules if rule.alias is None and not rule.containers)
         self._aliases: Final = tuple(rule.alias for rule in rules if rule.alias is not None)
         self.name: Final = name
         global_levels = (rule.level for rule in self.rules if rule.namespace is None and rule.key is None)
@@ -180,6 +187,14 @@ class Access:
         return self._global_level >= LEVEL["operate"] or any(
             alias.endswith(pattern[1:]) if pattern.startswith("*") else alias == pattern for pattern in self._aliases
         )
+
+    def registers_containers(self, namespace: str) -> bool:
+        """Return whether the client is an edge that may register its host's containers in the namespace."""
+        return False
+
+    def owns(self, instance: Instance) -> bool:
+        """Return whether an instance is a container that the client may register as the edge of its host."""
+        return False
 
     def allows_any(self, permission: Permission) -> bool:
         """Return whether the client has the permission on at least one resource."""

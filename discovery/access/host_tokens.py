@@ -8,8 +8,10 @@ bringing the token back.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
+
+from discovery.access.acl import CONTAINERS_PREFIX
 
 NODE_RULES: Final = ("operate",)
 EDGE_RULES: Final = ("read", "register:system/agents")
@@ -38,10 +40,15 @@ def is_of_edge(name: str) -> bool:
     return name.startswith(_EDGE_PREFIX)
 
 
+def container_rules(rules: Iterable[str]) -> tuple[str, ...]:
+    """Return the rules for containers, which an edge inherits from its join token."""
+    return tuple(rule for rule in rules if rule.startswith(CONTAINERS_PREFIX))
+
+
 def is_host_token(name: str, rules: Sequence[str]) -> bool:
     """Return whether a token has the name and the rules of one that a host received."""
     if is_of_edge(name):
-        return tuple(rules) == EDGE_RULES
+        return tuple(rules) == (*EDGE_RULES, *container_rules(rules))
     return name.startswith(_NODE_PREFIX) and tuple(rules) == NODE_RULES
 
 

@@ -15,7 +15,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from discovery.access import trust
+from discovery.access import host_tokens, trust
 from discovery.access.trust import certificates as certificates
 from discovery.errors import InvalidInput
 
@@ -24,7 +24,7 @@ LOGIN: Final = "login"
 """In place of a role: the token is for ``discovery login``, and holds an ordinary cluster token with any rules."""
 
 RULES: Final[dict[Role, str]] = {"node": "register:system/join-node", "edge": "register:system/join-edge"}
-"""The only rule of the cluster token inside a join token."""
+"""The rule of the cluster token inside a join token. That of an edge may also have rules for containers."""
 SOURCES: Final = {
     "node": "discovery tokens join",
     "edge": "discovery tokens join --edge",
@@ -36,7 +36,7 @@ _CHECKSUM_BYTES: Final = 4
 _CREATE: Final = "`discovery tokens join` on a node prints one"
 
 
-class JoinToken(msgspec.Struct, frozen=True, array_like=True):
+class JoinToken(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The contents of a join token.
 
     Args:
@@ -44,6 +44,7 @@ class JoinToken(msgspec.Struct, frozen=True, array_like=True):
         fingerprint: the :func:`fingerprint` of the CA certificate.
         secret: the cluster token, ``NAME.SECRET``.
         expires: Unix time; 0 means never.
+        containers: whether the host may register its containers. Like the role, it serves only the messages.
     """
 
     role: Literal["node", "edge", "login"]
@@ -51,6 +52,7 @@ class JoinToken(msgspec.Struct, frozen=True, array_like=True):
     fingerprint: str
     secret: str
     expires: int = 0
+    containers: bool = False
 
     def __repr__(self) -> str:
         return f"JoinToken({self.role}, {self.name})"
@@ -116,7 +118,8 @@ def roles(rules: Iterable[str]) -> frozenset[Role]:
 
 def is_join_token(rules: Collection[str]) -> bool:
     """Return whether a cluster token with these rules allows joining and nothing else."""
-    return bool(rules) and set(rules) <= set(RULES.values())
+    others = set(rules).difference(host_tokens.container_rules(rules))
+    return bool(others) and others <= set(RULES.values())
 
 
 def fingerprint(pem: str) -> str:

@@ -209,8 +209,7 @@ class Rotator:
 
     async def _revoke_join_tokens(self, actor: str) -> bool:
         """Revoke any join tokens, because a copy on a removed host would obtain the new key."""
-        rules = set(join_token.RULES.values())
-        names = [token.name for token in self._registry.store.tokens() if token.rules and set(token.rules) <= rules]
+        names = [token.name for token in self._registry.store.tokens() if join_token.is_join_token(token.rules)]
         for name in names:
             with contextlib.suppress(NotFound):
                 await self._registry.write(DropToken(name), actor=actor)

@@ -17,12 +17,12 @@ from discovery.containers.model.container import Container
 from discovery.containers.model.labels import ServiceSpec
 from discovery.containers.model.selection import Sources, select_services
 from discovery.errors import FieldError
-from discovery.model import Check, Status, is_label
+from discovery.model import CONTAINER_ID, Check, Status, is_label
 
 Key = tuple[str, str, str]
 """Namespace, service and id of an instance."""
 
-META_ID, META_NAME, META_HOST, META_ENGINE = "container.id", "container.name", "container.host", "container.engine"
+META_ID, META_NAME, META_HOST, META_ENGINE = CONTAINER_ID, "container.name", "container.host", "container.engine"
 
 
 class Options(msgspec.Struct, frozen=True):

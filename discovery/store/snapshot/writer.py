@@ -233,6 +233,8 @@ class Snapshot:
 
     def level(self) -> int:
         """Return the feature level required to restore the content, or 0."""
+        if any(map(validation.has_container_rule, self._tokens)):
+            return feature_levels.CONTAINERS
         if self._audit:
             return feature_levels.AUDIT
         if any(token.serial for token in self._tokens):  # other fields of level 12 can be dropped
