@@ -100,6 +100,7 @@ class ApiSettings(msgspec.Struct, frozen=True):
         authority: the cluster's CA, with which hosts join; ``None`` without its key.
         host: the agent's record of what the clients on its host have registered.
         dns_addresses: the addresses on which this host serves DNS, ``IP:PORT``.
+        is_unit: whether this daemon runs as ``discovery.service``.
     """
 
     zone: str = "cluster.local"
@@ -118,6 +119,7 @@ class ApiSettings(msgspec.Struct, frozen=True):
     host: Host | None = None
     dns_addresses: tuple[str, ...] = ()
     definition_errors: Callable[[], int] = int
+    is_unit: bool = False
 
 
 class App:
@@ -130,6 +132,7 @@ class App:
         self.resolver: Final = resolver
         self.zone: Final = settings.zone
         self.dns_addresses: Final = settings.dns_addresses
+        self.is_unit: Final = settings.is_unit
         self.agent = settings.agent or AgentInfo(registry.node_id, "127.0.0.1")
         self.link: Final = _link(settings)
         self._is_member: Final = self.link is None

@@ -65,6 +65,8 @@ BRAKE_TIMEOUT_MS_DEFAULT: Final = 300_000  # for a service that sets only min_he
 LEASE_ATTACHMENTS_MAX: Final = 10_000  # instances and keys per lease
 AGENT_INSTANCES_MAX: Final = 10_000  # instances that fail with one agent
 AGENTS_MAX: Final = 10_000  # registered nodes and edges, alive or failed
+CONDITIONS_MAX: Final = 12  # of one host
+CONDITION_CHARS_MAX: Final = 500  # of the description of a condition, and of its remedy
 DNS_TTL_S_MAX: Final = 2**31 - 1  # RFC 2181 section 8; answers are capped at dns.ttl anyway
 IDEMPOTENCY_KEY_CHARS_MAX: Final = 255
 

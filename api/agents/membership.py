@@ -11,12 +11,14 @@ from aiohttp import web
 from discovery import limits, validation
 from discovery.access import trust
 from discovery.api.agents.admission import admitted
+from discovery.api.handlers.operator import readable_conditions
 from discovery.api.request.context import JSON, VISIBLE, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
-from discovery.api.schema.types import TEXT, Body, Field, Kind, choice, integer_range, map_of
+from discovery.api.schema.types import TEXT, Body, Field, Kind, choice, integer_range, list_of, map_of
 from discovery.catalog import agent_membership
+from discovery.conditions import Condition
 from discovery.errors import Conflict, NotFound
 from discovery.keys import consul_names
 from discovery.keys.agents import LOCALITY_RULE, PERMISSION_TARGET, AgentInfo, Registration, is_locality, learns_members
@@ -42,6 +44,7 @@ class AgentView(msgspec.Struct):
         earlier_nodes: the members that had joined when this edge last learned the members. An edge before release
             0.8.0 does so only when it joins.
         ca: a digest of the CAs in its host's CA file, ``unwritable``, or empty if it does not update that file.
+        conditions: what does not work on its host. The list is empty for an agent that has failed.
     """
 
     name: str
@@ -58,6 +61,7 @@ class AgentView(msgspec.Struct):
     contacted_nodes: list[str]
     earlier_nodes: list[str]
     ca: str
+    conditions: list[Condition]
 
 
 class Agents(msgspec.Struct):
@@ -112,7 +116,7 @@ async def list_all(call: Call) -> web.StreamResponse:
 
 
 def _view(call: Call, agent: NodeRecord, lag: Lag, members: list[NodeRecord]) -> AgentView:
-    learned_at = _learned_at(call.store, agent)
+    learned_at, is_alive = _learned_at(call.store, agent), agent_membership.is_alive(call.store, agent.name)
     return AgentView(
         name=agent.name,
         role=agent.role,
@@ -122,12 +126,13 @@ def _view(call: Call, agent: NodeRecord, lag: Lag, members: list[NodeRecord]) ->
         meta=agent.meta,
         version=agent.version,
         url=agent.url,
-        status="alive" if agent_membership.is_alive(call.store, agent.name) else "failed",
+        status="alive" if is_alive else "failed",
         lag_revisions=lag.revisions,
         last_contact_ms=lag.contact_ms,
         contacted_nodes=sorted(lag.nodes),
         earlier_nodes=[member.name for member in members if member.create <= learned_at],
         ca=agent.ca,
+        conditions=readable_conditions(call, lag.conditions) if is_alive else [],
     )
 
 
@@ -160,14 +165,15 @@ async def register(call: Call) -> web.StreamResponse:
 
 
 async def heartbeat(call: Call) -> web.StreamResponse:
-    """Renew the lease of an edge and report its revision. After 404, the edge must register again."""
+    """Renew the lease of an edge and report its state. After 404, the edge must register again."""
     require_agent(call, _name(call))
     name, fields = _name(call), HEARTBEAT.read(call.body)
     contacts = cast(NodeRegistry, call.registry).agents  # edges forward all writes
     if not await contacts.renew(agent_membership.lease_of(call.store, name, fields["registration"])):
         raise NotFound(f"the lease of agent {name} has expired: register it again")
     if "revision" in fields:
-        contacts.report(name, fields["revision"])
+        conditions = tuple(Condition(**condition) for condition in fields.get("conditions", ()))
+        contacts.report(name, fields["revision"], conditions)
     authority = cast(NodeApp, call.app).authority
     headers = {**_VISIBLE, trust.HEADER: authority.digest} if authority and authority.digest else _VISIBLE
     return call.app.respond_json(call.request, 204, None, headers)
@@ -224,9 +230,18 @@ AGENT: Final = Body(
         "datacenter": Field(_LINE, "Must be the cluster's datacenter"),
     }
 )
+_CONDITION: Final = Body(
+    {
+        "name": Field(_LINE, "A stable name for programs", required=True),
+        "what": Field(_LINE, "Completes a sentence whose subject is the host", required=True),
+        "remedy": Field(_LINE, required=True),
+        "kind": Field(choice("problem", "advice")),
+    }
+)
 HEARTBEAT: Final = Body(
     {
         "registration": Field(TEXT, "From the response to the registration", required=True),
         "revision": Field(integer_range(0, codec.INTEGER_MAX), "The revision that the edge has reached"),
+        "conditions": Field(list_of(_CONDITION.kind, limits.CONDITIONS_MAX), "What does not work on its host"),
     }
 )

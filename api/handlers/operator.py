@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from aiohttp import web
+from msgspec.structs import replace
 
 from discovery import limits, validation
 from discovery.access.acl import EVERYTHING, AccessTarget
@@ -20,10 +21,12 @@ from discovery.api.request.pagination import SLICE
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, requests, views
 from discovery.api.schema.responses import Cluster, Health, Member, Quota, Role
+from discovery.conditions import Condition
 from discovery.errors import FieldError, Unavailable
 from discovery.model import Event
 from discovery.naming import sites
 from discovery.raft.protocol.types import MemberStatus
+from discovery.registry.metrics import conditions_of
 from discovery.registry.topics import index_of
 
 EVENTS_QUERY: Final = frozenset({"namespace", "service", "site", "since", "limit"})
@@ -90,8 +93,18 @@ async def cluster(call: Call) -> web.StreamResponse:
             for worker, revision, in_step in call.registry.hub.workers()
         ],
         "members": [_member(member) for member in status.members],
+        "conditions": readable_conditions(call, conditions_of(call.registry)),
+        "systemd": call.app.is_unit,
     }
     return call.read_response(body, store.revision, store.revision)
+
+
+def readable_conditions(call: Call, conditions: Sequence[Condition]) -> list[Condition]:
+    """Return conditions as the client may see them. Their texts can name any service, and quote files."""
+    if call.access.allows("read"):
+        return list(conditions)
+    remedy = "use a token with the rule `read` to see the details"
+    return [replace(each, what=f"has the condition {each.name}", remedy=remedy) for each in conditions]
 
 
 def _member(member: MemberStatus) -> Member:

@@ -220,6 +220,10 @@ class Application(Protocol):
         """The addresses on which this host serves DNS, ``IP:PORT``."""
 
     @property
+    def is_unit(self) -> bool:
+        """Whether this daemon runs as ``discovery.service``."""
+
+    @property
     def agent(self) -> AgentInfo:
         """The description of this node or edge as an agent."""
 

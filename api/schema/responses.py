@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import Any, Literal, NotRequired, TypedDict
 
 from discovery.api.schema.views import EventView, InstanceView, KeyView, SettingsView
+from discovery.conditions import Condition
 from discovery.traffic.selection import RuleName
 
 
@@ -271,7 +272,8 @@ class Cluster(TypedDict):
 
     ``history`` identifies the sequence of revisions, ``level`` is the feature level, and ``braked`` counts the expired
     leases that ``min_healthy`` keeps. ``datacenter`` is the name by which other sites know this one.
-    ``token`` is the name of the request's token, if it has one and it was checked.
+    ``token`` is the name of the request's token, if it has one and it was checked. ``conditions`` says what does not
+    work on the responding host, and ``systemd`` whether its daemon runs as ``discovery.service``.
     """
 
     node: str
@@ -286,6 +288,8 @@ class Cluster(TypedDict):
     processes: list[Process]
     dns_workers: list[DnsWorker]
     members: list[Member]
+    conditions: list[Condition]
+    systemd: bool
 
 
 class Quota(TypedDict):

@@ -16,9 +16,13 @@ const COLUMNS = { name: "Host", role: "Role", address: "Address", locality: "Loc
 const CATALOG = "catalog"; // the role of a host without an agent
 
 /** Return a host's state (good, late, bad or none) and its label. */
-function stateOf({ role, status, lag_revisions: lag, last_contact_ms: contactMs }) {
+function stateOf({ role, status, conditions = [], lag_revisions: lag, last_contact_ms: contactMs }) {
   if (role === CATALOG) return ["none", "no agent"];
   if (status !== "alive") return ["bad", contactMs === null ? "failed" : `failed, no contact for ${span(contactMs / 1000)}`];
+  if (conditions.length) {
+    const names = [...new Set(conditions.map(({ name }) => name.replaceAll("_", " ")))].join(", ");
+    return conditions[0].kind === "problem" ? ["bad", `needs attention: ${names}`] : ["late", `has advice: ${names}`];
+  }
   if (lag === null) return ["good", "alive"];
   return [lag > LAG_REVISIONS_MAX ? "late" : "good", lag ? `${many(lag, "change")} behind` : "in sync"];
 }
@@ -34,6 +38,8 @@ function cellsOf(host) {
 
 function factsOf(agent) {
   return [
+    ...(agent.conditions ?? []).flatMap(({ kind, what, remedy }) =>
+      [[kind === "problem" ? "Problem" : "Advice", [`${agent.name} ${what}`]], ["Remedy", [remedy]]]),
     ["Address", [agent.address]],
     ["Locality", agent.locality ? [agent.locality] : []],
     ["URL", agent.url ? [agent.url] : []],

@@ -210,6 +210,15 @@ groups:
 
       # Processes
 
+      - alert: DiscoveryHostProblem
+        expr: max by (job, host, condition) (discovery_host_condition{kind="problem"}) == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The host {{ $labels.host }} of {{ $labels.job }} has the condition {{ $labels.condition }}"
+          action: Run `discovery status`, which says what does not work and names the remedy.
+          page: docs/operations.md#conditions
+
       - alert: DiscoveryNotScraped
         # Fires for a job that had metrics within the last week and is still scraped, or if there is no such job.
         expr: |

@@ -170,17 +170,24 @@ class AsyncClient:
         self.reachable = False
         raise Unreachable("; ".join(reasons))
 
-    def _headers(self) -> dict[str, str]:
+    def _current_token(self) -> str:
         if self._token_file:
             self._token = client_tls.read_token(self._token_file, self._token)
+        return self._token
+
+    def _headers(self) -> dict[str, str]:
         return self._servers.request_headers() | ({"Authorization": f"Bearer {self._token}"} if self._token else {})
 
     async def _exchange(self, url: str, request: Request | Stream) -> protocol.Response:
         """Send a request to one server.
 
-        If an edge (a read-only replica) redirects it to a node with 307, repeat it there, with the token.
+        If an edge (a read-only replica) redirects it to a node with 307, repeat it there, with the token. Also
+        repeat it if the token file has changed since it was sent, as happens when the daemon that writes it restarts.
         """
+        sent_with = self._current_token()
         response = await self._request(url, url, request)
+        if response.status == HTTPStatus.UNAUTHORIZED and sent_with != self._current_token():
+            response = await self._request(url, url, request)
         if response.status == HTTPStatus.TEMPORARY_REDIRECT:
             return await self._request(url, redirect_origin(url, response.headers.get("location", "")), request)
         return response

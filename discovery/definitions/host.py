@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from functools import partial
 from typing import Final, Protocol
 
@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from discovery import feature_levels, limits
 from discovery.api.agents.entries import Correction, Location, Name, Outcome
 from discovery.checks.subjects import Key
+from discovery.conditions import DISK_REMEDY, Condition
 from discovery.definitions.client_tokens import ClientTokens
 from discovery.definitions.record import HostRecord
 from discovery.definitions.record_file import RecordFile
@@ -125,6 +126,12 @@ class Host:
     def identify(self, agent: AgentInfo) -> AgentInfo:
         """Return the description of the agent with the IDs of its record and its boot."""
         return replace(agent, record=self.record.id, boot=self.record.boot)
+
+    def conditions(self) -> Iterator[Condition]:
+        """Yield a condition if the record cannot be saved."""
+        if self._file.error:
+            what = f"cannot save the record of its services: {self._file.error}"
+            yield Condition("disk", what, DISK_REMEDY)
 
     # Change notifications
 

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import itertools
 import logging
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Final, Protocol, TypeVar
 
 from msgspec.structs import replace
@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from discovery.api.agents.entries import Correction, Name, Outcome
 from discovery.catalog.fields import ConsulError
 from discovery.checks.scripts import Scripts
+from discovery.conditions import Condition
 from discovery.definitions import plan
 from discovery.definitions.client_tokens import Credentials
 from discovery.definitions.host import Host
@@ -133,6 +134,13 @@ class Reconciler:
     def error_count(self) -> int:
         """Return the number of errors in the files, plus the requests for them that the registry has refused."""
         return len(self._refusals) + (len(self._directory.errors) if self._directory else 0)
+
+    def conditions(self) -> Iterator[Condition]:
+        """Yield a condition if a service file is invalid, or the registry refuses what it defines."""
+        errors = [*(self._directory.errors if self._directory else ()), *(text for text, _ in self._refusals.values())]
+        if errors:
+            what = f"cannot register everything in its service files: {errors[0]}"
+            yield Condition("service_files", what, "correct the file or the token; the daemon's log has all errors")
 
     async def run(self) -> None:
         """Reconcile until canceled."""

@@ -49,13 +49,14 @@ class RecordFile:
 
     Attributes:
         vouchers: the saved vouchers of the entries.
+        error: why the last write failed; empty if it succeeded.
     """
 
     def __init__(self, directory: Path, agent: str, boot: str) -> None:
         self._path: Final = directory / FILE
         self._agent: Final = agent
         self._boot: Final = boot
-        self._has_failed = False
+        self.error = ""
         self.vouchers: dict[Name, str] = {}
 
     def open_record(self, now: float) -> HostRecord:
@@ -84,11 +85,11 @@ class RecordFile:
         try:
             atomic_file.write(self._path, data, temporary=self._path.with_suffix(".new"))
         except OSError as error:
-            if not self._has_failed:
+            if error.strerror != self.error:
                 log.warning("cannot save the record of this host's services, will retry: %s", error)
-            self._has_failed = True
+            self.error = str(error.strerror)
             return False
-        self._has_failed = False
+        self.error = ""
         return True
 
     def touch(self) -> None:

@@ -22,6 +22,7 @@ from aiohttp import hdrs
 from discovery import feature_levels
 from discovery.access import trust
 from discovery.api.edge.upstream import Reply, Request, Upstream
+from discovery.conditions import Condition
 from discovery.edge.replica import Replica
 from discovery.errors import NotApplied, RegistryError
 from discovery.keys import consul_names, consul_records
@@ -93,6 +94,9 @@ class ClusterClient:
     Args:
         related: returns those of some nodes that may be used.
         revision: returns the revision of the edge's copy, from which the cluster computes its lag.
+
+    Attributes:
+        conditions: returns the conditions to send with a heartbeat.
     """
 
     def __init__(
@@ -102,6 +106,7 @@ class ClusterClient:
         self._upstream = Upstream(lambda: related(servers.order()), servers)
         self._token = token
         self._revision = revision
+        self.conditions: Callable[[], Sequence[Condition]] = tuple
         self._announced_ca = ""
         self._bundle: trust.Bundle | None = None
 
@@ -124,9 +129,11 @@ class ClusterClient:
 
     async def renew(self, name: str, registration: str) -> None:
         """Renew the agent's lease. Raises RegistryError."""
-        body = msgspec.json.encode({"registration": registration, "revision": self._revision()})
+        fields: dict[str, object] = {"registration": registration, "revision": self._revision()}
+        if conditions := self.conditions():
+            fields["conditions"] = conditions
         try:
-            reply = await self._send("PUT", f"/api/v1/agents/{name}/heartbeat", body)
+            reply = await self._send("PUT", f"/api/v1/agents/{name}/heartbeat", msgspec.json.encode(fields))
         except RegistryError:
             self._announced_ca = ""
             raise

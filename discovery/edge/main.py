@@ -31,6 +31,7 @@ import uvloop
 from discovery import feature_levels, limits
 from discovery.api.edge.forwarder import Link
 from discovery.api.edge.upstream import Upstream
+from discovery.conditions import Condition
 from discovery.config.schema import Config
 from discovery.definitions import record_file
 from discovery.definitions.host import Host
@@ -52,6 +53,7 @@ from discovery.node.client_files import ClientFiles, find_ca_file
 from discovery.node.control import Control
 from discovery.node.frontend import Frontend, report_liveness
 from discovery.raft.storage.data_dir import DataDirectory, DirectoryInUse
+from discovery.registry.metrics import conditions_of
 from discovery.retry.server_list import Known, ServerList
 from discovery.security import client_tls
 from discovery.store import Store
@@ -114,6 +116,13 @@ class StateFile:
         self._outdated_store: Store | None = None
         self._lacks_records = False
         self._has_token = bool(config.edge.token_file)
+        self._error = ""
+
+    def conditions(self) -> Iterator[Condition]:
+        """Yield a condition if the state cannot be saved."""
+        if self._error:
+            what = f"cannot save its copy of the registry, and would start with an old one: {self._error}"
+            yield Condition("disk", what, "free space in its data directory, or check the disk (dmesg)")
 
     def close(self) -> None:
         """Unlock the data directory."""
@@ -183,8 +192,10 @@ class StateFile:
             self._legacy_path.unlink(missing_ok=True)
             # last, so that after a crash the state of an older version never counts as complete
             await self._save_metadata(msgspec.structs.replace(metadata, level=self._saved_level))
+            self._error = ""
         except OSError as problem:
             logger.warning("cannot save the edge's state to disk: %s", problem)
+            self._error = str(problem)
 
     def load_members(self, servers: ServerList, accept_history: str) -> None:
         """Add the saved members to ``servers``, unless the operator moves the edge to another cluster."""
@@ -284,6 +295,9 @@ class Edge:
         self._agent_loop.host = self._services.reconciler
         self._frontend.request_reload = self._services.request_reload
         self._frontend.definition_errors = self._services.reconciler.error_count
+        parts = (control, self._state_file, self._client_files, self._host, self._services.reconciler)
+        self._replica.conditions += [part.conditions for part in parts]
+        self._cluster.conditions = self._reported_conditions
         self._xds = self._xds_server() if settings.xds_fds else None
 
     def _xds_server(self) -> XdsServer:
@@ -291,6 +305,10 @@ class Edge:
         from discovery.edge import xds
 
         return xds.create(self._replica, self._settings.config, self._frontend)
+
+    def _reported_conditions(self) -> Sequence[Condition]:
+        """Return the conditions for a heartbeat. Nodes of earlier releases would reject one that has any."""
+        return conditions_of(self._replica) if self._replica.level >= feature_levels.CONTAINERS else ()
 
     def _describe(self) -> AgentInfo | None:
         return self._client_files.describe(self._frontend.agent) if self._has_address else None
@@ -327,6 +345,7 @@ class Edge:
         self._control.listen(self._set_workers, self._reload)
         on_records = partial(self._frontend.reload, process="edge")
         self._tasks.spawn("static files", self._control.watch_static_files(self._settings.versions_file, on_records))
+        self._tasks.spawn("tracker reports", self._frontend.tracker_reports.run())
         await self._state_file.load(self._replica)
         self._feed_client.needs_snapshot = self._state_file.needs_snapshot or not self._replica.has_right_keys
         # Report liveness only from here on, because loading the state has no time limit.

@@ -17,6 +17,7 @@ from typing import Final, NoReturn
 
 from discovery import limits
 from discovery.command import Command, Idempotency, TxnDone, Written
+from discovery.conditions import Condition
 from discovery.errors import CorruptData, NotApplied, Unavailable
 from discovery.feed import edge_frames
 from discovery.feed.frames import Sample
@@ -66,6 +67,7 @@ class Replica:
         self.store = Store()
         self.waiting = ChangeNotifier(lambda: self.store)
         self.samples: list[Callable[[], Iterable[Sample]]] = []
+        self.conditions: list[Callable[[], Iterable[Condition]]] = []
         self.evictions = NoEvictions()
         self.lead = Leadership(node_id, clock)
         self.fetch_latest_revision: Callable[[], Awaitable[int]] = _no_node

@@ -10,6 +10,7 @@ from typing import Final
 
 from discovery.access import trust
 from discovery.api.join.authority import Authority
+from discovery.conditions import CERTIFICATE_FILES, Condition
 from discovery.config.schema import Config
 from discovery.errors import ConfigError, Unavailable
 from discovery.feed.frames import Sample
@@ -126,3 +127,8 @@ class Certificates:
         yield Sample("lease_expiry_paused", (), int(self._is_pausing))
         is_failing = self.renewer is not None and bool(self.renewer.report.error)
         yield Sample("tls_certificate_renewal_failing", (), int(is_failing))
+
+    def conditions(self) -> Iterator[Condition]:
+        """Yield a condition if the files of the peer certificate are invalid."""
+        if self.peer is not None and self.peer.load_error:
+            yield CERTIFICATE_FILES

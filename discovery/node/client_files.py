@@ -10,7 +10,7 @@ import logging
 import math
 import os
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -18,6 +18,7 @@ import msgspec
 
 from discovery.access import trust
 from discovery.client import known_cluster
+from discovery.conditions import CLIENT_FILES, Condition
 from discovery.config.schema import Config
 from discovery.keys.agents import AgentInfo
 from discovery.security import client_tls
@@ -69,6 +70,11 @@ class ClientFiles:
     def describe(self, agent: AgentInfo) -> AgentInfo:
         """Return an agent's description with the state of the CA file."""
         return msgspec.structs.replace(agent, ca=self.acknowledged)
+
+    def conditions(self) -> Iterator[Condition]:
+        """Yield a condition if the CA file cannot be updated."""
+        if self.acknowledged == trust.UNWRITABLE:
+            yield CLIENT_FILES
 
     async def run(
         self,

@@ -12,12 +12,13 @@ import logging
 import os
 import signal
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
+from discovery.conditions import Condition
 from discovery.errors import ConfigError, OutcomeUnknown
 from discovery.system import file_changes
 from discovery.system.file_changes import ChangeDetector
@@ -123,6 +124,12 @@ class Control:
                 self._send({"reread": file_changes.digest(changes.read)})
             await (asyncio.sleep(file_changes.POLL_INTERVAL_S) if saved else self._may_have_files.wait())
 
+    def conditions(self) -> Iterator[Condition]:
+        """Yield a condition if the last reload has failed."""
+        if self._reload_error:
+            what = f"could not reload its configuration, and would not start with it: {self._reload_error}"
+            yield Condition("reload", what, "correct the configuration, and reload the daemon again")
+
     def ready(self) -> None:
         """Report that the node is serving."""
         self._send({"ready": True})
@@ -161,9 +168,10 @@ class Control:
             message = msgspec.json.decode(line, type=SupervisorMessage)
             self.children = message.children
             self._on_workers(message.workers)
+            if message.reload is not None or message.reload_error:
+                self._reload_error = message.reload_error
             if message.reload is not None:
                 self._on_reload(message.reload)
-                self._reload_error = message.reload_error
                 self._reloaded.set()
                 self._may_have_files.set()
             if message.records is not None:

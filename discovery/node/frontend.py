@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from ipaddress import ip_address
 from pathlib import Path
 from ssl import SSLContext
@@ -16,7 +16,7 @@ import msgspec
 from aiohttp import web
 
 import discovery
-from discovery import limits, model
+from discovery import conditions, limits, model
 from discovery.api import app
 from discovery.api.edge.forwarder import Link
 from discovery.api.http import tls
@@ -34,6 +34,7 @@ from discovery.dns.zone.settings import DnsSettings
 from discovery.keys.agents import AgentInfo
 from discovery.model import Token
 from discovery.node.self_registration import own_names
+from discovery.node.tracker_reports import TrackerReports
 from discovery.raft.protocol.status import CertificateStatus
 from discovery.registry.metrics import XdsStats
 from discovery.security import tokens
@@ -66,6 +67,7 @@ class Frontend:
         agent: this node or edge as an agent.
         cert_reloader: holds the HTTPS certificate; ``None`` for plain HTTP.
         local_token: the token in the data directory; ``None`` if requests need no token.
+        tracker_reports: the conditions of the container tracker. Run it as a task.
         request_reload: reloads the configuration as SIGHUP does. Set it before :meth:`start`.
         definition_errors: counts the errors of the service files. Set it before :meth:`start`.
     """
@@ -81,6 +83,12 @@ class Frontend:
         self.definition_errors: Callable[[], int] = int
         self.cert_reloader = _https_reloader(settings.config, renewer)
         self.local_token = _create_local_token(settings.config)
+        self.tracker_reports = TrackerReports(settings.tracker_socket)
+        registry.conditions += [self._conditions, self.tracker_reports.conditions]
+
+    def _conditions(self) -> Iterator[conditions.Condition]:
+        if self.cert_reloader is not None and self.cert_reloader.load_error:
+            yield conditions.CERTIFICATE_FILES
 
     async def start(
         self,
@@ -108,6 +116,7 @@ class Frontend:
             agent=self.agent,
             certificate_names=self._certificate_names,
             dns_addresses=_dns_addresses(self._settings),
+            is_unit=host.runs_in_unit("discovery.service"),
         )
         self._server = app.make_app(self._registry, resolver=self._resolver, settings=api_settings, streams=streams)
         if (reloader := self.cert_reloader) is not None:

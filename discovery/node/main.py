@@ -113,6 +113,8 @@ class Node:
         self._services = self._local_services()
         self._frontend.request_reload = self._services.request_reload
         self._frontend.definition_errors = self._services.reconciler.error_count
+        parts = (control, self._certificates, self._client_files, self._host, self._services.reconciler)
+        self._registry.conditions += [part.conditions for part in parts]
         self._xds = self._xds_server() if settings.xds_fds else None
 
     def _local_services(self) -> LocalServices:
@@ -198,6 +200,7 @@ class Node:
         self._control.listen(self._set_workers, self._reload)
         on_records = partial(self._frontend.reload, process="node")
         self._spawn("static files", self._control.watch_static_files(settings.versions_file, on_records))
+        self._spawn("tracker reports", self._frontend.tracker_reports.run())
         await self._raft.start([socket.socket(fileno=settings.raft_fd)])
         await self._registry.start()
         # early, because its lease has been running since the last process stopped

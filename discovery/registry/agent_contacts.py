@@ -1,21 +1,25 @@
 """Renew the leases of edges in batches, and track how far each agent is behind. None of this enters the log.
 
-An edge reports its revision with each heartbeat, to whichever node it uses. Nodes exchange these reports only when a
-client lists the agents.
+An edge reports its revision and its conditions with each heartbeat, to whichever node it uses. Nodes exchange these
+reports only when a client lists the agents.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
 
 from discovery import limits
+from discovery.conditions import Condition
 from discovery.errors import NotApplied, RegistryError
+from discovery.feed.frames import Sample
+from discovery.keys.agents import TTL_MS
 from discovery.lease.heartbeats import MISSING, Beat
 from discovery.lease.leadership import BackgroundTasks, Consensus
+from discovery.registry.metrics import condition_samples
 
 # The RPC kind is sent between nodes of different versions and must not change.
 KIND: Final = "agent-contacts"
@@ -29,18 +33,21 @@ class Lag(msgspec.Struct, frozen=True, array_like=True):
 
     Args:
         nodes: the members that have received a heartbeat of this edge since they started.
+        conditions: those of its host at that contact.
     """
 
     revisions: int | None = None
     contact_ms: int | None = None
     nodes: tuple[str, ...] = ()
+    conditions: tuple[Condition, ...] = ()
 
 
 class View(msgspec.Struct, frozen=True, array_like=True):
-    """One node's revision, and the lag of the edges that sent it heartbeats."""
+    """One node's revision and conditions, and the lag of the edges that sent it heartbeats."""
 
     revision: int
     edges: dict[str, Lag]
+    conditions: tuple[Condition, ...] = ()
 
 
 def merge(views: Mapping[str, View], unreachable: Iterable[tuple[str, int | None]]) -> dict[str, Lag]:
@@ -55,9 +62,9 @@ def merge(views: Mapping[str, View], unreachable: Iterable[tuple[str, int | None
         for name, lag in view.edges.items():
             other = lags.get(name, lag)
             latest = min(other, lag, key=lambda report: report.contact_ms or 0)
-            lags[name] = Lag(latest.revisions, latest.contact_ms, (*other.nodes, node))
+            lags[name] = Lag(latest.revisions, latest.contact_ms, (*other.nodes, node), latest.conditions)
     newest = max(view.revision for view in views.values())
-    lags.update({node: Lag(newest - view.revision, 0) for node, view in views.items()})
+    lags.update({node: Lag(newest - view.revision, 0, (), view.conditions) for node, view in views.items()})
     lags.update({node: Lag(None, contact_ms) for node, contact_ms in unreachable})
     return lags
 
@@ -70,6 +77,9 @@ class AgentContacts:
         revision: returns this node's revision.
         exists: returns whether an agent is registered, alive or failed.
         clock: returns monotonic seconds.
+
+    Attributes:
+        own_conditions: returns the conditions of this node's host.
     """
 
     def __init__(
@@ -87,21 +97,30 @@ class AgentContacts:
         self._revision = revision
         self._exists = exists
         self._clock = clock
-        self._reports: dict[str, tuple[int, float]] = {}  # edge -> revisions behind and time, oldest first
+        self.own_conditions: Callable[[], tuple[Condition, ...]] = tuple
+        # edge -> revisions behind, time and conditions, oldest first
+        self._reports: dict[str, tuple[int, float, tuple[Condition, ...]]] = {}
         self._prune_above = 0
         self._waiting: list[tuple[int, asyncio.Future[bool]]] = []  # bounded by the number of HTTP connections
         self._next_batch_at = float("-inf")
         raft.on_request(KIND, lambda peer, payload: msgspec.msgpack.encode(self._view()))
 
-    def report(self, name: str, revision: int) -> None:
+    def report(self, name: str, revision: int, conditions: tuple[Condition, ...] = ()) -> None:
         """Record the revision that an edge has reached. Drop the removed edges whenever the table has doubled."""
         self._reports.pop(name, None)
-        self._reports[name] = (max(0, self._revision() - revision), self._clock())
+        self._reports[name] = (max(0, self._revision() - revision), self._clock(), conditions)
         if len(self._reports) > self._prune_above:
             self._reports = {edge: report for edge, report in self._reports.items() if self._exists(edge)}
             self._prune_above = 2 * len(self._reports)
         if len(self._reports) > limits.AGENTS_MAX:
             del self._reports[next(iter(self._reports))]
+
+    def samples(self) -> Iterator[Sample]:
+        """Yield the conditions of the edges that use this node. Most edges listen only on loopback."""
+        since = self._clock() - TTL_MS / 1000
+        for name, (_, at, conditions) in self._reports.items():
+            if conditions and at > since:
+                yield from condition_samples(name, conditions)
 
     def renew(self, lease: int) -> Awaitable[bool]:
         """Renew a lease with the next batch, and return whether it exists. Raises NotApplied."""
@@ -137,8 +156,11 @@ class AgentContacts:
 
     def _view(self) -> View:
         now = self._clock()
-        edges = {name: Lag(behind, round((now - at) * 1000)) for name, (behind, at) in self._reports.items()}
-        return View(self._revision(), edges)
+        edges = {
+            name: Lag(behind, round((now - at) * 1000), (), conditions)
+            for name, (behind, at, conditions) in self._reports.items()
+        }
+        return View(self._revision(), edges, self.own_conditions())
 
     async def _request_view(self, node: str) -> tuple[str, View | None]:
         try:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 from typing import Final, NamedTuple, Protocol
 
 from prometheus_client import CollectorRegistry, PlatformCollector, ProcessCollector, generate_latest
@@ -16,7 +17,8 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from discovery import __version__, limits
+from discovery import __version__, conditions, limits
+from discovery.conditions import Condition
 from discovery.feed.frames import Sample
 from discovery.raft.protocol.status import CertificateStatus, DiskStatus, RaftStatus
 from discovery.store import Store
@@ -120,6 +122,7 @@ class NodeStats(Protocol):
     node_id: str
     store: Store
     samples: list[Callable[[], Iterable[Sample]]]
+    conditions: list[Callable[[], Iterable[Condition]]]
 
     @property
     def hub(self) -> WorkerStats:
@@ -145,6 +148,25 @@ class NodeStats(Protocol):
 
     def status(self) -> RaftStatus:
         """Return the cluster status as this node sees it."""
+
+
+def conditions_of(node: NodeStats) -> tuple[Condition, ...]:
+    """Return the current conditions of a node or an edge."""
+    raised = [condition for source in node.conditions for condition in source()]
+    status = node.status()
+    if status.disk.problem:
+        raised.append(conditions.disk(status.disk.problem))
+    samples = chain(*(source() for source in node.samples), *node.hub.stats().values())
+    raised += conditions.of_metrics((sample.name, dict(sample.labels), sample.value) for sample in samples)
+    return conditions.bounded([*raised, *conditions.of_processes(node.hub.children)])
+
+
+def condition_samples(host: str, raised: Iterable[Condition]) -> list[Sample]:
+    """Return the samples of ``discovery_host_condition`` for one host."""
+    distinct = sorted({(condition.name, condition.kind) for condition in raised})
+    return [
+        Sample("host_condition", (("condition", name), ("host", host), ("kind", kind)), 1) for name, kind in distinct
+    ]
 
 
 class HttpCounters:
@@ -300,7 +322,8 @@ class _NodeCollector(Collector):
         yield from self._raft(status)
         yield from self._disk(status.disk)
         yield from self._certificates({"peers": status.certificate, "clients": self._connections.certificate()})
-        yield from _families(({}, sample) for source in self._node.samples for sample in source())
+        own = condition_samples(self._node.node_id, conditions_of(self._node))
+        yield from _families(({}, sample) for sample in chain(own, *(source() for source in self._node.samples)))
 
     def _state(self) -> Iterator[Metric]:
         store = self._node.store

@@ -31,6 +31,7 @@ from discovery.command import (
     encode,
     format_level,
 )
+from discovery.conditions import Condition
 from discovery.errors import InvalidInput, NotApplied, NotFound, OutcomeUnknown, RegistryError, TooLarge
 from discovery.feed.frames import Sample
 from discovery.feed.server import FeedHub
@@ -46,6 +47,7 @@ from discovery.raft.protocol.types import RaftStatus, Role
 from discovery.registry import forwarded
 from discovery.registry.agent_contacts import AgentContacts
 from discovery.registry.disk_health import DiskHealth
+from discovery.registry.metrics import conditions_of
 from discovery.registry.readiness import REMOVED, Freshness, Problem, problems
 from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Outcome, Store
@@ -81,6 +83,7 @@ class Registry:
         lead: the current leader and, on the leader, the lease clocks.
         waiting: notifies waiters and listeners of state changes.
         samples: sources of additional metrics from other components of this node.
+        conditions: sources of this host's conditions; see :mod:`discovery.conditions`.
         before_founding: awaited before bootstrapping an empty history; raises RegistryError to postpone that.
         bootstrap_status: why the cluster has no history yet, if known.
         startup_problem: what keeps the node from being ready once nothing else does.
@@ -114,6 +117,7 @@ class Registry:
         self._catch_up_check: asyncio.Handle | None = None
         self.waiting = ChangeNotifier(lambda: self.store)
         self.samples: list[Callable[[], Iterable[Sample]]] = []
+        self.conditions: list[Callable[[], Iterable[Condition]]] = []
         self.before_founding: Callable[[], Awaitable[None]] | None = None
         self.bootstrap_status = ""
         self.startup_problem: Problem | None = None
@@ -137,6 +141,8 @@ class Registry:
             lambda name: self.store.key(NODES + name) is not None,
             self._clock,
         )
+        self.agents.own_conditions = lambda: conditions_of(self)
+        self.samples.append(self.agents.samples)
         self._freshness = Freshness(raft.status, self._clock)
         self._disk_health = DiskHealth(raft, self._clock)
         raft.on_request(_VISIBLE, self._handle_visible)

@@ -34,6 +34,7 @@ class Children:
         node_ready: whether the current node process is serving.
         serves_dns: whether it feeds the DNS workers, which it also does without a quorum.
         serving: the pids of the workers that are serving on the DNS port.
+        reload_error: why the last reload has failed; empty if it has not. A restarted node process learns it too.
         control: the channel to the node process, if it is open.
         udp_keeper: keeps the UDP port open if the only worker dies. With more workers, the others take its queries.
 
@@ -55,6 +56,7 @@ class Children:
         self.retiring: dict[Child, int] = {}
         self.ready = self.node_ready = self.serves_dns = False
         self.serving: list[int] = []
+        self.reload_error = ""
         self.control: Channel | None = None
         self.udp_keeper: Final = Keeper()
 
@@ -178,19 +180,13 @@ class Children:
 
     # Control channel
 
-    def notify_node(
-        self,
-        *,
-        reload: Mapping[str, Any] | None = None,
-        reload_error: str = "",
-        records: Mapping[str, Any] | None = None,
-    ) -> None:
+    def notify_node(self, *, reload: Mapping[str, Any] | None = None, records: Mapping[str, Any] | None = None) -> None:
         """Send the list of running workers to the node, with any news of a reload (:mod:`.control`)."""
         running = [(index, worker.pid) for index, worker in enumerate(self.workers) if worker.pid is not None]
         running += [(index, old.pid) for old, index in self.retiring.items() if old.pid is not None]
         if self.control is not None:
             children = (self.node, *self.workers, *self.helpers)
-            self.control.send_workers(running, children, reload=reload, reload_error=reload_error, records=records)
+            self.control.send_workers(running, children, reload=reload, reload_error=self.reload_error, records=records)
 
     def on_node_exit(self) -> None:
         """Read the exited node's last messages, which may give the reason, and close the channel."""

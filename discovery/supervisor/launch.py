@@ -19,7 +19,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from discovery.config.addresses import is_loopback, is_wildcard, listen_address
-from discovery.config.schema import AUTO, Config, value_of
+from discovery.config.schema import AUTO, Config
 from discovery.containers.model.settings import TrackerSettings
 from discovery.errors import ConfigError
 from discovery.model import is_host_name
@@ -33,14 +33,10 @@ Versions = dict[bytes, tuple[int, ...] | None]
 """The :class:`~discovery.system.file_changes.Version` of each file. The supervisor only passes them on."""
 
 FEED_SOCKET: Final = "feed"
+TRACKER_SOCKET: Final = "news"  # the path of the directory leaves room for a socket name of four letters
 STATIC_FILE: Final = "static-records"
 VERSIONS_FILE: Final = "static-versions"
 NODE_SLOT: Final = 0  # in the liveness table; the workers use the following slots
-_OPTIONAL_KEYS: Final = (
-    "datacenter", "agent", "http.hosts", "dns.consul_zone", "services_dir", "checks.scripts", "dns.extra_zones",
-    "dns.hosts_files", "dns.zone_files", "dns.only_passing", "dns.filter_aaaa", "dns.query_log",
-)  # fmt: skip
-"""Keys that are left out while they have their default, because children of release 0.1.0 reject or misread them."""
 
 
 class NodeSettings(msgspec.Struct, frozen=True):
@@ -59,6 +55,7 @@ class NodeSettings(msgspec.Struct, frozen=True):
         xds_fds: the listening sockets for xDS; empty if it is disabled.
         config_file: the path of the configuration file, if there is one.
         versions_file: says which hosts and zone files to watch; see :meth:`Launcher.save_versions`.
+        tracker_socket: the path at which to receive the container tracker's reports; empty without a tracker.
     """
 
     config: Config
@@ -74,15 +71,32 @@ class NodeSettings(msgspec.Struct, frozen=True):
     xds_fds: tuple[int, ...] = ()
     config_file: bytes | None = None
     versions_file: str = ""
+    tracker_socket: str = ""
 
 
 def _encode(settings: NodeSettings) -> str:
+    """Encode the settings without default options. Older children reject new ones, and process lists stay short."""
     document = msgspec.to_builtins(settings)
-    for key in _OPTIONAL_KEYS:
-        if value_of(settings.config, key) == value_of(Config(), key):
-            section, _, name = key.rpartition(".")
-            del (document["config"][section] if section else document["config"])[name]
-    return msgspec.json.encode(document).decode()
+    config = _changes(document["config"], msgspec.to_builtins(Config()))
+    # Commands of every release read these two from the command line; see upgrade_status.find.
+    config["data_dir"] = settings.config.data_dir
+    config["http"] = config.get("http", {}) | {"listen": settings.config.http.listen}
+    return msgspec.json.encode(document | {"config": config, "dns": _brief(settings.dns)}).decode()
+
+
+def _changes(values: Mapping[str, Any], defaults: Mapping[str, Any]) -> dict[str, Any]:
+    changed = {key: value for key, value in values.items() if value != defaults.get(key)}
+    return {
+        key: _changes(value, defaults[key]) if isinstance(defaults.get(key), dict) else value
+        for key, value in changed.items()
+    }
+
+
+def _brief(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return DNS settings without the lists and empty texts that have their default, which every release shares."""
+    defaults = dns_settings(Config(), ())
+    shared = {key: value for key, value in defaults.items() if value == "" or isinstance(value, list | dict)}
+    return {key: value for key, value in settings.items() if value != shared.get(key)}
 
 
 def dns_settings(config: Config, addresses: Sequence[str]) -> dict[str, Any]:
@@ -216,6 +230,7 @@ class Launcher:
             xds_fds=tuple(sock.fileno() for sock in self.sockets.xds),
             config_file=self._config_file,
             versions_file=str(self.directory / VERSIONS_FILE),
+            tracker_socket=str(self.directory / TRACKER_SOCKET) if self.config.containers.engines else "",
         )
         module = "discovery.edge" if self.config.edge.follow else "discovery.node"
         raft = [sock.fileno() for sock in self.sockets.raft]
@@ -232,7 +247,7 @@ class Launcher:
             keeper_fd: the channel that keeps the UDP sockets of a lone worker open.
         """
         fds = tuple(sock.fileno() for sock in self.sockets.dns)
-        settings = self.settings() | {"cookie_fd": self._cookie_fd}
+        settings = _brief(self.settings()) | {"cookie_fd": self._cookie_fd}
         if keeper_fd is not None:
             settings["keeper_fd"] = keeper_fd
         arguments = ["discovery.dns.worker", "--index", str(index), "--feed", self._feed, "--zone", self.config.zone]
@@ -282,7 +297,16 @@ class Launcher:
             registrator_strict=containers.registrator_strict,
             log_format=self.config.log.format,
             log_level=self.config.log.level,
+            ca_file=self._own_ca_file(),
+            report_socket=str(self.directory / TRACKER_SOCKET),
         )
+
+    def _own_ca_file(self) -> str:
+        """Return the file that vouches for this daemon's HTTPS certificate: its CA, or else the certificate itself."""
+        http, tls = self.config.http, self.config.tls
+        if http.cert and http.cert == tls.cert:
+            return tls.ca
+        return "" if os.environ.get("DISCOVERY_CA_FILE") else http.cert
 
     def _external_address(self) -> str:
         """Return a configured address at which other hosts reach this one, or an empty string."""

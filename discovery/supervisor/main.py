@@ -45,6 +45,7 @@ SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2, 
 REPORT_INTERVAL_S: Final = 3.0
 START_WAIT_S: Final = 10.0  # how long a node that cannot serve DNS may hold up the boot, once it has read its disk
 DRAIN_TIMEOUT_S: Final = 20.0  # for the leadership transfer and requests in flight
+HELPER_STOP_S: Final = 1.5  # how long the node keeps serving a container tracker that renews its leases at shutdown
 STOP_TIMEOUT_S: Final = 3.0  # for workers, and after a second signal
 FORCE_STOP_AFTER_S: Final = 0.3  # a terminal and a process manager may both forward the same Ctrl-C
 
@@ -158,6 +159,7 @@ class Supervisor:
         self._rollout: upgrade.Rollout | None = None
         self._phase = "running"
         self._deadline: float | None = None
+        self._stop_node_at: float | None = None
         self._force_stop_from = 0.0
         self._exit_code = 0
         self._waiting = "the node process to start"
@@ -181,6 +183,7 @@ class Supervisor:
                 for key, _ in self._selector.select(self._timeout_s()):
                     key.data()
                 self._reap()
+                self._stop_node_after_helpers()
                 self._enforce_deadline()
                 self._children.udp_keeper.expire(time.monotonic())
                 self._watchdog.poll(time.monotonic())
@@ -200,7 +203,9 @@ class Supervisor:
     def _timeout_s(self) -> float:
         deadlines = [self._watchdog.due]
         deadlines += [child.due for child in self._children.all() if child.due is not None]
-        deadlines += [at for at in (self._deadline, self._children.udp_keeper.deadline) if at is not None]
+        deadlines += [
+            at for at in (self._deadline, self._stop_node_at, self._children.udp_keeper.deadline) if at is not None
+        ]
         deadlines += [
             at for step in (self._preflight, self._rollout) if step is not None and (at := step.deadline()) is not None
         ]
@@ -265,20 +270,26 @@ class Supervisor:
             self._stop_workers()
 
     def _drain(self) -> None:
-        """Stop the node while the workers keep serving DNS.
-
-        Once the node closes its sockets, new connections are refused.
-        """
+        """Stop the helpers and then the node, while the workers keep serving DNS."""
         self._phase, self._deadline = "draining", time.monotonic() + DRAIN_TIMEOUT_S
         self._cancel_reading()
         for child in self._children.all():
             child.due = None
-        for sock in (*self._launcher.sockets.http, *self._launcher.sockets.raft, *self._launcher.sockets.xds):
-            sock.close()
-        for child in (self._children.node, *self._children.helpers):
-            child.signal(signal.SIGTERM)
+        for helper in self._children.helpers:
+            helper.signal(signal.SIGTERM)
+        self._stop_node_at = time.monotonic() + HELPER_STOP_S
         if self._children.node.popen is None:
             self._stop_workers()
+
+    def _stop_node_after_helpers(self) -> None:
+        """Stop the node once the helpers have exited or had their time. New connections are then refused."""
+        if self._stop_node_at is None:
+            return
+        if time.monotonic() >= self._stop_node_at or not any(helper.popen for helper in self._children.helpers):
+            self._stop_node_at = None
+            for sock in (*self._launcher.sockets.http, *self._launcher.sockets.raft, *self._launcher.sockets.xds):
+                sock.close()
+            self._children.node.signal(signal.SIGTERM)
 
     def _stop_workers(self) -> None:
         self._phase, self._deadline = "stopping", time.monotonic() + STOP_TIMEOUT_S
@@ -337,7 +348,8 @@ class Supervisor:
     def _fail_reload(self, reason: str) -> None:
         """Keep the configuration. The node process still reloads its certificates."""
         logger.error("SIGHUP: reload failed, keeping the current configuration: %s", reason)
-        self._children.notify_node(reload={}, reload_error=reason[:1000])
+        self._children.reload_error = reason[:1000]
+        self._children.notify_node(reload={})
 
     def _apply_reading(self, reading: Reading) -> None:
         """Switch to the configuration that the reader has loaded."""
@@ -352,7 +364,7 @@ class Supervisor:
             return
         if has_new_records:
             change = change.with_new_records()
-        self._launcher.config = change.config
+        self._launcher.config, self._children.reload_error = change.config, ""
         log.setup(change.config.log.format, change.config.log.level, process="supervisor")
         logger.info("SIGHUP: %s; reloading TLS certificates, if configured", change)
         self._children.notify_node(reload=self._launcher.settings() if change.applied else {})

@@ -49,6 +49,11 @@ def _read(path: Path) -> str:
         return ""
 
 
+def runs_in_unit(unit: str) -> bool:
+    """Return whether this process belongs to a systemd unit."""
+    return any(line.endswith(f"/{unit}") for line in _read(Path("/proc/self/cgroup")).splitlines())
+
+
 def has_address(address: str) -> bool:
     """Return whether ``address`` is an IP address of this machine, by trying to bind to it."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET

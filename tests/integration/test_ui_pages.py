@@ -577,6 +577,19 @@ def test_native_check_and_failure_are_under_their_headings(page: Any, node: Node
     page.locator("#instance-checks [data-status=critical] pre", has_text="404").wait_for()
 
 
+def test_condition_of_a_host_is_shown_with_its_remedy(page: Any, node: Node) -> None:
+    registration = node.request("PUT", "agents/shop-1", {"address": "10.0.9.2"}).json()["registration"]
+    condition = {"name": "engine", "what": f"cannot reach {MARKUP}", "remedy": "start the engine"}
+    heartbeat = {"registration": registration, "revision": 0, "conditions": [condition]}
+    assert node.request("PUT", "agents/shop-1/heartbeat", heartbeat).status == 204
+
+    page.goto(f"{node.url}/ui#/hosts")
+    page.locator("#hosts .host[data-state=bad]", has_text="needs attention: engine").click()
+
+    page.locator("#host-facts", has_text="start the engine").wait_for()
+    assert f"shop-1 cannot reach {MARKUP}" in page.locator("#host-facts").inner_text()
+
+
 def test_failed_host_is_removed_through_an_edge(page: Any, node: Node, edge: Edge, audit: Audit) -> None:
     external = {"Node": "rds", "Address": "10.0.9.1", "Service": {"Service": "pg"}}
     assert node.request("PUT", "/v1/catalog/register", external).status == 200

@@ -69,8 +69,11 @@ def on(nodes: Iterable[str], series: Mapping[str, str]) -> dict[str, Mapping[str
 
 
 # For each case: the series that differ from a healthy cluster, by node, and exactly the alerts that must fire.
+CONDITION: Final = 'discovery_host_condition{{condition="{}",host="e1",kind="{}"}}'
 CASES: Final[dict[str, tuple[dict[str, Mapping[str, str]], set[str]]]] = {
     "healthy": ({}, set()),
+    "problem of an edge": ({"n1": {CONDITION.format("engine", "problem"): "1x30"}}, {"HostProblem"}),
+    "advice for an edge": ({"n1": {CONDITION.format("container_labels", "advice"): "1x30"}}, set()),
     "stale sync": ({"n1": {"discovery_sync_stale": "1x30"}}, {"SyncStale"}),
     "sync is rejected": ({"n1": {"discovery_sync_failing_services": "2x30"}}, {"SyncIncomplete"}),
     "export is down": ({"n1": {"discovery_sync_export_up": "0x30"}}, {"SyncIncomplete"}),

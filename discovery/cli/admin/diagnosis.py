@@ -16,14 +16,14 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from discovery import conditions
 from discovery.access import host_tokens, trust
+from discovery.conditions import DISK_REMEDY, RENEW_REMEDY, Condition
 from discovery.keys.agents import learns_members
 from discovery.security import rotation_plan
 
 LAG_ENTRIES_MAX: Final = 1_000  # a smaller lag is normal under load
 CLOCK_SKEW_S_MAX: Final = 5.0  # the Date header has a resolution of one second, and responses take time
-BACKUP_OVERDUE_S_MAX: Final = 600.0
-STARTS_MAX: Final = 3  # starts of one child process before it is reported; an upgrade accounts for two
 SYNC_S_MAX: Final = 0.1  # the mean fsync time above which a disk is reported as slow
 SYNCS_MIN: Final = 50  # one slow fsync among the first few does not indicate a slow disk
 CERTIFICATE_S_SOON: Final = 30 * 24 * 3600.0
@@ -32,10 +32,6 @@ CERTIFICATE_EXPIRED: Final = "certificate has expired"  # OpenSSL's message
 CERTIFICATE_TOO_NEW: Final = "certificate is not yet valid"
 EDGE_NO_CONTACT: Final = "no contact with a node"  # how an edge of any release says why it is not ready
 CERTIFICATE_USES: Final = {"peers": "Raft", "clients": "HTTPS"}
-RENEW_REMEDY: Final = (
-    "run `discovery certs renew NODE` and replace the files; no restart is needed. If the CA is expiring, create a new "
-    "one with `discovery certs init --dir NEW`, issue new certificates and distribute the new ca.pem"
-)
 QUOTA_PERCENT_ADVICE: Final = 80
 QUOTA_PERCENT_PROBLEM: Final = 95
 VOTERS_RECOMMENDED_MAX: Final = 5
@@ -161,9 +157,9 @@ class ClusterView(msgspec.Struct, frozen=True):
 def diagnose(view: ClusterView) -> list[Finding]:
     """Return all findings, problems first."""
     if edge := view.cut_off_edge:
-        return [_cut_off(edge, view)]
+        return [_cut_off(edge, view), *(_finding(edge.id, condition) for condition in _conditions_of(edge))]
     findings = [finding for rule in RULES for finding in rule(view)] if view.bootstrapped else [_not_bootstrapped(view)]
-    return sorted(findings, key=lambda finding: finding.kind != "problem")
+    return sorted(dict.fromkeys(findings), key=lambda finding: finding.kind != "problem")
 
 
 def summarize(view: ClusterView, findings: Sequence[Finding]) -> str:
@@ -273,7 +269,7 @@ REMEDIES: Final = {
     "": "check its log for details",
     "leader": "start any members that are down; if none is, check the network and the peer certificates",
     "history": "start all members with the same --peer list; the cluster forms once they are connected",
-    "disk": "free space without deleting the node's own files, or check the disk (dmesg). Start the node if it exited",
+    "disk": DISK_REMEDY,
     "applied": "it should catch up automatically; if it does not, check the CPU load on its host",
     "dns_workers": "a stalled worker is replaced automatically; if this recurs, check the host's CPU and memory",
     "member": (
@@ -343,15 +339,6 @@ def _check_stale_dns(view: ClusterView) -> Iterator[Finding]:
 
 def _check_certificates(view: ClusterView) -> Iterator[Finding]:
     for node in view.reachable:
-        if any(node.values("tls_certificate_unfit")):
-            remedy = "correct the files (its log has the error); the previous ones stay in use until they expire"
-            yield Finding("problem", node.id, "cannot load its new certificate files", remedy)
-        if any(node.values("tls_certificate_renewal_failing")):
-            remedy = "see its log; check tls.ca_key and that the certificate's directory is writable"
-            yield Finding("problem", node.id, "cannot renew its certificate", remedy)
-        if any(node.values("lease_expiry_paused")):
-            what = "has paused lease expiry because clients reject its HTTPS certificate, so dead instances stay in DNS"
-            yield Finding("problem", node.id, what, RENEW_REMEDY)
         for expires, uses in _expiries(node):
             remaining_s = expires - node.now
             if remaining_s < CERTIFICATE_S_SOON:
@@ -395,25 +382,32 @@ def _check_access(view: ClusterView) -> Iterator[Finding]:
             yield Finding("advice", node.id, what, remedy)
 
 
-def _check_processes(view: ClusterView) -> Iterator[Finding]:
+def _check_conditions(view: ClusterView) -> Iterator[Finding]:
+    """Yield the conditions of all hosts. A node's own report is newer than the list of agents, and needs no quorum."""
+    by_host = {agent["name"]: _conditions_of_agent(agent) for agent in view.agents if agent["status"] == "alive"}
     for node in view.reachable:
-        for child in node.cluster.get("processes", ()):
-            if child["held"]:  # seconds until the next restart
-                what = f"has a {child['name']} process that keeps exiting; next restart in {child['held']:g} s"
-                yield Finding("problem", node.id, what, "check the node's log for the cause")
-            elif child["starts"] > STARTS_MAX:
-                what = f"has started its {child['name']} process {child['starts']} times"
-                yield Finding("advice", node.id, what, "check its log for the cause; SIGKILL often means out of memory")
+        known = [] if "conditions" in node.cluster else by_host.get(node.id, [])
+        by_host[node.id] = known + _conditions_of(node)
+    return (_finding(host, condition) for host, raised in by_host.items() for condition in raised)
 
 
-def _check_backups(view: ClusterView) -> Iterator[Finding]:
-    remedy = "check its log, and that --backup-dir is writable and has free space; backups also need a quorum"
-    for node in view.reachable:
-        overdue_s = max(node.values("backup_overdue_seconds"), default=0.0)
-        if any(node.values("backup_failing")):
-            yield Finding("problem", node.id, "failed its last scheduled backup", remedy)
-        elif overdue_s > BACKUP_OVERDUE_S_MAX:
-            yield Finding("problem", node.id, f"has a backup that is {overdue_s / 60:.0f} minutes overdue", remedy)
+def _conditions_of_agent(agent: Mapping[str, Any]) -> list[Condition]:
+    raised = msgspec.convert(agent.get("conditions", ()), list[Condition])
+    is_unreported = agent.get("ca") == trust.UNWRITABLE and not raised  # release 0.8.0 reports only that field
+    return [conditions.CLIENT_FILES] if is_unreported else raised
+
+
+def _conditions_of(node: NodeReport) -> list[Condition]:
+    """Return the conditions of a host that has responded. Before release 0.9.0, it has only metrics."""
+    if "conditions" in node.cluster:
+        return msgspec.convert(node.cluster["conditions"], list[Condition])
+    samples = ((name.removeprefix("discovery_"), *sample) for name, each in node.metrics.items() for sample in each)
+    children = ((child["name"], child["starts"], child["held"]) for child in node.cluster.get("processes", ()))
+    return [*conditions.of_metrics(samples), *conditions.of_processes(children)]
+
+
+def _finding(host: str, condition: Condition) -> Finding:
+    return Finding(condition.kind, host, condition.what, condition.remedy)
 
 
 def _check_clocks(view: ClusterView) -> Iterator[Finding]:
@@ -571,14 +565,6 @@ def _check_brakes(view: ClusterView) -> Iterator[Finding]:
         )
 
 
-def _check_upstreams(view: ClusterView) -> Iterator[Finding]:
-    for node in view.reachable:
-        samples = node.metrics.get("discovery_dns_upstream_up", ())
-        for upstream in sorted({labels.get("upstream", "") for labels, up in samples if not up}):
-            what = f"gets no response from the DNS upstream {upstream}"
-            yield Finding("advice", node.id, what, "check that server, or remove it from dns.forward")
-
-
 def _check_edges(view: ClusterView) -> Iterator[Finding]:
     for agent in view.agents:
         name, lag = agent["name"], agent["lag_revisions"] or 0
@@ -625,14 +611,6 @@ def old_edge_warning(name: str, version: str, what: str) -> str:
     )
 
 
-def _check_client_files(view: ClusterView) -> Iterator[Finding]:
-    for agent in view.agents:
-        if agent.get("ca") == trust.UNWRITABLE and agent["status"] == "alive":
-            what = "cannot update its clients' CA file, so they would keep trusting a CA after its rotation"
-            remedy = "under systemd, run `discovery upgrade` as root on its host; otherwise its log has the cause"
-            yield Finding("advice", agent["name"], what, remedy)
-
-
 RULES: Final[tuple[Callable[[ClusterView], Iterator[Finding]], ...]] = (
     _check_addresses,
     _check_leader,
@@ -646,15 +624,12 @@ RULES: Final[tuple[Callable[[ClusterView], Iterator[Finding]], ...]] = (
     _check_rotations,
     _check_tokens,
     _check_host_tokens,
-    _check_processes,
+    _check_conditions,
     _check_cluster_size,
     _check_replication_lag,
     _check_edges,
-    _check_client_files,
-    _check_backups,
     _check_clocks,
     _check_quotas,
     _check_brakes,
-    _check_upstreams,
     _check_versions,
 )

@@ -26,8 +26,8 @@ PATH: Final = f"{API}cluster"
 NODE_TIMEOUT_S: Final = 3.0  # per request, so that a hung node does not delay the report
 EPILOG: Final = """\
 Checks reachability, readiness, leadership, fault tolerance, disks, certificates, tokens, backups, quotas, versions,
-clocks, DNS workers, edges and eviction brakes. A problem needs action now; advice can wait. A certificate is advice
-30 days before it expires, and a problem 7 days before.
+clocks, DNS workers, edges, eviction brakes, and each host's container tracker and last reload. A problem needs action
+now; advice can wait. A certificate is advice 30 days before it expires, and a problem 7 days before.
 
 Exit codes: 0 healthy, with or without advice; 1 there is a problem, or no server is reachable.
 

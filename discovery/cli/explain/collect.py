@@ -103,7 +103,16 @@ class Collector:
             self._identities()
         if facts.service_missing:
             self._service_names(namespaces)
+        if facts.target.service:
+            self._conditions()
         return facts
+
+    def _conditions(self) -> None:
+        """Read the hosts' conditions. A server without a leader knows only its own."""
+        cluster = self._facts.cluster or {}
+        agents = self._list(http.path("agents"), "agents") if "conditions" in cluster and cluster["leader"] else []
+        hosts = [*agents, {**cluster, "name": cluster.get("node")}]
+        self._facts.conditions = {host["name"]: host["conditions"] for host in hosts if host.get("conditions")}
 
     def _get(self, path: str, what: str = "", **query: object) -> Any:
         """Return the body of a successful response, or ``None``. A failure to read ``what`` is recorded."""

@@ -21,7 +21,9 @@ from discovery.keys import consul_names
 from discovery.naming import sites
 
 REMOVALS_MAX: Final = 5
+CONDITIONS_MAX: Final = 5
 _SEVERITIES: Final = ("error", "warning", "note")
+_REGISTERING: Final = frozenset({"engine", "tracker", "registration", "container_labels", "service_files"})
 _CAUSES: Final = {
     "draining": ("draining", "Run: discovery undrain {instance}"),
     "maintenance": ("in maintenance", "Run: discovery maintenance off {instance}"),
@@ -90,6 +92,7 @@ def diagnose(facts: Facts) -> Explanation:
     findings = [*_about_server(facts), *_about_name(facts, resolves, names), *_about_source(facts)]
     findings += [*_about_settings(facts), *_about_instances(facts, reports, resolves)]
     findings += [*policy.diagnose(facts), *mirrors.diagnose(facts, resolves), *host_diagnosis.diagnose(facts)]
+    findings += _about_hosts(facts, resolves)
     if resolves is False and not any(finding.severity == "error" for finding in findings):
         findings.append(_no_record(facts))
     mesh_report, about_calls = calls.diagnose(facts)
@@ -191,6 +194,18 @@ def _about_server(facts: Facts) -> Iterator[Finding]:
             f"{facts.server} has no contact with a leader. Its data may be {facts.staleness_ms / 1000:.0f} s old.",
             "Run discovery status. Until there is a leader, registrations fail and dead instances stay in DNS.",
         )
+
+
+def _about_hosts(facts: Facts, resolves: bool | None) -> list[Finding]:
+    """Return the conditions of the server and the instances' hosts. A missing instance could be on any host."""
+    own = {(facts.cluster or {}).get("node"), *(instance.get("host") for instance in facts.instances)}
+    findings = [
+        Finding("warning", "host_condition", f"The host {host} {each['what']}.", f"Remedy: {each['remedy']}.")
+        for host in sorted(facts.conditions, key=lambda host: host not in own)
+        for each in facts.conditions[host]
+        if (host in own and each["kind"] == "problem") or (not resolves and each["name"] in _REGISTERING)
+    ]
+    return findings[:CONDITIONS_MAX]
 
 
 def _about_name(facts: Facts, resolves: bool | None, names: list[str]) -> Iterator[Finding]:

@@ -86,6 +86,7 @@ class Facts:
         caller: the service (``NAMESPACE/SERVICE``) whose call in the mesh the user asked about.
         absent_callers: it and the entries of ``allow_from`` that match no service, each with similar names.
         identity_refusal: the server's reason why the cluster issues no identities.
+        conditions: the conditions of the hosts that have any, by host.
     """
 
     target: Target
@@ -118,6 +119,7 @@ class Facts:
     caller: str = ""
     absent_callers: dict[str, list[str]] = field(default_factory=dict)
     identity_refusal: str = ""
+    conditions: dict[str, list[Json]] = field(default_factory=dict)
 
     @property
     def other_site(self) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 
-class TrackerSettings(msgspec.Struct, frozen=True):
+class TrackerSettings(msgspec.Struct, frozen=True, omit_defaults=True):
     """The container tracker's settings. They are passed as JSON across versions, so field names must not change.
 
     Args:
@@ -24,6 +24,8 @@ class TrackerSettings(msgspec.Struct, frozen=True):
         registrator_internal: the same, with exposed ports and container addresses instead of published ones.
         learns: whether it learns the members. The tracker of a node or an edge uses only that one.
         registrator_strict: like ``registrator``, and no service is registered without its check.
+        ca_file: the certificates to trust, in place of ``DISCOVERY_CA_FILE``.
+        report_socket: where the daemon receives the tracker's conditions; empty for a tracker that runs on its own.
     """
 
     engines: tuple[str, ...]
@@ -43,3 +45,5 @@ class TrackerSettings(msgspec.Struct, frozen=True):
     registrator_internal: bool = False
     learns: bool = False
     registrator_strict: bool = False
+    ca_file: str = ""
+    report_socket: str = ""

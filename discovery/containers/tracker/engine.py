@@ -20,6 +20,7 @@ import msgspec
 from aiodocker import Docker
 from aiodocker.exceptions import DockerError
 
+from discovery.client.async_http import describe_error
 from discovery.containers.model import compose, container
 from discovery.containers.model.container import Container
 
@@ -263,6 +264,9 @@ async def _translate_errors() -> AsyncIterator[None]:
     except TimeoutError:
         raise EngineUnavailable("request timed out") from None
     except (DockerError, aiohttp.ClientError, OSError, ValueError, RuntimeError) as error:
+        cause = error.__context__ if isinstance(error, DockerError) else error
+        if isinstance(cause, aiohttp.ClientConnectorError):
+            raise EngineUnavailable(f"cannot connect: {describe_error(cause)}") from None
         raise EngineUnavailable(str(error) or type(error).__name__) from None
     except _MALFORMED_RESPONSE_ERRORS as error:
         raise EngineUnavailable(f"malformed response from the engine: {error!r}") from None

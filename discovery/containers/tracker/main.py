@@ -1,7 +1,7 @@
 """The container tracker process: one watcher per engine, the reconciler, and a small HTTP listener.
 
-On shutdown the tracker deregisters nothing. The next tracker adopts the registrations, and if none starts, the leases
-expire. An exception in any task terminates the process, so that its supervisor restarts it.
+On shutdown the tracker renews its leases and deregisters nothing. The next tracker adopts the registrations, and if
+none starts, the leases expire. An exception in any task terminates the process, so that its supervisor restarts it.
 """
 
 from __future__ import annotations
@@ -11,11 +11,15 @@ import contextlib
 import json
 import logging
 import signal
+import socket
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
+import msgspec
 from aiohttp import web
 
+from discovery import conditions
 from discovery.client.async_http import AsyncClient
 from discovery.client.servers import to_list
 from discovery.containers.model import address, desired
@@ -26,11 +30,13 @@ from discovery.containers.tracker.registrar import REGISTRY_ERRORS
 from discovery.containers.tracker.tasks import BackgroundTasks
 from discovery.containers.tracker.telemetry import Telemetry
 from discovery.containers.tracker.watcher import EngineWatcher
+from discovery.security import client_tls
 from discovery.system import listener, process
 
 logger: Final = logging.getLogger(__name__)
 
 SWEEP_INTERVAL_S: Final = 600.0
+REPORT_INTERVAL_S: Final = 1.0
 
 
 class Tracker:
@@ -46,10 +52,12 @@ class Tracker:
     def __init__(self, settings: TrackerSettings, ready: Callable[[], None] = lambda: None) -> None:
         self._settings = settings
         self._ready = ready
-        self._ready_reported = False
+        self._ready_reported = self._has_swept = False
         self._telemetry = Telemetry()
         servers = to_list(settings.servers, learns=settings.learns)
-        self._client = AsyncClient(servers, settings.token, settings.token_file)
+        self._client = AsyncClient(
+            servers, settings.token, settings.token_file, partial(client_tls.context, settings.ca_file)
+        )
         self._tasks = BackgroundTasks()
         self._reconciler = Reconciler(self._client, settings.host, self._telemetry, self._tasks)
         options = desired.Options(
@@ -81,6 +89,7 @@ class Tracker:
             runner = await self._listen()
             try:
                 await self._run_tasks(stop)
+                await self._reconciler.renew_last()
             finally:
                 self._tasks.close()
                 for watcher in self._watchers:
@@ -94,9 +103,20 @@ class Tracker:
             tasks = [group.create_task(watcher.run()) for watcher in self._watchers]
             tasks += [group.create_task(self._reconciler.run_heartbeats()), group.create_task(self._sweep())]
             tasks += [group.create_task(self._sweep_predecessors()), group.create_task(self._tasks.wait_for_failure())]
+            tasks += [group.create_task(self._report())] if self._settings.report_socket else []
             await stop.wait()
             for task in tasks:
                 task.cancel()
+
+    async def _report(self) -> None:
+        """Send the conditions to the daemon, once the tracker has reached its engine and the registry, or failed to."""
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock:
+            while True:
+                raised = conditions.bounded(self._telemetry.conditions())
+                if raised or self._has_swept:
+                    with contextlib.suppress(OSError):  # the daemon's main process is restarting
+                        sock.sendto(msgspec.json.encode(raised), self._settings.report_socket)
+                await asyncio.sleep(REPORT_INTERVAL_S)
 
     def _on_resync(self) -> None:
         self._resynced.set()
@@ -122,6 +142,7 @@ class Tracker:
                     paths, [container.short_id for watcher in synced for container in watcher.running.values()]
                 )
                 swept.update(paths)
+                self._has_swept = True
                 failures = 0
             except REGISTRY_ERRORS as error:
                 failures += 1

@@ -2,7 +2,7 @@
 
 Each task gets the next action from the planner, performs it, records the outcome and repeats. Server failures are
 retried with exponential backoff and jitter. A registration that the registry rejects is reported once and retried
-infrequently. If another running container, on any host, holds the instance id, the task waits until the id is free.
+less often. If another running container, on any host, holds the instance id, the task waits until the id is free.
 """
 
 from __future__ import annotations
@@ -45,7 +45,8 @@ logger: Final = logging.getLogger(__name__)
 HEARTBEAT_BATCH_MAX: Final = 5_000
 BATCH_WINDOW: Final = 0.2  # of the heartbeat interval; leases that are due within this window join the batch
 ID_TAKEN_RETRY_S: Final = 1.0
-REJECTED_RETRY_S: Final = 30.0
+REJECTED_RETRY_S: Final = 5.0  # well within the default TTL, because the instance may be one to adopt
+LAST_RENEWAL_TIMEOUT_S: Final = 1.0
 CONCURRENT_REQUESTS_MAX: Final = 64
 PREDECESSORS_MAX: Final = 16
 _SHORT_ID: Final = re.compile(r"[0-9a-f]{12}")
@@ -263,6 +264,8 @@ class Reconciler:
         return True
 
     def _on_rejected(self, claim: Claim, response: Response) -> float:
+        if response.status == 401:  # a restarted daemon has a new token, which the next attempt reads
+            raise Unreachable(f"{response.server}: {response.error_text()}")
         self._report_refusal(claim, REJECTED_BY_REGISTRY, f"rejected by the registry: {response.error_text()}")
         return REJECTED_RETRY_S
 
@@ -293,6 +296,13 @@ class Reconciler:
                 elif lost is not None and (current := self.planner.registered.get(key)) and hold_of(current.status):
                     self._start_task(self._restore_hold(key, current))
 
+    async def renew_last(self) -> None:
+        """Renew all leases at shutdown, so that the next tracker has the whole TTL to adopt them."""
+        with contextlib.suppress(*REGISTRY_ERRORS, TimeoutError):
+            async with asyncio.timeout(LAST_RENEWAL_TIMEOUT_S):
+                if self._renewals:
+                    await self._renew(list(self._renewals.items())[:HEARTBEAT_BATCH_MAX])
+
     async def _restore_hold(self, key: Key, current: Registered) -> None:
         """Report a paused or stopping container again if an operator has made it ready, as `maintenance off` does."""
         with contextlib.suppress(*REGISTRY_ERRORS):  # the next heartbeat tries again
@@ -307,6 +317,8 @@ class Reconciler:
         timeout_s = min(renewal.timeout_s for _, renewal in due)
         items = [[*key, renewal.lease] for key, renewal in due]
         response = await self._client.send("POST", f"{API}/heartbeats", None, {"instances": items}, timeout_s=timeout_s)
+        if response.status == 403:  # registering each again tells those that the token no longer covers from the others
+            return {key for key, _ in due}
         if not response.ok:
             raise Unreachable(f"{response.server}: {response.error_text()}")
         lost = {tuple(names) for kind in ("missing", "conflict") for names in response.value[kind]}

@@ -1,4 +1,4 @@
-"""The container tracker's logs, metrics and recent events.
+"""The container tracker's logs, metrics, conditions and recent events.
 
 A refusal is the reason why a container is not registered: invalid labels, an instance id that is in use, or a
 rejection by the registry.
@@ -12,16 +12,24 @@ from __future__ import annotations
 import logging
 import time
 from collections import deque
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, generate_latest
 
 from discovery import limits
+from discovery.conditions import Condition
 from discovery.containers.model.desired import Key
 
 logger: Final = logging.getLogger(__name__)
 
 NOTICES_PER_CONTAINER_MAX: Final = 32
+OUTAGE_S_MIN: Final = 5.0  # an election or a restart of the daemon is not a condition
+RETRY_S_MAX: Final = 20.0  # a failed request is repeated within this time, unless it is no longer needed
+_PERMISSION_REMEDY: Final = (
+    "if an edge lacks the permission, run `discovery tokens join --edge --containers` on a node, and the printed "
+    "command on the edge's host"
+)
 
 # Log text by kind of change. Any other kind is the instance's new status.
 _CHANGE_TEXTS: Final = {
@@ -35,11 +43,14 @@ _CHANGE_TEXTS: Final = {
 class Telemetry:
     """The metrics and recent events of one tracker."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
         self.recent_events: deque[dict[str, Any]] = deque(maxlen=limits.AGENT_EVENTS_MAX)
-        self._refusals: dict[tuple[str, str], dict[Key | None, tuple[str, ...]]] = {}
+        self._refusals: dict[tuple[str, str], dict[Key | None, tuple[str, tuple[str, ...]]]] = {}
         self._notices: dict[str, set[str]] = {}
-        self._unreachable = False
+        self._engine_errors: dict[str, str] = {}
+        self._registry_error = ""
+        self._failing_since = self._failed_at = 0.0
         self._registry = CollectorRegistry()
 
         def counter(name: str, text: str, *labels: str) -> Counter:
@@ -68,18 +79,38 @@ class Telemetry:
         """Return the body of ``/metrics``."""
         return generate_latest(self._registry)
 
+    def conditions(self) -> Iterator[Condition]:
+        """Yield what keeps containers from being registered."""
+        for path, error in self._engine_errors.items():
+            what = f"cannot reach the container engine at {path}, so it registers no new containers: {error}"
+            remedy = (
+                "start the engine. If access is denied, repeat `discovery init` or `discovery join` with --containers "
+                "as root. If the engine is gone, remove it from containers.engines and restart the daemon"
+            )
+            yield Condition("engine", what, remedy)
+        now = self._clock()
+        if self._registry_error and now - self._failing_since >= OUTAGE_S_MIN and now - self._failed_at < RETRY_S_MAX:
+            remedy = "correct any other problem of this host or the cluster first; the daemon's log has the details"
+            yield Condition("registration", f"cannot register its containers: {self._registry_error}", remedy)
+        for kind in (REJECTED_BY_REGISTRY, INVALID_LABELS, ID_TAKEN):
+            refusals = [next(iter(each.values())) for (_, found), each in self._refusals.items() if found == kind]
+            if refusals:
+                yield _refusal_condition(kind, refusals[0][0], refusals[0][1][0], len(refusals) - 1)
+
     def _add_event(self, kind: str, **fields: Any) -> None:
         self.recent_events.append({"time": round(time.time(), 3), "kind": kind, **fields})
 
     # Engines
 
     def engine_status(self, path: str, up: bool, detail: str) -> None:
-        """Record that an engine became available or unavailable."""
+        """Record that an engine became available or unavailable. Each change of the reason is logged."""
         self._up.labels(path).set(up)
         (self._connects if up else self._engine_failures).labels(path).inc()
         if up:
+            self._engine_errors.pop(path, None)
             logger.info("connected to container engine: %s", detail, extra={"engine": path})
-        else:
+        elif self._engine_errors.get(path) != detail:
+            self._engine_errors[path] = detail
             logger.warning("container engine is unavailable: %s", detail, extra={"engine": path})
         self._add_event("engine_up" if up else "engine_away", engine=path, detail=detail)
 
@@ -145,18 +176,21 @@ class Telemetry:
     def registry_reachable(self) -> None:
         """Record that a server responded."""
         self._reachable.set(1)
-        if self._unreachable:
+        if self._registry_error:
             logger.info("registry is reachable again")
-        self._unreachable = False
+        self._registry_error = ""
 
     def registry_unreachable(self, detail: str) -> None:
-        """Record that no server responded. The warning is logged once per outage."""
+        """Record that no server responded. Each change of the reason is logged."""
         self._registry_failures.inc()
         self._reachable.set(0)
-        if not self._unreachable:
+        now = self._clock()
+        if not self._registry_error or now - self._failed_at >= RETRY_S_MAX:
+            self._failing_since = now
+        if detail != self._registry_error:
             logger.warning("registry is unreachable: %s", detail)
             self._add_event("registry_away", detail=detail)
-        self._unreachable = True
+        self._registry_error, self._failed_at = detail, now
 
     # Refusals
 
@@ -167,9 +201,9 @@ class Telemetry:
             key: the affected instance, if the container's other instances may still be registered.
         """
         reported = self._refusals.setdefault((container, kind), {})
-        if reported.get(key) == messages:
+        if reported.get(key) == (name, messages):
             return
-        reported[key] = messages
+        reported[key] = name, messages
         self._update_refused_gauge()
         self._refusals_total.labels(kind).inc()
         for message in messages:
@@ -187,6 +221,14 @@ class Telemetry:
 
     def _update_refused_gauge(self) -> None:
         self._refused.set(len({container for container, _ in self._refusals}))
+
+
+def _refusal_condition(kind: str, name: str, message: str, others: int) -> Condition:
+    """Describe the containers with one kind of refusal. Only the registry's refusals are not the container's fault."""
+    what = f"has not registered the container {name}{f' and {others} more' if others else ''}: {message}"
+    if kind == REJECTED_BY_REGISTRY:
+        return Condition("registration", what, f"correct what the registry names; {_PERMISSION_REMEDY}")
+    return Condition("container_labels", what, "create the container again with corrected labels", "advice")
 
 
 # Kinds of refusal, used as values of the metric label "kind".

@@ -65,10 +65,10 @@ def metric_names():
     names = set(re.findall(r"^# TYPE (\w+) ", Telemetry().exposition().decode(), re.M))
     names = {name for name in names if not name.endswith("_created")}
     for _, node in product_nodes(r"discovery_|def _*samples"):
-        if isinstance(node, ast.Call) and node.args and (name := string_value(node.args[0])).startswith("discovery_"):
+        if isinstance(node, ast.Call) and node.args and re.match(r"discovery_\w", name := string_value(node.args[0])):
             counter = "counter" in ast.unparse(node.func).lower() and not name.endswith("_total")
             names.add(f"{name}_total" if counter else name)
-        elif isinstance(node, ast.FunctionDef) and node.name.strip("_") == "samples":
+        elif isinstance(node, ast.FunctionDef) and node.name.strip("_") in ("samples", "condition_samples"):
             words = {string_value(part) for part in ast.walk(node)}
             names |= {f"discovery_{word}" for word in words if re.fullmatch(r"[a-z]+(_[a-z]+)+", word)}
     return names

@@ -10,6 +10,7 @@ from typing import Any, cast
 import pytest
 
 from discovery import limits
+from discovery.conditions import Condition
 from discovery.errors import NotApplied
 from discovery.lease.heartbeats import MISSING, Beat
 from discovery.lease.leadership import BackgroundTasks, log_task_failure
@@ -74,3 +75,16 @@ def test_most_recent_report_of_an_edge_counts() -> None:
         "n2": Lag(0, 0),
         "n3": Lag(None, 4000),
     }
+
+
+async def test_conditions_of_an_edge_are_those_of_its_latest_heartbeat() -> None:
+    node, engine = Node(), Condition("engine", "cannot reach its engine", "start it")
+    node.contacts.report("e1", 10, (engine,))
+
+    assert (await node.contacts.lags())["e1"].conditions == (engine,)
+    assert [dict(sample.labels)["host"] for sample in node.contacts.samples()] == ["e1"]
+
+    node.now += 60  # the edge uses another node now
+    elsewhere = View(10, {"e1": Lag(0, 5)})
+    assert merge({"n1": node.contacts._view(), "n2": elsewhere}, ())["e1"].conditions == ()
+    assert list(node.contacts.samples()) == []

@@ -47,6 +47,7 @@ def scrape(
         status=lambda: status,
         evictions=SimpleNamespace(evicted=6),
         samples=[lambda: [Sample("checks_tried_total", (("type", "tcp"),), 8)]],
+        conditions=[],
         lead=SimpleNamespace(stalls=4),
         hub=SimpleNamespace(killed=1, stats=lambda: {0: WORKER, 1: WORKER[:1]}, children=[("dns-0", 4, 0.8)]),
         **overrides,

@@ -11,6 +11,8 @@ import msgspec
 import pytest
 
 from discovery.config import loader
+from discovery.config.schema import Config, with_value
+from discovery.dns.zone.settings import DnsSettings
 from discovery.errors import ConfigError
 from discovery.node.frontend import describe_agent
 from discovery.security import tokens
@@ -168,3 +170,36 @@ def test_agent_gets_a_host_address_only_if_one_is_configured(make_launcher: Any)
     assert make_launcher(**engine).agent().host_address == ""
     assert make_launcher(**engine, dns_advertise="10.0.0.9").agent().host_address == "10.0.0.9"
     assert make_launcher(**engine, containers_host_address="10.0.0.8").agent().host_address == "10.0.0.8"
+
+
+def test_command_lines_leave_out_defaults_and_lose_no_setting(make_launcher: Any) -> None:
+    launcher = make_launcher(dns_rate_exempt=(), dns_ttl=7)
+    node, worker = launcher.node(99)[0], launcher.worker(0, "first")[0]
+
+    of_node = msgspec.json.decode(node[2], type=launch.NodeSettings)
+    of_worker = msgspec.json.decode(worker[worker.index("--settings") + 1], type=DnsSettings)
+
+    complete = msgspec.convert(launcher.settings(), DnsSettings)
+    assert of_node.config == launcher.config
+    assert msgspec.convert(of_node.dns, DnsSettings) == complete
+    assert msgspec.structs.replace(of_worker, cookie_fd=None) == complete
+    assert "192.168.0.0/16" not in " ".join((*node, *worker))
+
+
+def test_command_line_names_the_data_directory_and_the_api_even_if_they_are_the_defaults(make_launcher: Any) -> None:
+    launcher = make_launcher()
+    launcher.config = Config()
+
+    config = json.loads(launcher.node(99)[0][2])["config"]
+
+    assert config == {"data_dir": Config().data_dir, "http": {"listen": ["127.0.0.1:8500"]}}
+
+
+@pytest.mark.parametrize(("http_cert", "trusted"), [("node.pem", "ca.pem"), ("web.pem", "web.pem"), ("", "")])
+def test_tracker_trusts_the_certificate_of_its_daemon(make_launcher: Any, monkeypatch, http_cert, trusted) -> None:
+    monkeypatch.delenv("DISCOVERY_CA_FILE", raising=False)
+    launcher = make_launcher()
+    for key, value in {"tls.cert": "node.pem", "tls.ca": "ca.pem", "http.cert": http_cert}.items():
+        launcher.config = with_value(launcher.config, key, value)
+
+    assert launcher.agent().ca_file == trusted

@@ -219,10 +219,25 @@ def test_helper_starts_after_the_node_and_is_restarted(factory: Factory, recorde
     run_once(supervisor)
     assert recorder.started[4:] == [("helper", 0, "watcher")]
     supervisor._on_stop(signal.SIGTERM)
-    assert recorder.signals == [("node", signal.SIGTERM), ("watcher", signal.SIGTERM)]
+    supervisor._stop_node_after_helpers()
+    assert recorder.signals == [("watcher", signal.SIGTERM)]
     exit_child(supervisor, supervisor._children.helpers[0], 0)
     run_once(supervisor)
+    supervisor._stop_node_after_helpers()
+    assert recorder.signals == [("watcher", signal.SIGTERM), ("node", signal.SIGTERM)]
     assert len(recorder.started) == 5
+    close(supervisor)
+
+
+def test_helper_that_does_not_exit_delays_the_drain_only_briefly(factory, recorder, monkeypatch) -> None:
+    monkeypatch.setattr("discovery.supervisor.main.HELPER_STOP_S", 0.0)
+    supervisor = factory.supervisor(helpers={"watcher": 0})
+    run_once(supervisor)
+
+    supervisor._on_stop(signal.SIGTERM)
+    supervisor._stop_node_after_helpers()
+
+    assert recorder.signals == [("watcher", signal.SIGTERM), ("node", signal.SIGTERM)]
     close(supervisor)
 
 

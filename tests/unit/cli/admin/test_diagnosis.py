@@ -253,3 +253,20 @@ def test_cut_off_edge_gets_no_advice_to_recover_the_cluster(members, report, cau
     assert "discovery tokens join --edge" in finding.remedy
     assert "discovery recover" not in finding.remedy
     assert summarize(view, [finding]) == "BROKEN as seen from this host, whose edge is cut off: 1 problem"
+
+
+def test_conditions_of_nodes_and_edges_are_findings_once() -> None:
+    full = {"name": "disk", "what": "cannot write: full", "remedy": REMEDIES["disk"], "kind": "problem"}
+    engine = {"name": "engine", "what": "cannot reach its engine", "remedy": "start it", "kind": "problem"}
+    agents = [
+        {"name": "n2", "role": "node", "status": "alive", "lag_revisions": 0, "conditions": [full]},
+        {"name": "e1", "role": "edge", "status": "alive", "lag_revisions": 0, "conditions": [engine]},
+    ]
+    view = view_with(n2=node("n2", {"conditions": [full]}, readiness_failures=(("disk", "full"),)))
+
+    findings = diagnose(msgspec.structs.replace(view, agents=agents))
+
+    assert findings == [
+        Finding("problem", "n2", "cannot write: full", REMEDIES["disk"]),
+        Finding("problem", "e1", "cannot reach its engine", "start it"),
+    ]

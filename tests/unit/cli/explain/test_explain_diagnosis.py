@@ -247,3 +247,11 @@ def test_servfail_from_a_loaded_zone_is_a_cname_loop():
     facts = facts_of(instance(addresses=[WEB]))
     facts.responses["A"] = {"rcode": "SERVFAIL", "answers": [], "stale": False, "zone": ZONE}
     assert codes(facts) == ["cname_loop"]
+
+
+def test_condition_of_a_host_is_shown_if_it_can_concern_the_name():
+    conditions = {"e1": [{"name": "engine", "what": "has no engine", "remedy": "start it", "kind": "problem"}]}
+
+    assert "host_condition" in codes(facts_of(conditions=conditions))
+    assert "host_condition" in codes(facts_of(instance(host="e1"), conditions=conditions))
+    assert "host_condition" not in codes(facts_of(instance(host="e2"), conditions=conditions))

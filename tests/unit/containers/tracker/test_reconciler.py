@@ -44,6 +44,7 @@ class Api(AsyncClient):
         self.registry = registry
         self.requests: list[tuple[str, str, dict[str, Any]]] = []
         self.unreachable = self.malformed = False
+        self.refusals: list[Response] = []  # the responses to the next requests
         self.old_version = False  # rejects ?reason= and bulk registrations
 
     async def send(self, method: str, path: str, query: Any = None, body: Any = None, **options: Any) -> Response:
@@ -52,6 +53,8 @@ class Api(AsyncClient):
         self.requests.append((method, path.rpartition("/")[2], query))
         if self.unreachable:
             raise Unreachable("no server responded")
+        if self.refusals:
+            return self.refusals.pop(0)
         if self.malformed:
             return Response(200, {"welcome": "here"}, "s")
         if self.old_version and path.endswith("/registrations"):
@@ -360,3 +363,37 @@ async def test_status_change_keeps_the_time_of_the_next_heartbeat(
     reconciler.set_claims("c1", [claim(status="not_ready")])
     await until(lambda: reconciler.planner.registered[WEB].status == "not_ready")
     assert reconciler._renewals[WEB].due_at == due_s
+
+
+async def test_registration_is_repeated_at_once_after_a_401(reconciler: Reconciler, api: Api, monkeypatch) -> None:
+    """The tracker of a restarted daemon can read the previous token just before the daemon replaces it."""
+    monkeypatch.setattr(reconciler_module, "REJECTED_RETRY_S", 3600.0)
+    api.refusals = [Response(401, {"detail": "invalid token"}, "s")]
+
+    reconciler.set_claims("c1", [claim()])
+
+    await until(lambda: "c1" in api.instances, 10)
+    assert event_details(reconciler, "refused") == []
+
+
+async def test_refused_heartbeat_batch_registers_each_instance_again(reconciler: Reconciler, api: Api) -> None:
+    reconciler.set_claims("c1", [claim()])
+    await until(lambda: reconciler.planner.registered)
+    lease = api.lease("c1")
+
+    api.refusals = [Response(403, {"detail": "no permission for another instance"}, "s")]
+
+    await until(lambda: event_details(reconciler, "updated"), 10)
+    assert api.lease("c1") == lease
+
+
+async def test_leases_are_renewed_at_shutdown(api: Api) -> None:
+    tasks = BackgroundTasks()
+    reconciler = Reconciler(api, "h1", Telemetry(), tasks)
+    reconciler.set_claims("c1", [claim()])
+    await until(lambda: reconciler.planner.registered)
+
+    await reconciler.renew_last()
+
+    assert api.paths("POST") == ["heartbeats"]
+    tasks.close()
