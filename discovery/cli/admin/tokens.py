@@ -14,7 +14,7 @@ import click
 from click.core import ParameterSource
 
 from discovery import limits
-from discovery.access import host_tokens, join_token, token_lifecycle
+from discovery.access import acl, host_tokens, join_token, token_lifecycle
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Group
 from discovery.cli.setup import join_tokens
@@ -22,7 +22,9 @@ from discovery.cli.setup.layout import Layout, default_layout, rewrite
 from discovery.client import http, profile
 from discovery.client.http import API, Client, Response, Unreachable
 from discovery.errors import InvalidInput, RegistryError
+from discovery.keys.agents import PERMISSION_TARGET
 from discovery.supervisor import upgrade_status
+from discovery.syntax import inputs
 from discovery.system import user_files
 
 PATH: Final = http.API + "tokens"
@@ -188,22 +190,31 @@ def create(
 
 @tokens.command()
 @click.option("--edge", is_flag=True, help="Create a token for edges, which cannot add a node")
+@click.option("--containers", is_flag=True, help="Let the host register its containers")
+@click.option(
+    "--namespace", "namespaces", multiple=True, metavar="NAME",
+    help="Limit an edge's containers to this namespace (repeatable); a trailing * is a wildcard  [default: all]",
+)  # fmt: skip
 @click.option("--ttl", type=options.Duration(), metavar="TIME", help="Lifetime of the token  [default: 24h]")
 @options.client
-def join(edge: bool, ttl: float | None, as_json: bool, **connection: Any) -> None:
+def join(
+    edge: bool, containers: bool, namespaces: Sequence[str], ttl: float | None, as_json: bool, **connection: Any
+) -> None:
     """Print the command that adds a host to the cluster.
 
     The join token in it works for any number of hosts until it expires or is revoked. A node's token gives full
     control of the cluster.
     """
+    if namespaces and not (edge and containers):
+        raise click.UsageError("--namespace limits the containers of an edge, so it needs --edge and --containers")
+    allowed = _container_namespaces(namespaces) if containers else []
     with Client(**connection) as node:
         try:
-            token = join_tokens.create(
-                node, "edge" if edge else "node", join_tokens.DEFAULT_TTL_S if ttl is None else ttl
-            )
+            systemd, ttl_s = join_tokens.uses_systemd(node), join_tokens.DEFAULT_TTL_S if ttl is None else ttl
+            token = join_tokens.create(node, "edge" if edge else "node", ttl_s, containers=allowed)
         except Unreachable as error:
             output.fail(str(error))
-    command, expires = join_tokens.command(token), output.timestamp(token.expires)
+    command, expires = join_tokens.command(token, systemd), output.timestamp(token.expires)
     if as_json:
         text = join_token.encode(token)
         output.print_json(
@@ -213,6 +224,15 @@ def join(edge: bool, ttl: float | None, as_json: bool, **connection: Any) -> Non
         click.echo(command)
         click.echo(f"valid until {expires}; to end it sooner, run `discovery tokens revoke {token.name}`", err=True)
     output.warn_if_token_is_public()
+
+
+def _container_namespaces(values: Sequence[str]) -> list[str]:
+    namespaces = [name.lower() for value in values for name in inputs.comma_list(value) or [""]]
+    for name in namespaces:
+        if name == PERMISSION_TARGET.namespace or acl.parse_rule(acl.CONTAINERS_PREFIX + name) is None:
+            message = f"must be the name of a namespace other than system, and may end in * (got {name!r})"
+            raise click.BadParameter(message, param_hint="--namespace")
+    return namespaces or ["*"]
 
 
 @tokens.command()

@@ -6,7 +6,7 @@ import contextlib
 import os
 import shlex
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -27,6 +27,7 @@ from discovery.syntax import inputs
 from discovery.system import own_address, user_files
 
 if TYPE_CHECKING:
+    from discovery.cli.setup.containers import FoundEngine
     from discovery.cli.setup.local import LocalDaemon
     from discovery.cli.setup.steps import Options
 
@@ -141,6 +142,11 @@ def _host_options(command: options.Callback) -> options.Callback:
     port, name, directory = Parsed(_port), Parsed(_name), Parsed(_directory)
     declarations = (
         click.option("--systemd", is_flag=True, help="Install and start discovery.service; needs root"),
+        click.option(
+            "--containers", is_flag=False, flag_value="", multiple=True, metavar="[URL]",
+            help="Register this host's containers and serve them DNS. Without URL, finds Docker or Podman "
+                 "(repeatable). Access to an engine's socket equals root access",
+        ),
         click.option("--id", type=name, metavar="ID", help="Unique name of this host  [default: the host name]"),
         click.option(
             "--address", type=Parsed(_own_address), metavar="IP",
@@ -194,19 +200,19 @@ def init(**flags: Any) -> None:
     settings = _settings(**flags)
     with _running(settings.layout) as progress:
         daemon = steps.init(settings, progress)
-        summary = _summary(daemon, daemon.write_profile())
-        if settings.restore:
-            summary += RESTORED
-        label = "restore" if settings.restore else ""
-        with daemon.client() as client:
-            node = join_tokens.create(client, "node", join_tokens.DEFAULT_TTL_S, label)
-            edge = join_tokens.create(client, "edge", join_tokens.DEFAULT_TTL_S, label)
+        summary = _summary(daemon, daemon.write_profile()) + _about_containers(daemon, settings)
+    click.echo(summary + (RESTORED if settings.restore else ""))
+    label, namespaces = "restore" if settings.restore else "", ["*"] if settings.engines else []
+    with _running(settings.layout), daemon.client() as client:
+        systemd = settings.systemd or join_tokens.uses_systemd(client)
+        node = join_tokens.create(client, "node", join_tokens.DEFAULT_TTL_S, label, namespaces)
+        edge = join_tokens.create(client, "edge", join_tokens.DEFAULT_TTL_S, label, namespaces)
     click.echo(
-        f"{summary}\n\nThe web UI is at {daemon.config.http.advertise}/ui\n"
+        f"\nThe web UI is at {daemon.config.http.advertise}/ui\n"
         f"Let the browser trust {daemon.layout.client_ca}, and sign in with the token in {daemon.token_file}.\n\n"
         "To add a node (use three or five in all), run this on its host:\n"
-        f"  {join_tokens.command(node, settings.systemd)}\n\nTo add a worker host as an edge, run this on it:\n"
-        f"  {join_tokens.command(edge, settings.systemd)}\n\n"
+        f"  {join_tokens.command(node, systemd)}\n\nTo add a worker host as an edge, run this on it:\n"
+        f"  {join_tokens.command(edge, systemd)}\n\n"
         "Keep both secret. They expire in 24 hours; `discovery tokens join` prints new ones."
     )
 
@@ -224,6 +230,9 @@ def join(token: str | None, edge: bool, token_file: str | None, **flags: Any) ->
     """
     from discovery.cli.setup import steps  # imported late to keep --help and completion quick
 
+    for value in flags["containers"]:  # in `--containers TOKEN`, the option has taken the token for its value
+        if token is None and (value == "-" or value.startswith("discovery-")):
+            token, flags["containers"] = value, ["" if each == value else each for each in flags["containers"]]
     parsed = join_tokens.read(token, token_file, TOKEN_VARIABLE)
     if parsed.role == "edge" and not edge:
         hint = "add --edge, or run `discovery tokens join` on a node for a node's token"
@@ -233,10 +242,13 @@ def join(token: str | None, edge: bool, token_file: str | None, **flags: Any) ->
         output.fail("this join token is for a node, not for an edge", code=2, hint=hint)
     if edge and (flags["raft_port"] or flags["dns_names"]):
         raise click.UsageError("--raft-port and --dns-name do not apply to an edge")
+    if edge and flags["containers"] and not parsed.containers:
+        hint = "run `discovery tokens join --edge --containers` on a node, and the printed command here"
+        output.fail("this join token does not let an edge register containers", code=2, hint=hint)
     settings = _settings(**flags)
     with _running(settings.layout) as progress:
         daemon = steps.join(settings, parsed, progress)
-        summary = _summary(daemon, daemon.write_profile())
+        summary = _summary(daemon, daemon.write_profile()) + _about_containers(daemon, settings)
     click.echo(summary)
 
 
@@ -273,6 +285,8 @@ def set_address(
             "`discovery run` and the Python client follow by themselves if they were given no address and had started "
             "before this host lost that one. Register the others again"
         )
+    if daemon.config.containers.engines and old not in ("", ip):
+        output.warn(f"if {old} is the name server of this host's containers, replace it in the engine's settings")
     if is_alone:
         click.echo(
             "\nEdges and remote clients cannot learn the address of a single node. Run `discovery join` on each edge "
@@ -297,13 +311,36 @@ def save_ca(file: Path, config_dir: Path | None) -> None:
     click.echo(f"saved the CA to {file}; keep it secret, and save it again after each rotation")
 
 
-def _settings(config_dir: Path | None, **flags: Any) -> Options:
+def _settings(config_dir: Path | None, containers: Sequence[str] = (), **flags: Any) -> Options:
     from discovery.cli.setup.steps import Options
 
     if flags["timeout_s"] <= 0 or flags.get("cert_lifetime_s") == 0:
         raise click.UsageError("--wait and --cert-lifetime must be longer than 0")
     default = default_layout(os.geteuid() == 0, os.environ)
-    return Options(Layout(config_dir or default.config_dir, flags["data_dir"] or default.data_dir), **flags)
+    layout = Layout(config_dir or default.config_dir, flags["data_dir"] or default.data_dir)
+    return Options(layout, engines=_engines(containers, layout, flags["systemd"]) if containers else (), **flags)
+
+
+def _engines(values: Sequence[str], layout: Layout, systemd: bool) -> Sequence[FoundEngine]:
+    """Return the engines that the values of ``--containers`` name."""
+    from discovery.cli.setup import containers, runners
+    from discovery.config.addresses import is_engine_url
+    from discovery.config.spelling import engine_url
+
+    with _running(layout):
+        urls = [value and engine_url(value) for value in values]
+        if not all(map(is_engine_url, filter(None, urls))):  # the value may be a token, so it is not quoted
+            raise click.BadParameter("must be unix:///PATH or tcp://HOST:PORT", param_hint="--containers")
+        if systemd:
+            runners.check_systemd(layout)
+        return containers.find(urls, systemd or isinstance(runners.installed(layout, False), runners.Systemd))
+
+
+def _about_containers(daemon: LocalDaemon, settings: Options) -> str:
+    from discovery.cli.setup import containers
+
+    text = containers.summary(daemon, settings.engines) if settings.engines else containers.hint(daemon.config)
+    return text and f"\n\n{text}"
 
 
 @contextlib.contextmanager

@@ -125,7 +125,7 @@ def with_address(text: str, config: Config, old: str, new: str, peers: Mapping[s
         config: the values in ``text``.
         old: its current address; empty for an edge that has none.
         peers: Raft addresses of other members to set, by ID.
-        selector: the interface or network of ``new``, which an edge stores instead.
+        selector: the interface or network of ``new``, which an edge stores instead, unless it serves DNS there.
     """
     leaves_loopback = bool(old) and ip_address(old).is_loopback and not ip_address(new).is_loopback
 
@@ -142,7 +142,8 @@ def with_address(text: str, config: Config, old: str, new: str, peers: Mapping[s
 
     text = toml_edit.map_strings(text, change)
     if config.edge.follow:
-        text = toml_edit.put(text, "agent", "address", selector or new)
+        listens_there = any(_moved(listen, old, new) != listen for listen in config.dns.listen) and not leaves_loopback
+        text = toml_edit.put(text, "agent", "address", new if listens_there else selector or new)
     for id, raft in peers.items():
         text = toml_edit.put(text, "peers", id, raft)
     return text

@@ -7,6 +7,7 @@ import os
 import re
 import secrets
 import time
+from collections.abc import Sequence
 from datetime import datetime
 from http import HTTPStatus
 from typing import Final
@@ -15,7 +16,7 @@ import click
 import msgspec
 
 from discovery import limits
-from discovery.access import join_token
+from discovery.access import acl, join_token
 from discovery.access.join_token import JoinToken, Role
 from discovery.cli.common import output
 from discovery.client.http import API, Client
@@ -23,7 +24,9 @@ from discovery.errors import InvalidInput
 from discovery.system import user_files
 
 DEFAULT_TTL_S: Final = 24 * 3600.0
-_COMMAND_WORDS: Final = re.compile(r"^\W*(?:sudo\s+)?discovery\s+(?:join|login)\s|(?<!\S)--(?:edge|systemd)(?!\S)")
+_COMMAND_WORDS: Final = re.compile(
+    r"^\W*(?:sudo\s+)?discovery\s+(?:join|login)\s|(?<!\S)--(?:edge|systemd|containers\S*)(?!\S)"
+)
 
 
 def invitation(node: Client) -> JoinToken:
@@ -46,22 +49,32 @@ def login_command(cluster: JoinToken, secret: str, expires: str | None) -> str:
     return f"discovery login {join_token.encode(msgspec.structs.replace(cluster, secret=secret, expires=expires_s))}"
 
 
-def create(node: Client, role: Role, ttl_s: float, label: str = "") -> JoinToken:
-    """Create a join token. It replaces the role's token with the same label. Raises Unreachable; exits if refused."""
+def create(node: Client, role: Role, ttl_s: float, label: str = "", containers: Sequence[str] = ()) -> JoinToken:
+    """Create a join token. It replaces the role's token with the same label. Raises Unreachable; exits if refused.
+
+    Args:
+        containers: the namespaces in which the host may register its containers. A node may do so in all.
+    """
     cluster, name = invitation(node), f"join-{role}-{label or secrets.token_hex(4)}"
     if label:
         node.write("DELETE", f"{API}tokens/{name}")
-    body = {"name": name, "allow": [join_token.RULES[role]], "ttl": ttl_s}
+    rules = [f"{acl.CONTAINERS_PREFIX}{namespace}" for namespace in containers if role == "edge"]
+    body = {"name": name, "allow": [join_token.RULES[role], *rules], "ttl": ttl_s}
     expires = int(time.time() + ttl_s)
     not_applied = frozenset({HTTPStatus.SERVICE_UNAVAILABLE})
     response = node.send("POST", f"{API}tokens", json.dumps(body).encode(), failover_on=not_applied)
     secret = output.require_success(response).json()["token"]
-    return JoinToken(role, cluster.servers, cluster.fingerprint, secret, expires)
+    return JoinToken(role, cluster.servers, cluster.fingerprint, secret, expires, bool(containers))
+
+
+def uses_systemd(node: Client) -> bool:
+    """Return whether a server runs as a unit, so that new hosts should too. Raises Unreachable, or exits."""
+    return bool(output.require_success(node.get(f"{API}cluster")).json().get("systemd"))
 
 
 def command(token: JoinToken, systemd: bool = False) -> str:
     """Return the command that joins a host with a token."""
-    flags = ["--edge"] * (token.role == "edge") + ["--systemd"] * systemd
+    flags = ["--edge"] * (token.role == "edge") + ["--systemd"] * systemd + ["--containers"] * token.containers
     return " ".join(["discovery join", join_token.encode(token), *flags])
 
 

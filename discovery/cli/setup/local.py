@@ -22,6 +22,8 @@ from discovery.client import known_cluster, profile
 from discovery.client.http import API, Client, Unreachable, path
 from discovery.client.problem import format_problem
 from discovery.client.servers import server_url
+from discovery.conditions import Condition
+from discovery.config.loader import load
 from discovery.config.schema import Config
 from discovery.security import client_tls
 from discovery.supervisor.sockets import dialable
@@ -55,6 +57,13 @@ class LocalDaemon:
         own = self.token_file if self.is_edge else self.layout.data_dir / "operator-token"
         token = client_tls.read_token(token_file or own, "")
         return Client([self.url], token, tls_context=lambda: self._context)
+
+    def restarted(self, runner: Runner) -> LocalDaemon:
+        """Restart the daemon, and return it with the configuration that it has read."""
+        daemon = LocalDaemon(self.layout, load(self.layout.config, {}, {}), runner, self.timeout_s)
+        runner.restart()
+        daemon.wait_until_listening()
+        return daemon
 
     def wait(self, condition: Callable[[], object], timeout_s: float | None = None) -> bool:
         """Return whether a condition became true in time. Raises SetupError if the daemon exits."""
@@ -97,6 +106,11 @@ class LocalDaemon:
     def members(self) -> list[dict[str, Any]]:
         """Return the members that the daemon knows."""
         return list(json.loads(self._get(f"{API}cluster") or "{}").get("members", ()))
+
+    def conditions(self) -> list[Condition] | None:
+        """Return the conditions of this host, or ``None`` if the daemon does not report them."""
+        raised = json.loads(self._get(f"{API}cluster") or "{}").get("conditions")
+        return None if raised is None else msgspec.convert(raised, list[Condition])
 
     def address(self) -> str:
         """Return the address that the running daemon advertises, or an empty string."""

@@ -67,6 +67,11 @@ def check_free(address: str, http_port: int, dns_port: int, raft_port: int) -> N
     _bind([*streams, ("", address, dns_port, socket.SOCK_DGRAM)])
 
 
+def check_dns_port(address: str, port: int) -> None:
+    """Check that the daemon can serve DNS on another address."""
+    _bind([("", address, port, kind) for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM)])
+
+
 def _bind(listeners: Sequence[tuple[str, str, int, socket.SocketKind]]) -> None:
     """Bind each address, port and kind. The first item of a listener is the flag that sets its port, if any."""
     with contextlib.ExitStack() as stack:

@@ -106,6 +106,10 @@ class Remote:
         """Like :meth:`enroll`, for a node with these addresses."""
         return self._enroll(_member(id, raft, url))
 
+    def enroll_again(self, id: str, own_token: str) -> Cluster:
+        """Like :meth:`enroll`, for a running edge, which keeps its token."""
+        return self._enroll({"id": id, "token": own_token})
+
     def _enroll(self, body: Mapping[str, str]) -> Cluster:
         response = self._post(self._token.role, body)
         try:

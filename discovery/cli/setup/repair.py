@@ -16,16 +16,16 @@ from typing import Final
 from discovery import limits
 from discovery.access import trust
 from discovery.access.join_token import JoinToken
+from discovery.cli.common import output
 from discovery.cli.common.progress import Progress
 from discovery.cli.setup import remote, runners, toml_edit
 from discovery.cli.setup.configuration import Cluster, Host
-from discovery.cli.setup.errors import SetupError
+from discovery.cli.setup.errors import Refused, SetupError
 from discovery.cli.setup.layout import PRIVATE, PUBLIC, Layout, rewrite
 from discovery.cli.setup.local import PROBE_TIMEOUT_S, LocalDaemon
 from discovery.client import known_cluster
 from discovery.client.http import Client, Unreachable
 from discovery.config import cluster_secret
-from discovery.config.loader import load
 from discovery.config.schema import Config
 from discovery.edge import removal
 from discovery.errors import InvalidInput
@@ -50,10 +50,21 @@ def repair_edge(daemon: LocalDaemon, token: JoinToken, ca: str, progress: Progre
     if not members or any(url in members or _is_ready(url, ca) for url in daemon.config.edge.follow):
         return daemon
     _set_follow(layout.config, members)
-    daemon = LocalDaemon(layout, load(layout.config, {}, {}), runners.installed(layout, is_edge=True), daemon.timeout_s)
-    daemon.runner.restart()
-    daemon.wait_until_listening()
-    return daemon
+    return daemon.restarted(runners.installed(layout, is_edge=True))
+
+
+def permit_containers(daemon: LocalDaemon, token: JoinToken, ca: str) -> None:
+    """Give the token of a working edge the rules for containers that a join token has."""
+    own = user_files.read_token(daemon.token_file)
+    try:
+        granted = remote.Remote(token, ca).enroll_again(daemon.config.id, own).token
+    except Refused as error:
+        if not daemon.config.containers.engines:
+            raise
+        output.warn(f"this edge keeps the permissions that it has: {error}")
+        return
+    if granted != own:
+        rewrite(daemon.token_file, granted + "\n")
 
 
 def readmit_edge(daemon: LocalDaemon, token: JoinToken) -> str | None:
@@ -92,18 +103,11 @@ def _is_ready(url: str, ca: str) -> bool:
 
 def _set_follow(file: Path, urls: Sequence[str]) -> None:
     """Replace the URLs in ``edge.follow``, and keep the rest of the file as it is."""
-    pending = list(urls[: limits.EDGE_NODES_MAX])
-
-    def change(key: toml_edit.Key, value: str) -> list[str]:
-        if key != ("edge", "follow"):
-            return [value]
-        values, pending[:] = pending[:], []
-        return values
-
-    text = toml_edit.map_strings(user_files.read_text(file), change)
-    if pending:
-        raise SetupError(f"cannot change edge.follow in {file}", f"set it to {list(urls)}, and run this command again")
-    rewrite(file, text)
+    try:
+        rewrite(file, toml_edit.put(user_files.read_text(file), "edge", "follow", list(urls[: limits.EDGE_NODES_MAX])))
+    except ValueError as error:
+        hint = f"set it to {list(urls)}, and run this command again"
+        raise SetupError(f"cannot change edge.follow in {file}", hint) from error
 
 
 def recognize_cluster(daemon: LocalDaemon, token: JoinToken) -> str | None:
@@ -136,10 +140,7 @@ def repair_node(daemon: LocalDaemon, nodes: remote.Remote) -> LocalDaemon:
     known_cluster.update(
         layout.client_ca, [member.http for member in cluster.members], trust.Bundle(cluster.ca, cluster.former)
     )
-    runner = runners.installed(layout, is_edge=False)
-    daemon = LocalDaemon(layout, load(layout.config, {}, {}), runner, daemon.timeout_s)
-    runner.restart()
-    daemon.wait_until_listening()
+    daemon = daemon.restarted(runners.installed(layout, is_edge=False))
     layout.restart_marker.unlink()
     return daemon
 

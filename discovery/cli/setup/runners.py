@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import grp
 import os
 import pwd
 import re
@@ -10,6 +11,7 @@ import select
 import shlex
 import shutil
 import signal
+import stat
 import subprocess
 import sys
 import sysconfig
@@ -31,6 +33,9 @@ from discovery.system import atomic_file, syscalls
 UNIT: Final = Path("/etc/systemd/system/discovery.service")
 UNIT_TEMPLATE: Final = Path(__file__).with_name(UNIT.name)
 DROP_IN: Final = Path(f"{UNIT}.d/client-files.conf")
+ENGINE_DROP_IN: Final = Path(f"{UNIT}.d/containers.conf")
+PODMAN_SOCKET: Final = Path("/run/podman/podman.sock")
+PODMAN_DROP_IN: Final = UNIT.with_name("podman.socket.d") / "discovery.conf"
 MANAGED_DIR: Final = "managed"
 USER: Final = "discovery"
 HIDDEN_FROM_UNIT: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108 -- ProtectHome, PrivateTmp
@@ -47,6 +52,9 @@ class Runner(Protocol):
 
     def restart(self) -> None:
         """Stop the daemon gracefully if it is running, and start it. Do not wait until it is ready."""
+
+    def share_sockets(self, sockets: Sequence[Path]) -> bool:
+        """Let the daemon use the sockets of container engines. Return whether that takes a restart."""
 
     def check(self) -> None:
         """Raise SetupError if the daemon has exited."""
@@ -111,6 +119,9 @@ class Detached:
             _terminate(pid)
         self.start()
 
+    def share_sockets(self, sockets: Sequence[Path]) -> bool:
+        return False  # the daemon runs as the user who has just used them
+
     def check(self) -> None:
         if self._process is not None and self._process.poll() is not None:
             raise self.failure(f"the daemon exited with code {self._process.returncode}")
@@ -154,6 +165,7 @@ class Systemd:
         self._is_edge = is_edge
         self._installed = False
         self._previous_unit: Path | None = None
+        self._missing_drop_ins = [path for path in (ENGINE_DROP_IN, PODMAN_DROP_IN) if not path.exists()]
 
     def start(self) -> None:
         layout = self._layout
@@ -193,6 +205,16 @@ class Systemd:
         if self._is_edge:
             os.chown(layout.edge_token, user.pw_uid, user.pw_gid)
 
+    def share_sockets(self, sockets: Sequence[Path]) -> bool:
+        before = ENGINE_DROP_IN.read_text("utf-8") if ENGINE_DROP_IN.exists() else ""
+        groups = {*re.findall(r"(?m)^SupplementaryGroups=(.+)$", before), *map(_socket_group, sockets)} - {USER}
+        lines = ["[Service]", "# The container tracker watches processes of other users.", "ProtectProc=default"]
+        text = "".join(f"{line}\n" for line in (*lines, *(f"SupplementaryGroups={name}" for name in sorted(groups))))
+        ENGINE_DROP_IN.parent.mkdir(exist_ok=True)
+        write(ENGINE_DROP_IN, text, PUBLIC)
+        _run("systemctl", "daemon-reload")
+        return text != before
+
     def check(self) -> None:
         if self._installed and _systemctl("show", "--value", "--property=NRestarts") not in ("", "0"):
             raise self.failure("the daemon exited after its start")
@@ -201,6 +223,8 @@ class Systemd:
         return SetupError(message, f"`{self.log_hint()}` shows the cause; fix it, then run this command again")
 
     def undo(self) -> None:
+        for drop_in in self._missing_drop_ins:
+            drop_in.unlink(missing_ok=True)
         if self._installed:
             with contextlib.suppress(SetupError):
                 _systemctl("disable", "--now")
@@ -245,6 +269,43 @@ def _share_ca_file(ca_file: Path, is_running: bool) -> None:
             raise SetupError(str(error), "run `systemctl restart discovery`, which has the same effect") from error
 
 
+def enable_podman_socket() -> None:
+    """Make systemd serve Podman's API, now and after a reboot."""
+    _run("systemctl", "enable", "--now", "podman.socket")
+
+
+def _socket_group(path: Path) -> str:
+    """Return the group with which the unit can use an engine's socket."""
+    _check_visible(path, "use the socket of an engine that runs as root, or omit --systemd")
+    if path.resolve() == PODMAN_SOCKET:
+        _share_podman_socket()
+    status = path.stat()
+    if status.st_mode & stat.S_IWOTH:
+        return USER
+    if status.st_gid == 0 or not status.st_mode & stat.S_IWGRP:
+        hint = "make the engine create it with mode 0660 and a group of its own, such as docker"
+        raise SetupError(f"the unit cannot use {path}, because only its owner or the group root may", hint)
+    with contextlib.suppress(KeyError):
+        return grp.getgrgid(status.st_gid).gr_name
+    return str(status.st_gid)
+
+
+def _share_podman_socket() -> None:
+    """Give Podman's socket and its directory to the unit's group, now and whenever systemd creates them again.
+
+    Either keeps a group that an operator has given it. A failure must not keep Podman's socket from starting.
+    """
+    groups = (0, _service_user().pw_gid)
+    paths = [str(path) for path in (PODMAN_SOCKET.parent, PODMAN_SOCKET) if path.stat().st_gid in groups]
+    if not paths:
+        return
+    commands = (("chgrp", USER, *paths), ("chmod", "g+x", str(PODMAN_SOCKET.parent)))
+    PODMAN_DROP_IN.parent.mkdir(exist_ok=True)
+    write(PODMAN_DROP_IN, "[Socket]\n" + "".join(f"ExecStartPost=-{' '.join(each)}\n" for each in commands), PUBLIC)
+    for each in commands:
+        _run(*each)
+
+
 def _can_write(pid: str, directory: Path) -> bool:
     return not os.statvfs(f"/proc/{pid}/root{directory.resolve()}").f_flag & os.ST_RDONLY
 
@@ -280,12 +341,32 @@ def check_systemd(layout: Layout) -> None:
     if shutil.which("systemctl") is None:
         raise SetupError("--systemd needs systemctl, which is not installed", "omit --systemd")
     code = (Path(program()[0]), Path(sys.executable), Path(discovery.__file__).parent)
-    for path in (*code, layout.config_dir, layout.data_dir):
-        for hidden in HIDDEN_FROM_UNIT:
-            if path.is_relative_to(hidden) or path.resolve().is_relative_to(hidden):
-                hint = "install the program in /opt/discovery with the system's Python, or omit --systemd"
-                message = f"the unit cannot use {path}, because systemd hides {hidden} from it"
-                raise SetupError(message, hint if path in code else "omit --config-dir and --data-dir")
+    for path in code:
+        _check_visible(path, "install the program in /opt/discovery with the system's Python, or omit --systemd")
+        _check_readable(path)
+    for path in (layout.config_dir, layout.data_dir):
+        _check_visible(path, "omit --config-dir and --data-dir")
+
+
+def _check_visible(path: Path, hint: str) -> None:
+    for hidden in HIDDEN_FROM_UNIT:
+        if path.is_relative_to(hidden) or path.resolve().is_relative_to(hidden):
+            raise SetupError(f"the unit cannot use {path}, because systemd hides {hidden} from it", hint)
+
+
+def _check_readable(path: Path) -> None:
+    """Check that the unit's user can reach a part of the program, which an installation with umask 027 prevents."""
+    for part in (*reversed(path.parents), path):
+        status = part.stat()
+        if not status.st_mode & stat.S_IXOTH and status.st_gid not in _service_groups():
+            message = f"the unit's user cannot use {part}, which has the mode {stat.S_IMODE(status.st_mode):04o}"
+            raise SetupError(message, f"run `chmod -R a+rX {shlex.quote(str(part))}`, then this command again")
+
+
+def _service_groups() -> list[int]:
+    with contextlib.suppress(KeyError):
+        return os.getgrouplist(USER, pwd.getpwnam(USER).pw_gid)
+    return []
 
 
 def unit_text(template: str, arguments: Sequence[str], data_dir: Path) -> str:

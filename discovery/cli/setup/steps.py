@@ -24,7 +24,7 @@ from discovery.access import join_token
 from discovery.access.join_token import JoinToken
 from discovery.cli.common import output
 from discovery.cli.common.progress import Progress
-from discovery.cli.setup import configuration, preflight, remote, repair, runners, saved_ca
+from discovery.cli.setup import configuration, containers, preflight, remote, repair, runners, saved_ca
 from discovery.cli.setup.configuration import Cluster, Host
 from discovery.cli.setup.errors import Refused, SetupError
 from discovery.cli.setup.layout import PRIVATE, PUBLIC, Layout, NewFiles, write
@@ -62,6 +62,7 @@ class Options:
     locality: str | None = None
     restore: Path | None = None
     ca: tuple[Path, ...] = ()
+    engines: Sequence[containers.FoundEngine] = ()
 
 
 def init(options: Options, progress: Progress) -> LocalDaemon:
@@ -70,6 +71,7 @@ def init(options: Options, progress: Progress) -> LocalDaemon:
         daemon = _resume(options, is_edge=False)
         _check_repeated_init(daemon.layout, options.ca, options.restore)
         _start(daemon, progress)
+        daemon = _add_containers(daemon, options, progress)
     else:
         host = _choose_host(options, options.address.ip if options.address else this_host.default_address())
         _check_host(options, host, is_edge=False)
@@ -81,7 +83,7 @@ def init(options: Options, progress: Progress) -> LocalDaemon:
         cluster = choose_cluster(options.layout, host.id, given, options.ca, header)
         with _first_setup(options, host, cluster, is_edge=False, header=header) as daemon:
             _start(daemon, progress)
-    _finish(daemon, progress)
+    _finish(daemon, options, progress)
     daemon.layout.backup.unlink(missing_ok=True)
     return daemon
 
@@ -90,7 +92,8 @@ def join(options: Options, token: JoinToken, progress: Progress) -> LocalDaemon:
     """Set up and start a node or an edge of the cluster that a token names."""
     is_edge = token.role == "edge"
     if options.layout.config.exists():
-        return _finish(_resume_join(options, token, progress), progress)
+        daemon = _add_containers(_resume_join(options, token, progress), options, progress)
+        return _finish(daemon, options, progress)
     progress.label = "verifying the cluster"
     pinned, server = remote.fetch_pinned_ca(token)
     url = urlsplit(server)
@@ -107,7 +110,7 @@ def join(options: Options, token: JoinToken, progress: Progress) -> LocalDaemon:
             _try_to_add(host, remote.Remote(msgspec.structs.replace(token, servers=(server,)), pinned))
     if not is_edge:
         _wait_for_vote(daemon, nodes, progress)
-    return _finish(daemon, progress)
+    return _finish(daemon, options, progress)
 
 
 def _try_to_add(host: Host, node: remote.Remote) -> None:
@@ -133,8 +136,10 @@ def _resume_join(options: Options, token: JoinToken, progress: Progress) -> Loca
         raise SetupError("this host belongs to another cluster than the join token", start_over(daemon.layout))
     _start(daemon, progress)
     if daemon.is_edge:
-        return repair.repair_edge(daemon, token, pinned, progress)
-    if not daemon.votes():
+        daemon = repair.repair_edge(daemon, token, pinned, progress)
+        if token.containers:
+            repair.permit_containers(daemon, token, pinned)
+    elif not daemon.votes():
         nodes = remote.Remote(token, pinned)
         daemon = repair.repair_node(daemon, nodes)
         try:
@@ -142,6 +147,21 @@ def _resume_join(options: Options, token: JoinToken, progress: Progress) -> Loca
         except Refused:  # a voter that has just restarted needs no valid token
             if not daemon.wait(daemon.votes, min(daemon.timeout_s, ELECTION_WAIT_S)):
                 raise
+    return daemon
+
+
+def _add_containers(daemon: LocalDaemon, options: Options, progress: Progress) -> LocalDaemon:
+    """Make a running daemon track the engines on the command line, and return it."""
+    if not options.engines:
+        return daemon
+    layout, runner = daemon.layout, runners.installed(daemon.layout, daemon.is_edge)
+    daemon.wait_until_ready()  # an edge finds its address only then
+    was_pending = layout.restart_marker.exists()
+    layout.restart_marker.touch()
+    if containers.configure(layout, options.engines, daemon.address(), runner) or was_pending:
+        progress.label = f"restarting {daemon.config.id}"
+        daemon = daemon.restarted(runner)
+    layout.restart_marker.unlink()
     return daemon
 
 
@@ -182,6 +202,8 @@ def _first_setup(
         if options.restore is not None and header is not None:
             _stage_restore(layout, options.restore, header)
         files.write(layout.config, text, PUBLIC)
+        if options.engines:
+            containers.configure(layout, options.engines, host.address, runner)
         yield LocalDaemon(layout, load(layout.config, {}, {}), runner, options.timeout_s)
     except Exception:
         runner.undo()
@@ -311,11 +333,14 @@ def _wait_for_vote(daemon: LocalDaemon, nodes: remote.Remote, progress: Progress
         )
 
 
-def _finish(daemon: LocalDaemon, progress: Progress) -> LocalDaemon:
+def _finish(daemon: LocalDaemon, options: Options, progress: Progress) -> LocalDaemon:
     progress.label = f"waiting for {daemon.config.id} to become ready"
     daemon.wait_until_ready()
     if not daemon.is_edge:
         daemon.ensure_operator_token()
+    if options.engines:
+        progress.label = "waiting for the container tracker"
+        containers.wait_for_tracker(daemon)
     return daemon
 
 

@@ -1,0 +1,175 @@
+"""The option ``--containers`` of ``init`` and ``join``: find the engines, and connect the daemon to them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import shutil
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from discovery.cli.common import output
+from discovery.cli.setup import preflight, runners, toml_edit
+from discovery.cli.setup.errors import SetupError
+from discovery.cli.setup.layout import Layout, rewrite
+from discovery.cli.setup.local import LocalDaemon
+from discovery.config.addresses import WILDCARDS, is_loopback, listen_address, parse_ip
+from discovery.config.loader import load
+from discovery.config.schema import Config
+from discovery.config.upstreams import DNS_PORT
+from discovery.node.tracker_reports import STARTING
+from discovery.syntax.inputs import join_host_port
+from discovery.system import host, user_files
+
+DOCKER_SOCKET: Final = Path("/run/docker.sock")
+_UNIX: Final = "unix://"
+_DOCKER_SETTING: Final = """\
+To make containers resolve names through this host, add these keys to /etc/docker/daemon.json. Then run
+`systemctl restart docker`, which stops the running containers:
+  {{"dns": {servers}, "dns-search": {search}}}"""
+_PODMAN_SETTING: Final = """\
+To make new containers resolve names through this host, put this in /etc/containers/containers.conf.d/discovery.conf:
+  [containers]
+  dns_servers = {servers}
+  dns_searches = {search}"""
+
+
+@dataclass(frozen=True)
+class FoundEngine:
+    """An engine that responds at ``url``."""
+
+    url: str
+    is_podman: bool
+
+    @property
+    def socket(self) -> Path | None:
+        """The engine's socket, unless it is reached over TCP."""
+        return Path(self.url.removeprefix(_UNIX)) if self.url.startswith(_UNIX) else None
+
+
+def _usual_sockets() -> list[Path]:
+    """Return the sockets of this host's engines that exist, including those of the user's rootless engines."""
+    paths = [DOCKER_SOCKET, runners.PODMAN_SOCKET]
+    if os.geteuid() != 0 and (runtime := os.environ.get("XDG_RUNTIME_DIR")):
+        paths += [Path(runtime, path.relative_to("/run")) for path in paths]
+    return list(dict.fromkeys(path.resolve() for path in paths if os.path.exists(path)))
+
+
+def hint(config: Config) -> str:
+    """Return a hint if this host has an engine whose containers are not registered, or else an empty string."""
+    if config.containers.engines or not (_usual_sockets() or shutil.which("podman")):
+        return ""
+    how = "repeat this command with --containers"
+    if config.edge.follow:
+        how = "run `discovery tokens join --edge --containers` on a node, and the printed command here"
+    return f"This host has a container engine. To register its containers, {how}."
+
+
+def find(urls: Sequence[str], systemd: bool) -> list[FoundEngine]:
+    """Return the engines for the values of the option, where an empty one stands for all that respond.
+
+    With ``systemd``, this enables Podman's socket. Podman has no daemon that would listen otherwise.
+    """
+    podman = f"{_UNIX}{runners.PODMAN_SOCKET}"
+    given = [url for url in urls if url]
+    usual = [f"{_UNIX}{path}" for path in _usual_sockets()] if "" in urls else []
+    if systemd and not (given or usual) and shutil.which("podman"):
+        usual = [podman]
+    if systemd and podman in (*given, *usual):
+        runners.enable_podman_socket()
+    from discovery.containers.tracker.engine import Engine, EngineUnavailable  # imported late, because it loads aiohttp
+
+    async def version(url: str) -> str:
+        async with Engine(url) as engine:
+            return await engine.version()
+
+    engines, failures = [], []
+    for url in dict.fromkeys((*given, *usual)):
+        try:
+            engines.append(FoundEngine(url, "podman" in asyncio.run(version(url)).lower()))
+        except EngineUnavailable as error:
+            failures.append(f"cannot reach the container engine at {url}: {error}")
+            if url in given:
+                raise SetupError(failures[-1], "start the engine, or correct the URL") from error
+    if not engines:
+        remedy = "start Docker or `podman system service --time=0`, pass --containers=URL, or omit --containers"
+        raise SetupError(failures[0] if failures else "found no socket of Docker or Podman on this host", remedy)
+    for failure in failures:
+        output.warn(f"{failure}; its containers are not registered")
+    return engines
+
+
+def configure(layout: Layout, engines: Sequence[FoundEngine], address: str, runner: runners.Runner) -> bool:
+    """Add engines to the configuration and let the daemon use them. Return whether a running daemon must restart.
+
+    Args:
+        address: the address of this host, at which its containers then reach DNS.
+    """
+    config, before = load(layout.config, {}, {}), user_files.read_text(layout.config)
+    known = {os.path.realpath(url.removeprefix(_UNIX)) for url in config.containers.engines}
+    added = [engine.url for engine in engines if os.path.realpath(engine.socket or engine.url) not in known]
+    values: dict[tuple[str, str], str | list[str]] = {}
+    if added:
+        values["containers", "engines"] = [*config.containers.engines, *added]
+    if not _name_server(config, address) and _can_serve_dns(address):
+        values["dns", "listen"] = [*config.dns.listen, join_host_port(address, DNS_PORT)]
+        if config.edge.follow:  # `discovery set-address` then moves the listener too
+            values["agent", "address"] = address
+    serves_dns = _name_server(config, address) or ("dns", "listen") in values
+    if serves_dns and not config.dns.forward and host.RESOLVER_FILE.exists():
+        values["dns", "forward"] = [str(host.RESOLVER_FILE)]
+    text = before
+    try:
+        for (table, key), value in values.items():
+            text = toml_edit.put(text, table, key, value)
+    except ValueError as error:
+        raise SetupError(f"{layout.config}: {error}", "add that line yourself, then run this command again") from error
+    has_new_access = runner.share_sockets([engine.socket for engine in engines if engine.socket])
+    if text != before:
+        rewrite(layout.config, text)
+    return has_new_access or text != before
+
+
+def _name_server(config: Config, address: str) -> str:
+    """Return the address at which containers reach the daemon's DNS, or an empty string. They use only port 53."""
+    listeners = filter(None, (listen_address(text) for text in config.dns.listen if not is_loopback(text)))
+    return next((address if ip in WILDCARDS else ip for ip, port in listeners if port == DNS_PORT), "")
+
+
+def _can_serve_dns(address: str) -> bool:
+    """Return whether the daemon could serve containers on port 53 of an address. Warn if it could not."""
+    try:
+        if (ip := parse_ip(address)) is None or ip.is_loopback:
+            raise SetupError(f"they cannot reach {address}", "give it another address with `discovery set-address`")
+        preflight.check_dns_port(address, DNS_PORT)
+    except SetupError as error:
+        output.warn(f"containers cannot use this host as their name server: {error}; {error.hint}")
+        return False
+    return True
+
+
+def wait_for_tracker(daemon: LocalDaemon) -> None:
+    """Wait until the daemon's tracker has listed the containers. Warn about those that it has not registered."""
+    daemon.wait(lambda: (raised := daemon.conditions()) is not None and STARTING not in raised)
+    for condition in daemon.conditions() or ():
+        if condition.name in ("engine", "tracker"):
+            raise SetupError(f"{daemon.config.id} is running, but it {condition.what}", condition.remedy)
+        output.warn(f"{daemon.config.id} {condition.what}; {condition.remedy}")
+
+
+def summary(daemon: LocalDaemon, engines: Sequence[FoundEngine]) -> str:
+    """Return what the user must know about the tracked engines, and the settings that only the user may apply."""
+    config = daemon.config
+    urls = ", ".join(config.containers.engines)
+    parts = [
+        f"Containers with the label discovery.service=NAME are registered from {urls}.\n"
+        "Access to an engine's socket equals root access, and the daemon now has it."
+    ]
+    if server := _name_server(config, daemon.address()):
+        search = json.dumps([f"default.svc.{config.zone}", f"svc.{config.zone}"])
+        settings = dict.fromkeys(_PODMAN_SETTING if engine.is_podman else _DOCKER_SETTING for engine in engines)
+        parts += [setting.format(servers=json.dumps([server]), search=search) for setting in settings]
+    return "\n\n".join(parts)

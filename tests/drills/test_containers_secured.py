@@ -1,0 +1,268 @@
+"""Docker and Podman on the hosts of a cluster that ``init`` and ``join`` have set up with ``--containers``."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import signal
+import threading
+import tomllib
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from harness.cluster.dns_query import query_dns
+from harness.cluster.setup_hosts import Machine, join_commands, machines
+from harness.containers.engine_base import Container, Engine
+from harness.containers.engines import docker, podman
+from harness.dev.tree import ROOT
+from harness.guides import Reader, steps
+from harness.waiting import eventually
+
+pytestmark = pytest.mark.system
+TIMEOUT_S = 60.0
+SOCKETS = {"docker": "/run/docker.sock", "podman": "/run/podman/podman.sock"}
+
+
+@dataclass
+class Host:
+    machine: Machine
+    engine: Engine
+    output: str = ""
+
+    def run(self, command):
+        return self.machine.output(command)
+
+    def set_up(self, command):
+        self.output = self.run(command)
+        return self.output
+
+    def start_container(self, service, **labels) -> Container:
+        labels = {f"discovery.{name}": value for name, value in {"service": service, **labels}.items()}
+        return self.engine.run(service, labels=labels)
+
+    def resolve(self, name):
+        return query_dns((self.machine.address, 53), f"{name}.svc.cluster.local", timeout_s=1).addresses
+
+    def main_process(self):
+        lock = self.machine.folder / "lib/discovery/lock"
+        return int(eventually(lambda: lock.read_text().split())[1])
+
+    def supervisor(self):
+        return int(self.run(f"ps -o ppid= {self.main_process()}"))
+
+    def restart(self):
+        """Stop the daemon, and start it with the command that the setup has printed."""
+        pid = self.supervisor()
+        self.run(f"kill {pid}; while [ -e /proc/{pid}/exe ]; do sleep 0.05; done")
+        self.run(re.search(r"(?m)^start +(.+)$", self.output)[1])
+        eventually(self.has_no_condition, TIMEOUT_S, f"the tracker of {self.machine.name}")
+
+    def has_no_condition(self):
+        status = json.loads(self.machine.shell("discovery status --json").stdout or "{}")
+        return status.get("node") == self.machine.name and not status["conditions"]
+
+    def findings(self):
+        return json.loads(self.machine.shell("discovery status --json").stdout)["findings"]
+
+
+@contextlib.contextmanager
+def hosts_with_engines(folder: Path, engines: dict) -> Iterator[list[Host]]:
+    """Run machines whose engines have their sockets in the usual places."""
+    with machines(folder, list(engines)) as found, contextlib.ExitStack() as stack:
+        hosts = []
+        for machine, start in zip(found, engines.values(), strict=True):
+            engine = stack.enter_context(start(machine.network.names[machine.number]))
+            machine.output(
+                f"mount -t tmpfs tmpfs /run; mkdir /run/podman; ln -s {engine.socket} {SOCKETS[engine.kind]}"
+            )
+            hosts.append(Host(machine, engine))
+        with found[0].network.inside():
+            yield hosts
+
+
+def docker_on(subnet):
+    return lambda network: docker(network, ["--live-restore"], f"172.30.{subnet}.1/24")
+
+
+@pytest.fixture(scope="module")
+def hosts(tmp_path_factory) -> Iterator[list[Host]]:
+    engines = {"n1": docker_on(1), "n2": podman, "n3": podman, "worker": docker_on(4)}
+    with hosts_with_engines(tmp_path_factory.mktemp("hosts"), engines) as hosts:
+        n1, n2, n3, worker = hosts
+        join_node, join_edge = join_commands(n1.set_up("discovery init --containers"))
+        n2.set_up(join_node)
+        n3.set_up(join_node)
+        worker.set_up(join_edge)
+        yield hosts
+
+
+def wait_until_everywhere(hosts, name, addresses):
+    eventually(lambda: all(host.resolve(name) == addresses for host in hosts), TIMEOUT_S, f"{name} at {addresses}")
+
+
+def wait_for_finding(host, subject, text):
+    def found():
+        return [each for each in host.findings() if each["node"] == subject and text in each["what"]]
+
+    return eventually(found, TIMEOUT_S, f"a finding that {subject} {text}")[0]
+
+
+@contextlib.contextmanager
+def steady_lookups(host, names):
+    """Fail if one of the names is missing at any lookup during the block."""
+    stop, answers = threading.Event(), []
+
+    def look_up():
+        while not stop.wait(0.05):
+            with contextlib.suppress(TimeoutError):
+                answers.extend((name, host.resolve(name)) for name in names)
+
+    thread = threading.Thread(target=look_up)
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join()
+    assert answers
+    assert {name for name, addresses in answers if not addresses} == set()
+
+
+def test_container_on_the_edge_resolves_containers_of_both_engines_until_they_are_killed(hosts):
+    n1, n2, _, worker = hosts
+    setting = json.loads(re.search(r"(?m)^  (\{.*\})$", worker.output)[1])
+    worker.engine.kill(signal.SIGTERM)
+    worker.engine.options += tuple(f"--{key}={value}" for key, values in setting.items() for value in values)
+    worker.engine.start()
+    client = worker.engine.run("client")
+
+    for host, service in ((n1, "web"), (n2, "db"), (worker, "job")):
+        container = host.start_container(service)
+        wait_until_everywhere(hosts, f"{service}.default", [container.address()])
+        assert container.address() in client.execute("nslookup", "-type=a", f"{service}.default.svc.cluster.local")
+
+        container.kill()
+        wait_until_everywhere(hosts, f"{service}.default", [])
+    eventually(lambda: n1.run("discovery status").endswith("\nhealthy\n"), TIMEOUT_S, "a healthy cluster")
+
+
+def test_setup_prints_the_setting_of_its_engine_and_a_warning(hosts):
+    n1, n2, *_ = hosts
+    podman_setting = tomllib.loads(re.search(r"(?s)\[containers\].*", n2.output)[0])["containers"]
+
+    assert podman_setting["dns_servers"] == [n2.machine.address]
+    assert podman_setting["dns_searches"] == ["default.svc.cluster.local", "svc.cluster.local"]
+    assert "daemon.json" not in n2.output
+    assert "equals root access" in n1.output
+
+
+def test_tutorial_starts_and_kills_a_container(hosts, require_tool):
+    require_tool("dig", "bind9-dnsutils")
+    n1 = hosts[0]
+    n1.engine.import_image("busybox:latest")
+
+    with contextlib.closing(Reader([n1.machine])) as reader:
+        reader.follow(steps((ROOT / "docs/tutorial.md").read_text(), "7. Start and kill a container"))
+
+
+def test_restarts_of_daemons_and_the_engine_remove_no_container(hosts):
+    n1, n2, _, worker = hosts
+    on_node, on_edge = n1.start_container("on-node"), worker.start_container("on-edge")
+    wait_until_everywhere(hosts, "on-node.default", [on_node.address()])
+    wait_until_everywhere(hosts, "on-edge.default", [on_edge.address()])
+
+    with steady_lookups(n2, ["on-node.default", "on-edge.default"]):
+        n1.restart()
+        worker.restart()
+        worker.engine.kill(signal.SIGTERM)
+        worker.engine.start()
+        eventually(worker.has_no_condition, TIMEOUT_S, "the tracker to reach the engine")
+
+    for service in ("on-node", "on-edge"):
+        events = json.loads(n2.run(f"discovery events {service} --json"))["events"]
+        assert [event["kind"] for event in events] == ["registered"]
+    for host in (n1, worker):
+        assert " 401 " not in host.run("cat /var/lib/discovery/discovery.log")
+    eventually(lambda: not n1.findings(), TIMEOUT_S, "a healthy cluster")
+
+
+def test_status_explain_and_metrics_show_the_stopped_engine_of_an_edge(hosts):
+    n1, *_, worker = hosts
+
+    worker.engine.kill(signal.SIGTERM)
+    finding = wait_for_finding(n1, "worker", "cannot reach the container engine")
+
+    assert finding["kind"] == "problem"
+    assert "start the engine" in finding["remedy"]
+    assert "The host worker cannot reach the container engine" in n1.machine.shell("discovery explain new").stdout
+    sample = 'discovery_host_condition{condition="engine",host="worker",kind="problem"} 1'
+    assert any(sample in metrics_of(node) for node in hosts[:3])
+
+    worker.engine.start()
+    eventually(lambda: not n1.findings(), TIMEOUT_S, "a healthy cluster")
+
+
+def metrics_of(node):
+    token = '"Authorization: Bearer $(cat /etc/discovery/operator.token)"'
+    return node.run(f"curl -sS --cacert /etc/discovery/ca.pem -H {token} https://localhost:8500/metrics")
+
+
+def test_failed_reload_stays_in_the_status_until_one_succeeds(hosts):
+    n1, *_, worker = hosts
+    config = "/etc/discovery/discovery.toml"
+
+    worker.run(f"cp {config} good.toml; echo 'bogus = = 1' >>{config}")
+    worker.run(f"kill -HUP {worker.supervisor()}")
+    wait_for_finding(n1, "worker", "could not reload its configuration")
+
+    killed = worker.main_process()
+    worker.run(f"kill -KILL {killed}")
+    eventually(lambda: worker.main_process() != killed, TIMEOUT_S, "a new edge process")
+    wait_for_finding(worker, "worker", "could not reload its configuration")
+
+    worker.run(f"cp good.toml {config}")
+    worker.run(f"kill -HUP {worker.supervisor()}")
+    eventually(lambda: not n1.findings(), TIMEOUT_S, "a healthy cluster")
+
+
+@pytest.mark.long
+def test_status_shows_a_tracker_that_hangs(hosts):
+    n1, n2, *_ = hosts
+    tracker = n2.run("pgrep --full 'discovery[.]containers'").strip()
+
+    n2.run(f"kill -STOP {tracker}")
+    wait_for_finding(n1, "n2", "has a container tracker that does not respond")
+
+    n2.run(f"kill -CONT {tracker}")
+    eventually(lambda: not n1.findings(), TIMEOUT_S, "a healthy cluster")
+
+
+@pytest.mark.long
+def test_repeated_commands_add_containers_and_limit_an_edge_to_its_namespaces(tmp_path):
+    with hosts_with_engines(tmp_path, {"n1": docker_on(1), "worker": docker_on(2)}) as hosts:
+        n1, worker = hosts
+        _, plain_join = join_commands(n1.set_up("discovery init"))
+        assert "repeat this command with --containers" in n1.output
+        assert "discovery tokens join --edge --containers" in worker.set_up(plain_join)
+
+        refused = worker.machine.shell(f"{plain_join} --containers")
+        assert refused.returncode == 2
+        assert "does not let an edge register containers" in refused.stderr
+
+        n1.set_up("discovery init --containers")
+        worker.set_up(n1.run("discovery tokens join --edge --containers --namespace shop,billing"))
+        web, cart = n1.start_container("web"), worker.start_container("cart", namespace="shop")
+        invoice = worker.start_container("invoice", namespace="billing")
+        wait_until_everywhere(hosts, "web.default", [web.address()])
+        wait_until_everywhere(hosts, "cart.shop", [cart.address()])
+        wait_until_everywhere(hosts, "invoice.billing", [invoice.address()])
+
+        with steady_lookups(n1, ["cart.shop"]):
+            worker.set_up(n1.run("discovery tokens join --edge --containers --namespace shop"))
+            finding = wait_for_finding(n1, "worker", "has not registered the container invoice: rejected")
+            wait_until_everywhere(hosts, "invoice.billing", [])
+        assert "discovery tokens join --edge --containers" in finding["remedy"]
