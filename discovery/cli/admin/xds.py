@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import os
 import socket
@@ -77,9 +78,9 @@ def xds() -> None:
     option_sections=_SECTIONS,
     epilog="""\b
 Examples, for an agent that runs with --xds 127.0.0.1:8502:
-  discovery xds bootstrap > envoy.json && envoy -c envoy.json
+  discovery xds bootstrap --token-file envoy.token > envoy.json && envoy -c envoy.json
   curl -H 'Host: web.default' http://127.0.0.1:10000/
-  discovery xds bootstrap --grpc > xds.json
+  discovery xds bootstrap --grpc --token-file client.token > xds.json
   export GRPC_XDS_BOOTSTRAP=$PWD/xds.json   # then connect to xds:///web.default""",
 )
 @click.option("--grpc", is_flag=True, help="Print the file for GRPC_XDS_BOOTSTRAP instead of Envoy's bootstrap")
@@ -99,7 +100,10 @@ Examples, for an agent that runs with --xds 127.0.0.1:8502:
     "--mesh-dir", type=options.UserPath(file_okay=False, readable=False), envvar=mesh.FOLDER_VARIABLE, metavar="DIR",
     help=f"Folder of `discovery run --mesh`, for calls to mesh ports  [default: ${mesh.FOLDER_VARIABLE}]",
 )  # fmt: skip
-@click.option("--tls", is_flag=True, help="Connect with TLS. --ca-file, --cert-file and --server-name imply it")
+@click.option(
+    "--tls/--no-tls", default=None,
+    help="Connect with TLS. --ca-file, --cert-file and --server-name imply it  [default: as the profile does]",
+)  # fmt: skip
 @click.option(
     "--ca-file", type=_FILE, metavar="FILE",
     help=f"CA certificates that verify the servers  [default: ${client_tls.CA_VARIABLE}, the profile or the system's]",
@@ -132,6 +136,11 @@ def bootstrap(
         raise click.UsageError("--mesh-dir applies only to gRPC; add --grpc, or use `discovery run --mesh --upstream`")
     if admin == listen and listen[1]:
         raise click.UsageError("--admin and --listen must be different addresses")
+    if tls_options["tls"] is False and any(tls_options.values()):
+        raise click.UsageError("--no-tls excludes the options for certificates; remove it or them")
+    local = _local_settings(servers)
+    if tls_options["tls"] is None:
+        tls_options["tls"] = local is not None and local.servers[0].startswith("https:")
     connection = Connection(
         node_id or socket.gethostname(),
         tuple(dict.fromkeys(servers)),
@@ -139,8 +148,11 @@ def bootstrap(
         _read_token(token_file) if token_file else "",
     )
     _warn_about_exposure(connection, listen, admin)
-    if connection.tls is None and (url := _https_url(connection.servers)):
-        output.warn(f"the agent at {url} uses TLS, also for xDS, and will refuse this client; pass --tls")
+    if local and not token_file and (local.token or local.token_file or local.token_note):
+        output.warn(
+            "the output has no token, so an agent that requires one will refuse this client; create one with "
+            "`discovery tokens create NAME --allow read:NAMESPACE`, and pass it with --token-file"
+        )
     if grpc and connection.tls is not None:
         output.note(
             "note: gRPC in Java needs the CA in the JVM's trust store. gRPC in Node.js has no TLS for xDS, so give it "
@@ -172,14 +184,17 @@ def _tls(
     return Tls(paths[0], paths[1], paths[2], (server_name or "").lower())
 
 
-def _https_url(servers: Sequence[Address]) -> str | None:
-    """Return the HTTPS URL that this host's clients have for one of the servers' hosts, if any."""
+def _local_settings(servers: Sequence[Address]) -> profile.ConnectionSettings | None:
+    """Return the settings with which this host's clients reach the API on one of the servers' hosts, if any."""
     try:
-        urls = profile.resolve().servers
+        settings = profile.resolve()
     except ValueError:
         return None
     hosts = {host for host, _ in servers}
-    return next((url for url in urls if url.startswith("https:") and urlsplit(url).hostname in hosts), None)
+    if "localhost" in hosts:
+        hosts.add("127.0.0.1")
+    urls = tuple(url for url in settings.servers if urlsplit(url).hostname in hosts)
+    return dataclasses.replace(settings, servers=urls) if urls else None
 
 
 def _read_token(file: Path) -> str:

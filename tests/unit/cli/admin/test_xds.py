@@ -93,16 +93,32 @@ def test_grpc_gets_the_identity_files(tmp_path: Path, arguments: str, environmen
 
 
 @pytest.mark.parametrize(
-    ("server", "arguments", "warns"),
+    ("servers", "arguments", "credentials"),
     [
-        ("https://127.0.0.1:8500", "--grpc", True),
-        ("https://127.0.0.1:8500", "--grpc --tls", False),
-        ("http://127.0.0.1:8500", "--grpc", False),
-        ("https://n1:8500", "--grpc", False),
+        ("https://127.0.0.1:8500", "", "tls"),
+        ("https://127.0.0.1:8500", "--xds localhost", "tls"),
+        ("https://127.0.0.1:8500", "--no-tls", "insecure"),
+        ("http://127.0.0.1:8500,https://n1:8500", "", "insecure"),
+        ("http://127.0.0.1:8500,https://n1:8500", "--xds n1", "tls"),
+        ("https://n1:8500", "", "insecure"),
     ],
 )
-def test_plain_connection_to_an_agent_with_tls_gets_a_warning(server: str, arguments: str, warns: bool) -> None:
-    assert ("pass --tls" in run(arguments, DISCOVERY_SERVER=server).stderr) == warns
+def test_tls_follows_the_agents_api(servers: str, arguments: str, credentials: str) -> None:
+    document = json.loads(run(f"--grpc {arguments}", DISCOVERY_SERVER=servers).stdout)
+    assert document["xds_servers"][0]["channel_creds"][0]["type"] == credentials
+
+
+def test_no_tls_excludes_a_ca_file() -> None:
+    assert "--no-tls excludes" in run("--no-tls --ca-file ca.pem").stderr
+
+
+@pytest.mark.parametrize(("arguments", "warns"), [("", True), ("--token-file token", False), ("--xds far", False)])
+def test_missing_token_gets_a_warning_on_a_host_with_tokens(tmp_path: Path, arguments: str, warns: bool) -> None:
+    (tmp_path / "operator.token").write_text("operator.secret")
+    (tmp_path / "client.toml").write_text('servers = ["http://127.0.0.1:8500"]\ntoken_file = "operator.token"')
+    result = run(arguments, DISCOVERY_PROFILE="client.toml")
+    assert ("the output has no token" in result.stderr) == warns
+    assert "operator.secret" not in result.stdout
 
 
 @pytest.mark.parametrize(("mode", "warns"), [(0o644, True), (0o600, False)])
