@@ -9,13 +9,16 @@ import re
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import hypothesis
 import pytest
 
 import discovery.raft  # noqa: F401 - must come before any import of PySyncObj, which would patch the socket module
 from harness.cluster import requirements
+from harness.cluster.installations import Host
 from harness.cluster.nodes import Cluster, Node, running_cluster, running_node
+from harness.cluster.secured import SecuredCluster, secured_cluster
 from harness.scale import scaled
 
 CI = os.environ.get("TESTS_FORBID_SKIPS") == "1"  # set by .ci/run
@@ -70,22 +73,43 @@ def _serve_settings(request: pytest.FixtureRequest) -> dict[str, Any]:
 
 
 @pytest.fixture(scope="module")
-def node(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    """Run a single node that all tests of a module share."""
+def secured(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredCluster]:
+    """Run a cluster of ``discovery init`` and ``join`` for the tests of a module, which use its client profile."""
+    with secured_cluster(tmp_path_factory.mktemp("secured"), **_serve_settings(request)) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def node(secured: SecuredCluster) -> Host:
+    """Return the first node of the module's cluster."""
+    return secured.node
+
+
+@pytest.fixture(params=["node", "edge"])
+def agent(request: pytest.FixtureRequest, secured: SecuredCluster) -> Iterator[Host]:
+    """Run the test twice: at the module's node and at its edge, each with the client profile of that host."""
+    host = getattr(secured, request.param)
+    with patch.dict(os.environ, secured.environment(host)):
+        yield host
+
+
+@pytest.fixture(scope="module")
+def open_node(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    """Run a node without TLS and tokens, for a module that tests that mode or speaks plain HTTP itself."""
     with running_node(tmp_path_factory.mktemp("node"), **_serve_settings(request)) as node:
         yield node
 
 
 @pytest.fixture(scope="module")
 def nodes(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Run three nodes that all tests of a module share."""
+    """Run three nodes without TLS and tokens, into which the tests of a module inject faults."""
     with running_cluster(tmp_path_factory.mktemp("nodes"), **_serve_settings(request)) as cluster:
         yield cluster
 
 
 @pytest.fixture
 def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Cluster]:
-    """Run three nodes for one test that harms them."""
+    """Run three nodes without TLS and tokens, for one test that harms them."""
     with running_cluster(tmp_path, **_serve_settings(request)) as cluster:
         yield cluster
 

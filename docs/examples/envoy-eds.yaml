@@ -1,4 +1,5 @@
-# Envoy discovers the service `web` through EDS over REST and listens on 127.0.0.1:8004.  Run: envoy -c envoy-eds.yaml
+# Envoy discovers the service `web` through EDS over REST and listens on 127.0.0.1:8004.
+# Replace TOKEN, and on a node add TLS as in docs/guides/envoy.md. Run: envoy -c envoy-eds.yaml
 node: {id: envoy-1, cluster: edge}
 static_resources:
   listeners:
@@ -41,6 +42,17 @@ static_resources:
     - name: localhost # sent as the Host header: use localhost, an IP address or an advertised name. List all nodes below.
       type: STATIC
       connect_timeout: 1s
+      typed_extension_protocol_options: # sends the token
+        envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
+          "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
+          explicit_http_config: {http_protocol_options: {}}
+          http_filters:
+            - name: token
+              typed_config:
+                "@type": type.googleapis.com/envoy.extensions.filters.http.header_mutation.v3.HeaderMutation
+                mutations: {request_mutations: [{append: {header: {key: authorization, value: "Bearer TOKEN"}}}]}
+            - name: codec
+              typed_config: {"@type": type.googleapis.com/envoy.extensions.filters.http.upstream_codec.v3.UpstreamCodec}
       load_assignment:
         cluster_name: localhost
         endpoints:

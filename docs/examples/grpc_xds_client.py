@@ -1,8 +1,8 @@
 """A gRPC client that discovers the service ``web`` through xDS, and follows its selection policy. Needs grpcio.
 
-Run, next to ``discovery serve --xds 127.0.0.1:8502`` and a registered grpc_server.py:
+Run, next to an agent that serves xDS and a registered grpc_server.py:
 
-    discovery xds bootstrap --grpc > xds.json
+    discovery xds bootstrap --grpc --token-file grpc.token > xds.json
     GRPC_XDS_BOOTSTRAP=xds.json python grpc_xds_client.py
 """
 

@@ -7,7 +7,10 @@ global:
 scrape_configs:
   - job_name: discovery
     http_sd_configs:
-      - url: http://127.0.0.1:8500/api/v1/sd/prometheus?port=metrics # &family=ipv6 scrapes dual-stack instances over IPv6
+      # On an edge, use http. &family=ipv6 scrapes dual-stack instances over IPv6.
+      - url: https://127.0.0.1:8500/api/v1/sd/prometheus?port=metrics
+        tls_config: {ca_file: ca.pem}
+        authorization: {type: Bearer, credentials_file: prometheus.token}
         refresh_interval: 5s
     relabel_configs:
       - source_labels: [__meta_discovery_status]

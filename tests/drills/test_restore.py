@@ -18,6 +18,12 @@ KEYS = 40
 
 
 @pytest.fixture(scope="module")
+def node(open_node: Node) -> Node:
+    """These tests interrupt uploads on plain sockets."""
+    return open_node
+
+
+@pytest.fixture(scope="module")
 def data(node: Node) -> bytes:
     """Fill the module's node, and return its backup."""
     for number in range(KEYS):

@@ -29,6 +29,12 @@ GROWTH_KIB_MAX = 32 * 1024
 Request = tuple[str, str, bytes]
 
 
+@pytest.fixture(scope="module")
+def node(open_node: Node) -> Node:
+    """These tests write malformed HTTP to a plain socket."""
+    return open_node
+
+
 def nested(depth: int) -> bytes:
     return b'{"a":' * depth + b"1" + b"}" * depth
 

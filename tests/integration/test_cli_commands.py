@@ -7,7 +7,6 @@ import json
 import socket
 import subprocess
 import sys
-import urllib.request
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -22,7 +21,8 @@ from discovery.cli.services.defaults import default_id
 from discovery.cli.services.kv_file import Entry
 from discovery.client.http import API, Client
 from harness.cluster.cli import run_cli
-from harness.cluster.nodes import Node
+from harness.cluster.installations import Host
+from harness.fakes import http_server
 from harness.waiting import eventually
 
 AGENT_ADDRESS = "127.0.0.9"
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.serve("--agent-address", AGENT_ADDRESS)
 
 
 @pytest.fixture
-def url(node: Node) -> str:
+def url(node: Host) -> str:
     return node.url
 
 
@@ -87,9 +87,9 @@ def test_register_says_what_it_replaced(cli: Cli) -> None:
     assert column(cli, "moved", "addresses") == [["127.0.0.8"]]
 
 
-def test_register_keeps_a_concurrent_registration(cli: Cli, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_register_keeps_a_concurrent_registration(cli: Cli, node: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     path = f"{API}namespaces/default/services/race/instances/{default_id([])}"
-    with Client([url]) as other:
+    with node.client() as other:
         before_first_put(monkeypatch, lambda: other.write("PUT", path, {"address": "127.0.0.7", "ttl": 300}))
         cli("register race -a 127.0.0.8 --ttl 5m")
     assert sorted(column(cli, "race", "addresses")) == [["127.0.0.7"], ["127.0.0.8"]]
@@ -101,11 +101,11 @@ def test_capped_dns_ttl_is_reported(cli: Cli) -> None:
     assert cli("register capped --dns-ttl 5").stderr == ""
 
 
-def test_agent_runs_the_checks_of_register(cli: Cli, url: str) -> None:
+def test_agent_runs_the_checks_of_register(cli: Cli) -> None:
     flags = "--check-interval 1s --check-fall 1 --status not-ready"
-    with socket.create_server((AGENT_ADDRESS, 0)) as listener:
+    with socket.create_server((AGENT_ADDRESS, 0)) as listener, http_server.server() as web:
         port = listener.getsockname()[1]
-        printed = cli(f"register checked -p db={port} --check-tcp db --check-http {url}/healthz {flags}").stdout
+        printed = cli(f"register checked -p db={port} --check-tcp db --check-http {web.url}/healthz {flags}").stdout
         assert f"tcp {AGENT_ADDRESS}:{port} every 1 s" in printed
         assert "permanent" in printed
         eventually(lambda: column(cli, "checked", "status") == ["ready"], 60, "the checks to pass")
@@ -148,8 +148,8 @@ def test_drain_and_maintenance_each_end_only_their_own_status(cli: Cli) -> None:
     assert "no instance matches" in cli("drain --address 127.0.1.98 -n other", code=1).stderr
 
 
-def test_drain_skips_mirrored_instances(cli: Cli, url: str) -> None:
-    with Client([url]) as sync:
+def test_drain_skips_mirrored_instances(cli: Cli, node: Host) -> None:
+    with node.client() as sync:
         for namespace, name in (("moving", "consul/old"), ("moving@east", "cluster/east")):
             body = {"address": "127.0.2.1", "ttl": 300, "mirror": {"sync": name}}
             assert sync.write("PUT", f"{API}namespaces/{namespace}/services/web/instances/copy", body).ok
@@ -161,8 +161,8 @@ def test_drain_skips_mirrored_instances(cli: Cli, url: str) -> None:
     assert column(cli, "moving/web", "status") == ["ready", "draining"]
 
 
-def test_service_set_changes_only_the_given_settings(cli: Cli, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    with Client([url]) as other:
+def test_service_set_changes_only_the_given_settings(cli: Cli, node: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    with node.client() as other:
         path = f"{API}namespaces/prod/services/set"
         before_first_put(monkeypatch, lambda: other.write("PUT", path, {"default_ttl": 7}))
         cli("service set prod/set --type Virtual --virtual-ip 127.0.0.7 -p 53/UDP --min-healthy 0.5")
@@ -183,17 +183,17 @@ def test_service_set_changes_only_the_given_settings(cli: Cli, url: str, monkeyp
 LARGEST = bytes(range(256)) * (limits.VALUE_BYTES_MAX // 256)
 
 
-def test_native_keys_survive_import_and_export(cli: Cli, url: str) -> None:
+def test_native_keys_survive_import_and_export(cli: Cli, node: Host) -> None:
     entries = [Entry("n/large", LARGEST), Entry("n//ü %2F", b""), *(Entry(f"n/{n}", b"\xff\n") for n in range(300))]
     assert cli("kv import -", input=kv_file.dump(entries)).stdout == "imported 302 native keys\n"
-    with Client([url]) as client:
+    with node.client() as client:
         cli(f"kv put n/lock x --lease {client.write('POST', f'{API}leases', {'ttl': 300}).json()['id']}")
     result = cli("kv export n/")
     assert result.stdout == kv_file.dump(entries) + "\n"
     assert "left out 1 key with a lease" in result.stderr
 
 
-def test_consul_keys_survive_import_and_export_with_their_flags(cli: Cli, url: str) -> None:
+def test_consul_keys_survive_import_and_export_with_their_flags(cli: Cli, node: Host) -> None:
     entries = [
         Entry("c/large", LARGEST, 1),
         Entry("c/a", b"\0\xff", 2**64 - 1),
@@ -201,8 +201,7 @@ def test_consul_keys_survive_import_and_export_with_their_flags(cli: Cli, url: s
         Entry("c/", b""),
     ]
     cli("kv import --consul -", input=kv_file.dump(entries))
-    with urllib.request.urlopen(f"{url}/v1/kv/c/a", timeout=30) as response:
-        [item] = json.load(response)
+    [item] = node.request("GET", "/v1/kv/c/a").json()
     assert (base64.b64decode(item["Value"]), item["Flags"]) == (b"\0\xff", 2**64 - 1)
     assert cli("kv export --consul c/").stdout == kv_file.dump(entries) + "\n"
     assert cli("kv export --consul c/..").stdout == kv_file.dump(entries[2:3]) + "\n"
@@ -211,12 +210,12 @@ def test_consul_keys_survive_import_and_export_with_their_flags(cli: Cli, url: s
     assert "left out 4 Consul keys" in result.stderr
 
 
-def test_export_has_one_revision_while_a_client_writes(cli: Cli, url: str) -> None:
+def test_export_has_one_revision_while_a_client_writes(cli: Cli, node: Host) -> None:
     cli("kv import -", input=kv_file.dump(Entry(f"w/m{n}", b"x" * 500) for n in range(3000)))
     exports: list[dict[str, str]] = []
 
     def write_pairs() -> None:
-        with Client([url]) as client:
+        with node.client() as client:
             while len(exports) < 5:
                 value = base64.b64encode(str(client.get(f"{API}cluster").json()["revision"]).encode()).decode()
                 puts = [{"put": {"key": key, "value_base64": value}} for key in ("w/a", "w/z")]

@@ -15,6 +15,7 @@ import pytest
 
 from harness.cluster.link import Link
 from harness.cluster.nodes import Node
+from harness.cluster.secured import SecuredCluster
 from harness.waiting import eventually, throughout
 
 SHORT_TTL_S = 3
@@ -75,9 +76,12 @@ def test_a_and_srv_records_are_served_while_the_command_runs(node: Node, run: Ru
     wait_for_dns(node, "running", False)
 
 
-def test_heartbeats_keep_the_instance_beyond_its_ttl_when_the_first_server_fails(node: Node, run: Run) -> None:
-    with closing(Link(node.http_port)) as first:
-        process = run([first.url, node.url], "renewed", "sleep", "60", ttl=SHORT_TTL_S)
+def test_heartbeats_keep_the_instance_beyond_its_ttl_when_the_first_server_fails(
+    secured: SecuredCluster, node: Node, run: Run
+) -> None:
+    token = "--token-file", str(secured.token_file)
+    with closing(Link(secured.edge.http_port)) as first:
+        process = run([first.url, node.url], "renewed", "sleep", "60", ttl=SHORT_TTL_S, options=token)
         wait_for_dns(node, "renewed", True)
     assert first.requests
     throughout(lambda: resolves(node, "renewed"), 1.5 * SHORT_TTL_S)

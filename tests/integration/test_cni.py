@@ -39,7 +39,6 @@ def chain(hook_host: HookHost, tmp_path: Path) -> ChainFactory:
     def make(version: str = "1.0.0", **settings: Any) -> PluginChain:
         prefix = ["nsenter", f"--net=/run/netns/{hook_host.network}"]
         settings = {
-            "servers": [hook_host.node.url],
             "directory": hook_host.records.path,
             "ttl": "60s",
             "wait": "10s",
@@ -232,7 +231,7 @@ def engine(hook_host: HookHost, podman_folder: Path) -> Iterator[Podman]:
     """Podman with the CNI backend. The networks have no ``service``, so it comes from the container's name."""
     networks = podman_folder / "networks"
     networks.mkdir()
-    plugin = {"type": "discovery-cni", "servers": [hook_host.node.url], "directory": hook_host.records.path}
+    plugin = {"type": "discovery-cni", "directory": hook_host.records.path}
     for number, (name, version, settings) in enumerate(
         [
             ("pods", "0.4.0", {"ttl": "60s"}),

@@ -12,14 +12,14 @@ import pytest
 
 from harness.cluster.nodes import HOST, Cluster, Node, free_port, request, running_cluster
 from harness.cluster.requirements import require_client, require_node_client, require_tool
+from harness.cluster.secured import SecuredCluster
 from harness.waiting import eventually
-
-pytestmark = pytest.mark.serve("--dns-consul-zone", "consul")
 
 WAIT_S = 60.0
 SCRIPT = """
 import consul, sys
-c = consul.Consul(host="127.0.0.1", port=int(sys.argv[1]))
+c = consul.Consul(host="127.0.0.1", port=int(sys.argv[1]), token=sys.argv[2])
+c.http.session.headers["X-Consul-Token"] = sys.argv[2]  # some of its methods send no token
 assert c.agent.self()["Config"]["Datacenter"] == "dc1"
 check = consul.Check.ttl("10s")
 assert c.agent.service.register("web", service_id="web-1", address="10.0.0.7", port=8080, tags=["v1"], check=check)
@@ -41,7 +41,7 @@ c.agent.service.maintenance("web-1", False)
 assert len(c.health.service("web", passing=True)[1]) == 1
 c.catalog.register("router", "192.0.2.1", service={"service": "dns", "id": "dns1", "port": 53, "tags": ["a"]})
 assert [entry["Node"] for entry in c.catalog.service("dns")[1]] == ["router"]
-assert {entry["Node"] for entry in c.catalog.nodes()[1]} == {"router", "n1"}
+assert {entry["Node"] for entry in c.catalog.nodes()[1]} == {"router", "n1", "e1"}
 c.catalog.deregister("router")
 assert c.catalog.service("dns")[1] == []
 assert c.health.state("any")[1]
@@ -54,7 +54,7 @@ print("done")
 NODE_SCRIPT = """
 const assert = require("node:assert");
 const Consul = require("consul");
-const consul = new Consul({host: "127.0.0.1", port: Number(process.argv[2])});
+const consul = new Consul({host: "127.0.0.1", port: Number(process.argv[2]), defaults: {token: process.argv[3]}});
 
 // Queue the results of a watch, which uses blocking queries.
 function follow(method, options) {
@@ -119,10 +119,10 @@ def passing(node: Node, name: str) -> int:
 
 
 @pytest.mark.system
-def test_py_consul_client(node: Node, tmp_path: Path) -> None:
+def test_py_consul_client(secured: SecuredCluster, tmp_path: Path) -> None:
     script = tmp_path / "client.py"
     script.write_text(SCRIPT)
-    command = [require_client(), str(script), str(node.http_port)]
+    command = [require_client(), str(script), str(secured.edge.http_port), secured.edge.token]
     env = {name: value for name, value in os.environ.items() if not name.startswith(("CONSUL_", "PYTHONPATH"))}
     result = subprocess.run(command, capture_output=True, text=True, timeout=120, env=env, cwd=tmp_path, check=False)
     assert result.stdout == "done\n", result.stderr
@@ -141,12 +141,12 @@ def test_expired_ttl_check_leaves_dns_until_next_pass(node: Node) -> None:
 
 
 @pytest.mark.system
-def test_node_consul_client(node: Node, tmp_path: Path) -> None:
+def test_node_consul_client(secured: SecuredCluster, tmp_path: Path) -> None:
     program, folder = require_node_client("consul")
     script = tmp_path / "client.js"
     script.write_text(NODE_SCRIPT)
     env = {"PATH": os.environ["PATH"], "NODE_PATH": str(folder / "node_modules")}
-    command = [program, str(script), str(node.http_port)]
+    command = [program, str(script), str(secured.edge.http_port), secured.edge.token]
     result = subprocess.run(command, capture_output=True, text=True, timeout=120, env=env, cwd=tmp_path, check=False)
     assert result.stdout == "done\n", result.stderr
 
@@ -219,9 +219,10 @@ def _listed(cluster: Cluster, nodes: list[Node], name: str) -> bool:
 def test_victoria_metrics_discovers_targets_by_consul_sd(node: Node, tmp_path: Path) -> None:
     binary = require_tool("victoria-metrics", "victoria-metrics")
     port = free_port()
+    access = {"token": node.token, "tls_config": {"ca_file": str(node.home / "ca.pem")}}
     job = {
         "job_name": "consul",
-        "consul_sd_configs": [{"server": f"{HOST}:{node.http_port}", "services": ["app"]}],
+        "consul_sd_configs": [{"server": node.url, "services": ["app"], **access}],
         "relabel_configs": [{"source_labels": ["__meta_consul_service_id"], "target_label": "id"}],
     }
     config = {"scrape_configs": [job]}

@@ -14,15 +14,20 @@ import pytest
 
 from harness.cluster.nodes import Cluster, Node
 from harness.cluster.requirements import require_client
+from harness.cluster.secured import SecuredCluster
 from harness.waiting import eventually
+
+pytestmark = pytest.mark.serve(size=3)
 
 WAIT_S = 60.0
 PY_CONSUL = """
 import base64, consul, sys, threading
-c = consul.Consul(host="127.0.0.1", port=int(sys.argv[1]))
+c = consul.Consul(host="127.0.0.1", port=int(sys.argv[1]), token=sys.argv[2])
+c.http.session.headers["X-Consul-Token"] = sys.argv[2]  # some of its methods send no token
 index, missing = c.kv.get("a/b")
 assert missing is None and int(index) > 0
-threading.Timer(0.2, lambda: consul.Consul(host="127.0.0.1", port=int(sys.argv[1])).kv.put("a/b", "one")).start()
+other = consul.Consul(host="127.0.0.1", port=int(sys.argv[1]), token=sys.argv[2])
+threading.Timer(0.2, lambda: other.kv.put("a/b", "one")).start()
 index, entry = c.kv.get("a/b", index=index, wait="60s")
 assert entry["Value"] == b"one", entry
 assert c.kv.put("a/b", "two", cas=0) is False
@@ -67,7 +72,7 @@ CONSULATE = """
 import collections, collections.abc, sys
 collections.Iterable = collections.abc.Iterable  # it was written for Python 3.9 and older
 import consulate
-c = consulate.Consul(host="127.0.0.1", port=int(sys.argv[1]))
+c = consulate.Consul(host="127.0.0.1", port=int(sys.argv[1]), token=sys.argv[2])
 c.kv["b/one"] = "1"
 c.kv.set("b/two", "2")
 assert c.kv["b/one"] == "1" and "b/two" in c.kv and "b/none" not in c.kv
@@ -86,11 +91,16 @@ print("done")
 """
 
 
+@pytest.fixture(scope="module")
+def nodes(secured: SecuredCluster) -> Cluster:
+    return secured.cluster
+
+
 @pytest.mark.system
 @pytest.mark.parametrize("script", [PY_CONSUL, CONSULATE], ids=["py-consul", "consulate"])
-def test_third_party_client(node: Node, tmp_path: Path, script: str) -> None:
+def test_third_party_client(secured: SecuredCluster, tmp_path: Path, script: str) -> None:
     (tmp_path / "client.py").write_text(script)
-    command = [require_client(), str(tmp_path / "client.py"), str(node.http_port)]
+    command = [require_client(), str(tmp_path / "client.py"), str(secured.edge.http_port), secured.edge.token]
     env = {name: value for name, value in os.environ.items() if not name.startswith(("CONSUL_", "PYTHONPATH"))}
     result = subprocess.run(command, capture_output=True, text=True, timeout=120, env=env, cwd=tmp_path, check=False)
     assert result.stdout == "done\n", result.stderr

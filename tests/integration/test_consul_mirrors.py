@@ -4,28 +4,25 @@ from __future__ import annotations
 
 import json
 import subprocess
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from discovery.keys.consul_names import mirror_id
-from harness.cluster.edges import Edge, running_edge
+from harness.cluster.edges import Edge
 from harness.cluster.nodes import Node
 from harness.cluster.requirements import require_client
+from harness.cluster.secured import SecuredCluster
 from harness.waiting import eventually
 
 WAIT_S = 60.0
 
 
 @pytest.fixture(scope="module")
-def edge(node: Node, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Edge]:
-    folder = tmp_path_factory.mktemp("edge")
-    (folder / "services").mkdir()
-    options = ("--services-dir", str(folder / "services"), "--checks-scripts")
-    with running_edge(folder, [node.url], options=options) as edge:
-        yield edge
+def edge(secured: SecuredCluster) -> Edge:
+    (services := secured.node.folder / "services").mkdir()
+    return secured.join(options=("--services-dir", str(services), "--checks-scripts"))
 
 
 def statuses(agent: Node) -> dict[str, str]:
@@ -45,11 +42,12 @@ def test_service_file_takes_over_without_a_gap(node: Node, edge: Edge, tmp_path:
     go = tmp_path / "go"
     script = {"args": ["/bin/sh", "-c", f"until [ -e {go} ]; do sleep 0.1; done; exit 2"], "interval": "1s"}
     own = [{"id": "script", "timeout": "5m", **script}, {"id": "ttl", "ttl": "5m"}]
+    token = node.create_token("files", "register:default")
     definitions = {
-        "service": {"id": "w1", "name": "web", "address": "10.0.0.7", "checks": own},
+        "service": {"id": "w1", "name": "web", "address": "10.0.0.7", "checks": own, "token": token},
         "checks": [
             {"id": "separate", "name": "s", "service_id": "w1", "ttl": "5m"},
-            {"id": "disk", "name": "d", "ttl": "5m"},
+            {"id": "disk", "name": "d", "ttl": "5m", "token": token},
         ],
     }
     (edge.folder / "services" / "web.json").write_text(json.dumps(definitions))
@@ -80,7 +78,11 @@ def test_edge_blocks_on_another_site(node: Node, edge: Edge) -> None:
 @pytest.mark.system
 def test_consul_cli_reads_another_site(node: Node) -> None:
     def consul(*arguments: str) -> str:
-        env = {"CONSUL_HTTP_ADDR": node.url}
+        env = {
+            "CONSUL_HTTP_ADDR": node.url,
+            "CONSUL_CACERT": str(node.home / "ca.pem"),
+            "CONSUL_HTTP_TOKEN": node.token,
+        }
         command = [require_client("consul"), *arguments]
         result = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, env=env, check=False)
         return result.stdout + result.stderr

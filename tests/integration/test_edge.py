@@ -6,23 +6,41 @@ import os
 import shutil
 import signal
 import socket
-from collections.abc import Iterator
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, closing, contextmanager
 from pathlib import Path
 
 import pytest
 
-from harness.cluster.edges import Edge, running_edge
+from harness.cluster.edges import Edge
+from harness.cluster.installations import EdgeHost
 from harness.cluster.nodes import Node, free_port
+from harness.cluster.secured import SecuredCluster
 from harness.waiting import eventually
 
 ADDRESS = "10.0.0.4"
+OtherEdge = Callable[[str, Node, str], AbstractContextManager[Edge]]
 
 
 @pytest.fixture(scope="module")
-def edge(node: Node, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Edge]:
-    with running_edge(tmp_path_factory.mktemp("edge"), [node.url], options=["--agent-address", ADDRESS]) as edge:
-        yield edge
+def edge(secured: SecuredCluster) -> Edge:
+    return secured.join(options=["--agent-address", ADDRESS])
+
+
+@pytest.fixture(scope="module")
+def other_edge(node: Node, tmp_path_factory: pytest.TempPathFactory) -> OtherEdge:
+    """Return a function that runs an edge without ``discovery join``, with a token that speaks for every edge."""
+    folder = tmp_path_factory.mktemp("token")
+    (folder / "token").write_text(node.create_token("edges", "read", "register:system/agents"))
+    access = "--token-file", str(folder / "token"), "--ca-file", str(node.home / "ca.pem")
+
+    @contextmanager
+    def running(id: str, followed: Node, address: str) -> Iterator[Edge]:
+        settings = {"follow": [followed.url], "options": [*access, "--agent-address", address], "token": node.token}
+        with closing(EdgeHost(id, tmp_path_factory.mktemp("other"), **settings)) as edge:
+            yield edge.start().wait_ready()
+
+    return running
 
 
 def addresses(edge: Edge, service: str) -> set[str]:
@@ -54,8 +72,8 @@ def test_write_at_an_edge_is_visible_there_when_it_returns(edge: Edge) -> None:
         assert edge.request("GET", "/v1/kv/count?raw&stale").body == str(number).encode()
 
 
-def test_chain_of_edges_keeps_the_identity_of_the_first(edge: Edge, tmp_path: Path) -> None:
-    with running_edge(tmp_path, [edge.url], "leaf", options=["--agent-address", "10.0.0.5"]) as leaf:
+def test_chain_of_edges_keeps_the_identity_of_the_first(edge: Edge, other_edge: OtherEdge) -> None:
+    with other_edge("leaf", edge, "10.0.0.5") as leaf:
         for agent in (edge, leaf):
             assert agent.request("PUT", "/v1/agent/service/register", {"Name": "chained", "Port": 80}).status == 200
         assert addresses(leaf, "chained") == {ADDRESS, "10.0.0.5"}
@@ -78,8 +96,10 @@ def test_edge_runs_the_checks_of_its_clients(edge: Edge) -> None:
 
 
 @pytest.mark.parametrize("address", ["10.0.0.6", ADDRESS], ids=["other host", "same host"])
-def test_second_edge_with_the_same_name_is_not_an_agent(node: Node, edge: Edge, tmp_path: Path, address: str) -> None:
-    with running_edge(tmp_path, [node.url], edge.id, options=["--agent-address", address]) as second:
+def test_second_edge_with_the_same_name_is_not_an_agent(
+    node: Node, edge: Edge, other_edge: OtherEdge, address: str
+) -> None:
+    with other_edge(edge.id, node, address) as second:
         assert edge.request("PUT", "/v1/agent/service/register", {"Name": "first"}).status == 200
         assert second.request("PUT", "/v1/agent/service/deregister/first").status == 403
         assert second.request("PUT", "/v1/kv/a", b"1").json() is True

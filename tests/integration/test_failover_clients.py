@@ -22,6 +22,12 @@ WAIT_S = 20.0
 REASON = "connection\x1b[0m refused"
 
 
+@pytest.fixture(scope="module")
+def node(open_node: Node) -> Node:
+    """These tests put plain proxies with faults in front of the node."""
+    return open_node
+
+
 def mirror(node: Node, service: str, site: str, address: str, **fields: Any) -> None:
     origin = {"sync": f"cluster/{site}"}
     assert node.register(service, "a", address, f"default@{site}", mirror=origin, ttl=None, **fields).status < 300

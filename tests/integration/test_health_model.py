@@ -1,14 +1,15 @@
 """Maintenance, deregistration and the brake of an edge's services, in DNS and both APIs of real processes."""
 
+from contextlib import closing
+
 import pytest
 
 from harness.cluster.cli import run_cli
-from harness.cluster.edges import running_edge
 from harness.waiting import eventually
 
 
 def cli(agent, *arguments):
-    return run_cli(*arguments, "--server", agent.url).stdout
+    return run_cli(*arguments, "--server", agent.url, env={"DISCOVERY_TOKEN": agent.token}).stdout
 
 
 def put(agent, path, body=None):
@@ -23,9 +24,9 @@ def served(agent, name):
     return len(agent.query(f"{name}.service.consul.").addresses), len(passing)
 
 
-def test_operator_commands_reach_the_consul_clients_of_an_edge(node, tmp_path):
+def test_operator_commands_reach_the_consul_clients_of_an_edge(secured, node):
     service = {"Name": "m", "Address": "10.0.0.7", "Check": {"TTL": "10m", "Status": "passing"}}
-    with running_edge(tmp_path, [node.url]) as edge:
+    with closing(secured.join()) as edge:
         eventually(lambda: edge.request("PUT", "/v1/agent/service/register", service).status == 200)
         cli(edge, "maintenance", "on", "--address", "10.0.0.7")
         put(edge, "/v1/agent/service/register", service)
@@ -40,9 +41,9 @@ def test_operator_commands_reach_the_consul_clients_of_an_edge(node, tmp_path):
 
 
 @pytest.mark.long
-def test_brake_keeps_one_service_of_a_dead_host_until_it_times_out(node, tmp_path):
+def test_brake_keeps_one_service_of_a_dead_host_until_it_times_out(secured, node):
     put(node, "/api/v1/namespaces/default/services/only", {"min_healthy": 0.5, "brake_timeout": 15})
-    with running_edge(tmp_path, [node.url], "e2") as edge:
+    with closing(secured.join(id="e2")) as edge:
         eventually(lambda: edge.request("PUT", "/v1/agent/service/register", {"Name": "only"}).status == 200)
         put(edge, "/v1/agent/service/register", {"Name": "other"})
         session = put(edge, "/v1/session/create").json()["ID"]

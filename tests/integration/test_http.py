@@ -28,6 +28,12 @@ WEB = "namespaces/default/services/web/instances/web-0"
 GOOD = {"address": "10.0.0.7", "ports": {"http": 8080}, "ttl": 30}
 
 
+@pytest.fixture(scope="module")
+def node(open_node: Node) -> Node:
+    """These tests speak HTTP on plain sockets."""
+    return open_node
+
+
 def curl(*arguments: str) -> tuple[int, str]:
     """Run curl and return (status, body)."""
     result = subprocess.run(

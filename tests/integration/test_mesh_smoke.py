@@ -27,8 +27,8 @@ def test_call_is_refused_until_the_caller_is_allowed(tmp_path):
         mesh.stop_runs()
 
 
-def test_cluster_without_a_ca_is_an_error_before_the_command_starts(node, tmp_path):
-    command = ["run", "web", "--mesh", "--mesh-dir", str(tmp_path), "--server", node.url, "--", "echo", "started"]
+def test_cluster_without_a_ca_is_an_error_before_the_command_starts(open_node, tmp_path):
+    command = ["run", "web", "--mesh", "--mesh-dir", str(tmp_path), "--server", open_node.url, "--", "echo", "started"]
     result = subprocess.run([sys.executable, "-m", "discovery", *command], capture_output=True, text=True, timeout=60)
     assert (result.returncode, result.stdout) == (1, "")
     assert "discovery init" in result.stderr

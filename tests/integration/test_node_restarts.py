@@ -9,8 +9,16 @@ import signal
 import socket
 from typing import Any
 
+import pytest
+
 from harness.cluster.nodes import HOST, Node
 from harness.waiting import eventually
+
+
+@pytest.fixture(scope="module")
+def node(open_node: Node) -> Node:
+    """These tests harm the node, and hold plain sockets open meanwhile."""
+    return open_node
 
 
 def test_dns_keeps_answering_and_api_returns_after_the_node_process_is_killed(node: Node) -> None:

@@ -21,6 +21,12 @@ CHECKS = (
 ENDLESS = ("/api/v1/watch", "/api/v1/feed", "/api/v1/snapshot")
 
 
+@pytest.fixture(scope="module")
+def node(open_node: Node) -> Node:
+    """The fuzzer would revoke its own token."""
+    return open_node
+
+
 @pytest.mark.system
 @pytest.mark.long  # even three examples need a minute of CPU time
 @pytest.mark.timeout(1800)

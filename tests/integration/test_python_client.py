@@ -25,7 +25,15 @@ from discovery.client import (
     cache_state,
 )
 from harness.cluster.nodes import Cluster
+from harness.cluster.secured import SecuredCluster
 from harness.waiting import eventually, until
+
+pytestmark = pytest.mark.serve(size=3)
+
+
+@pytest.fixture(scope="module")
+def nodes(secured: SecuredCluster) -> Cluster:
+    return secured.cluster
 
 
 @pytest.fixture(autouse=True)

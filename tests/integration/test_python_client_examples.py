@@ -16,7 +16,6 @@ import pytest
 
 from discovery.client import Client
 from harness.cluster.cli import run_cli
-from harness.cluster.edges import running_edge
 from harness.cluster.nodes import Node, free_port, querying
 from harness.cluster.nodes import request as http_request
 from harness.cluster.processes import children
@@ -79,12 +78,6 @@ def post_fork(server, worker):
 IN_CI = {("gunicorn", "node"), ("gunicorn-uvicorn", "node")}
 
 
-@pytest.fixture(scope="module")
-def edge(node: Node, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    with running_edge(tmp_path_factory.mktemp("edge"), [node.url]) as edge:
-        yield edge
-
-
 class Application:
     """An example under a server with two workers."""
 
@@ -93,6 +86,7 @@ class Application:
         [applications] = Path(python).parents[1].glob("lib/*/site-packages")  # first: both have `opentelemetry`
         path = [ROOT, applications, Path(pytest.__file__).parents[1], os.environ.get("PYTHONPATH", folder)]
         environment = {**os.environ, "DISCOVERY_SERVER": agent.url, "PYTHONPATH": ":".join(map(str, path))}
+        environment["DISCOVERY_TOKEN"] = agent.create_token(f"web-{port}", "register:default/web", "read:default/db")
         environment |= dict.fromkeys(("PORT", "UVICORN_PORT"), str(port))
         environment |= dict.fromkeys(("TMPDIR", "HOME", "XDG_RUNTIME_DIR"), str(folder))
         if server == "gunicorn-user":
@@ -133,8 +127,8 @@ class Application:
         for case in itertools.product(SERVERS, ("node", "edge"))
     ],
 )
-def test_service_stays_in_dns_while_workers_are_replaced(node: Node, server: str, role: str, request, tmp_path) -> None:
-    agent = request.getfixturevalue(role)
+def test_service_stays_in_dns_while_workers_are_replaced(node: Node, server: str, role: str, secured, tmp_path) -> None:
+    agent = getattr(secured, role)
     with Client(node.url) as client, contextlib.closing(Application(server, agent, tmp_path)) as application:
         [instance] = eventually(lambda: client.instances("web"), 90)
         eventually(lambda: agent.query("web.default").addresses)

@@ -70,7 +70,7 @@ def test_drain_set_while_run_is_paused_survives_the_lost_lease(node: Node, drain
 
 async def test_container_agent_keeps_a_drain_across_a_lost_lease(node: Node) -> None:
     claim = Claim(("default", "container", "a"), "c1", "c1", "1", {"address": "127.0.0.1", "ttl": 3}, "ready")
-    async with AsyncClient([node.url]) as registrar:
+    async with AsyncClient([node.url], node.token, tls_context=lambda: node.tls) as registrar:
         with contextlib.closing(BackgroundTasks()) as tasks:
             desk = Reconciler(registrar, "host", Telemetry(), tasks)
             tasks.start(desk.run_heartbeats())

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from pathlib import Path
 
 import pytest
 from click.testing import Result
 
 from discovery.client import Client, Selection
 from harness.cluster.cli import run_cli
-from harness.cluster.edges import running_edge
 from harness.cluster.nodes import Node
+from harness.cluster.secured import SecuredCluster
 from harness.waiting import eventually
 
 PICKS, QUERIES = 5_000, 500  # the client picks at random, and DNS follows a schedule
@@ -75,14 +74,15 @@ def test_policy_settings_are_set_kept_and_unset(node: Node) -> None:
     assert [view[name] for name in names] == [[], 1, False, False, {}, []]
 
 
-def test_edge_selects_at_its_own_position_and_cache_fails_over(node: Node, tmp_path: Path) -> None:
-    with Client(node.url) as registrar, running_edge(tmp_path, [node.url], options=["--locality", "eu/b"]) as edge:
+def test_edge_selects_at_its_own_position_and_cache_fails_over(secured: SecuredCluster, node: Node) -> None:
+    edge = secured.join("--locality", "eu/b")
+    with Client(node.url) as registrar:
         registrar.register("near", id="a", address="10.0.0.1", locality="eu/a", ttl=600)
         registrar.register_many(
             [{"service": "near", "id": "b", "address": "10.0.0.2", "host": "h2", "locality": "eu/b"}], ttl=600
         )
         cli(node, "set near --prefer zone")
-        with Client([edge.url, node.url]) as client, client.watch("near") as cache:
+        with Client([edge.url, node.url], token_file=secured.token_file) as client, client.watch("near") as cache:
             eventually(lambda: cache.select().steps)
             assert (cache.pick().host, cache.pick().locality, client.pick("near").id) == ("h2", "eu/b", "b")
             body = edge.request("GET", "namespaces/default/services/near/selection").json()

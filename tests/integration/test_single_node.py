@@ -22,6 +22,12 @@ SLACK_S = 0.25  # guarantee 4 in docs/guarantees.md
 pytestmark = pytest.mark.serve(workers=2)
 
 
+@pytest.fixture(scope="module")
+def node(open_node: Node) -> Node:
+    """These tests cover `discovery serve` with its defaults."""
+    return open_node
+
+
 @pytest.fixture
 def copy(node: Node, tmp_path: Path) -> Iterator[Node]:
     """Yield a stopped node with the identity and the log of the running one."""

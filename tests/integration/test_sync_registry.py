@@ -7,7 +7,6 @@ import contextlib
 import itertools
 import threading
 from collections.abc import Iterator
-from pathlib import Path
 
 import click
 import pytest
@@ -15,7 +14,6 @@ from click.testing import CliRunner, Result
 
 from discovery.cli.sync import common, group
 from discovery.cli.sync.group import sync
-from discovery.client.http import Client
 from discovery.sync.engine import runner
 from discovery.sync.engine.adapter import Malformed, Record, Sink
 from discovery.sync.engine.adapter_source import AdapterSource
@@ -25,7 +23,7 @@ from discovery.sync.engine.registry import RegistryClient
 from discovery.sync.engine.source import ReplicaContext, Source
 from discovery.sync.engine.work_queue import WorkQueue
 from discovery.sync.kubernetes.source import ServiceComparison
-from harness.cluster.edges import running_edge
+from harness.cluster.installations import Host
 from harness.cluster.nodes import Node
 from harness.waiting import eventually
 
@@ -71,10 +69,10 @@ class FixedSource(Source):
 
 @contextlib.contextmanager
 def running_sync(
-    url: str, token: str, source: AdapterSource | None = None, queue: WorkQueue | None = None, owner: Owner = BLUE
+    agent: Host, token: str, source: AdapterSource | None = None, queue: WorkQueue | None = None, owner: Owner = BLUE
 ) -> Iterator[Reconciler]:
     stopped = threading.Event()
-    with Client([url], token) as client:
+    with agent.client(token) as client:
         reconciler = Reconciler(
             client, source or FixedSource(), queue if source else WorkQueue(), owner, RunSettings(3.0)
         )
@@ -87,9 +85,6 @@ def running_sync(
             thread.join()
 
 
-pytestmark = pytest.mark.serve("--http-anonymous", "none")
-
-
 def wait_for_addresses(node: Node, *addresses: str) -> None:
     def resolve() -> list[str]:
         return [*node.query("web.shop").addresses, *node.query("db.shop").addresses]
@@ -97,20 +92,12 @@ def wait_for_addresses(node: Node, *addresses: str) -> None:
     eventually(lambda: resolve() == list(addresses), WAIT_S, f"the addresses {addresses}")
 
 
-def url_of(server: str, node: Node, folder: Path, stack: contextlib.ExitStack) -> str:
-    if server == "node":
-        return node.url
-    (folder / "token").write_text(node.create_token(f"edge-{next(numbers)}", "read", "register:system/agents"))
-    return stack.enter_context(running_edge(folder, [node.url], options=["--token-file", str(folder / "token")])).url
-
-
-@pytest.mark.parametrize("server", ["node", "edge"])
-def test_narrow_token_reads_only_the_keys_that_have_changed(node: Node, tmp_path: Path, server: str) -> None:
-    owner = Owner(server, kind="etcd")
-    secret = node.create_token(f"keys-{server}", f"register:key:{owner.prefix}*")
+def test_narrow_token_reads_only_the_keys_that_have_changed(node: Node, agent: Node) -> None:
+    owner = Owner(agent.id, kind="etcd")
+    secret = node.create_token(f"keys-{agent.id}", f"register:key:{owner.prefix}*")
     kept, changed, deleted = (owner.takeover_key(("default", "web"), id) for id in "abc")
     with contextlib.ExitStack() as stack:
-        registry = RegistryClient(stack.enter_context(Client([url_of(server, node, tmp_path, stack)], secret)), owner)
+        registry = RegistryClient(stack.enter_context(agent.client(secret)), owner)
         first = [registry.request("PUT", f"kv/{key}", b"1") for key in (kept, changed, deleted)][-1]
         history, since = first.headers["x-registry-history"], first.json()["revision"]
         revision = [registry.request("PUT", f"kv/{changed}", value) for value in (b"2", b"3")][-1].json()["revision"]
@@ -121,11 +108,10 @@ def test_narrow_token_reads_only_the_keys_that_have_changed(node: Node, tmp_path
         registry.request("DELETE", f"kv/{owner.prefix}?prefix=true")
 
 
-@pytest.mark.parametrize("server", ["node", "edge"])
-def test_narrow_token_syncs_and_repairs_and_everything_expires(node: Node, tmp_path: Path, server: str) -> None:
-    secret = node.create_token(f"sync-{server}", "operate:shop", "register:key:sync/kubernetes/blue/*")
+def test_narrow_token_syncs_and_repairs_and_everything_expires(node: Node, agent: Node) -> None:
+    secret = node.create_token(f"sync-{agent.id}", "operate:shop", "register:key:sync/kubernetes/blue/*")
     with contextlib.ExitStack() as stack:
-        reconciler = stack.enter_context(running_sync(url_of(server, node, tmp_path, stack), secret))
+        reconciler = stack.enter_context(running_sync(agent, secret))
         wait_for_addresses(node, "10.1.0.1", "10.96.0.1")
         path = "namespaces/shop/services/web/instances/blue:web-0"
         assert node.request("DELETE", path, headers=node.operator).status == 204
@@ -218,7 +204,7 @@ def test_stale_site_is_listed_and_a_running_sync_is_not_removed(node: Node, monk
     adapter, owner, queue = FixedAdapter("shop@east"), Owner("east", kind="cluster"), WorkQueue()
     source = AdapterSource(adapter, owner, queue)
     source.start()
-    with running_sync(node.url, secret, source, queue, owner):
+    with running_sync(node, secret, source, queue, owner):
         eventually(lambda: syncs(node, secret) == [("cluster/east", 1, 3, False, "")], WAIT_S, "the first sync")
         assert "still running" in sync_command(node, secret, "remove", "cluster/east").stderr
         adapter.is_down = True

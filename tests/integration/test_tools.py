@@ -6,7 +6,6 @@ Each is configured by its file in docs/examples, with the test's addresses subst
 from __future__ import annotations
 
 import contextlib
-import http.client
 import json
 import subprocess
 from collections.abc import Iterator, Sequence
@@ -19,6 +18,7 @@ import pytest
 
 from harness.cluster.nodes import HOST, HttpResponse, Node, free_port, request, running_cluster
 from harness.cluster.requirements import require_client, require_tool
+from harness.cluster.secured import SecuredCluster
 from harness.waiting import eventually
 
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
@@ -52,6 +52,7 @@ def example(name: str, folder: Path, **replacements: str) -> Path:
 
 
 PLACEHOLDERS = {
+    "token": "Bearer TOKEN",
     "api": "127.0.0.1:8500",
     "listener": "port_value: 8004",
     "api_port": "port_value: 8500",
@@ -93,6 +94,8 @@ class Backend:
 def test_scraper_tracks_registration_drain_and_eviction(node: Node, tmp_path: Path, program: str) -> None:
     binary = require_tool(program, program)
     port = free_port()
+    (tmp_path / "ca.pem").symlink_to(node.home / "ca.pem")
+    (tmp_path / "prometheus.token").write_text(node.create_token(program, "read"))
     file = example(
         "prometheus-http-sd.yml", tmp_path, api=f"{HOST}:{node.http_port}", refresh="refresh_interval: 1s",
         scrape="scrape_interval: 1s",
@@ -113,18 +116,19 @@ def test_scraper_tracks_registration_drain_and_eviction(node: Node, tmp_path: Pa
         active = query("/api/v1/targets").get("activeTargets", ())
         return sorted(f"{item['discoveredLabels']['__address__']} {item['labels']['id']}" for item in active)
 
-    def scraped() -> bool:  # the target is the node's own /metrics
+    def scraped() -> bool:
         return [item["value"][1] for item in query("/api/v1/query?query=up%7Bid%3D%22stable%22%7D")["result"]] == ["1"]
 
+    backend = Backend("answer 1\n")
     hosts = {"stable": "127.0.0.1", "drained": "127.0.0.2", "dead": "127.0.0.3"}
-    stable, drained, dead = (f"{host}:{node.http_port} {name}" for name, host in hosts.items())
-    with running(command, tmp_path / "log"):
-        node.register("app", "stable", hosts["stable"], ports={"metrics": node.http_port}, ttl=None)
-        node.register("app", "drained", hosts["drained"], ports={"metrics": node.http_port, "http": 1}, ttl=None)
-        node.register("app", "dead", hosts["dead"], ports={"metrics": node.http_port}, ttl=60)
+    stable, drained, dead = (f"{host}:{backend.port} {name}" for name, host in hosts.items())
+    with running(command, tmp_path / "log"), contextlib.closing(backend):
+        node.register("app", "stable", hosts["stable"], ports={"metrics": backend.port}, ttl=None)
+        node.register("app", "drained", hosts["drained"], ports={"metrics": backend.port, "http": 1}, ttl=None)
+        node.register("app", "dead", hosts["dead"], ports={"metrics": backend.port}, ttl=60)
         eventually(lambda: targets() == [stable, drained, dead], WAIT_S, "three targets")
         node.request("PUT", "namespaces/default/services/app/instances/drained/status", {"status": "draining"})
-        node.register("app", "dead", hosts["dead"], ports={"metrics": node.http_port}, ttl=1)  # its last heartbeat
+        node.register("app", "dead", hosts["dead"], ports={"metrics": backend.port}, ttl=1)  # its last heartbeat
         eventually(lambda: targets() == [stable], WAIT_S, "removal of the drained and expired targets")
         eventually(scraped, WAIT_S, "a scrape")
     for id in ("stable", "drained"):
@@ -132,10 +136,18 @@ def test_scraper_tracks_registration_drain_and_eviction(node: Node, tmp_path: Pa
 
 
 @pytest.mark.system
-def test_envoy_eds_tracks_drain_and_expiry_of_last_instance(node: Node, tmp_path: Path) -> None:
+def test_envoy_eds_tracks_drain_and_expiry_of_last_instance(
+    secured: SecuredCluster, node: Node, tmp_path: Path
+) -> None:
     binary = require_client("envoy")
     port = free_port()
-    file = example("envoy-eds.yaml", tmp_path, listener=f"port_value: {port}", api_port=f"port_value: {node.http_port}")
+    file = example(
+        "envoy-eds.yaml",
+        tmp_path,
+        listener=f"port_value: {port}",
+        api_port=f"port_value: {secured.edge.http_port}",
+        token=f"Bearer {node.create_token('envoy', 'read:default')}",
+    )
     backends = [Backend("one"), Backend("two")]
 
     def responders(count: int = 12) -> set[str]:
@@ -198,6 +210,5 @@ def test_example_endpoints_return_expected_data(node: Node) -> None:
     node.register("api", "a", "10.0.0.7", ports={"metrics": 9100})
     response = node.request("GET", "/api/v1/sd/prometheus?port=metrics&service=api")
     assert json.loads(response.body)[0]["targets"] == ["10.0.0.7:9100"]
-    with contextlib.closing(http.client.HTTPConnection(HOST, node.http_port, timeout=10)) as connection:
-        connection.request("POST", "/v3/discovery:endpoints", b'{"resource_names": ["api.default"]}')
-        assert json.loads(connection.getresponse().read())["resources"][0]["cluster_name"] == "api.default"
+    response = node.request("POST", "/v3/discovery:endpoints", {"resource_names": ["api.default"]})
+    assert response.json()["resources"][0]["cluster_name"] == "api.default"

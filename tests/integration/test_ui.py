@@ -40,6 +40,12 @@ HOSTILE = [
 ]
 
 
+@pytest.fixture(scope="module")
+def node(open_node: Node) -> Node:
+    """Most of these tests use the UI without signing in."""
+    return open_node
+
+
 def large_backup() -> bytes:
     """Return a backup with all instances. Restoring it is faster than registering each one."""
     store = Store()

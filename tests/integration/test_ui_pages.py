@@ -23,6 +23,12 @@ ESCAPED = f"{MARKUP}\\u{{202e}}\\u{{1b}}[31m"
 BOM = b"\xef\xbb\xbf"
 
 
+@pytest.fixture(scope="module")
+def node(open_node: Node) -> Node:
+    """Most of these tests use the UI without signing in."""
+    return open_node
+
+
 @pytest.fixture(scope="module", autouse=True)
 def silent_agent(node: Node) -> None:
     """Register an agent that never renews its lease, and so fails while the first tests run."""

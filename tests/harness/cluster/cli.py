@@ -12,7 +12,7 @@ from discovery.security import client_tls
 
 
 def run_cli(
-    *arguments: str, code: int | None = 0, input: str | bytes | None = None, env: Mapping[str, str] | None = None
+    *arguments: str, code: int | None = 0, input: str | bytes | None = None, env: Mapping[str, str | None] | None = None
 ) -> Result:
     """Run a command that returns by itself, and assert its exit code unless ``code`` is ``None``.
 

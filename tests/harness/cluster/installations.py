@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
+from discovery.client.http import Client
 from discovery.errors import NotFound
 from discovery.supervisor import upgrade_status
 from harness.cluster.edges import Edge
@@ -43,6 +44,11 @@ class Host(Node):
     def url(self) -> str:
         return f"{'https' if self.tls else 'http'}://{self.host}:{self.http_port}"
 
+    @property
+    def profile(self) -> Path:
+        """The client profile that ``discovery init`` or ``discovery join`` writes."""
+        return self.home / "client.toml"
+
     def command(self) -> list[str]:
         return [*self.prefix, *self.start_command] if self.start_command else super().command()
 
@@ -61,28 +67,40 @@ class Host(Node):
             )
         return result.stdout
 
-    def connect(self) -> closing[http.client.HTTPConnection]:
+    def connect(self, timeout_s: float = 30) -> closing[http.client.HTTPConnection]:
         """Return a connection for several requests, which then share one TLS handshake."""
         if self.tls:
-            return closing(http.client.HTTPSConnection(self.host, self.http_port, timeout=30, context=self.tls))
-        return closing(http.client.HTTPConnection(self.host, self.http_port, timeout=30))
+            return closing(http.client.HTTPSConnection(self.host, self.http_port, timeout=timeout_s, context=self.tls))
+        return closing(http.client.HTTPConnection(self.host, self.http_port, timeout=timeout_s))
 
     def request(self, method: str, path: str, body: object = None, **options: Any) -> HttpResponse:
-        """Send an HTTP request. The options are ``headers``, another ``token``, and a ``connection`` to use."""
+        """Send an HTTP request. The options are ``headers``, ``timeout_s``, another ``token``, and a ``connection``."""
         token = options.get("token", self.token)
-        headers = options.get("headers", {}) | (bearer(token) if token else {})
+        headers = (bearer(token) if token else {}) | dict(options.get("headers") or {})
         data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
-        with nullcontext(options["connection"]) if "connection" in options else self.connect() as connection:
+        given = options.get("connection")
+        with nullcontext(given) if given else self.connect(options.get("timeout_s", 30)) as connection:
             connection.request(method, path if path.startswith("/") else f"/api/v1/{path}", data, headers)
             response = connection.getresponse()
             return HttpResponse(response.status, {k.lower(): v for k, v in response.getheaders()}, response.read())
 
-    def set_up(self, *arguments: str) -> str:
-        """Run ``discovery init`` or ``discovery join``, and return its output. The daemon runs until :meth:`close`."""
+    def client(self, token: str = "") -> Client:
+        """Return the product's HTTP client for this host, by default with the operator's token."""
+        return Client([self.url], token or self.token, tls_context=lambda: self.tls or ssl.create_default_context())
+
+    @property
+    def operator(self) -> dict[str, str]:
+        return bearer(self.token) if isinstance(self, Edge) else super().operator
+
+    def set_up_flags(self) -> list[str]:
+        """Return the options that give ``discovery init`` or ``discovery join`` this host's ports and directories."""
         flags = ["--id", self.id, "--address", self.host, "--config-dir", str(self.home), "--data-dir", str(self.data)]
         flags += ["--http-port", str(self.http_port), "--dns-port", str(self.dns_port)]
-        flags += [] if isinstance(self, Edge) else ["--raft-port", str(self.raft_port)]
-        output = self.run(*arguments, *flags, profile=self.home / "client.toml")
+        return flags if isinstance(self, Edge) else [*flags, "--raft-port", str(self.raft_port)]
+
+    def set_up(self, *arguments: str) -> str:
+        """Run ``discovery init`` or ``discovery join``, and return its output. The daemon runs until :meth:`close`."""
+        output = self.run(*arguments, *self.set_up_flags(), profile=self.profile)
         [line] = re.findall(r"^start +setsid (.+) </dev/null", output, re.M)
         self.start_command = [*shlex.split(line), "--dns-workers", str(self.workers)]
         if not isinstance(self, Edge):

@@ -16,8 +16,9 @@ PROGRAM: Final = Path(sys.executable).with_name("discovery")
 
 
 def environment(home: Path) -> dict[str, str]:
-    """Return an environment without the machine's Consul address, tokens, profile and proxies."""
-    return {"PATH": f"{PROGRAM.parent}:{os.environ['PATH']}", "HOME": str(home), "DISCOVERY_PROFILE": ""}
+    """Return an environment with the test's client profile, but without the machine's Consul settings and proxies."""
+    profile = os.environ.get("DISCOVERY_PROFILE", "")
+    return {"PATH": f"{PROGRAM.parent}:{os.environ['PATH']}", "HOME": str(home), "DISCOVERY_PROFILE": profile}
 
 
 def run_sync(home: Path, *arguments: str, env: Mapping[str, str] = {}) -> subprocess.CompletedProcess[str]:

@@ -31,8 +31,9 @@ def plugin_folder(folder: Path) -> Path:
     require_tool(str(PLUGINS / "bridge"), "containernetworking-plugins")
     folder.mkdir(parents=True, exist_ok=True)
     program = folder / "discovery-cni"
-    python_path = f"export PYTHONPATH={os.environ['PYTHONPATH']}\n" if "PYTHONPATH" in os.environ else ""
-    program.write_text(f"#!/bin/sh\n{python_path}exec {sys.executable} -P -m discovery.cli.cni 2>>{folder}/stderr\n")
+    names = ("PYTHONPATH", "DISCOVERY_PROFILE")
+    exports = "".join(f"export {name}={os.environ[name]}\n" for name in names if name in os.environ)
+    program.write_text(f"#!/bin/sh\n{exports}exec {sys.executable} -P -m discovery.cli.cni 2>>{folder}/stderr\n")
     program.chmod(0o755)
     return folder
 

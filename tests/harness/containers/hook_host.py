@@ -1,7 +1,7 @@
 """A host with a node and an attendant, for tests of the OCI hook and the CNI plugin.
 
-The host is a network namespace from :mod:`harness.cluster.hosts`. The node listens on its address, and runtimes run in
-sandboxes inside it.
+The host is a network namespace from :mod:`harness.cluster.hosts`. ``discovery init`` has set up its node, which hooks
+and plugins find through the client profile. Runtimes run in sandboxes inside the host.
 """
 
 from __future__ import annotations
@@ -17,10 +17,11 @@ from pathlib import Path
 from typing import Any
 
 from discovery.containers.hooks.records import RecordDirectory
-from harness.cluster.hosts import cluster_on, hosts
+from harness.cluster.hosts import hosts, in_namespace
 from harness.cluster.nodes import Node
 from harness.cluster.processes import alive
 from harness.cluster.requirements import require_root, require_tool
+from harness.cluster.secured import secured_cluster
 from harness.waiting import eventually
 
 TIMEOUT_S = 30.0
@@ -40,7 +41,7 @@ class HookHost:
 
     def hooks(self) -> dict[str, Any]:
         """Return the ``hooks`` section of a container's ``config.json``."""
-        command = self.module("discovery", "oci-hook", "--server", self.node.url, "--dir", self.records.path)
+        command = self.module("discovery", "oci-hook", "--dir", self.records.path)
         hook = {"path": sys.executable, "args": command, "env": environment(), "timeout": 10}
         return {"poststart": [hook], "poststop": [hook]}
 
@@ -79,23 +80,20 @@ class HookHost:
 
 def environment() -> list[str]:
     """Return the variables that the hook needs in an otherwise empty environment."""
-    return [f"{name}={os.environ[name]}" for name in ("PATH", "PYTHONPATH") if name in os.environ]
+    return [f"{name}={os.environ[name]}" for name in ("PATH", "PYTHONPATH", "DISCOVERY_PROFILE") if name in os.environ]
 
 
 @contextlib.contextmanager
 def host(folder: Path) -> Iterator[HookHost]:
-    """Yield a host with a running node. The calling thread is moved to a network that can reach it."""
+    """Yield a host with a running node. The calling thread is moved to its network."""
     require_root()
     require_tool("ip", "iproute2")
     require_tool("nft", "nftables")
     records = Path(tempfile.mkdtemp(prefix="attend-"))  # short, because a Unix socket is bound in it
-    with hosts(1) as network, network.inside():
-        cluster = cluster_on(network, folder)
-        hook_host = HookHost(network.names[0], cluster.nodes[0], records)
+    with hosts(1) as network, in_namespace(network.names[0]), secured_cluster(folder) as cluster:
+        hook_host = HookHost(network.names[0], cluster.node, records)
         try:
-            cluster.start()
             yield hook_host
         finally:
             hook_host.kill_agent()
-            cluster.close()
             shutil.rmtree(records, ignore_errors=True)

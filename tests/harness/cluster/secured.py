@@ -1,0 +1,97 @@
+"""A cluster on loopback that ``discovery init`` and ``discovery join`` have set up, with TLS, tokens and an edge.
+
+The commands run in this process, and the daemons are its children. Each therefore starts only once, and a test can read
+its log or kill it like any :class:`~harness.cluster.nodes.Node`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import ssl
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final
+from unittest.mock import patch
+
+from discovery.cli.setup import runners
+from discovery.cli.setup.layout import Layout
+from harness.cluster.cli import run_cli
+from harness.cluster.installations import EdgeHost, Host
+from harness.cluster.nodes import Cluster
+from harness.cluster.setup_hosts import join_commands
+
+_CLIENT_VARIABLES: Final = ("DISCOVERY_PROFILE", "DISCOVERY_SERVER", "DISCOVERY_TOKEN_FILE", "DISCOVERY_CA_FILE")
+
+
+class SecuredCluster:
+    """The nodes n1, n2, ... and the edge e1. Their :meth:`~Host.request` sends the operator's token.
+
+    Args:
+        workers: the number of DNS workers per node.
+        options: options of the nodes' daemons, which override their configuration.
+        init: options of ``discovery init``.
+    """
+
+    def __init__(
+        self, folder: Path, size: int = 1, workers: int = 1, options: Sequence[str] = (), init: Sequence[str] = ()
+    ) -> None:
+        self._folder, self._init, self._stack = folder, init, contextlib.ExitStack()
+        self.nodes = [Host(f"n{number + 1}", folder, workers=workers, options=options) for number in range(size)]
+        self.node, self.cluster = self.nodes[0], Cluster.of(self.nodes)
+        self.token_file = self.node.home / "operator.token"
+
+    def start(self) -> SecuredCluster:
+        """Set up the nodes, and wait until all serve."""
+        output = self._set_up(self.node, "init", *self._init)
+        join_node, self._join_edge = (line.split()[1:] for line in join_commands(output)[:2])
+        for node in self.nodes[1:]:
+            self._set_up(node, *join_node)
+        return self
+
+    @functools.cached_property
+    def edge(self) -> EdgeHost:
+        """The edge e1. It joins at its first use, so that it costs other tests nothing."""
+        return self.join()
+
+    def join(self, *arguments: str, id: str = "e1", options: Sequence[str] = ()) -> EdgeHost:
+        """Add an edge. ``arguments`` are for ``discovery join``, and ``options`` for its daemon."""
+        edge = EdgeHost(id, self._folder, options=options)
+        self._set_up(edge, *self._join_edge, *arguments)
+        return edge
+
+    def _set_up(self, host: Host, *arguments: str) -> str:
+        def check(_: object) -> None:
+            assert host.process is None or host.process.poll() is None, host.log()
+
+        is_edge = isinstance(host, EdgeHost)
+        command = runners.command(Layout(host.home, host.data), is_edge)
+        host.start_command = [*command, "--dns-workers", str(host.workers), *host.options]
+        host.prefix = ("env", *(f"--unset={name}" for name in _CLIENT_VARIABLES), "DISCOVERY_PROFILE=")
+        self._stack.callback(host.close)
+        with patch.multiple(runners.Detached, start=lambda _: host.start(), check=check):
+            environment = dict.fromkeys(_CLIENT_VARIABLES) | {"DISCOVERY_PROFILE": str(host.profile)}
+            output = run_cli(*arguments, *host.set_up_flags(), env=environment).stdout
+        host.token = self.token_file.read_text().strip()
+        host.tls = None if is_edge else ssl.create_default_context(cafile=host.home / "ca.pem")
+        host.wait_ready()
+        return output
+
+    def environment(self, host: Host) -> dict[str, str]:
+        """Return the variables of an operator's shell on a host: its profile, and on an edge a token that may write."""
+        token = {"DISCOVERY_TOKEN_FILE": str(self.token_file)} if isinstance(host, EdgeHost) else {}
+        return {"DISCOVERY_PROFILE": str(host.profile), **token}
+
+    def close(self) -> None:
+        """Kill all daemons."""
+        self._stack.close()
+
+
+@contextlib.contextmanager
+def secured_cluster(folder: Path, **settings: Any) -> Iterator[SecuredCluster]:
+    """Run a cluster during the block. Commands, clients and new processes then use the profile of its first node."""
+    with contextlib.closing(SecuredCluster(folder, **settings)) as cluster:
+        cluster.start()
+        with patch.dict(os.environ, cluster.environment(cluster.node)):
+            yield cluster
