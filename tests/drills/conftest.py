@@ -13,6 +13,7 @@ from harness.cluster.nodes import Cluster, Node, running_node
 from harness.cluster.procfile_cluster import ProcfileCluster
 from harness.cluster.requirements import require_root, require_tool
 from harness.cluster.site import live_site
+from harness.cluster.walkthrough import EDGE, Operator, operating
 from harness.containers.agents import ContainerEnv
 from harness.waiting import POLL_S, eventually
 
@@ -88,3 +89,16 @@ def env(watching: ContainerEnv, measured: bool) -> Iterator[ContainerEnv]:
     watching.poll_s = 0.001 if measured else POLL_S
     yield watching
     watching.clear()
+
+
+@pytest.fixture(params=["n1", EDGE], ids=["node", "edge"])
+def host(request: pytest.FixtureRequest) -> str:
+    """Run the test twice, with the name of a node's machine and with that of an edge's."""
+    return str(request.param)
+
+
+@pytest.fixture
+def operator(host: str, tmp_path: Path) -> Iterator[Operator]:
+    """Run ``discovery init`` and ``join`` on empty machines, and yield someone who follows the manual at ``host``."""
+    with operating(tmp_path, host) as operator:
+        yield operator

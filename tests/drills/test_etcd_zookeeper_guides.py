@@ -13,9 +13,10 @@ import pytest
 from discovery.client import Client
 from harness.checkers import assignments
 from harness.cluster.mirrors import instances
-from harness.cluster.nodes import Node, free_port, querying, running_cluster
+from harness.cluster.nodes import Node, free_port, querying
 from harness.cluster.requirements import require_tool
-from harness.guides import Terminal, commands
+from harness.cluster.secured import secured_cluster
+from harness.guides import Page, Terminal, commands
 from harness.sources.etcd import Etcd, running_coredns
 from harness.sources.following import running_sync
 from harness.sources.zookeeper import ZooKeeper
@@ -23,7 +24,7 @@ from harness.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-GUIDE = (Path(__file__).parents[2] / "docs/guides/etcd-zookeeper.md").read_text()
+GUIDE = Page("guides/etcd-zookeeper.md").text
 ADDRESSES = {f"x{number}": f"127.79.0.{number}" for number in (1, 2, 3)}
 PICKS = 10_000  # a share is then within 0.03 with a certainty of six standard deviations
 WAIT_S = 60
@@ -43,8 +44,8 @@ class Migration:
         self.service, self.srv_name = service, srv_name
         self.port = free_port()
         self.node = node = stack.enter_context(
-            running_cluster(folder, 1, options=["--dns-extra-zone", "corp.internal"])
-        ).nodes[0]
+            secured_cluster(folder, options=["--dns-extra-zone", "corp.internal"])
+        ).node
         replacements = {
             **replacements, "8080": str(self.port), f"{service}-server": "sleep infinity",
             "10.0.1.1": node.url, "@10.0.1.1 -p 8600": f"@{node.host} -p {node.dns_port}",

@@ -1,14 +1,15 @@
 """The commands of the migration guide move three hosts from a real Consul, while clients on both sides resolve them.
 
-Each host is a loopback address and a directory. The test plays the part of systemd.
+The new cluster comes from ``discovery init`` and ``join``. Each host is a loopback address and a directory.
+The test plays the part of systemd.
 """
 
 from __future__ import annotations
 
 import contextlib
 import json
-import re
 import shlex
+import shutil
 import socket
 import threading
 from collections import Counter
@@ -18,69 +19,79 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.nodes import Node, free_port, running_cluster
+from discovery.cli.setup import runners
+from discovery.cli.setup.layout import Layout
+from harness.cluster.cli import run_cli
+from harness.cluster.installations import EdgeHost
+from harness.cluster.nodes import Node, free_port
 from harness.cluster.requirements import require_tool
+from harness.cluster.secured import secured_cluster
 from harness.consul.server import Consul, running_consul
-from harness.consul.sync import PROGRAM
-from harness.guides import Terminal, commands
+from harness.guides import Page, Terminal, commands
 from harness.waiting import HOLD_POLL_S, eventually
 
-PAGE = (Path(__file__).parents[2] / "docs/guides/migration.md").read_text()
+PAGE = Page("guides/migration.md").text
 SERVICES = ("web", "api")
-
-
-class EdgeUnit(Node):
-    """The edge as its unit runs it."""
-
-    def command(self) -> list[str]:
-        listen = ["--http", f"{self.host}:{self.http_port}", "--dns", f"{self.host}:{self.dns_port}"]
-        return [str(PROGRAM), "edge", "--config", str(self.folder / "discovery.toml"), *listen]
 
 
 class Host:
     """A host with the service ``web`` from a file, and the service ``api`` that its application has registered."""
 
-    def __init__(self, number: int, root: Path, server: Consul, node: Node, stack: contextlib.ExitStack) -> None:
+    def __init__(self, number: int, root: Path, server: Consul, token: str, stack: contextlib.ExitStack) -> None:
+        self.token = token
         name, self.address = f"web{number}", f"127.78.0.1{number}"
-        folder = root / name
+        folder = self.folder = root / name
         (folder / "consul.d").mkdir(parents=True)
         listener = stack.enter_context(socket.create_server((self.address, 0), backlog=4096))
         self.port = listener.getsockname()[1]
         check = {"tcp": f"{self.address}:{self.port}", "interval": "2s"}
         web = {"name": "web", "port": 80, "tags": ["v1"], "weights": {"passing": number}, "check": check}
+        web["token"] = token
         (folder / "consul.d/web.json").write_text(json.dumps({"service": web}))
         options = ["-config-dir", str(folder / "consul.d")]
         self.consul = Consul(name, folder, host=self.address, servers=0, join=[server], options=options)
-        self.edge = EdgeUnit("edge", folder, self.consul.http_port, self.consul.dns_port, host=self.address)
-        ports = {"8500": self.consul.http_port, "8510": free_port(), "8610": free_port()}
+        self.edge = EdgeHost(name, folder / "edge", self.consul.http_port, self.consul.dns_port, host=self.address)
+        self.edge.token = token
+        self.edge.start_command = runners.command(Layout(self.edge.home, self.edge.data), is_edge=True)
+        ports = {"8500": self.consul.http_port, "8600": self.consul.dns_port, "8510": free_port(), "8610": free_port()}
+        places = f"--address {self.address} --config-dir {self.edge.home} --data-dir {self.edge.data}"
         self.terminal = Terminal(folder, {
-            **{f"127.0.0.1:{old}": f"{self.address}:{new}" for old, new in ports.items()},
-            "/etc/discovery": str(folder), "/etc/consul.d": str(folder / "consul.d"), "web1": name,
-            "/opt/consul": str(self.consul.data), "/var/lib/discovery": str(folder / "data"),
-            "http://10.0.1.1:8500": node.url,
+            **{old: str(new) for old, new in ports.items()}, "127.0.0.1": self.address, "web1": name,
+            "/etc/discovery": str(self.edge.home), "/etc/consul.d": str(folder / "consul.d"),
+            "/opt/consul": str(self.consul.data), "/var/lib/discovery": str(self.edge.data),
+            "--systemd": places, "-o discovery": "",
         })  # fmt: skip
+        self.terminal.run(f"export DISCOVERY_PROFILE={self.edge.profile}")
         for part in (self.consul, self.edge, self.terminal):
             stack.callback(part.close)
-        config = self.terminal.localize(re.findall(r"^```toml\n(.*?)^```$", PAGE, re.M | re.S)[0])
-        (folder / "discovery.toml").write_text(f'{config}[agent]\naddress = "{self.address}"\n[dns]\nworkers = 1\n')
         self.consul.start()
 
+    def report(self, path: str, body: object = None) -> None:
+        """Send a request of the application to whichever agent has Consul's port."""
+        response = self.consul.request("PUT", f"/v1/agent/{path}", body, headers={"X-Consul-Token": self.token})
+        assert response.status == 200, response.body
+
     def register(self) -> None:
-        """Register ``api`` with the agent that has Consul's port."""
         body = {"Name": "api", "Port": 81, "Tags": ["v1"], "Weights": {"Passing": 5, "Warning": 1}}
-        self.consul.call("PUT", "/v1/agent/service/register", {**body, "Check": {"TTL": "10m", "Status": "passing"}})
+        self.report("service/register", {**body, "Check": {"TTL": "10m", "Status": "passing"}})
+
+    def install(self, join_token: str) -> None:
+        shutil.copy(self.folder.parent / "handover.token", self.folder)
+        steps = commands(PAGE, "Install the edges")
+        self.follow([(command.replace("discovery-edge-…", join_token), lines) for command, lines in steps])
 
     def follow(self, steps: list[tuple[str, list[str]]]) -> None:
         for command, expected in steps:
             match shlex.split(command):
                 case ["systemctl", "enable", "--now", unit]:
                     {"consul": self.consul, "discovery": self.edge}[unit].start().wait_ready()
+                case ["systemctl", "disable", "--now", "discovery"] if self.edge.process is None:
+                    self.edge.close()  # the daemon that `discovery join` started
                 case ["systemctl", "disable", "--now", unit]:
                     {"consul": self.consul, "discovery": self.edge}[unit].terminate()
                 case _:
                     self.terminal.step(command, expected)
-        # The application reports to whichever agent has the port, without registering again.
-        assert self.consul.request("PUT", "/v1/agent/check/pass/service:api").status == 200
+        self.report("check/pass/service:api")  # it does not register again
 
 
 def view(agent: Node, service: str) -> dict[str, Counter[str]]:
@@ -129,14 +140,14 @@ def test_hosts_move_and_roll_back_without_a_gap(tmp_path: Path) -> None:
     require_tool("curl", "curl")
     with contextlib.ExitStack() as stack:
         server = stack.enter_context(running_consul(tmp_path))
-        node = stack.enter_context(running_cluster(tmp_path, 1)).nodes[0]
-        hosts = [Host(number, tmp_path, server, node, stack) for number in (1, 2, 3)]
+        node = stack.enter_context(secured_cluster(tmp_path)).node
+        token = node.create_token("applications", "register:default/web", "register:default/api", "read")
+        hosts = [Host(number, tmp_path, server, token, stack) for number in (1, 2, 3)]
         for host in hosts:
             host.consul.wait_ready()
             host.register()
         operator = Terminal(tmp_path, {
-            "10.0.0.1": server.url, "10.0.1.1": node.url, "10.0.1.1:8500": node.url,
-            "@10.0.1.1 -p 8600": f"@{node.host} -p {node.dns_port}",
+            "10.0.0.1": server.url, "@10.0.1.1 -p 8600": f"@{node.host} -p {node.dns_port}",
             **{f"10.0.0.1{number}": host.address for number, host in enumerate(hosts, 1)},
         })  # fmt: skip
         stack.callback(operator.close)
@@ -155,6 +166,11 @@ def test_hosts_move_and_roll_back_without_a_gap(tmp_path: Path) -> None:
         def complete(found: Counter[str]) -> bool:
             return found.keys() == once.keys()
 
+        eventually(settled, 60, "each instance once on both sides")
+        with polling(node, exact):
+            for host in hosts:
+                host.install(run_cli("tokens", "join", "--edge").stdout.split()[2])
+            eventually(lambda: agent_status(node, "web3") == "failed", 60, "the stopped edges to fail")
         eventually(settled, 60, "each instance once on both sides")
         before = shares(server)
         assert shares(node) == before == {"web": [(1, 80), (2, 80), (3, 80)], "api": [(5, 81)] * 3}
@@ -194,8 +210,9 @@ def test_checks_of_the_guide_can_fail(tmp_path: Path) -> None:
     ((copies, no_copies),) = commands(PAGE, "Check the host")
     with contextlib.ExitStack() as stack:
         server = stack.enter_context(running_consul(tmp_path))
-        node = stack.enter_context(running_cluster(tmp_path, 1, options=["--http-anonymous", "none"])).nodes[0]
-        addresses = {"10.0.0.1": server.url, "10.0.1.1": node.url, "127.0.0.1:8500": node.url}
+        secured = stack.enter_context(secured_cluster(tmp_path))
+        node, edge = secured.node, secured.edge
+        addresses = {"10.0.0.1": server.url, "127.0.0.1:8500": edge.url}
         terminal = Terminal(tmp_path, {**addresses, "/opt/consul": str(tmp_path / "wrong")})
         stack.callback(terminal.close)
 
@@ -208,20 +225,22 @@ def test_checks_of_the_guide_can_fail(tmp_path: Path) -> None:
 
         assert run(commands(PAGE, "Roll back")[0][0])[0] != 0
         assert run(copies)[0] != 0
-        run(f"export DISCOVERY_TOKEN=$(cat {node.data}/operator-token)")
+        *tokens, _, (sync, _), _ = commands(PAGE, "Prepare")
+        for step in tokens:
+            terminal.step(*step)
         assert run(status)[1] == []  # no sync
 
         for number in range(1000):  # a full page, before the mirrored instance
             path = f"namespaces/default/services/aaa/instances/i{number}"
             assert node.request("PUT", path, {"address": "10.2.0.1", "ttl": None}, headers=node.operator).status == 201
         register("zz-legacy", "10.1.0.2")
-        run("discovery sync consul --source 10.0.0.1 --server 10.0.1.1 --direction both --kv / &")
+        run(sync)
         terminal.step(status, ["current 1"])
         server.call("PUT", "/v1/catalog/deregister", {"Node": "old"})
         terminal.step(status, finished)
         eventually(lambda: run(dry_run) == (0, []), 120, "nothing left to copy")
-        assert run(f"DISCOVERY_TOKEN= {status}")[1] == []
-        assert run(f'{copies} -H "X-Consul-Token: $DISCOVERY_TOKEN"') == (0, no_copies)
+        assert run(f"DISCOVERY_TOKEN=wrong {status}")[1] == []
+        assert run(copies) == (0, no_copies)
 
         assert "Skipped" not in run(f"{dry_run} 2>&1")[1][-1]
         register("unusable", "not an address")
@@ -234,6 +253,7 @@ def test_checks_of_the_guide_can_fail(tmp_path: Path) -> None:
         assert node.request("PUT", "/v1/kv/color", b"red", headers=node.operator).status == 200
         assert run(dry_run)[0] == 1
         node.kill()
+        edge.kill()
         assert (run(status)[1], run(copies)[1], run(dry_run)[0]) == ([], [], 1)
 
 

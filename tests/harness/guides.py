@@ -1,9 +1,10 @@
-"""Run the ``console`` blocks of a manual page, in one shell or on several machines."""
+"""Read the examples of a manual page, and run them in one shell or on several machines."""
 
 from __future__ import annotations
 
 import os
 import re
+import shlex
 import signal
 import subprocess
 from collections.abc import Iterable, Sequence
@@ -14,6 +15,7 @@ from harness.cluster.hosts import NETWORK
 from harness.cluster.requirements import CLIENTS
 from harness.cluster.setup_hosts import Machine, join_commands
 from harness.consul.sync import environment
+from harness.dev.tree import ROOT
 from harness.waiting import eventually
 
 _END: Final = "exit status:"
@@ -33,16 +35,86 @@ class Step(NamedTuple):
         return re.fullmatch(pattern, "\n".join(lines), re.S) is not None
 
 
-def steps(page: str, title: str) -> list[Step]:
-    """Return the steps between a heading and the next one of any level."""
-    text = re.split(r"\n##+ ", re.split(rf"(?m)^#+ {re.escape(title)}\n", page)[1])[0]
-    console = "".join(re.findall(r"^```console\n(.*?)^```$", text, re.M | re.S))
+class Block(NamedTuple):
+    """A code block of a page."""
+
+    language: str
+    text: str
+
+    @property
+    def file(self) -> str:
+        """The file that a comment in the first line names, or an empty string."""
+        match = re.match(r"# (\S+\.\w+)\n", self.text)
+        return match[1] if match else ""
+
+    def steps(self, is_edge: bool = False) -> list[Step]:
+        """Return the commands of an ``sh`` or ``console`` block. ``NAME=A  # on an edge: B`` depends on the host."""
+        text = self.text.replace("\\\n", "")
+        if is_edge:
+            text = re.sub(r"=\S+ +# on an edge: (\S+)$", r"=\1", text, flags=re.M)
+        return {"sh": _script_steps, "console": _console_steps}.get(self.language, lambda _: [])(text)
+
+
+def _console_steps(text: str) -> list[Step]:
     found: list[Step] = []
-    for line in console.replace("\\\n", "").splitlines():
+    for line in text.splitlines():
         if prompt := re.match(r"(\w*)\$ (.*)", line):
             found.append(Step(prompt[1], prompt[2], []))
         else:
             found[-1].output.append(line)
+    return found
+
+
+def _script_steps(text: str) -> list[Step]:
+    found, command = [], ""
+    for line in text.splitlines():
+        command = f"{command}\n{line}" if command else re.sub(r"(^| +)# .*", "", line)
+        if command and _is_complete(command):
+            found.append(Step("", command, []))
+            command = ""
+    return found
+
+
+def _is_complete(command: str) -> bool:
+    if document := re.search(r"<<'?(\w+)", command):
+        return command.endswith(f"\n{document[1]}")
+    try:
+        return bool(shlex.split(command))
+    except ValueError:  # a quotation continues on the next line
+        return False
+
+
+def _sections(page: str) -> list[tuple[str, list[Block]]]:
+    """Return each heading with the blocks up to the next one of any level."""
+    found: list[tuple[str, list[Block]]] = [("", [])]
+    for title, language, text in re.findall(r"^#+ ([^\n]+)$|^```(\w*)\n(.*?)^```$", page, re.M | re.S):
+        found.append((title, [])) if title else found[-1][1].append(Block(language, text))
+    return found
+
+
+class Page:
+    """A page below ``docs/``. ``tests/unit/project/test_guides.py`` finds the tests of a page by this class's name."""
+
+    def __init__(self, name: str) -> None:
+        self.text = (ROOT / "docs" / name).read_text()
+        self.sections = _sections(self.text)
+
+    def blocks(self, title: str, language: str | None = None) -> list[Block]:
+        """Return the blocks below the first heading with this title, or those in one language."""
+        blocks = next(blocks for heading, blocks in self.sections if heading == title)
+        found = [block for block in blocks if language in (None, block.language)]
+        assert found, f"{title} has no such block"
+        return found
+
+    def steps(self, title: str, is_edge: bool = False) -> list[Step]:
+        """Return the commands of all blocks below a heading."""
+        return [step for block in self.blocks(title) for step in block.steps(is_edge)]
+
+
+def steps(page: str, title: str) -> list[Step]:
+    """Return the steps of the ``console`` blocks between a heading and the next one of any level."""
+    blocks = next(blocks for heading, blocks in _sections(page) if heading == title)
+    found = [step for block in blocks if block.language == "console" for step in block.steps()]
     assert found
     return found
 

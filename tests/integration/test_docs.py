@@ -10,7 +10,6 @@ import pytest
 
 from discovery.client import profile
 from discovery.config.loader import load
-from discovery.definitions import toml_format
 from discovery.drill import plan
 from harness.cluster.certificates import Authority
 from harness.cluster.nodes import free_port
@@ -39,16 +38,13 @@ def test_toml_examples_are_valid_configurations(page: Path, tmp_path: Path) -> N
             parsed = plan.parse(block)
             assert parsed.actions("n1") or parsed.edge
             continue
-        if "[[services]]" in block:
-            assert toml_format.convert(block)["services"]
-            continue
         file = tmp_path / f"{number}.toml"
         if re.search(r"^servers = ", block, re.M):
             file.write_text(block)
             assert profile.read(file).servers
             continue
         text = re.sub(r"/etc/discovery/(secret|cluster-secret|\w+\.key)\b", str(secret), block)
-        text = text.replace("/etc/consul.d", str(tmp_path))
+        text = text.replace("/etc/discovery/services", str(tmp_path))
         file.write_text(re.sub(r"/etc/discovery/(?=[\w-]+\.pem\b|db\.lab\b)", f"{tmp_path}/", text))
         assert load(file, {}, {"id": "n1"}).id == "n1"
 

@@ -179,15 +179,12 @@ def test_every_alert_has_a_case() -> None:
     assert alerts == set().union(*(expected for _, expected in CASES.values())), "a case in CASES for each alert"
 
 
-@pytest.mark.parametrize("secured", [False, True])
-def test_prometheus_accepts_documented_configuration(
-    require_tool: Callable[[str, str], str], tmp_path: Path, secured: bool
-) -> None:
+def test_prometheus_accepts_documented_configuration(require_tool: Callable[[str, str], str], tmp_path: Path) -> None:
     [text] = re.findall(r"```yaml\n(rule_files.*?)```", (ROOT / "docs/operations.md").read_text(), re.S)
     config = tmp_path / "prometheus.yml"
-    config.write_text(re.sub(r"# (?=\w+: )", "", text) if secured else text)
+    config.write_text(text)
     (tmp_path / RULES.name).write_text(RULES.read_text())
-    for name in ("ca.pem", "token"):
+    for name in ("ca.pem", "prometheus.token"):
         (tmp_path / name).touch()
     line = [require_tool("promtool", "prometheus"), "check", "config", str(config)]
     done = subprocess.run(line, capture_output=True, text=True, check=False, timeout=60)
