@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import ctypes
 import os
@@ -103,6 +104,7 @@ def blocked(*numbers: signal.Signals) -> Iterator[None]:
 def discard_sighup() -> None:
     """Survive SIGHUP without passing that on to script checks, which would inherit a blocked or ignored signal."""
     signal.signal(signal.SIGHUP, lambda *_: None)
+    atexit.register(signal.signal, signal.SIGHUP, signal.SIG_IGN)  # Python removes its handlers as it exits
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})
 
 
