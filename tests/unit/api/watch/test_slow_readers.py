@@ -181,4 +181,5 @@ async def test_many_slow_readers_use_bounded_memory(registry: Any, watches: Any,
         await slow()
     await fill(registry, watches, 20)
     (group,) = watches._groups.values()
+    await until(lambda: not (group._groups or group._batches or group._delivery), what="the end of the delivery")
     assert group.bytes <= limits.WATCH_BACKLOG_BYTES_MAX
