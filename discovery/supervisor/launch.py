@@ -36,6 +36,7 @@ FEED_SOCKET: Final = "feed"
 TRACKER_SOCKET: Final = "news"  # the path of the directory leaves room for a socket name of four letters
 STATIC_FILE: Final = "static-records"
 VERSIONS_FILE: Final = "static-versions"
+_KEPT: Final = ("node", "consul_auto", "max_answers")  # a worker's defaults differ, the last in release 0.1.0
 NODE_SLOT: Final = 0  # in the liveness table; the workers use the following slots
 
 
@@ -93,10 +94,9 @@ def _changes(values: Mapping[str, Any], defaults: Mapping[str, Any]) -> dict[str
 
 
 def _brief(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return DNS settings without the lists and empty texts that have their default, which every release shares."""
+    """Return DNS settings without those that a worker of any release has by default."""
     defaults = dns_settings(Config(), ())
-    shared = {key: value for key, value in defaults.items() if value == "" or isinstance(value, list | dict)}
-    return {key: value for key, value in settings.items() if value != shared.get(key)}
+    return {key: value for key, value in settings.items() if value != defaults.get(key, "") or key in _KEPT}
 
 
 def dns_settings(config: Config, addresses: Sequence[str]) -> dict[str, Any]:
