@@ -266,3 +266,9 @@ def test_repeated_commands_add_containers_and_limit_an_edge_to_its_namespaces(tm
             finding = wait_for_finding(n1, "worker", "has not registered the container invoice: rejected")
             wait_until_everywhere(hosts, "invoice.billing", [])
         assert "discovery tokens join --edge --containers" in finding["remedy"]
+
+        n1.run("discovery members remove worker")
+        eventually(lambda: "removed" in worker.machine.shell("discovery status").stderr, TIMEOUT_S, "the removal")
+        assert "would not let it" in worker.machine.shell(plain_join).stderr
+        worker.set_up(n1.run("discovery tokens join --edge --containers"))
+        wait_until_everywhere(hosts, "invoice.billing", [invoice.address()])

@@ -68,8 +68,8 @@ def on(nodes: Iterable[str], series: Mapping[str, str]) -> dict[str, Mapping[str
     return dict.fromkeys(nodes, series)
 
 
-# For each case: the series that differ from a healthy cluster, by node, and exactly the alerts that must fire.
 CONDITION: Final = 'discovery_host_condition{{condition="{}",host="e1",kind="{}"}}'
+# For each case: the series that differ from a healthy cluster, by node, and exactly the alerts that must fire.
 CASES: Final[dict[str, tuple[dict[str, Mapping[str, str]], set[str]]]] = {
     "healthy": ({}, set()),
     "problem of an edge": ({"n1": {CONDITION.format("engine", "problem"): "1x30"}}, {"HostProblem"}),

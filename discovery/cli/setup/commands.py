@@ -46,6 +46,10 @@ To rebuild a cluster that has lost all its nodes, on a host with the address of 
   discovery init --restore last.snapshot --ca cluster-ca.pem
 
 Running the command again is harmless. It starts the node if necessary and prints new join commands."""
+INIT_SECTIONS: Final = {
+    "The cluster": ("--zone", "--datacenter", "--cert-lifetime"),
+    "Rebuilding a cluster": ("--restore", "--ca"),
+}
 RESTORED: Final = """
 
 The backup is restored. Edges and clients reconnect once a node has an address that they know.
@@ -173,7 +177,7 @@ def _host_options(command: options.Callback) -> options.Callback:
     return command
 
 
-@click.command(cls=Command, epilog=INIT_EPILOG, option_sections={"Rebuilding a cluster": ("--restore", "--ca")})
+@click.command(cls=Command, epilog=INIT_EPILOG, option_sections=INIT_SECTIONS)
 @_host_options
 @click.option("--zone", type=Parsed(_name), metavar="ZONE", help="DNS zone to serve  [default: cluster.local]")
 @click.option("--datacenter", type=Parsed(_name), metavar="NAME", help="Datacenter in the Consul API  [default: dc1]")
@@ -243,7 +247,7 @@ def join(token: str | None, edge: bool, token_file: str | None, **flags: Any) ->
     if edge and (flags["raft_port"] or flags["dns_names"]):
         raise click.UsageError("--raft-port and --dns-name do not apply to an edge")
     if edge and flags["containers"] and not parsed.containers:
-        hint = "run `discovery tokens join --edge --containers` on a node, and the printed command here"
+        hint = join_tokens.CONTAINERS_HINT
         output.fail("this join token does not let an edge register containers", code=2, hint=hint)
     settings = _settings(**flags)
     with _running(settings.layout) as progress:

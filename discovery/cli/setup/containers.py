@@ -14,6 +14,7 @@ from typing import Final
 from discovery.cli.common import output
 from discovery.cli.setup import preflight, runners, toml_edit
 from discovery.cli.setup.errors import SetupError
+from discovery.cli.setup.join_tokens import CONTAINERS_HINT
 from discovery.cli.setup.layout import Layout, rewrite
 from discovery.cli.setup.local import LocalDaemon
 from discovery.config.addresses import WILDCARDS, is_loopback, listen_address, parse_ip
@@ -62,9 +63,7 @@ def hint(config: Config) -> str:
     """Return a hint if this host has an engine whose containers are not registered, or else an empty string."""
     if config.containers.engines or not (_usual_sockets() or shutil.which("podman")):
         return ""
-    how = "repeat this command with --containers"
-    if config.edge.follow:
-        how = "run `discovery tokens join --edge --containers` on a node, and the printed command here"
+    how = CONTAINERS_HINT if config.edge.follow else "repeat this command with --containers"
     return f"This host has a container engine. To register its containers, {how}."
 
 

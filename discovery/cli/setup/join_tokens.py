@@ -24,6 +24,7 @@ from discovery.errors import InvalidInput
 from discovery.system import user_files
 
 DEFAULT_TTL_S: Final = 24 * 3600.0
+CONTAINERS_HINT: Final = "run `discovery tokens join --edge --containers` on a node, and the printed command here"
 _COMMAND_WORDS: Final = re.compile(
     r"^\W*(?:sudo\s+)?discovery\s+(?:join|login)\s|(?<!\S)--(?:edge|systemd|containers\S*)(?!\S)"
 )

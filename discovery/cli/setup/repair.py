@@ -21,6 +21,7 @@ from discovery.cli.common.progress import Progress
 from discovery.cli.setup import remote, runners, toml_edit
 from discovery.cli.setup.configuration import Cluster, Host
 from discovery.cli.setup.errors import Refused, SetupError
+from discovery.cli.setup.join_tokens import CONTAINERS_HINT
 from discovery.cli.setup.layout import PRIVATE, PUBLIC, Layout, rewrite
 from discovery.cli.setup.local import PROBE_TIMEOUT_S, LocalDaemon
 from discovery.client import known_cluster
@@ -43,6 +44,7 @@ def repair_edge(daemon: LocalDaemon, token: JoinToken, ca: str, progress: Progre
     if daemon.wait(daemon.is_connected, CONNECT_S):
         return daemon
     progress.label = f"repairing {daemon.config.id}"
+    _check_keeps_containers(daemon, token)
     if (cluster := _enroll_edge(daemon, remote.Remote(token, ca))) is None:
         return daemon
     rewrite(daemon.token_file, cluster.token + "\n")
@@ -71,9 +73,15 @@ def readmit_edge(daemon: LocalDaemon, token: JoinToken) -> str | None:
     """Give a removed edge a token and the CAs, which may have been rotated since. Return the CA that ``token`` pins."""
     if not (daemon.layout.data_dir / removal.FILE).exists():
         return None
+    _check_keeps_containers(daemon, token)
     cluster = remote.Remote(token, *remote.fetch_pinned_ca(token)).enroll(_edge_host(daemon))
     rewrite(daemon.token_file, cluster.token + "\n")
     return daemon.trust_again(token)
+
+
+def _check_keeps_containers(daemon: LocalDaemon, token: JoinToken) -> None:
+    if daemon.config.containers.engines and not token.containers:
+        raise SetupError("this edge registers containers, which this join token would not let it do", CONTAINERS_HINT)
 
 
 def _edge_host(daemon: LocalDaemon) -> Host:

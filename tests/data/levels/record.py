@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from discovery import command as c
 from discovery import feature_levels, limits
-from discovery.access import token_lifecycle
+from discovery.access import host_tokens, token_lifecycle
 from discovery.keys.agents import SETTINGS_KEY
 from discovery.model import (
     STATUSES,
@@ -277,6 +277,9 @@ class Recorder:
         return c.SetService(Service(*self.pick(*SERVICES), allow_from=callers), clears_callers=self.pick(False, True))
 
     def command(self):
+        if self.level >= feature_levels.CONTAINERS and self.random.random() < 0.02:
+            rule = self.pick("register:containers:*", "register:containers:shop", "register:containers:")
+            return c.PutToken(Token(self.pick("a", "joined-edge-a"), bytes(32), (*host_tokens.EDGE_RULES, rule)))
         if self.level >= feature_levels.MESH and self.random.random() < 0.04:
             return self.mesh_command()
         if self.at_sites_level(0.25):

@@ -38,7 +38,7 @@ class Contacts:
         self.renewed.append(lease)
         return True
 
-    def report(self, name: str, revision: int) -> None:
+    def report(self, name: str, revision: int, conditions: Any) -> None:
         self.revisions[name] = revision
 
     async def lags(self) -> dict[str, Lag]:
@@ -131,6 +131,7 @@ async def test_repeated_registration_and_heartbeats_write_nothing(client: Any, r
             "contacted_nodes": [],
             "earlier_nodes": [],
             "ca": "",
+            "conditions": [],
         }
     ]
 

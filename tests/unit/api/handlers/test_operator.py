@@ -82,6 +82,8 @@ async def test_cluster_status_is_this_nodes_view(client: Any) -> None:
         "history": "h1",
         "level": feature_levels.LEVEL,
         "braked": 0,
+        "conditions": [],
+        "systemd": False,
         "processes": [{"name": "node", "starts": 1, "held": 0.0}],
         "dns_workers": [
             {"worker": 0, "revision": 0, "in_step": True},
