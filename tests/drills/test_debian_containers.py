@@ -1,0 +1,325 @@
+"""`--containers` with Docker 26 and Podman 5, on Debian hosts that boot with systemd.
+
+The whole setup is `init`, the `join` commands that it prints, and the engine setting that they print.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import textwrap
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import pytest
+
+from harness.cluster.debian_hosts import (
+    BUSYBOX,
+    ENGINES,
+    OUTSIDE_ADDRESS,
+    OUTSIDE_NAME,
+    PODMAN,
+    Host,
+    code_blocks,
+    debian_hosts,
+    set_up_cluster,
+)
+from harness.cluster.dns_query import query_dns
+from harness.cluster.setup_hosts import join_commands
+from harness.waiting import eventually, throughout
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
+
+TIMEOUT_S = 120
+LEASE_TTL_S = 15
+REMOVAL_S_MAX = 1.0
+RESTARTS = 10
+LAYERS = {"docker": ENGINES, "podman": PODMAN}
+ENGINE_UNITS = {"docker": "docker.socket docker.service", "podman": "podman.socket podman.service"}
+
+
+@dataclass
+class Site:
+    """The hosts of a cluster, which all use the same engine. The last one is an edge."""
+
+    engine: str
+    hosts: Sequence[Host]
+    containers: dict[str, Host] = field(default_factory=dict)
+
+    @property
+    def node(self) -> Host:
+        return self.hosts[-2]
+
+    @property
+    def edge(self) -> Host:
+        return self.hosts[-1]
+
+    def apply_engine_setting(self, host: Host, printed: str) -> None:
+        """Do what `init` or `join` has printed about the name server of containers."""
+        match = re.search(rf"(/etc/(?:{self.engine}|containers)/\S+\w)\b.*?:\n((?:  [^\n]+\n)+)", printed, re.S)
+        assert match, printed
+        host.write(match[1], textwrap.dedent(match[2]))
+        if self.engine == "docker":
+            host.output("systemctl restart docker")
+
+    def start(self, host: Host, service: str, options: str = "") -> list[str]:
+        """Start a labeled container, wait until every host resolves it, and return its addresses."""
+        run = f"{self.engine} run --detach --name {service} --label discovery.service={service} {options}"
+        host.output(f"{run} {BUSYBOX} sh -c 'trap exit TERM; sleep 100000 & wait'")
+        self.containers[service] = host
+        return self.wait_for_container(service)
+
+    def wait_for_container(self, service: str) -> list[str]:
+        inspect = f"{self.engine} inspect --format '{{{{.NetworkSettings.IPAddress}}}}' {service}"
+        addresses = eventually(lambda: self.containers[service].output(inspect).split(), TIMEOUT_S, service)
+        self.wait_for(service, addresses)
+        return addresses
+
+    def remove_containers(self) -> None:
+        while self.containers:
+            service, host = self.containers.popitem()
+            host.output(f"{self.engine} rm --force {service}")
+
+    def wait_for(self, service: str, addresses: list[str]) -> None:
+        for host in self.hosts:
+            eventually(lambda: lookup(host, service) == addresses, TIMEOUT_S, f"{service} on {host.name}", poll_s=0.005)  # noqa: B023
+
+    def wait_until_healthy(self) -> None:
+        eventually(lambda: self.hosts[0].output("discovery status"), TIMEOUT_S, "a healthy cluster")
+
+    def wait_for_problem(self, pattern: str) -> None:
+        def has_problem() -> bool:
+            status = self.hosts[0].shell("discovery status")
+            if status.returncode != 1 or not re.search(rf"^problem +{pattern}.*\n +-> \w", status.stdout, re.M):
+                raise OSError(status.stdout)
+            return True
+
+        eventually(has_problem, TIMEOUT_S, f"the problem {pattern}")
+
+    def instance(self, service: str) -> dict:
+        [instance] = json.loads(self.hosts[0].output(f"discovery instances {service} --strong --json"))["instances"]
+        return instance
+
+    def wait_for_heartbeat(self, service: str) -> None:
+        """Wait until the tracker renews the container's lease, so that the next restart cannot hide a failure."""
+        self.wait_until_healthy()
+
+        def expiry() -> float:
+            return self.instance(service)["lease"]["remaining"] + time.monotonic()
+
+        before = expiry()
+        eventually(lambda: expiry() > before + LEASE_TTL_S / 6, TIMEOUT_S, f"a heartbeat of {service}")
+
+
+def lookup(host: Host, service: str, timeout_s: float = 1.0) -> list[str]:
+    """Return a host's answer at the address that its containers use. Raises OSError if it does not respond."""
+    with host.network.inside():
+        return query_dns((host.address, 53), f"{service}.default.svc.cluster.local.", timeout_s=timeout_s).addresses
+
+
+@contextlib.contextmanager
+def no_container_lost(site: Site, restarting: Host | None = None) -> Iterator[None]:
+    """Look up a container of the node and one of the edge at every host, during the block and for one TTL after it.
+
+    Every answer must have the container's address. Only the host whose daemon restarts may fail to respond.
+    """
+    expected = {f"on-{host.name}": site.start(host, f"on-{host.name}") for host in (site.node, site.edge)}
+    revisions = {service: site.instance(service)["created_revision"] for service in expected}
+    results: Counter[str] = Counter()
+    stop = threading.Event()
+
+    def look_up() -> None:
+        while not stop.wait(0.05):
+            for host, service in ((host, service) for host in site.hosts for service in expected):
+                try:
+                    is_right = lookup(host, service, 5.0 if host is not restarting else 0.1) == expected[service]
+                    results["right" if is_right else f"{service} missing at {host.name}"] += 1
+                except OSError:
+                    results["during a restart" if host is restarting else f"no response from {host.name}"] += 1
+
+    thread = threading.Thread(target=look_up)
+    thread.start()
+    try:
+        yield
+        throughout(thread.is_alive, LEASE_TTL_S + 2, "the lookups")
+    finally:
+        stop.set()
+        thread.join()
+    print(f"\n{site.engine}: lookups: {dict(results)}")
+    assert results["right"] > 0
+    assert set(results) <= {"right", "during a restart"}
+    assert {service: site.instance(service)["created_revision"] for service in expected} == revisions
+
+
+@pytest.fixture(scope="module", params=LAYERS)
+def shared_site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    names, engine = ["n1", "n2", "n3", "worker"], request.param
+    with debian_hosts(tmp_path_factory.mktemp(engine), names, [LAYERS[engine]]) as hosts:
+        site = Site(engine, hosts)
+        for host in hosts:
+            host.install()
+            host.import_busybox(engine)
+        printed = set_up_cluster(hosts[:3], hosts[3:], "--containers")
+        for host in hosts:
+            assert "equals root access" in printed[host.name]
+            site.apply_engine_setting(host, printed[host.name])
+        yield site
+
+
+@pytest.fixture
+def site(shared_site: Site) -> Iterator[Site]:
+    """Give a test three nodes and an edge that are healthy and have no containers."""
+    shared_site.wait_until_healthy()
+    yield shared_site
+    shared_site.remove_containers()
+
+
+def test_container_on_the_edge_resolves_a_container_on_a_node(site: Site) -> None:
+    [address] = site.start(site.node, "web")
+
+    def resolve(name: str) -> str:
+        """Return the address that the container's C library finds, which `ping` prints first."""
+        output = site.edge.shell(f"{site.engine} run --rm {BUSYBOX} busybox ping -c 1 -W 1 {name}").stdout
+        return output.partition("(")[2].partition(")")[0]
+
+    assert resolve("web.default.svc.cluster.local") == address
+    assert resolve("web") == address
+    assert resolve(OUTSIDE_NAME) == OUTSIDE_ADDRESS
+
+
+def test_killed_container_leaves_every_host_within_a_second(site: Site) -> None:
+    for host in site.hosts:
+        site.start(host, service := f"killed-{host.name}")
+        started = time.monotonic()
+        host.output(f"{site.engine} kill {service}")
+        returned = time.monotonic()
+        site.wait_for(service, [])
+        gone = time.monotonic()
+        print(
+            f"\n{site.engine} kill on {host.name}: gone from all hosts {gone - started:.3f} s after its start", end=""
+        )
+        assert gone - returned < REMOVAL_S_MAX
+
+
+@pytest.mark.parametrize("role", ["node", "edge"])
+def test_restarts_of_the_daemon_lose_no_container(site: Site, role: str) -> None:
+    host = getattr(site, role)
+    with no_container_lost(site, restarting=host):
+        for _ in range(RESTARTS):
+            host.output("systemctl restart discovery")
+            site.wait_for_heartbeat(f"on-{host.name}")
+
+
+def test_restart_of_the_tracker_loses_no_container(site: Site) -> None:
+    with no_container_lost(site):
+        for host in site.node, site.edge:
+            host.output(f"kill -KILL $(pgrep --parent {host.show('MainPID')} --full discovery.containers)")
+            site.wait_for_heartbeat(f"on-{host.name}")
+
+
+def test_live_upgrade_loses_no_container(site: Site) -> None:
+    with no_container_lost(site):
+        for host in site.node, site.edge:
+            host.output("discovery upgrade --data-dir /var/lib/discovery")
+            site.wait_for_heartbeat(f"on-{host.name}")
+
+
+def test_stopped_engine_is_a_problem_and_loses_no_container(site: Site) -> None:
+    units, hosts = ENGINE_UNITS[site.engine], (site.node, site.edge)
+    if site.engine == "docker":  # by default, Docker stops its containers when it exits
+        for host in hosts:
+            settings = json.loads(host.output("cat /etc/docker/daemon.json")) | {"live-restore": True}
+            host.write("/etc/docker/daemon.json", json.dumps(settings))
+            host.output("systemctl restart docker")
+
+    with no_container_lost(site):
+        for host in hosts:
+            host.output(f"systemctl stop {units}")
+            site.wait_for_problem(rf".*{host.name} cannot reach .*{site.engine}\.sock")
+        throughout(lambda: site.hosts[0].shell("discovery status").returncode == 1, LEASE_TTL_S, "the problem")
+        for host in hosts:
+            host.output(f"systemctl start {units}")
+        site.wait_until_healthy()
+        for host in hosts:
+            host.output(f"systemctl restart {units}")
+            site.start(host, f"later-{host.name}")
+
+
+@pytest.mark.parametrize("role", ["node", "edge"])
+@pytest.mark.parametrize("how", ["power_off", "crash"])
+def test_only_restarted_containers_return_after_a_boot(site: Site, role: str, how: str) -> None:
+    host = getattr(site, role)
+    if site.engine == "podman":
+        host.output("systemctl enable --now podman-restart")
+    site.start(host, "restarted", "--restart always")
+    site.start(host, "once")
+
+    getattr(host, how)()
+    host.boot()
+    site.wait_until_healthy()
+    addresses = site.wait_for_container("restarted")
+    site.wait_for_heartbeat("restarted")
+    for each in site.hosts:
+        assert lookup(each, "restarted") == addresses
+        assert lookup(each, "once") == []
+
+
+@pytest.mark.parametrize("role", ["node", "edge"])
+def test_failed_reload_is_a_problem_until_one_succeeds(site: Site, role: str) -> None:
+    host = getattr(site, role)
+    host.output("echo 'bogus = = 1' >>/etc/discovery/discovery.toml")
+    assert host.shell("systemctl reload discovery").returncode == 1
+    site.wait_for_problem(rf".*{host.name} .*reload")
+
+    host.output("sed -i /^bogus/d /etc/discovery/discovery.toml; systemctl reload discovery")
+    site.wait_until_healthy()
+
+
+def test_printed_join_commands_have_the_options_of_the_cluster(site: Site) -> None:
+    [node] = join_commands(site.node.output("discovery tokens join"))
+    [edge] = join_commands(site.node.output("discovery tokens join --edge --containers"))
+    assert "--systemd" in node.split()
+    assert {"--edge", "--systemd", "--containers"} <= set(edge.split())
+
+
+def test_systemctl_status_is_short(site: Site) -> None:
+    for host in site.node, site.edge:
+        status = host.output("systemctl status --full --lines 0 discovery")
+        assert "discovery.containers" in status
+        assert len(status) < 2000, status
+
+
+@pytest.mark.parametrize("engine", LAYERS)
+def test_repeated_command_adds_containers_to_hosts_of_0_8_0(tmp_path: Path, engine: str) -> None:
+    with debian_hosts(tmp_path, ["n1", "worker"], [LAYERS[engine]]) as hosts:
+        site = Site(engine, hosts)
+        for host in hosts:
+            host.install("0.8.0")
+            host.import_busybox(engine)
+        set_up_cluster([site.node], [site.edge])
+        for host in hosts:
+            host.output(f"cd {host.checkout()}\n{code_blocks('upgrade.md', 'Procedure')[0]}")
+
+        site.apply_engine_setting(site.node, site.node.output("discovery init --systemd --containers"))
+        [join] = join_commands(site.node.output("discovery tokens join --edge --containers"))
+        site.apply_engine_setting(site.edge, site.edge.output(join))
+        site.start(site.node, "web")
+        [address] = site.start(site.edge, "api")
+        assert address in site.node.output(f"{engine} run --rm {BUSYBOX} nslookup api.default.svc.cluster.local")
+        site.wait_until_healthy()
+
+
+def test_init_names_a_program_that_the_unit_cannot_read(tmp_path: Path) -> None:
+    with debian_hosts(tmp_path, ["n1"]) as (host,):
+        host.output(f"umask 027; cd {host.checkout()}\n{code_blocks('install.md', 'Install the program')[0]}")
+        refused = host.shell("discovery init --systemd")
+        assert refused.returncode != 0
+        assert "/opt/discovery, which has the mode 0750" in refused.stderr
+
+        host.output(re.findall(r"`(chmod .*?)`", refused.stderr)[0])
+        assert "n1 is ready" in host.output("discovery init --systemd")
