@@ -197,13 +197,10 @@ def test_killed_container_leaves_every_host_within_a_second(site: Site) -> None:
         site.start(host, service := f"killed-{host.name}")
         started = time.monotonic()
         host.output(f"{site.engine} kill {service}")
-        returned = time.monotonic()
         site.wait_for(service, [])
-        gone = time.monotonic()
-        print(
-            f"\n{site.engine} kill on {host.name}: gone from all hosts {gone - started:.3f} s after its start", end=""
-        )
-        assert gone - returned < REMOVAL_S_MAX
+        elapsed_s = time.monotonic() - started
+        print(f"\n{site.engine} kill on {host.name}: gone from all hosts after {elapsed_s:.3f} s")
+        assert elapsed_s < REMOVAL_S_MAX
 
 
 @pytest.mark.parametrize("role", ["node", "edge"])
@@ -227,6 +224,16 @@ def test_live_upgrade_loses_no_container(site: Site) -> None:
         for host in site.node, site.edge:
             host.output("discovery upgrade --data-dir /var/lib/discovery")
             site.wait_for_heartbeat(f"on-{host.name}")
+
+
+def test_rotations_lose_no_container(site: Site) -> None:
+    with no_container_lost(site):
+        site.node.output("discovery certs rotate")
+        site.node.output("discovery secret rotate")
+        site.edge.write("/root/operator.token", site.node.output("cat /etc/discovery/operator.token"), 0o600)
+        site.edge.output(f"discovery tokens rotate joined-edge-{site.edge.name} --token-file operator.token")
+        for host in site.node, site.edge:
+            site.start(host, f"later-{host.name}")
 
 
 def test_stopped_engine_is_a_problem_and_loses_no_container(site: Site) -> None:
@@ -312,6 +319,30 @@ def test_repeated_command_adds_containers_to_hosts_of_0_8_0(tmp_path: Path, engi
         [address] = site.start(site.edge, "api")
         assert address in site.node.output(f"{engine} run --rm {BUSYBOX} nslookup api.default.svc.cluster.local")
         site.wait_until_healthy()
+
+
+@pytest.mark.parametrize("engine", LAYERS)
+def test_tracker_unit_runs_on_a_host_without_a_daemon(tmp_path: Path, engine: str) -> None:
+    variables, for_podman = code_blocks("deploy/systemd.md", "The tracker alone")
+    with debian_hosts(tmp_path, ["n1", "tracker"], [LAYERS[engine]]) as (node, host):
+        site = Site(engine, [node])
+        node.install()
+        node.output("discovery init --systemd --dns-port 53")
+        token = node.output("discovery tokens create tracker --allow read --allow register:default")
+        host.install()
+        host.import_busybox(engine)
+        host.output(f"cd {host.checkout()}\n{code_blocks('deploy/systemd.md', 'Set up a node by hand')[0]}")
+        host.write("/etc/discovery/agent.env", variables)
+        host.write("/etc/discovery/ca.pem", node.output("cat /etc/discovery/ca.pem"))
+        host.output("install -m 0640 -g discovery /dev/stdin /etc/discovery/agent.token", token)
+        if engine == "podman":
+            host.output(for_podman)
+        host.output("systemctl enable --now discovery-agent")
+        site.start(host, "before")
+
+        host.reboot()
+        site.start(host, "after")
+        site.wait_for("before", [])
 
 
 def test_init_names_a_program_that_the_unit_cannot_read(tmp_path: Path) -> None:

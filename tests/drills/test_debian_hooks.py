@@ -8,13 +8,14 @@ from collections.abc import Iterator
 import pytest
 
 from harness.cluster.debian_hosts import BUSYBOX, PODMAN, Host, code_blocks, debian_hosts, set_up_cluster
+from harness.cluster.setup_hosts import join_commands
 from harness.waiting import eventually, throughout
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 TIMEOUT_S = 60
 PAGE = "guides/hooks.md"
-HOSTS = ["n1"]
+HOSTS = ["n1", "worker"]
 
 
 @pytest.fixture(scope="module")
@@ -28,6 +29,8 @@ def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Host]]
             host.write("/usr/share/containers/oci/hooks.d/discovery.json", code_blocks(PAGE, "OCI hooks", "json")[0])
         node.output(f"podman run --detach --annotation discovery.service=early {BUSYBOX} sleep 1000")
         set_up_cluster([node], [edge])
+        [join] = join_commands(node.output("discovery tokens join --edge --containers"))
+        edge.output(join.replace(" --containers", ""))
         yield {"n1": node, "worker": edge}
 
 
@@ -91,6 +94,13 @@ def test_cni_plugin_registers_through_the_profile(hosts: dict[str, Host], name: 
 
     host.output(f"{variables} CNI_COMMAND=DEL /opt/cni/bin/discovery-cni", json.dumps(plugin))
     wait_for(hosts, "web", [])
+
+
+def test_attendant_follows_a_rotation_of_the_ca(hosts: dict[str, Host]) -> None:
+    node = hosts["n1"]
+    node.output("discovery certs rotate; systemctl restart discovery")
+    node.output(f"podman run --detach --name rotated --annotation discovery.service=rotated {BUSYBOX} sleep 1000")
+    wait_for(hosts, "rotated", [address_of(node, "rotated")])
 
 
 def test_cni_status_checks_the_servers_of_the_profile(hosts: dict[str, Host]) -> None:
