@@ -12,7 +12,7 @@ SLOW_FILES := $(call files,drills,rolling_upgrade containers_secured containers 
 ORDERED_FILES := $(SLOW_FILES) $(filter-out $(SLOW_FILES),$(PROCESS_FILES))
 
 # Split a part that takes more than 30 minutes on two cores. A file that no part names belongs to `features`.
-LONG_PARTS := properties fleet hosts maintenance faults load containers systemd kubernetes consul migration grpc mesh guides features
+LONG_PARTS := properties fleet hosts maintenance faults load containers engines systemd kubernetes consul migration grpc mesh guides features
 LONG_fleet := $(call files,drills,fleet)
 LONG_hosts := $(call files,drills,agents checks edge_hosts partitioned_hosts restore sites drill*)
 LONG_maintenance := $(call files,drills,client_files host_changes identities join_renewal rejoin rotation stranded_edges year)
@@ -20,7 +20,8 @@ LONG_faults := $(call files,drills,clocks disk* expiry_bound failover host_fault
 LONG_load := $(call files,drills,edge_load first_use mass_expiry read_storm stall transfer_ttls visibility watch_load) \
 	$(call files,integration,disk_bound dns_floods dns_transfer dns_worker quotas raft*)
 LONG_containers := $(call files,drills,compose_hosts containers* image) $(call files,integration,engines)
-LONG_systemd := $(call files,drills,debian_*)
+LONG_engines := $(call files,drills,debian_containers)
+LONG_systemd := $(filter-out $(LONG_engines),$(call files,drills,debian_*))
 LONG_kubernetes := $(call files,drills,kubernetes_export kubernetes_pods) $(call files,integration,kube*)
 LONG_consul := $(call files,drills,consul* patroni) $(call files,integration,consul*)
 LONG_grpc := $(call files,integration,grpc_clients)
