@@ -14,7 +14,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false # the Services below would add variables named DISCOVERY_*
-      terminationGracePeriodSeconds: 30 # shutdown takes at most 23 s
+      terminationGracePeriodSeconds: 30 # the preStop hook takes 5 s, and shutdown at most 23 s
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -55,6 +55,9 @@ spec:
             - { name: DISCOVERY_HTTP_ANONYMOUS, value: none } # every API request needs a token
             - { name: DISCOVERY_DNS, value: "0.0.0.0:8600" }
             - { name: DISCOVERY_DNS_ADVERTISE, value: "$(POD_IP)" }
+            # CoreDNS does not follow the CNAME of an ExternalName Service or a host name, so the nodes ask it for the
+            # target. They forward no other query, so they are no open resolver even behind a load balancer.
+            - { name: DISCOVERY_DNS_FORWARD, value: "@cname=/etc/resolv.conf" }
           ports:
             - { name: raft, containerPort: 8300 }
             - { name: http, containerPort: 8500 }
@@ -75,6 +78,8 @@ spec:
             httpGet: { path: /healthz, port: http }
             timeoutSeconds: 5
             failureThreshold: 6
+          lifecycle:
+            preStop: { sleep: { seconds: 5 } } # keep serving until kube-proxy has removed the pod from the Services
           resources:
             requests: { cpu: 250m, memory: 512Mi }
           securityContext:

@@ -164,7 +164,8 @@ OPTIONS: Final[tuple[Option, ...]] = (
            "Send a truncated (TC) response to every Nth query over the rate limit; 0 drops all"),
     Option("dns.rate_exempt", "list", DNS, "CIDR", "Client network that is exempt from the rate limit"),
     Option("dns.forward", "list", FORWARDING, "UPSTREAM",
-           "Upstream for names outside the zone: IP, IP:PORT or the path of a resolv.conf. ZONE= in front limits it"),
+           "Upstream for names outside the zone: IP, IP:PORT or the path of a resolv.conf. ZONE= in front limits it "
+           "to a zone, and @cname= to the targets of local CNAMEs"),
     Option("dns.forward_clients", "list", FORWARDING, "CIDR", "Client network that may use forwarding"),
     Option("dns.filter_aaaa", "boolean", FORWARDING, "", "Return no IPv6 addresses for forwarded names"),
     Option("dns.reverse_zones", "list", DNS, "CIDR", "Network for which reverse (PTR) queries are answered"),

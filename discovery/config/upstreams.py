@@ -1,7 +1,8 @@
 """Parse ``--dns-forward``: the upstream servers for queries outside the zone.
 
 ``ADDRESS``, ``ADDRESS:PORT`` and ``[IPv6]:PORT`` serve all such names. An absolute path names a resolv.conf(5) file,
-whose ``nameserver`` lines are used. With ``ZONE=`` in front, either serves one zone.
+whose ``nameserver`` lines are used. With ``ZONE=`` in front, either serves one zone. With ``@cname=``, it
+serves all such names, but only as the targets of local CNAMEs.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from discovery.system import user_files
 from discovery.system.host import has_address
 
 DNS_PORT: Final = 53
+CNAME_ONLY: Final = "@cname="
 FORWARD_RULE: Final = "must be an IP address with or without port, ZONE=ADDRESS, ZONE=FILE or the path of a resolv.conf"
 _PORT_RULE: Final = "must have a port of 1..65535"
 _WARNINGS_MAX: Final = 10
@@ -45,9 +47,16 @@ def split(entry: str) -> tuple[str, str]:
     zone, equals, source = entry.partition("=")
     if not equals or entry.startswith("/"):
         return "", entry
+    if entry.startswith(CNAME_ONLY):
+        return "", source.strip()
     if not zone.strip(". "):
         raise InvalidTarget("must name a zone before =, such as corp.example=10.0.0.1")
     return inputs.name(zone), source.strip()
+
+
+def is_cname_only(entries: Iterable[str]) -> bool:
+    """Return whether the default upstreams resolve only the targets of local CNAMEs."""
+    return any(entry.startswith(CNAME_ONLY) for entry in entries)
 
 
 def resolv_conf(entry: str) -> str | None:

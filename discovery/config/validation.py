@@ -425,10 +425,13 @@ def _check_forward(config: Config, raw: RawConfig) -> None:
     """Check the DNS upstreams. None may be this server itself."""
     own = [address for text in config.dns.listen if (address := listen_address(text))]
     served = [_canonical(zone) for zone in (config.zone, *_named_consul_zones(config))]
+    is_cname_only = upstreams.is_cname_only(config.dns.forward)
     targets = []
     for entry in config.dns.forward:
         try:
             zone = upstreams.split(entry)[0]
+            if not zone and is_cname_only and not entry.startswith(upstreams.CNAME_ONLY):
+                raw.reject("dns.forward", f"must not be a default upstream beside {upstreams.CNAME_ONLY}", entry)
             if any(is_within(zone, own_zone) for own_zone in served):
                 raw.reject("dns.forward", "must not forward a zone that this server serves, or part of one", zone)
             host_name = zone.replace("/", "-") if is_reverse(zone) else zone  # RFC 2317

@@ -20,7 +20,14 @@ from collections.abc import Callable, Container, Sequence
 from pathlib import Path
 from typing import Final
 
-from discovery.config.upstreams import InvalidTarget, parse_excluding_self, read_resolv_conf, resolv_conf, split
+from discovery.config.upstreams import (
+    InvalidTarget,
+    is_cname_only,
+    parse_excluding_self,
+    read_resolv_conf,
+    resolv_conf,
+    split,
+)
 from discovery.dns.forward import policy
 from discovery.dns.forward.cache import CacheKey, ForwardCache
 from discovery.dns.forward.forwarder import Forwarder
@@ -81,7 +88,7 @@ class ForwardHandler:
         self._files = list(filter(None, map(resolv_conf, settings.forward)))
         self._file_versions = file_changes.versions(self._files)
         pools = _with_site_pool(_build_pools(settings.forward, listen, ()))
-        self._routes = Routes(pools)
+        self._routes = Routes(pools, cname_only=is_cname_only(settings.forward))
         self._policy = ForwardPolicy(
             lambda: origin if responder.catalog is None else responder.catalog.origin,
             self._routes,
@@ -181,7 +188,7 @@ class ForwardHandler:
     def _forward(
         self, query: Query, packet: bytes, local: Response, target: Labels, host: str, send: Send
     ) -> bytes | None:
-        zone = self._routes.zone(target)
+        zone = self._routes.zone(target, is_cname_target=bool(local.answer))
 
         def finish(response: Response) -> bytes:
             if zone == SITE and response.rcode == codes.SERVFAIL and _is_denial(local):

@@ -66,9 +66,11 @@ class Routes:
 
     Args:
         zones: the forward zones. The root (no labels) is the default, and :data:`SITE` is that for site names.
+        cname_only: whether these two are only for the targets of local CNAMEs, so that the server is no resolver.
     """
 
-    def __init__(self, zones: Iterable[Labels]) -> None:
+    def __init__(self, zones: Iterable[Labels], *, cname_only: bool = False) -> None:
+        self._cname_only = cname_only
         self.set_zones(zones)
 
     def set_zones(self, zones: Iterable[Labels]) -> None:
@@ -76,13 +78,15 @@ class Routes:
         self._zones = frozenset(zones)
         self._lengths = sorted(map(len, self._zones), reverse=True)
 
-    def zone(self, labels: Labels) -> Labels | None:
+    def zone(self, labels: Labels, *, is_cname_target: bool = False) -> Labels | None:
         """Return the forward zone for a name, or ``None`` if the name is not forwarded."""
         for length in self._lengths:
             suffix = labels[len(labels) - length :] if length <= len(labels) else None
             if suffix is not None and suffix in self._zones:
                 if suffix:
                     return suffix
+                if self._cname_only and not is_cname_target:
+                    return None
                 if not is_special_use(labels):
                     return SITE if labels[-1:] in _PRIVATE_DOMAINS and SITE in self._zones else suffix
                 is_site_name = len(labels) > 1 and _is_in(labels, _SITE_ZONES)  # NXDOMAIN for `local` denies our zone
@@ -139,8 +143,8 @@ class ForwardPolicy:
         return None if zone == SITE and key_of(origin.reverse_zone(labels) or ()) in origin.static.zones else labels
 
     def can_resolve(self, labels: Labels) -> bool:
-        """Return whether a name outside the zone has upstreams or is special-use."""
-        return self._routes.zone(labels) is not None or is_special_use(labels)
+        """Return whether a CNAME's target outside the zone has upstreams or is special-use."""
+        return self._routes.zone(labels, is_cname_target=True) is not None or is_special_use(labels)
 
     def allows(self, client: bytes) -> bool:
         """Return whether a client may use forwarding. ``client`` has 4 or 16 bytes, or none if it is unknown."""

@@ -301,6 +301,26 @@ def test_external_cname_is_followed(workers: Workers) -> None:
     assert data(alias) == [f"{OUTSIDE}."]
 
 
+@pytest.mark.parametrize("target", [OUTSIDE, "db.shop.svc.other.local", "db.corp.internal"])
+def test_cname_upstream_resolves_targets_but_no_direct_query(workers: Workers, target: str) -> None:
+    with upstream(answering(f"{target}. 300 IN A 192.0.2.7")) as server:
+        worker, node = workers(f"@cname={server.address}")
+        node.change(2, frames.PutInstance(instance_record(instance("db", "db-0", target))))
+        assert data(query(worker, target)) == []
+        assert server.packets == []
+        eventually(lambda: data(query(worker, "db.default.svc.cluster.local")) == [f"{target}.", "192.0.2.7"])
+        assert data(query(worker, "db.default.svc.cluster.local")) == [f"{target}.", "192.0.2.7"]
+        assert data(query(worker, target)) == [], "not even from the cache"
+
+
+def test_forward_zone_serves_direct_queries_beside_a_cname_upstream(workers: Workers) -> None:
+    with upstream(silent) as default, upstream(answering(RECORD)) as server:
+        worker, _ = workers(f"@cname={default.address}", f"example.com={server.address}")
+        assert data(query(worker, OUTSIDE)) == ["192.0.2.7"]
+        assert data(query(worker, "out.default.svc.cluster.local")) == [f"{OUTSIDE}.", "192.0.2.7"]
+    assert default.packets == []
+
+
 def test_instance_host_names_rotate_and_are_followed(workers: Workers) -> None:
     with upstream(answering(RECORD)) as server:
         worker, node = workers(server.address)

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from discovery.supervisor.main import DRAIN_TIMEOUT_S, STOP_TIMEOUT_S
 from harness.cluster.dns_query import query_dns
 from harness.cluster.nodes import HOST, Node, free_port
 from harness.kubernetes.apiserver import ApiServer, Json, account_user, pod, resource_path, running_api_server
@@ -65,6 +66,13 @@ def test_nodes_can_find_each_other_before_they_are_ready(api: ApiServer) -> None
     [peers] = [s for s in api.items("services", NAMESPACE) if s["metadata"]["name"] == nodes["spec"]["serviceName"]]
     assert nodes["spec"]["podManagementPolicy"] == "Parallel"
     assert (peers["spec"]["clusterIP"], peers["spec"]["publishNotReadyAddresses"]) == ("None", True)
+
+
+def test_node_outlives_its_endpoint_and_then_has_time_to_shut_down(api: ApiServer) -> None:
+    spec = template(api, "statefulsets")["spec"]
+    delay_s = spec["containers"][0]["lifecycle"]["preStop"]["sleep"]["seconds"]
+    assert delay_s >= 5
+    assert spec["terminationGracePeriodSeconds"] > delay_s + DRAIN_TIMEOUT_S + STOP_TIMEOUT_S
 
 
 def test_sync_with_the_shipped_role_reaches_clients_of_coredns(api: ApiServer, tmp_path: Path) -> None:

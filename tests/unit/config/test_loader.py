@@ -301,6 +301,8 @@ def test_variable_error_names_the_variable() -> None:
         ({"dns_forward": ("10.0.0.1:0",)}, "--dns-forward: must have a port of 1..65535"),
         ({"dns_forward": ("0.0.0.0",)}, "--dns-forward: must be a unicast address"),
         ({"dns_forward": ("=10.0.0.1",)}, "--dns-forward: must name a zone before ="),
+        ({"dns_forward": ("@cname=10.0.0.1", "10.0.0.2")}, "--dns-forward: must not be a default upstream beside"),
+        ({"dns_forward": ("@cname=127.0.0.1:8600",)}, "--dns-forward: is this server itself"),
         ({"dns_forward": ("a b=10.0.0.1",)}, "--dns-forward: must name a zone before ="),
         ({"dns_forward": ("/nowhere",)}, "--dns-forward: cannot be read: No such file or directory (got '/nowhere')"),
         ({"dns_forward": ("127.0.0.1:8600",)}, "--dns-forward: is this server itself"),
