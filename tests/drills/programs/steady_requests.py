@@ -1,0 +1,71 @@
+"""Send requests from a pod to the Services of ``deploy/kubernetes`` until SIGTERM.
+
+The argument is an API token. The program prints ``started``, and at the end the results of each kind of
+request as JSON. No request is repeated, and each has its own connection or port.
+"""
+
+from __future__ import annotations
+
+import json
+import signal
+import socket
+import sys
+import threading
+import time
+import urllib.request
+from collections import Counter
+from collections.abc import Callable
+
+import dnslib
+
+INTERVAL_S = 0.05
+TIMEOUT_S = 10.0
+NAME = "discovery.system.svc.discovery.internal"
+
+token = sys.argv[1]
+api, name_server = (socket.gethostbyname(f"{service}.discovery.svc") for service in ("discovery", "discovery-dns"))
+stopped = threading.Event()
+signal.signal(signal.SIGTERM, lambda *_: stopped.set())
+
+
+def call(method: str, path: str, body: bytes | None = None) -> None:
+    headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+    request = urllib.request.Request(f"http://{api}:8500{path}", body, headers, method=method)
+    with urllib.request.urlopen(request, timeout=TIMEOUT_S) as response:
+        response.read()
+
+
+def query() -> None:
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+        sock.settimeout(TIMEOUT_S)
+        sock.connect((name_server, 53))
+        sock.send(dnslib.DNSRecord.question(NAME).pack())
+        if not dnslib.DNSRecord.parse(sock.recv(4096)).rr:
+            raise LookupError("no address")
+
+
+def repeat(request: Callable[[], object], results: Counter[str]) -> None:
+    while not stopped.wait(INTERVAL_S):
+        try:
+            request()
+            results["ok"] += 1
+        except Exception as error:
+            results[repr(error)] += 1
+
+
+requests: dict[str, Callable[[], object]] = {
+    "read": lambda: call("GET", "/api/v1/namespaces/system/services/discovery/instances"),
+    "write": lambda: call("PUT", "/v1/kv/steady", b"1"),
+    "query": query,
+    "query through CoreDNS": lambda: socket.gethostbyname(f"{NAME}."),
+}
+counters: dict[str, Counter[str]] = {kind: Counter() for kind in requests}
+threads = [threading.Thread(target=repeat, args=(requests[kind], counters[kind])) for kind in requests]
+for thread in threads:
+    thread.start()
+print("started", flush=True)
+while not stopped.is_set():  # another thread may get the signal, and only this one runs the handler
+    time.sleep(INTERVAL_S)
+for thread in threads:
+    thread.join()
+print(json.dumps(counters))

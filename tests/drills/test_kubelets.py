@@ -1,0 +1,134 @@
+"""``deploy/kubernetes`` under real kubelets, installed with the commands of docs/deploy/kubernetes.md."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import textwrap
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from harness.cluster.debian_hosts import OUTSIDE_ADDRESS, OUTSIDE_NAME, Host, code_blocks
+from harness.dev.tree import ROOT
+from harness.kubernetes.kubelets import IMAGE, running_kubernetes
+from harness.waiting import eventually
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
+
+PAGE = "deploy/kubernetes.md"
+ZONE = "svc.discovery.internal"
+TIMEOUT_S = 300
+IN_NODE = "kubectl -n discovery exec discovery-0 -- discovery"
+API_SERVICE, API_ADDRESS = "kubernetes.default.svc.cluster.local", "10.96.0.1"
+STEADY_REQUESTS = Path(__file__).with_name("programs") / "steady_requests.py"
+
+
+@pytest.fixture(scope="module")
+def k1(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
+    """Install the manifests, start the pod ``client``, and return the host of the control plane."""
+    with running_kubernetes(tmp_path_factory.mktemp("kubelets")) as (k1, _, _):
+        k1.output(f"kubectl run client --image {IMAGE} --command -- python3 -c 'import signal; signal.pause()'")
+        install(k1)
+        edit_corefile(k1)
+        k1.output("kubectl -n discovery rollout status deployment/discovery-sync")
+        wait_for_name(k1, f"kubernetes.default.{ZONE}", k1.address)
+        yield k1
+
+
+def install(k1: Host) -> None:
+    """Run the commands in the numbered steps of the section "Install"."""
+    section = (ROOT / "docs" / PAGE).read_text().partition("\n## Install\n")[2].partition("\n## ")[0]
+    for block in re.findall(r"```sh\n(.*?) *```", section, re.S):
+        k1.output(f"set -o pipefail; cd {k1.checkout()}\n{textwrap.dedent(block)}", timeout_s=2 * TIMEOUT_S)
+
+
+def edit_corefile(k1: Host) -> None:
+    """Run the commands of the section "Resolve names from pods", with an editor that adds the section's block."""
+    title = "Resolve names from pods"
+    print_address, edit = code_blocks(PAGE, title)[0].splitlines()
+    block = code_blocks(PAGE, title, "text")[0].replace("DNS_SERVICE_IP", k1.output(print_address))
+    k1.write("/root/block", textwrap.indent(block, "    "))
+    k1.write("/root/editor", "#!/bin/sh\nsed -i '/^  Corefile: |/r /root/block' \"$1\"\n", 0o755)
+    k1.output(f"KUBE_EDITOR=/root/editor {edit}")
+
+
+def wait_for_name(k1: Host, name: str, address: str, timeout_s: float = TIMEOUT_S) -> None:
+    """Wait until the C library of a pod resolves the name."""
+    script = f"import socket; print(socket.getaddrinfo({name!r}, 80)[0][4][0])"
+    lookup = f"kubectl exec client -- python3 -c {shlex.quote(script)} | grep -Fx {address}"
+    eventually(lambda: k1.output(f"set -o pipefail; {lookup}"), timeout_s, f"{name} as {address}")
+
+
+def wait_until_healthy(k1: Host) -> None:
+    eventually(lambda: k1.output(f"{IN_NODE} status --token-file operator-token"), TIMEOUT_S, "a healthy cluster")
+
+
+def dig(k1: Host, name: str) -> str:
+    """Send one query to the Service ``discovery-dns``, and return the response."""
+    address = k1.output("kubectl -n discovery get service discovery-dns -o jsonpath='{.spec.clusterIP}'")
+    return k1.output(f"dig @{address} +tries=1 +timeout=10 {name}")
+
+
+def coredns_queries(k1: Host) -> int:
+    """Return the number of queries that the block ``.:53`` of CoreDNS has received."""
+    address = k1.output("kubectl -n kube-system get pods -l k8s-app=kube-dns -o jsonpath='{.items[0].status.podIP}'")
+    metrics = k1.output(f"curl --silent --fail http://{address}:9153/metrics")
+    return sum(map(int, re.findall(r"^coredns_dns_requests_total\S+ (\d+)$", metrics, re.M)))
+
+
+def test_cluster_is_healthy(k1: Host) -> None:
+    wait_until_healthy(k1)
+
+
+@pytest.mark.parametrize(
+    ("name", "target", "address"), [("outside", OUTSIDE_NAME, OUTSIDE_ADDRESS), ("inside", API_SERVICE, API_ADDRESS)]
+)
+def test_pod_resolves_external_name_service(k1: Host, name: str, target: str, address: str) -> None:
+    k1.output(f"kubectl create service externalname {name} --external-name {target}")
+    wait_for_name(k1, f"{name}.default.{ZONE}", address, 60)
+
+
+def test_pod_resolves_instance_whose_address_is_a_host_name(k1: Host) -> None:
+    k1.output(f"{IN_NODE} register db --address {OUTSIDE_NAME} --ttl none --token-file operator-token")
+    wait_for_name(k1, f"db.default.{ZONE}", OUTSIDE_ADDRESS, 60)
+
+
+@pytest.mark.parametrize("name", [OUTSIDE_NAME, API_SERVICE])
+def test_dns_service_is_no_resolver_even_for_a_private_address(k1: Host, name: str) -> None:
+    """Behind a NodePort or a load balancer, a client on the internet has the address of a host."""
+    assert "ANSWER: 0," in dig(k1, name)
+
+
+def test_cname_loop_through_coredns_ends(k1: Host) -> None:
+    k1.output(f"kubectl create service externalname there --external-name back.default.{ZONE}")
+    k1.output("kubectl create service externalname back --external-name there.default.svc.cluster.local")
+    eventually(lambda: "CNAME" in dig(k1, f"back.default.{ZONE} CNAME").partition("ANSWER SECTION")[2], TIMEOUT_S)
+    before = coredns_queries(k1)
+    assert "status: SERVFAIL" in dig(k1, f"back.default.{ZONE}")
+    wait_for_name(k1, f"kubernetes.default.{ZONE}", k1.address)
+    assert coredns_queries(k1) - before < 200
+
+
+def test_rolling_update_fails_no_request(k1: Host) -> None:
+    token = k1.output(f"cat {k1.checkout()}/operator.token").strip()
+    command = shlex.join(["python3", "-c", STEADY_REQUESTS.read_text(), token])
+    k1.output(f"kubectl run requests --image {IMAGE} --restart Never --command -- {command}")
+    eventually(lambda: k1.output("kubectl logs requests") == "started\n", TIMEOUT_S, "the first requests")
+    k1.output("kubectl -n discovery rollout restart statefulset/discovery")
+    k1.output("kubectl -n discovery rollout status statefulset/discovery", timeout_s=2 * TIMEOUT_S)
+    k1.shell("kubectl exec requests -- python3 -c 'import os; os.kill(1, 15)'")  # it may end with the container
+    results = json.loads(eventually(lambda: k1.output("kubectl logs requests").removeprefix("started\n"), TIMEOUT_S))
+    print(results)
+    for kind, counts in results.items():
+        assert list(counts) == ["ok"], kind
+        assert counts["ok"] > 100, kind
+    wait_until_healthy(k1)
+
+
+def test_cluster_survives_the_loss_of_all_pods(k1: Host) -> None:
+    k1.output("kubectl -n discovery delete pods -l app.kubernetes.io/component=node")
+    wait_until_healthy(k1)
+    wait_for_name(k1, f"kubernetes.default.{ZONE}", k1.address)
