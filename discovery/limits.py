@@ -272,6 +272,7 @@ FEED_SYNC_S_MAX: Final = 30.0  # without progress on a full view; incremental ch
 WORKER_CONNECT_S_MAX: Final = 15.0  # a serving worker that does not connect to the feed is replaced
 CHILD_SILENT_S_MAX: Final = 30.0  # a node process or worker whose event loop hangs is killed
 DNS_WORKERS_MAX: Final = 64
+DNS_LINGER_S_MAX: Final = 20  # the largest dns.linger, so that a shutdown takes at most 23 s
 DNS_UDP_BYTES_MAX: Final = 4096  # the largest dns.udp_max
 DNS_TCP_CONNECTIONS_MAX: Final = 512
 DNS_TCP_CONNECTIONS_PER_CLIENT_MAX: Final = 64

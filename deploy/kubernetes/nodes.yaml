@@ -58,6 +58,8 @@ spec:
             # CoreDNS does not follow the CNAME of an ExternalName Service or a host name, so the nodes ask it for the
             # target. They forward no other query, so they are no open resolver even behind a load balancer.
             - { name: DISCOVERY_DNS_FORWARD, value: "@cname=/etc/resolv.conf" }
+            # kube-proxy leaves UDP flows on a terminating pod until its readiness probe has failed three times.
+            - { name: DISCOVERY_DNS_LINGER, value: 12s }
           ports:
             - { name: raft, containerPort: 8300 }
             - { name: http, containerPort: 8500 }
@@ -72,7 +74,7 @@ spec:
           # From then on it stays ready without a quorum, so that DNS keeps working.
           readinessProbe:
             httpGet: { path: "/readyz?for=dns", port: http }
-            periodSeconds: 5
+            periodSeconds: 2
             timeoutSeconds: 4
           livenessProbe:
             httpGet: { path: /healthz, port: http }

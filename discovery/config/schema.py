@@ -27,6 +27,7 @@ CLUSTER: Final = "Cluster"
 EDGE: Final = "Edge"
 HTTP: Final = "HTTP API"
 DNS: Final = "DNS"
+RATE_LIMIT: Final = "DNS rate limit"
 NAMES: Final = "DNS extra zones and static records"
 FORWARDING: Final = "DNS forwarding"
 TRANSFERS: Final = "DNS zone transfers and updates"
@@ -40,6 +41,7 @@ GROUPS: Final = (
     EDGE,
     HTTP,
     DNS,
+    RATE_LIMIT,
     NAMES,
     FORWARDING,
     TRANSFERS,
@@ -154,15 +156,17 @@ OPTIONS: Final[tuple[Option, ...]] = (
            default_note="the listen addresses"),
     Option("dns.workers", "integer", DNS, "N", "Number of DNS worker processes",
            default_note="2, or 1 at an edge or with fewer than 2 CPUs"),
+    Option("dns.linger", "integer", DNS, "TIME",
+           "Keep answering queries for this long after SIGTERM, while a load balancer notices that HTTP has stopped"),
     Option("dns.ttl", "integer", DNS, "TIME", "Default and maximum TTL of records, such as 5 (seconds) or 1m"),
     Option("dns.udp_max", "integer", DNS, "BYTES", "Maximum size of a UDP response"),
     Option("dns.max_answers", "integer", DNS, "N",
            f"Maximum records of one type in a response, up to {limits.DNS_ANSWERS_MAX}"),
-    Option("dns.rate_limit", "integer", DNS, "N",
+    Option("dns.rate_limit", "integer", RATE_LIMIT, "N",
            "Maximum UDP responses per second to one client network; 0 means no limit"),
-    Option("dns.rate_slip", "integer", DNS, "N",
+    Option("dns.rate_slip", "integer", RATE_LIMIT, "N",
            "Send a truncated (TC) response to every Nth query over the rate limit; 0 drops all"),
-    Option("dns.rate_exempt", "list", DNS, "CIDR", "Client network that is exempt from the rate limit"),
+    Option("dns.rate_exempt", "list", RATE_LIMIT, "CIDR", "Client network that is exempt from the rate limit"),
     Option("dns.forward", "list", FORWARDING, "UPSTREAM",
            "Upstream for names outside the zone: IP, IP:PORT or the path of a resolv.conf. ZONE= in front limits it "
            "to a zone, and @cname= to the targets of local CNAMEs"),
@@ -273,13 +277,14 @@ class Http(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Section ``[dns]``. ``ttl`` is in seconds, and ``udp_max`` in bytes."""
+    """Section ``[dns]``. ``linger`` and ``ttl`` are in seconds, and ``udp_max`` in bytes."""
 
     listen: tuple[str, ...] = ("127.0.0.1:8600",)
     tls_listen: tuple[str, ...] = ()
     https_listen: tuple[str, ...] = ()
     advertise: str = ""
     workers: int = 1
+    linger: int = 0
     ttl: int = 5
     udp_max: int = 1232
     max_answers: int = limits.DNS_ANSWERS_DEFAULT

@@ -336,6 +336,7 @@ def _check_ranges(config: Config, raw: RawConfig) -> None:
         ("backup.keep", config.backup.keep, 1, limits.BACKUP_KEEP_MAX),
         ("tls.cert_lifetime", config.tls.cert_lifetime, CERT_LIFETIME_S_MIN, CERT_LIFETIME_S_MAX),
         ("dns.workers", config.dns.workers, 1, limits.DNS_WORKERS_MAX),
+        ("dns.linger", config.dns.linger, 0, limits.DNS_LINGER_S_MAX),
         ("dns.ttl", config.dns.ttl, 0, limits.DNS_TTL_S_MAX),
         ("dns.udp_max", config.dns.udp_max, 512, limits.DNS_UDP_BYTES_MAX),
         ("dns.max_answers", config.dns.max_answers, 1, limits.DNS_ANSWERS_MAX),

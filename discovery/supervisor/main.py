@@ -160,7 +160,7 @@ class Supervisor:
         self._phase = "running"
         self._deadline: float | None = None
         self._stop_node_at: float | None = None
-        self._force_stop_from = 0.0
+        self._force_stop_from = self._linger_until = 0.0
         self._exit_code = 0
         self._waiting = "the node process to start"
         self._report_at = time.monotonic() + REPORT_INTERVAL_S
@@ -184,6 +184,7 @@ class Supervisor:
                     key.data()
                 self._reap()
                 self._stop_node_after_helpers()
+                self._finish_drain()
                 self._enforce_deadline()
                 self._children.udp_keeper.expire(time.monotonic())
                 self._watchdog.poll(time.monotonic())
@@ -278,7 +279,15 @@ class Supervisor:
         for helper in self._children.helpers:
             helper.signal(signal.SIGTERM)
         self._stop_node_at = time.monotonic() + HELPER_STOP_S
-        if self._children.node.popen is None:
+        self._linger_until = time.monotonic() + self._launcher.config.dns.linger
+        self._finish_drain()
+
+    def _finish_drain(self) -> None:
+        """Stop the workers once the node has exited and ``dns.linger`` has passed."""
+        if self._phase != "draining" or self._children.node.popen is not None:
+            return
+        self._deadline = self._linger_until
+        if time.monotonic() >= self._linger_until:
             self._stop_workers()
 
     def _stop_node_after_helpers(self) -> None:
@@ -493,8 +502,7 @@ class Supervisor:
             if child is children.node:
                 self._notifier.status(f"the node process exited ({cause}) and is restarting; DNS is still served")
             children.notify_node()
-        if child is children.node and self._phase == "draining":
-            self._stop_workers()
+        self._finish_drain()
 
     def _on_message(self, message: dict[str, Any]) -> None:
         """Handle a control message from the node process."""

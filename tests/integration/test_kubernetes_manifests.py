@@ -75,6 +75,13 @@ def test_node_outlives_its_endpoint_and_then_has_time_to_shut_down(api: ApiServe
     assert spec["terminationGracePeriodSeconds"] > delay_s + DRAIN_TIMEOUT_S + STOP_TIMEOUT_S
 
 
+def test_dns_outlives_the_readiness_of_a_terminating_pod(api: ApiServer) -> None:
+    [container] = template(api, "statefulsets")["spec"]["containers"]
+    [linger] = [entry["value"] for entry in container["env"] if entry["name"] == "DISCOVERY_DNS_LINGER"]
+    probe = container["readinessProbe"]
+    assert int(linger.removesuffix("s")) >= probe["periodSeconds"] * probe["failureThreshold"] + 5
+
+
 def test_sync_with_the_shipped_role_reaches_clients_of_coredns(api: ApiServer, tmp_path: Path) -> None:
     account = template(api, "deployments")["spec"]["serviceAccountName"]
     user = account_user(account, NAMESPACE)

@@ -1,11 +1,12 @@
 """Send requests from a pod to the Services of ``deploy/kubernetes`` until SIGTERM.
 
 The argument is an API token. The program prints ``started``, and at the end the results of each kind of
-request as JSON. No request is repeated, and each has its own connection or port.
+request as JSON. Except for the queries from kept ports, none is repeated, and each has its own connection or port.
 """
 
 from __future__ import annotations
 
+import itertools
 import json
 import signal
 import socket
@@ -35,13 +36,31 @@ def call(method: str, path: str, body: bytes | None = None) -> None:
         response.read()
 
 
-def query() -> None:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        sock.settimeout(TIMEOUT_S)
-        sock.connect((name_server, 53))
-        sock.send(dnslib.DNSRecord.question(NAME).pack())
-        if not dnslib.DNSRecord.parse(sock.recv(4096)).rr:
-            raise LookupError("no address")
+def dns_socket() -> socket.socket:
+    sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    sock.settimeout(TIMEOUT_S)
+    sock.connect((name_server, 53))
+    return sock
+
+
+def query(sock: socket.socket) -> None:
+    sock.send(dnslib.DNSRecord.question(NAME).pack())
+    if not dnslib.DNSRecord.parse(sock.recv(4096)).rr:
+        raise LookupError("no address")
+
+
+def query_from_new_port() -> None:
+    with dns_socket() as sock:
+        query(sock)
+
+
+def query_from_kept_port() -> None:
+    """Use a flow that kube-proxy has tied to one pod. When it unties the flow, it drops a response in flight."""
+    sock = next(kept_sockets)
+    try:
+        query(sock)
+    except TimeoutError:
+        query(sock)
 
 
 def repeat(request: Callable[[], object], results: Counter[str]) -> None:
@@ -53,10 +72,12 @@ def repeat(request: Callable[[], object], results: Counter[str]) -> None:
             results[repr(error)] += 1
 
 
+kept_sockets = itertools.cycle([dns_socket() for _ in range(20)])
 requests: dict[str, Callable[[], object]] = {
     "read": lambda: call("GET", "/api/v1/namespaces/system/services/discovery/instances"),
     "write": lambda: call("PUT", "/v1/kv/steady", b"1"),
-    "query": query,
+    "query from a new port": query_from_new_port,
+    "query from a kept port": query_from_kept_port,
     "query through CoreDNS": lambda: socket.gethostbyname(f"{NAME}."),
 }
 counters: dict[str, Counter[str]] = {kind: Counter() for kind in requests}

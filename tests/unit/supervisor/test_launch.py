@@ -97,7 +97,9 @@ def test_new_options_reach_the_node_process_only_if_they_are_set(make_launcher: 
     launcher = make_launcher()
     text = launcher.node(99)[0][2]
     config = json.loads(text)["config"]
-    assert {"datacenter", "agent", "hosts", "consul_zone"}.isdisjoint({*config, *config["http"], *config["dns"]})
+    assert {"datacenter", "agent", "hosts", "consul_zone", "linger"}.isdisjoint(
+        {*config, *config["http"], *config["dns"]}
+    )
     assert msgspec.json.decode(text, type=NodeSettings).config == launcher.config
     assert (launcher.settings()["consul_zone"], launcher.settings()["consul_auto"]) == ("", True)
     launcher = make_launcher(datacenter="eu", agent_meta=("rack=1",), http_host=("a.example",), dns_consul_zone="off")
