@@ -15,6 +15,7 @@ containers that use them.
 from __future__ import annotations
 
 import heapq
+import logging
 import os
 import queue
 import selectors
@@ -36,6 +37,7 @@ from discovery.containers.hooks.records import NOTIFICATION_BYTES_MAX, InvalidRe
 from discovery.containers.hooks.tracked_container import ERROR_RETRY_S, IDLE_S, ClientPool, TrackedContainer
 from discovery.containers.linux import liveness, pidfd
 from discovery.system import process
+from discovery.system.log import for_stderr
 
 PROCESS_SCAN_INTERVAL_S: Final = 1.0  # between searches for processes in network namespaces that have none yet
 RECORD_SCAN_INTERVAL_S: Final = 5.0  # between scans of all records, in case a notification was lost
@@ -335,7 +337,13 @@ def attend(directory: str) -> None:
         records = RecordDirectory(directory)
     except OSError as error:
         raise click.UsageError(str(error)) from error
-    sys.exit(run_attendant(records, lambda text: click.echo(f"discovery attend: {_one_line(text)}", err=True)))
+    sys.exit(run_attendant(records, _print))
+
+
+def _print(text: str) -> None:
+    is_routine = text.partition(": ")[2].startswith(("registered as", "no process left"))
+    line = f"discovery attend: {_one_line(text)}"
+    click.echo(for_stderr(line, logging.INFO if is_routine else logging.WARNING), err=True)
 
 
 @click.command("oci-hook", add_help_option=False, context_settings={"ignore_unknown_options": True})

@@ -31,22 +31,22 @@ def setup(format: str = "text", level: str = "info", *, process: str, stream: Te
         stream: the destination; stderr by default.
     """
     stream = stream or sys.stderr
-    handler = _JournalHandler(stream) if _is_journal(stream) else logging.StreamHandler(stream)
+    handler = _JournalHandler(stream) if is_journal(stream) else logging.StreamHandler(stream)
     handler.setFormatter(JsonFormatter(process) if format == "json" else TextFormatter(process))
     root = logging.getLogger()
     root.handlers[:] = [handler]
     root.setLevel(level.upper())
     logging.captureWarnings(True)
-    if _is_journal(stream):  # Python's own traceback would have no priority
+    if is_journal(stream):  # Python's own traceback would have no priority
         sys.excepthook = lambda *error: logger.critical("exiting after an uncaught exception", exc_info=error)
 
 
-def for_stderr(error: str) -> str:
-    """Return an error message that is printed rather than logged, with its priority if stderr is the journal."""
-    return _with_priority(error, logging.ERROR) if _is_journal(sys.stderr) else error
+def for_stderr(text: str, level: int = logging.ERROR) -> str:
+    """Return a message that is printed rather than logged, with its priority if stderr is the journal."""
+    return _with_priority(text, level) if is_journal(sys.stderr) else text
 
 
-def _is_journal(stream: TextIO) -> bool:
+def is_journal(stream: TextIO) -> bool:
     """Compare the stream with ``JOURNAL_STREAM``, which a process with redirected output also inherits."""
     try:
         status = os.fstat(stream.fileno())

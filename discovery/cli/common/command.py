@@ -45,16 +45,14 @@ class Command(click.Command):
         try:
             return super().parse_args(ctx, args)
         except click.UsageError as error:
-            if as_json:
-                _fail_as_json(error)
+            _report(error, as_json)
             raise
 
     def invoke(self, ctx: click.Context) -> Any:
         try:
             return super().invoke(ctx)
         except click.UsageError as error:
-            if ctx.params.get("as_json"):
-                _fail_as_json(error)
+            _report(error, bool(ctx.params.get("as_json")))
             raise
 
 
@@ -97,10 +95,15 @@ class Group(Command, click.Group):
             formatter.write_dl(rows)
 
 
-def _fail_as_json(error: click.UsageError) -> None:
+def _report(error: click.UsageError, as_json: bool) -> None:
+    """Print a usage error as JSON or for the journal, and exit. In other cases, leave it to click."""
     from discovery.cli.common import output  # imported late, because a supervisor does not need the client library
+    from discovery.system import log
 
-    output.fail_as_json({"error": error.format_message()}, error.exit_code)
+    if as_json:
+        output.fail_as_json({"error": error.format_message()}, error.exit_code)
+    if log.is_journal(sys.stderr):
+        output.fail(error.format_message(), code=error.exit_code)
 
 
 def _group(names: Collection[str], sections: Sections, default_heading: str) -> Iterator[tuple[str, list[str]]]:

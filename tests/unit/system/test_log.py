@@ -121,3 +121,18 @@ def test_journal_gets_an_invalid_configuration_as_an_error(command: str, tmp_pat
 def test_journal_gets_the_failure_of_a_command_as_an_error(tmp_path: Path) -> None:
     script = "from discovery.cli.common import output; output.fail('no address', hint='wait')"
     assert run_with_journal(tmp_path, "-c", script) == ["<3>error: no address", "<3>hint: wait"]
+
+
+@pytest.mark.parametrize("command", ["edge --ca-file /nowhere", "sync etcd --typo", "attend --dir /dev/null/records"])
+def test_journal_gets_a_usage_error_as_an_error(command: str, tmp_path: Path) -> None:
+    (line,) = run_with_journal(tmp_path, "-m", "discovery", *command.split())
+    assert line.startswith("<3>error: ")
+
+
+@pytest.mark.parametrize(("message", "priority"), [("web: registered as web-0", "<6>"), ("web: retrying: 503", "<4>")])
+def test_journal_gets_the_problems_of_the_attendant_as_warnings(message: str, priority: str, tmp_path: Path) -> None:
+    script = (
+        f"from discovery.cli import attend; attend.run_attendant = lambda _, log: log({message!r}); attend.attend()"
+    )
+    lines = run_with_journal(tmp_path, "-c", script, "--dir", str(tmp_path / "records"))
+    assert lines == [f"{priority}discovery attend: {message}"]
