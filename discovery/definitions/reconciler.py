@@ -339,7 +339,12 @@ class Reconciler:
             raise ConsulError(409, reason)
         if reason := plan.conflict(store, self._view, definition):
             raise ConsulError(409, reason)
-        await self._transport.register(definition)
+        try:
+            await self._transport.register(definition)
+        except ConsulError as error:
+            if error.status == 403 and not definition.token:
+                raise ConsulError(403, f"{error.text} (it is the edge's own): give the definition a `token`") from error
+            raise
         if definition.name not in self._unsent:
             log.info("restored %s from %s, because it was removed or replaced", definition.name, definition.file)
 

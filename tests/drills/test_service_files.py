@@ -13,9 +13,11 @@ from typing import Any
 
 import pytest
 
-from harness.cluster.edges import running_edge
+from harness.cluster.cli import run_cli
+from harness.cluster.edges import Edge, running_edge
 from harness.cluster.link import Link
 from harness.cluster.nodes import Node, running_cluster
+from harness.cluster.secured import secured_cluster
 from harness.waiting import eventually
 
 DISCOVERY = str(Path(sys.executable).with_name("discovery"))
@@ -30,12 +32,14 @@ def files(tmp_path: Path) -> Path:
 @pytest.fixture(params=["node", "edge"])
 def agent(request: pytest.FixtureRequest, tmp_path: Path, files: Path) -> Iterator[Node]:
     options = ["--services-dir", str(files), "--checks-scripts"]
-    with running_cluster(tmp_path, 1, options=options if request.param == "node" else []) as cluster:
-        if request.param == "node":
-            yield cluster.leader()
-        else:
-            with running_edge(tmp_path, cluster.urls, options=options) as edge:
-                yield edge
+    with secured_cluster(tmp_path, options=options if request.param == "node" else []) as cluster:
+        yield cluster.node if request.param == "node" else cluster.join(options=options)
+
+
+@pytest.fixture
+def token(agent: Node) -> dict[str, str]:
+    """Return the field that a definition needs on an edge. On a node, it needs none."""
+    return {"token": agent.create_token("files", "register:default")} if isinstance(agent, Edge) else {}
 
 
 def write(path: Path, **content: Any) -> None:
@@ -51,9 +55,14 @@ def listed(agent: Node, kind: str, **options: Any) -> dict[str, Any]:
     return dict(agent.request("GET", f"/v1/agent/{kind}", **options).json())
 
 
-def test_files_are_applied_and_entries_of_clients_are_left_alone(agent: Node, files: Path) -> None:
-    (files / "web.hcl").write_text('service { name = "web", port = 80\n check { id = "a/1", ttl = "1h" } }\nui = true')
-    write(files / "db.json", services=[{"name": "db"}, {"name": "old"}], check={"name": "disk", "ttl": "1h"})
+def test_files_are_applied_and_entries_of_clients_are_left_alone(
+    agent: Node, files: Path, token: dict[str, str]
+) -> None:
+    field = "".join(f'{name} = "{value}"\n' for name, value in token.items())
+    web = f'name = "web", port = 80\n {field} check {{ id = "a/1", ttl = "1h" }}'
+    (files / "web.hcl").write_text(f"service {{ {web} }}\nui = true")
+    services = [{"name": "db", **token}, {"name": "old", **token}]
+    write(files / "db.json", services=services, check={"name": "disk", "ttl": "1h", **token})
     agent.process.send_signal(signal.SIGHUP)  # type: ignore[union-attr]
     eventually(lambda: set(listed(agent, "checks")) == {"a/1", "disk"})
     assert "ignoring keys in the service files" in agent.log()
@@ -71,13 +80,13 @@ def test_files_are_applied_and_entries_of_clients_are_left_alone(agent: Node, fi
     assert b"web.json: line 2" in response.body
     assert set(listed(agent, "services")) == {"web", "db", "old", "http"}
 
-    write(files / "web.json", service={"name": "web", "port": 81})
+    write(files / "web.json", service={"name": "web", "port": 81, **token})
     put(agent, "/v1/agent/reload")
     assert set(listed(agent, "checks")) == {"added", "disk"}
     assert listed(agent, "services")["web"]["Port"] == 81
 
     agent.terminate()
-    write(files / "db.json", service={"name": "new"})
+    write(files / "db.json", service={"name": "new", **token})
     agent.start().wait_ready()
 
     def is_applied() -> bool:
@@ -98,12 +107,12 @@ def test_files_are_applied_and_entries_of_clients_are_left_alone(agent: Node, fi
     eventually(lambda: not agent.query("new.default").addresses)
 
 
-def test_only_the_command_in_the_file_runs(agent: Node, files: Path, tmp_path: Path) -> None:
+def test_only_the_command_in_the_file_runs(agent: Node, files: Path, tmp_path: Path, token: dict[str, str]) -> None:
     code, runs, forbidden = tmp_path / "code", tmp_path / "runs", tmp_path / "forbidden"
     code.write_text("0")
     command = f"echo >>{runs}; yes secret | tr a-z A-Z | head -c 9000; exit $(cat {code})"
     check = {"id": "c", "args": ["sh", "-c", command], "interval": "1s"}
-    write(files / "web.json", service={"name": "web", "check": check})
+    write(files / "web.json", service={"name": "web", "check": check, **token})
     put(agent, "/v1/agent/reload")
     eventually(lambda: listed(agent, "checks")["c"]["Status"] == "passing")
     assert len(listed(agent, "checks")["c"]["Output"]) == 4096
@@ -173,6 +182,18 @@ def test_definition_uses_its_token_or_else_the_agents(tmp_path: Path, files: Pat
             edge.process.send_signal(signal.SIGHUP)  # type: ignore[union-attr]
             eventually(lambda: not listed(edge, "services"))
             assert token not in edge.log() + node.log()
+
+
+@pytest.mark.long
+def test_joined_edge_reports_a_definition_without_a_token(tmp_path: Path, files: Path) -> None:
+    write(files / "web.json", service={"name": "web"})
+    with secured_cluster(tmp_path) as cluster:
+        edge = cluster.join(options=["--services-dir", str(files)])
+        eventually(lambda: "give the definition a `token`" in run_cli("status", code=None).stdout)
+        write(files / "web.json", service={"name": "web", "token": edge.create_token("web", "register:default/web")})
+        put(edge, "/v1/agent/reload")
+        eventually(lambda: run_cli("status", code=None).exit_code == 0)
+        assert list(listed(edge, "services")) == ["web"]
 
 
 def test_registration_waits_for_a_quorum(tmp_path: Path, files: Path) -> None:

@@ -46,7 +46,7 @@ For any other cluster, list the commands in a plan file; {id} stands for the nod
   [commands]
   kill  = "ssh {id} sudo systemctl kill -s KILL discovery"
   start = "ssh {id} sudo systemctl start discovery"
-  discovery drill leader-kill node-kill --config drill.toml --server http://10.0.0.1:8500
+  discovery drill leader-kill node-kill --config drill.toml
 
 The drill writes only keys under drill/, instances in the namespace drill and services default/drill-*, and
 removes them afterwards. It fails if an injected fault has no visible effect. On Ctrl-C, SIGTERM or

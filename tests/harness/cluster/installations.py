@@ -50,7 +50,7 @@ class Host(Node):
         return self.home / "client.toml"
 
     def command(self) -> list[str]:
-        return [*self.prefix, *self.start_command] if self.start_command else super().command()
+        return [*self.prefix, *self.start_command, *self.options] if self.start_command else super().command()
 
     def install(self, source: Path) -> Host:
         """Replace the package as pip does: running processes see the new files under the old paths."""

@@ -67,7 +67,7 @@ class SecuredCluster:
 
         is_edge = isinstance(host, EdgeHost)
         command = runners.command(Layout(host.home, host.data), is_edge)
-        host.start_command = [*command, "--dns-workers", str(host.workers), *host.options]
+        host.start_command = [*command, "--dns-workers", str(host.workers)]
         host.prefix = ("env", *(f"--unset={name}" for name in _CLIENT_VARIABLES), "DISCOVERY_PROFILE=")
         self._stack.callback(host.close)
         with patch.multiple(runners.Detached, start=lambda _: host.start(), check=check):
