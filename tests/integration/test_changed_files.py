@@ -1,6 +1,5 @@
 """A real node and edge read their hosts, zone and service files again when those change."""
 
-import contextlib
 import itertools
 import json
 import os
@@ -8,8 +7,8 @@ import signal
 
 import pytest
 
-from harness.cluster.edges import running_edge
 from harness.cluster.nodes import running_node
+from harness.cluster.secured import secured_cluster
 from harness.waiting import eventually
 
 pytestmark = pytest.mark.long
@@ -53,8 +52,8 @@ def wait_for(servers, name, *addresses):
 def test_hosts_and_zone_files_are_reread(tmp_path):
     volume = ConfigMap(tmp_path / "volume", hosts="10.0.0.1 nas\n", zone=ZONE, part="a A 10.0.1.1\n")
     options = [f"--dns-hosts-file={volume.path}/hosts", f"--dns-zone-file=lab.example={volume.path}/zone"]
-    with running_node(tmp_path, options=options) as node, running_edge(tmp_path, [node.url], options=options) as edge:
-        both = (node, edge)
+    with secured_cluster(tmp_path, options=options) as cluster:
+        both = node, edge = cluster.node, cluster.join(options=options)
         volume.update(hosts="10.0.0.2 nas\n---\n", zone=ZONE, part="a A 10.0.1.2\n")
         wait_for(both, "nas", "10.0.0.2")
         wait_for(both, "a.lab.example", "10.0.1.2")
@@ -76,18 +75,17 @@ def test_hosts_and_zone_files_are_reread(tmp_path):
         assert "SIGHUP" not in node.log() + edge.log()
 
 
-def service_file(name, address):
-    return json.dumps({"service": {"name": name, "address": address, "port": 80}})
-
-
 @pytest.mark.parametrize("at_edge", [False, True], ids=["node", "edge"])
 def test_service_files_are_reread(at_edge, tmp_path):
-    volume = ConfigMap(tmp_path / "volume", **{"web.json": service_file("web", "10.0.0.1")})
+    def service_file(name, address):
+        return json.dumps({"service": {"name": name, "address": address, "port": 80, "token": token}})
+
+    volume = ConfigMap(tmp_path / "volume")
     options = [f"--services-dir={volume.path}"]
-    with contextlib.ExitStack() as stack:
-        agent = node = stack.enter_context(running_node(tmp_path, options=[] if at_edge else options))
-        if at_edge:
-            agent = stack.enter_context(running_edge(tmp_path, [node.url], options=options))
+    with secured_cluster(tmp_path, options=[] if at_edge else options) as cluster:
+        node, token = cluster.node, cluster.node.create_token("files", "register:default")
+        agent = cluster.join(options=options) if at_edge else node
+        volume.update(**{"web.json": service_file("web", "10.0.0.1")})
         web, db = (f"{name}.default.svc.cluster.local" for name in ("web", "db"))
         wait_for([node, agent], web, "10.0.0.1")
         volume.update(**{"web.json": service_file("web", "10.0.0.2")})

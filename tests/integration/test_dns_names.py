@@ -19,6 +19,7 @@ from harness.bench import dns_peers
 from harness.cluster.dns_query import query_dns
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import Node, running_node
+from harness.cluster.secured import secured_cluster
 from harness.fakes.dns_case import Registry, instance, lines, query_packet
 from harness.fakes.dns_upstream import Upstream, reply_to, upstream
 from harness.fakes.static_names import load_static
@@ -45,7 +46,8 @@ def test_aliases_and_static_records_across_reloads_and_restarts(tmp_path: Path) 
     hosts.write_text("10.0.0.5 nas\n")
     zone.write_text(f"{SOA}printer A 10.0.0.6\n")
     options = ["--dns-extra-zone=corp.internal", f"--dns-hosts-file={hosts}", f"--dns-zone-file=lab.example={zone}"]
-    with running_node(tmp_path, options=options) as node:
+    with secured_cluster(tmp_path, options=options) as cluster:
+        node = cluster.node
         node.register("web", "web-0", "10.0.0.1", ttl=None)
         node.register("db", "db-0", "10.0.0.2", ttl=None)
         assert addresses(node, "db.shop.cluster.local") == []

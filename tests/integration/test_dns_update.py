@@ -19,7 +19,8 @@ import pytest
 from discovery.dns.protocol import codes, tsig
 from discovery.feed import frames
 from discovery.security.tsig_keyfile import Key
-from harness.cluster.nodes import Node, running_node
+from harness.cluster.nodes import Node
+from harness.cluster.secured import secured_cluster
 from harness.fakes.dns_worker import DnsWorker, FeedNode, framed, read_framed
 
 SECRETS = {"writer": bytes(range(32)), "reader": bytes(range(1, 33))}
@@ -34,8 +35,8 @@ def primary(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
         text = base64.b64encode(secret).decode()
         (folder / name).write_text(f'key "{name}" {{ algorithm hmac-sha256; secret "{text}"; }};\n')
         options += ["--dns-tsig-key", f"{name}={folder / name}"]
-    with running_node(folder, options=options) as node:
-        yield node
+    with secured_cluster(folder, options=options) as cluster:
+        yield cluster.node
 
 
 def addresses(node: Node, name: str = HOST) -> list[str]:

@@ -16,8 +16,8 @@ from click.testing import CliRunner
 from discovery.cli.explain import collect
 from discovery.cli.explain.command import explain as command
 from discovery.cli.services import catalog
-from harness.cluster.edges import running_edge
 from harness.cluster.nodes import Node, free_port, running_node
+from harness.cluster.secured import SecuredCluster, secured_cluster
 from harness.containers.netns import SEARCH, container
 from harness.waiting import eventually
 
@@ -25,7 +25,7 @@ ZONE = "svc.cluster.local"
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredCluster]:
     """Run a node with static records, and with services in the states that the command explains."""
     folder = tmp_path_factory.mktemp("explain")
     hosts, zone = folder / "hosts", folder / "zone"
@@ -37,7 +37,8 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
         f"--dns-hosts-file={hosts}",
         f"--dns-zone-file={zone}",
     ]
-    with running_node(folder, options=options) as node:
+    with secured_cluster(folder, options=options) as cluster:
+        node = cluster.node
         eventually(lambda: node.request("GET", "agents").json()["agents"], what="the node's agent")
         node.register("web", "web-0", "10.0.0.7", ports={"http": 80}, tags=["v1"], ttl=600)
         node.register("web", "Web:1", "10.0.0.8", status="draining", ttl=None)
@@ -50,7 +51,12 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
         node.request("PUT", "/v1/agent/check/update/service:s", {"Status": "critical", "Output": "disk\x1b[0m full"})
         node.request("POST", "/v1/query", {"Name": "canary", "Service": {"Service": "web", "Tags": ["v2"]}})
         register_store(node)
-        yield node
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def server(secured: SecuredCluster) -> Node:
+    return secured.node
 
 
 def register_store(node: Node) -> None:
@@ -317,14 +323,17 @@ def test_limited_token_gets_the_instances_and_the_missing_rule(tmp_path: Path) -
         ] * 2
 
 
-def test_edge_gives_the_same_explanation(server: Node, tmp_path: Path) -> None:
-    with running_edge(tmp_path, [server.url]) as edge:
-        eventually(lambda: explain(edge, "web")["resolves"], what="the edge's copy")
-        assert explain(edge, "My_Shop")["instances"] == explain(server, "My_Shop")["instances"] != []
+def test_edge_gives_the_same_explanation(secured: SecuredCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    at_node = explain(secured.node, "My_Shop")["instances"]
+    monkeypatch.setenv("DISCOVERY_PROFILE", str(secured.edge.profile))
+    eventually(lambda: explain(secured.edge, "web")["resolves"], what="the edge's copy")
+    assert explain(secured.edge, "My_Shop")["instances"] == at_node != []
 
 
 @pytest.mark.system
-def test_system_resolver_is_compared_with_the_cluster(tmp_path: Path) -> None:
+def test_system_resolver_is_compared_with_the_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DISCOVERY_PROFILE", "")  # the namespace has a node of its own
+
     def findings(resolv_conf: str) -> list[str]:
         (namespace.etc / "resolv.conf").write_text(resolv_conf)
         result = namespace.run(sys.executable, "-P", "-m", "discovery", "explain", "web", "--json")

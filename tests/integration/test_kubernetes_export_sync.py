@@ -19,6 +19,7 @@ from harness.cluster.installations import Deployment
 from harness.cluster.link import Link
 from harness.cluster.nodes import HOST, Node, free_port, request, running_node
 from harness.cluster.releases import source_of
+from harness.cluster.secured import SecuredCluster
 from harness.dev.tree import ROOT
 from harness.kubernetes.apiserver import ApiServer, Json, pod, resource_path, running_api_server
 from harness.kubernetes.export import account_kubeconfig, allow_export, install_crd
@@ -315,12 +316,13 @@ def test_missing_namespace_and_permissions_are_named(export: Export) -> None:
     export.wait_for_status(lambda view: view["connected"] and not view["stale"])
 
 
-def test_cut_links_delete_nothing_and_a_cut_off_replica_undoes_nothing(export: Export) -> None:
-    api, node = export.api, export.node
-    with contextlib.closing(Link(node.http_port)) as to_node, contextlib.closing(Link(api.port)) as to_api:
+def test_cut_links_delete_nothing_and_a_cut_off_replica_undoes_nothing(export: Export, secured: SecuredCluster) -> None:
+    api, edge = export.api, secured.edge  # the link must read the requests, so it needs plain HTTP
+    with contextlib.closing(Link(edge.http_port)) as to_node, contextlib.closing(Link(api.port)) as to_api:
         export.register("web", "10.1.0.1")
         config = account_kubeconfig(api, to_api.url.replace("http:", "https:"))
-        sync = export.start("--server", to_node.url, "--kubeconfig", str(config), "--export-grace", "0s")
+        server = "--server", to_node.url, "--token-file", str(secured.token_file)
+        sync = export.start(*server, "--kubeconfig", str(config), "--export-grace", "0s")
         export.wait_for("web", "10.1.0.1")
         to_api.cut()
         export.register("web", "10.1.0.2")

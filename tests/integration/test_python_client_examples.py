@@ -9,12 +9,13 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from discovery.client import Client
+from discovery.client import Client, worker_file
 from harness.cluster.cli import run_cli
 from harness.cluster.nodes import Node, free_port, querying
 from harness.cluster.nodes import request as http_request
@@ -135,6 +136,8 @@ def test_service_stays_in_dns_while_workers_are_replaced(node: Node, server: str
         with querying(agent, "web.default") as answers:
             for how in (signal.SIGTERM, signal.SIGKILL):
                 application.replace_workers(how)
+            if server == "gunicorn-user":  # these workers recognize a reload only by a later generation
+                time.sleep(worker_file._SPAWN_S)
             if server != "uvicorn":  # a reload stops all workers before the new ones have started
                 application.replace_workers(signal.SIGHUP, 2)
             assert b"10.0.0.7:5432" in http_request(application.url, "GET", "/").body

@@ -1,4 +1,4 @@
-"""Routing, splits and locality with the real Envoy and the real gRPC, on a node and on an edge.
+"""Routing, splits and locality with the real Envoy and the real gRPC, on a secured node and on its edge.
 
 Every client runs with the unchanged output of ``discovery xds bootstrap``.
 """
@@ -11,7 +11,6 @@ import json
 import os
 import socket
 import subprocess
-import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
@@ -21,9 +20,10 @@ from typing import Any
 
 import pytest
 
-from harness.cluster.edges import running_edge
-from harness.cluster.nodes import HOST, Node, free_port
+from harness.cluster.cli import run_cli
+from harness.cluster.nodes import HOST, free_port
 from harness.cluster.requirements import require_client
+from harness.cluster.secured import secured_cluster
 from harness.waiting import eventually
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(400)]
@@ -47,10 +47,10 @@ class Mesh:
         self.start_backends(*BACKENDS)
         self.xds = {agent: f"{HOST}:{free_port()}" for agent in ZONES}
         options = {agent: ("--xds", self.xds[agent], "--locality", zone) for agent, zone in ZONES.items()}
-        self.node = Node("n1", folder / "node", options=(*options["node"], "--dns-extra-zone", "internal"))
-        stack.callback(self.node.close)
-        self.node.start().wait_ready()
-        self.edge = stack.enter_context(running_edge(folder / "edge", [self.node.url], options=options["edge"]))
+        node_options = (*options["node"], "--dns-extra-zone", "internal")
+        self.cluster = stack.enter_context(secured_cluster(folder, options=node_options))
+        self.node, self.edge = self.cluster.node, self.cluster.join(options=options["edge"])
+        (folder / "token").write_text(self.node.create_token("clients", "read"))
         self.envoy_ports = {agent: free_port() for agent in ZONES}
         self.clients: dict[str, Client] = {}
         for agent, port in self.envoy_ports.items():
@@ -67,9 +67,11 @@ class Mesh:
         return process
 
     def bootstrap(self, name: str, agent: str, *options: str) -> str:
-        command = [Path(sys.executable).with_name("discovery"), "xds", "bootstrap", "--xds", self.xds[agent], *options]
+        arguments = "--xds", self.xds[agent], "--token-file", str(self.folder / "token"), *options
         path = self.folder / f"{name}.json"
-        path.write_bytes(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
+        path.write_text(
+            run_cli("xds", "bootstrap", *arguments, env=self.cluster.environment(getattr(self, agent))).stdout
+        )
         return str(path)
 
     def start_backends(self, *names: str) -> subprocess.Popen[str]:
