@@ -8,11 +8,11 @@ import pytest
 import yaml
 
 from harness.cluster.requirements import require_client
-from harness.cluster.walkthrough import Operator
+from harness.cluster.walkthrough import EDGE, Operator
 from harness.dev.tree import ROOT
 from harness.guides import Page
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.timeout(600)
 ENVOY, MESH = Page("guides/envoy.md"), Page("guides/mesh.md")
 EXAMPLES = ROOT / "docs/examples"
 
@@ -23,6 +23,7 @@ def serve_xds(operator: Operator) -> None:
     operator.run("systemctl restart discovery")
 
 
+@pytest.mark.parametrize("host", ["n1", pytest.param(EDGE, marks=pytest.mark.long)], ids=["node", "edge"])
 def test_envoy_guide(operator: Operator) -> None:
     require_client("envoy")
     *_, response = operator.follow(ENVOY, "Example")
@@ -41,6 +42,7 @@ def test_envoy_guide(operator: Operator) -> None:
     operator.expect("curl http://127.0.0.1:8004/", "…Directory listing…")
 
 
+@pytest.mark.long
 def test_envoy_polls_endpoints_over_rest(operator: Operator) -> None:
     require_client("envoy")
     operator.run("discovery run web --port http=8080 -- python3 -m http.server 8080 &")
@@ -55,6 +57,7 @@ def test_envoy_polls_endpoints_over_rest(operator: Operator) -> None:
     operator.expect("curl http://127.0.0.1:8004/", "…Directory listing…")
 
 
+@pytest.mark.long
 def test_grpc_without_a_proxy(operator: Operator) -> None:
     python, server = require_client(), f"{operator.host.address}:9000"
     serve_xds(operator)
@@ -69,11 +72,13 @@ def follow_mesh_example(operator: Operator) -> None:
     operator.follow(MESH, "Start two services", "Allow the call")
 
 
+@pytest.mark.long
 def test_mesh_guide(operator: Operator) -> None:
     follow_mesh_example(operator)
     assert "warning" not in (operator.host.folder / "terminal.log").read_text()
 
 
+@pytest.mark.long
 def test_mesh_call_from_haproxy(operator: Operator, require_tool) -> None:
     operator.replacements["haproxy -W"] = f"{require_tool('haproxy', 'haproxy')} -W"
     follow_mesh_example(operator)
@@ -83,6 +88,7 @@ def test_mesh_call_from_haproxy(operator: Operator, require_tool) -> None:
     operator.expect("curl http://127.0.0.1:8001/", "hello")
 
 
+@pytest.mark.long
 def test_mesh_call_from_grpc(operator: Operator) -> None:
     python = require_client()
     serve_xds(operator)
