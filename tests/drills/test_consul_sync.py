@@ -18,6 +18,7 @@ from discovery.keys import consul_names
 from harness.cluster.certificates import Authority
 from harness.cluster.nodes import Node, free_port, running_cluster
 from harness.cluster.requirements import require_tool
+from harness.cluster.secured import SecuredCluster
 from harness.cluster.setup_hosts import join_commands, machines
 from harness.consul.daemons import start_consul, start_edge, stop_joined_edge
 from harness.consul.server import MANAGEMENT_TOKEN, Consul, running_consul
@@ -247,9 +248,10 @@ def test_catalog_hidden_by_acls_is_stale_and_not_empty(pair: Pair) -> None:
 
 
 @pytest.mark.long
-def test_source_must_not_be_a_discovery_agent(node: Node, tmp_path: Path) -> None:
-    result = run_sync(tmp_path, "consul", "--source", node.url, "--server", node.url, "--direction", "both", "--once")
-    assert (result.returncode, "is a discovery agent, not Consul" in result.stderr) == (1, True)
+def test_source_must_not_be_a_discovery_agent(secured: SecuredCluster, tmp_path: Path) -> None:
+    result = run_sync(tmp_path, "consul", "--source", secured.edge.url, "--direction", "both", "--once")
+    assert "is a discovery agent, not Consul" in result.stderr
+    assert result.returncode == 1
 
 
 @pytest.mark.long
