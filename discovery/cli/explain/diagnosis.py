@@ -91,8 +91,8 @@ def diagnose(facts: Facts) -> Explanation:
     resolves, names = _resolves(facts), _similar(facts)
     findings = [*_about_server(facts), *_about_name(facts, resolves, names), *_about_source(facts)]
     findings += [*_about_settings(facts), *_about_instances(facts, reports, resolves)]
-    findings += [*policy.diagnose(facts), *mirrors.diagnose(facts, resolves), *host_diagnosis.diagnose(facts)]
     findings += _about_hosts(facts, resolves)
+    findings += [*policy.diagnose(facts), *mirrors.diagnose(facts, resolves), *host_diagnosis.diagnose(facts)]
     if resolves is False and not any(finding.severity == "error" for finding in findings):
         findings.append(_no_record(facts))
     mesh_report, about_calls = calls.diagnose(facts)

@@ -145,7 +145,8 @@ def _can_serve_dns(address: str) -> bool:
             raise SetupError(f"they cannot reach {address}", "give it another address with `discovery set-address`")
         preflight.check_dns_port(address, DNS_PORT)
     except SetupError as error:
-        output.warn(f"containers cannot use this host as their name server: {error}; {error.hint}")
+        remedy = f"{error.hint}, then repeat this command"
+        output.warn(f"containers cannot use this host as their name server: {error}; {remedy}")
         return False
     return True
 

@@ -26,9 +26,10 @@ logger: Final = logging.getLogger(__name__)
 NOTICES_PER_CONTAINER_MAX: Final = 32
 OUTAGE_S_MIN: Final = 5.0  # an election or a restart of the daemon is not a condition
 RETRY_S_MAX: Final = 20.0  # a failed request is repeated within this time, unless it is no longer needed
-_PERMISSION_REMEDY: Final = (
-    "if an edge lacks the permission, run `discovery tokens join --edge --containers` on a node, and the printed "
-    "command on the edge's host"
+_REJECTED_REMEDY: Final = (
+    "check the container's labels, such as discovery.namespace. To let an edge use other namespaces, run `discovery "
+    "tokens join --edge --containers` on a node, with --namespace for each one or without it for all, and then the "
+    "printed command on the edge's host"
 )
 
 # Log text by kind of change. Any other kind is the instance's new status.
@@ -227,7 +228,7 @@ def _refusal_condition(kind: str, name: str, message: str, others: int) -> Condi
     """Describe the containers with one kind of refusal. Only the registry's refusals are not the container's fault."""
     what = f"has not registered the container {name}{f' and {others} more' if others else ''}: {message}"
     if kind == REJECTED_BY_REGISTRY:
-        return Condition("registration", what, f"correct what the registry names; {_PERMISSION_REMEDY}")
+        return Condition("registration", what, _REJECTED_REMEDY)
     return Condition("container_labels", what, "create the container again with corrected labels", "advice")
 
 
