@@ -7,6 +7,7 @@ deregistration by itself only for a recorded entry, and only from a client that 
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager
 from functools import partial, update_wrapper
@@ -59,7 +60,8 @@ class Host(Protocol):
     def reported(self, id: str, status: CheckStatus, output: str, token: str, at_s: float) -> None: ...
     async def accept_report(self, id: str, status: CheckStatus, output: str, at_s: float) -> bool: ...
     async def withdraw(self, name: Name) -> None: ...
-    def renewing(self, name: Name, lease: int, token: str, *, is_active: bool = True) -> bool: ...
+    def renewing(self, name: Name, lease: int, token: str, *, is_active: bool = True, sent_s: float = ...) -> bool: ...
+    def died(self, name: Name, lease: int) -> None: ...
     async def wait_restored(self, location: Location) -> bool: ...
 
 
@@ -199,10 +201,12 @@ def _location(call: Call) -> Location:
     return codec.ascii_lower(parameters["namespace"]), codec.ascii_lower(parameters["service"]), parameters["id"]
 
 
-def _note_renewal(host: Host, call: Call, location: Location, lease: int, *, is_active: bool = True) -> bool:
+def _note_renewal(
+    host: Host, call: Call, location: Location, lease: int, *, is_active: bool = True, sent_s: float = math.inf
+) -> bool:
     if host.is_settled or not (_is_local(call) and call.access.allows("register", AccessTarget(*location[:2]))):
         return False
-    return host.renewing(Name.of_instance(*location), lease, request_token(call), is_active=is_active)
+    return host.renewing(Name.of_instance(*location), lease, request_token(call), is_active=is_active, sent_s=sent_s)
 
 
 async def _heartbeat(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
@@ -234,21 +238,32 @@ async def _is_restored(host: Host, call: Call, status: int) -> bool:
 async def _heartbeats(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
     """Renew many leases. A client that sends batches registers a missing instance again by itself."""
     _require_waiting_client(host, call)
+    started_s = host.clock()
     try:
         return await handler(call)
     finally:
         if not host.is_settled:
             with contextlib.suppress(InvalidInput):
                 for namespace, service, id, lease in instances.read_batch(call.store, call.body)[0]:
-                    _note_renewal(host, call, (namespace, service, id), lease)
+                    _note_renewal(host, call, (namespace, service, id), lease, sent_s=started_s)
 
 
 async def _deregister_instance(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
     """Deregister an instance. Even if that fails, its client has stopped renewing."""
-    location = _location(call)
-    _note_renewal(host, call, location, call.lease_option(), is_active=False)
-    async with host.requesting(Name.of_instance(*location)):
-        return await handler(call)
+    location, lease = _location(call), call.lease_option()
+    name = Name.of_instance(*location)
+
+    def note_end() -> None:
+        if _note_renewal(host, call, location, lease, is_active=False) and call.option("reason") == "container_died":
+            host.died(name, lease)
+
+    note_end()
+    async with host.requesting(name):
+        try:
+            return await handler(call)
+        except ServerError:  # the agent may have noticed the cut only meanwhile
+            note_end()
+            raise
 
 
 _WRAPPERS: Final[dict[tuple[str, str], Callable[[Host, Handler, Call], Awaitable[web.StreamResponse]]]] = {

@@ -12,8 +12,10 @@ from discovery.access.acl import AccessTarget
 from discovery.api.request.context import Call
 from discovery.command import Register
 from discovery.errors import Forbidden, NotApplied
+from discovery.model import CONTAINER_ID
 
-_LIMIT: Final = "this token may write only the containers of its own host"
+_LIMIT: Final = "this token is an edge's, and may only keep the containers of its host registered"
+_REMEDY: Final = "use an application's or an operator's token (CLI: --token-file), or run the command on a node"
 
 
 def authorize_service(call: Call, target: AccessTarget) -> bool:
@@ -27,19 +29,20 @@ def authorize_service(call: Call, target: AccessTarget) -> bool:
 def require_own_lease(call: Call, names: tuple[str, str, str], lease: int) -> None:
     """Check a heartbeat, a change of status or a deregistration that names this lease. Raises Forbidden."""
     if not lease:
-        raise Forbidden(f"{_LIMIT}, and must name the lease of {'/'.join(names)}")
+        raise Forbidden(f"{_LIMIT}, by their leases; {_REMEDY}")
     record = call.store.instance(*names)
     if record is not None and record.lease == lease and not call.access.owns(record.spec):
-        raise Forbidden(f"{_LIMIT}, and {'/'.join(names)} is not one of them")
+        raise Forbidden(f"{_LIMIT}, and {'/'.join(names)} is not one of them; {_REMEDY}")
 
 
 async def require_own_registration(call: Call, command: Register) -> None:
     """Check a registration. Raises Forbidden, NotApplied, Unavailable."""
     spec = command.instance
     if not call.access.owns(spec):
-        if not spec.host:
+        if not spec.host and CONTAINER_ID in dict(spec.meta):
             raise NotApplied("the container has no host, because its edge has not registered as an agent yet; retry")
-        raise Forbidden(f"{_LIMIT}, and this instance is not a container or names the host {spec.host}")
+        fault = f"names the host {spec.host}" if CONTAINER_ID in dict(spec.meta) else "is not a container"
+        raise Forbidden(f"{_LIMIT}, and this instance {fault}; {_REMEDY}")
     has_own_lease = not command.join and (command.ttl_ms is not None or not command.ttl_given)
     if command.if_revision is None or not has_own_lease or spec.checks is not None:
         raise Forbidden(f"{_LIMIT}; each needs if_revision and a lease of its own, and cannot have checks")

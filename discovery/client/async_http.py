@@ -62,7 +62,7 @@ def describe_error(error: Exception) -> str:
         return client_tls.describe_error(error.certificate_error)
     if isinstance(error, aiohttp.ClientConnectorError):
         return client_tls.describe_error(error.os_error)
-    return str(error) or type(error).__name__
+    return str(error) or client_tls.describe_error(error)
 
 
 def _decode(response: protocol.Response) -> Response:

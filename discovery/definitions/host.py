@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from functools import partial
@@ -457,14 +458,21 @@ class Host:
         self.wake()
         await self.save()
 
-    def renewing(self, name: Name, lease: int, token: str, *, is_active: bool = True) -> bool:
+    def renewing(self, name: Name, lease: int, token: str, *, is_active: bool = True, sent_s: float = math.inf) -> bool:
         """Note that a client tries to renew a lease, or has stopped. Return whether its instance may be restored."""
         if name in self.tokens and not self.knows_token(name, token):
             return False
-        if not self.record.renewing(name, lease, self.clock() if is_active else None):
+        if not self.record.renewing(name, lease, self.clock() if is_active else None, sent_s):
             return False
         self._accept_token(name, token)  # it gives no permission before a node has checked it
+        if self._has_overrides:
+            self._publish_soon()
         return True
+
+    def died(self, name: Name, lease: int) -> None:
+        """Take a dead container out of the host's DNS while the registry cannot. Another may get its address."""
+        self.record.died(name, lease, self.clock())
+        self._publish()
 
     async def wait_restored(self, location: Location) -> bool:
         """Wait briefly for an instance to be restored, and return whether the store has it."""

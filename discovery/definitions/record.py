@@ -94,10 +94,12 @@ class _Doubt(msgspec.Struct):
 
     Args:
         renewed_s: when the client last tried to renew the lease.
+        died_s: when the instance's container was reported dead, unless its lease was renewed since.
         proved: the stored revision for which each check was last probed anew.
     """
 
     renewed_s: float = -math.inf
+    died_s: float | None = None
     proved: dict[str, int] = {}
 
 
@@ -368,17 +370,25 @@ class HostRecord:
             self.version += results[id].status != status
             results[id] = Result(status, "", "host", now)
 
-    def renewing(self, name: Name, lease: int, at_s: float | None) -> bool:
+    def renewing(self, name: Name, lease: int, at_s: float | None, sent_s: float = math.inf) -> bool:
         """Note that a client tries to renew a lease, or with ``None`` that it has stopped.
 
         Return whether the instance is in doubt, and so may be restored. ``lease`` is 0 if the client names none.
+        A request that began at ``sent_s``, before its container died, does not count.
         """
         doubt = self._doubts.get(name)
         record = None if doubt is None else self.items[name].entry.instance
         if doubt is None or record is None or lease not in (0, record.lease):
             return False
-        doubt.renewed_s = -math.inf if at_s is None else max(doubt.renewed_s, at_s)
+        if doubt.died_s is not None and sent_s <= doubt.died_s:
+            return False
+        doubt.renewed_s, doubt.died_s = -math.inf if at_s is None else max(doubt.renewed_s, at_s), None
         return True
+
+    def died(self, name: Name, lease: int, now: float) -> None:
+        """Note that the container of an instance has exited. While that is in doubt, the host's DNS leaves it out."""
+        if self.renewing(name, lease, None):
+            self._doubts[name].died_s = now
 
     def registered(self, store: Store, name: Name, at_s: float) -> None:
         """Note a registration that the registry has acknowledged. It replaces whatever the record has."""
@@ -571,7 +581,9 @@ class HostRecord:
             own = self._own_instance(item, node_checks, now)
             if own is not None:
                 location = entries.location_of(own.spec)
-                if self._is_alive(name, item.entry, now) or (is_ahead and store.instance(*location)):
+                if self._doubts[name].died_s is not None:
+                    found[location] = None
+                elif self._is_alive(name, item.entry, now) or (is_ahead and store.instance(*location)):
                     found[location] = own
         return found
 

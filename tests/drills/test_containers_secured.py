@@ -54,11 +54,14 @@ class Host:
     def supervisor(self):
         return int(self.run(f"ps -o ppid= {self.main_process()}"))
 
-    def restart(self):
+    def stop_and_start(self):
         """Stop the daemon, and start it with the command that the setup has printed."""
         pid = self.supervisor()
         self.run(f"kill {pid}; while [ -e /proc/{pid}/exe ]; do sleep 0.05; done")
         self.run(re.search(r"(?m)^start +(.+)$", self.output)[1])
+
+    def restart(self):
+        self.stop_and_start()
         eventually(self.has_no_condition, TIMEOUT_S, f"the tracker of {self.machine.name}")
 
     def has_no_condition(self):
@@ -230,6 +233,32 @@ def test_failed_reload_stays_in_the_status_until_one_succeeds(hosts):
 
 
 @pytest.mark.long
+def test_edge_that_is_cut_off_drops_its_dead_containers_and_keeps_the_others(hosts):
+    *_, worker = hosts
+    network, names = worker.machine.network, ("first", "second", "survivor")
+    first, second, survivor = containers = [worker.start_container(name) for name in names]
+    for name, container in zip(names, containers, strict=True):
+        wait_until_everywhere(hosts, f"{name}.default", [container.address()])
+
+    network.isolate(worker.machine.number)
+    for name, container in (("first", first), ("second", second)):
+        container.kill()
+        wait_until_everywhere([worker], f"{name}.default", [])
+    assert worker.resolve("survivor.default") == [survivor.address()]
+
+    worker.stop_and_start()
+    for name in ("first", "second"):
+        wait_until_everywhere([worker], f"{name}.default", [])
+    assert worker.resolve("survivor.default") == [survivor.address()]
+
+    network.heal()
+    wait_until_everywhere(hosts, "survivor.default", [survivor.address()])
+    for name in ("first", "second"):
+        wait_until_everywhere(hosts, f"{name}.default", [])
+    eventually(lambda: not hosts[0].findings(), TIMEOUT_S, "a healthy cluster")
+
+
+@pytest.mark.long
 def test_status_shows_a_tracker_that_hangs(hosts):
     n1, n2, *_ = hosts
     tracker = n2.run("pgrep --full 'discovery[.]containers'").strip()
@@ -270,5 +299,5 @@ def test_repeated_commands_add_containers_and_limit_an_edge_to_its_namespaces(tm
         n1.run("discovery members remove worker")
         eventually(lambda: "removed" in worker.machine.shell("discovery status").stderr, TIMEOUT_S, "the removal")
         assert "would not let it" in worker.machine.shell(plain_join).stderr
-        worker.set_up(n1.run("discovery tokens join --edge --containers"))
+        assert worker.machine.shell(n1.run("discovery tokens join --edge --containers")).stderr == ""
         wait_until_everywhere(hosts, "invoice.billing", [invoice.address()])

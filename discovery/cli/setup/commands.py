@@ -273,13 +273,14 @@ def set_address(
     or CIDR. Updates the configuration, the certificate, the membership and the client profile, and restarts the daemon.
     The old address may be gone.
     """
-    from discovery.cli.setup import address  # imported late to keep --help and completion quick
+    from discovery.cli.setup import address, containers  # imported late to keep --help and completion quick
 
     layout, ip = _settings(config_dir, data_dir=None, systemd=False, timeout_s=timeout_s).layout, chosen.ip
     with _running(layout) as progress:
         daemon, old = address.move(layout, chosen, dict(peers), timeout_s, progress)
         left = address.instances_at(daemon, old) if old not in ("", ip) else []
         summary = _summary(daemon, daemon.write_profile())
+        settings = containers.engine_settings(daemon) if old not in ("", ip) else []
         is_alone = not daemon.is_edge and len(daemon.members()) == 1
     click.echo(f"{daemon.config.id} has the address {ip}\n{summary}")
     if left:
@@ -289,8 +290,9 @@ def set_address(
             "`discovery run` and the Python client follow by themselves if they were given no address and had started "
             "before this host lost that one. Register the others again"
         )
-    if daemon.config.containers.engines and old not in ("", ip):
-        output.warn(f"if {old} is the name server of this host's containers, replace it in the engine's settings")
+    if settings:
+        click.echo("\n" + "\n\n".join(settings))
+        output.warn(f"containers that have {old} as their name server resolve nothing until you create them again")
     if is_alone:
         click.echo(
             "\nEdges and remote clients cannot learn the address of a single node. Run `discovery join` on each edge "

@@ -26,6 +26,7 @@ from discovery.syntax.inputs import join_host_port
 from discovery.system import host, user_files
 
 DOCKER_SOCKET: Final = Path("/run/docker.sock")
+RETRY_WAIT_S: Final = 10.0
 _UNIX: Final = "unix://"
 _DOCKER_SETTING: Final = """\
 To make containers resolve names through this host, add these keys to /etc/docker/daemon.json. Then run
@@ -154,6 +155,8 @@ def _can_serve_dns(address: str) -> bool:
 def wait_for_tracker(daemon: LocalDaemon) -> None:
     """Wait until the daemon's tracker has listed the containers. Warn about those that it has not registered."""
     daemon.wait(lambda: (raised := daemon.conditions()) is not None and STARTING not in raised)
+    # A tracker that was already running learns of a new permission at its next attempt.
+    daemon.wait(lambda: all(each.name != "registration" for each in daemon.conditions() or ()), RETRY_WAIT_S)
     for condition in daemon.conditions() or ():
         if condition.name in ("engine", "tracker"):
             raise SetupError(f"{daemon.config.id} is running, but it {condition.what}", condition.remedy)
@@ -162,14 +165,20 @@ def wait_for_tracker(daemon: LocalDaemon) -> None:
 
 def summary(daemon: LocalDaemon, engines: Sequence[FoundEngine]) -> str:
     """Return what the user must know about the tracked engines, and the settings that only the user may apply."""
-    config = daemon.config
-    urls = ", ".join(config.containers.engines)
-    parts = [
-        f"Containers with the label discovery.service=NAME are registered from {urls}.\n"
+    urls = daemon.config.containers.engines
+    tracked = (
+        f"Containers with the label discovery.service=NAME are registered from {', '.join(urls)}.\n"
         "Access to an engine's socket equals root access, and the daemon now has it."
-    ]
-    if server := _name_server(config, daemon.address()):
-        search = json.dumps([f"default.svc.{config.zone}", f"svc.{config.zone}"])
-        settings = dict.fromkeys(_PODMAN_SETTING if engine.is_podman else _DOCKER_SETTING for engine in engines)
-        parts += [setting.format(servers=json.dumps([server]), search=search) for setting in settings]
-    return "\n\n".join(parts)
+    )
+    return "\n\n".join([tracked, *engine_settings(daemon, engines)])
+
+
+def engine_settings(daemon: LocalDaemon, engines: Sequence[FoundEngine] = ()) -> list[str]:
+    """Return the instructions that make the daemon the name server of these engines, or of the configured ones."""
+    config = daemon.config
+    engines = engines or [FoundEngine(url, "podman" in url) for url in config.containers.engines]
+    if not (engines and (server := _name_server(config, daemon.address()))):
+        return []
+    search = json.dumps([f"default.svc.{config.zone}", f"svc.{config.zone}"])
+    settings = dict.fromkeys(_PODMAN_SETTING if engine.is_podman else _DOCKER_SETTING for engine in engines)
+    return [setting.format(servers=json.dumps([server]), search=search) for setting in settings]

@@ -133,6 +133,10 @@ class Planner:
             return claims[current.container]
         return min(claims.values(), key=lambda claim: (claim.started_at, claim.container))
 
+    def is_claimed(self, key: Key) -> bool:
+        """Return whether the container of the current registration still claims it."""
+        return key in self.registered and self.registered[key].container in self._claims.get(key, {})
+
     def rejected_claims(self, key: Key) -> list[Claim]:
         """Return the claims that lose to the owner's claim on the same key."""
         owner = self.owner(key)

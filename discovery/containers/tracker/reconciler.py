@@ -300,8 +300,7 @@ class Reconciler:
         """Renew all leases at shutdown, so that the next tracker has the whole TTL to adopt them."""
         with contextlib.suppress(*REGISTRY_ERRORS, TimeoutError):
             async with asyncio.timeout(LAST_RENEWAL_TIMEOUT_S):
-                if self._renewals:
-                    await self._renew(list(self._renewals.items())[:HEARTBEAT_BATCH_MAX])
+                await self._renew(list(self._renewals.items())[:HEARTBEAT_BATCH_MAX])
 
     async def _restore_hold(self, key: Key, current: Registered) -> None:
         """Report a paused or stopping container again if an operator has made it ready, as `maintenance off` does."""
@@ -314,6 +313,9 @@ class Reconciler:
 
     async def _renew(self, due: list[tuple[Key, Renewal]]) -> set[Key]:
         """Send one batch of heartbeats, and return the instances that their leases no longer hold."""
+        due = [(key, renewal) for key, renewal in due if self.planner.is_claimed(key)]  # the others await their removal
+        if not due:
+            return set()
         timeout_s = min(renewal.timeout_s for _, renewal in due)
         items = [[*key, renewal.lease] for key, renewal in due]
         response = await self._client.send("POST", f"{API}/heartbeats", None, {"instances": items}, timeout_s=timeout_s)
@@ -340,16 +342,19 @@ class Reconciler:
         Raises:
             Unreachable: no server responded.
         """
-        alive, removed = frozenset(live_ids), 0
+        alive, exited = frozenset(live_ids), []
         for instance in await self._client.list_instances(f"{META_HOST}={self._host}"):
             meta = instance["meta"]
             key = (instance["namespace"], instance["service"], instance["id"])
             known = key in self.planner.registered or key in self._wakeups or meta.get(META_ID) in alive
             if known or meta.get(META_HOST) != self._host or meta.get(META_ENGINE) not in engines:
                 continue
-            await self._remove_exited(instance)
-            removed += 1
-        return removed
+            exited.append(instance)
+        # Attempt all, because even a failed attempt takes a container out of the DNS of a host that is cut off.
+        outcomes = await asyncio.gather(*map(self._remove_exited, exited), return_exceptions=True)
+        for error in filter(None, outcomes):
+            raise error
+        return len(exited)
 
     async def sweep_predecessor(self, previous: Predecessor, is_running: Callable[[str], Awaitable[bool]]) -> None:
         """Deregister a previous tracker's instances whose containers have exited. Raises :class:`Unreachable`.

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from discovery.api.agents.entries import Name
 from discovery.catalog import agent_membership
 from discovery.catalog.writer import CatalogWriter
 from discovery.checks.allowlist import Allowlist
@@ -312,3 +313,35 @@ async def test_repeated_registration_leaves_nothing_to_save(agent: Agent) -> Non
     assert agent.host.record.version == version
     assert await agent.put(f"{DB}?lease={lease:016x}", {"address": "10.0.0.1", "ttl": 20}) == 200
     assert agent.host.record.version > version
+
+
+async def test_dead_container_leaves_the_dns_of_a_cut_host_until_it_runs_again(agent: Agent) -> None:
+    lease = f"{await register_lease(agent):016x}"
+    agent.cut()
+
+    response = await agent.client.request("DELETE", f"{DB}?lease={lease}&reason=container_died")
+    assert response.status == 503
+    await until(lambda: agent.overrides == {"db": None}, 5)
+
+    agent.now += 1
+    await agent.client.request("POST", "/api/v1/heartbeats", {"instances": [["default", "db", "db", lease]]})
+    await until(lambda: agent.overrides == {"db": "ready"}, 5)
+
+
+async def test_heartbeat_from_before_its_death_does_not_revive_a_container(agent: Agent) -> None:
+    lease, name = await register_lease(agent), Name.of_instance("default", "db", "db")
+    agent.cut()
+    agent.now += 1
+    await agent.client.request("DELETE", f"{DB}?lease={lease:016x}&reason=container_died")
+
+    assert not agent.host.renewing(name, lease, "", sent_s=agent.now - 1)
+    assert agent.overrides == {"db": None}
+
+
+async def test_other_failed_deregistration_changes_no_answer(agent: Agent) -> None:
+    lease = await register_lease(agent)
+    agent.cut()
+
+    await agent.client.request("DELETE", f"{DB}?lease={lease:016x}")
+
+    assert agent.host.record.overrides(agent.registry.store, agent.now) == {}

@@ -18,6 +18,7 @@ from discovery.containers.tracker.plan import DIED, Cause
 from discovery.containers.tracker.reconciler import Reconciler
 from discovery.containers.tracker.tasks import BackgroundTasks
 from discovery.containers.tracker.telemetry import Telemetry
+from discovery.errors import NotApplied
 from discovery.model import Instance, lease_text
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
@@ -397,3 +398,30 @@ async def test_leases_are_renewed_at_shutdown(api: Api) -> None:
 
     assert api.paths("POST") == ["heartbeats"]
     tasks.close()
+
+
+async def test_lease_of_a_dead_container_is_not_renewed_while_its_removal_fails(
+    reconciler: Reconciler, api: Api
+) -> None:
+    reconciler.set_claims("c1", [claim()])
+    await until(lambda: reconciler.planner.registered)
+    api.unreachable = True
+
+    reconciler.set_claims("c1", [], Cause(DIED))
+    api.requests.clear()
+    await reconciler.renew_last()
+
+    assert api.paths("POST") == []
+
+
+async def test_sweep_reports_every_exited_container_although_each_removal_fails(
+    reconciler: Reconciler, api: Api
+) -> None:
+    api.put(claim("c1"))
+    api.put(claim("c2"))
+    api.registry.failure = NotApplied("no leader")
+
+    with pytest.raises(Unreachable):
+        await reconciler.sweep([ENGINE], [])
+
+    assert sorted(api.paths("DELETE")) == ["c1", "c2"]
