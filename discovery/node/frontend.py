@@ -89,6 +89,9 @@ class Frontend:
     def _conditions(self) -> Iterator[conditions.Condition]:
         if self.cert_reloader is not None and self.cert_reloader.load_error:
             yield conditions.CERTIFICATE_FILES
+        if self.local_token is None and self._settings.config.http.anonymous != "operate":
+            what = "could not write its operator-token file, which its container tracker needs too"
+            yield conditions.Condition("disk", what, "free space in its data directory, and restart the daemon")
 
     async def start(
         self,

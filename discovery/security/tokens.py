@@ -19,6 +19,7 @@ from typing import Final
 from discovery import limits
 from discovery.model import Token
 from discovery.security import LOCAL_TOKEN_FILE
+from discovery.security.client_tls import read_token
 from discovery.system import atomic_file
 
 FILE: Final = LOCAL_TOKEN_FILE
@@ -65,9 +66,17 @@ def write_local_token(directory: Path, node: str) -> Token:
     It has the operate permission, is valid only on this node, and is not replicated. Anyone who can read the directory
     therefore has access, even if all other tokens are lost.
 
+    If the file cannot be written, as on a full disk, the token in it stays valid.
+
     Raises:
-        OSError: the file cannot be written.
+        OSError: the file cannot be written, and holds no token.
     """
     text, token = generate(f"operator@{node}", ("operate",))  # names of replicated tokens cannot contain @
-    atomic_file.write(directory / FILE, f"{text}\n".encode(), temporary=directory / f"{FILE}.new", durable=False)
+    try:
+        atomic_file.write(directory / FILE, f"{text}\n".encode(), temporary=directory / f"{FILE}.new", durable=False)
+    except OSError:
+        name, _, secret = read_token(directory / FILE, "").partition(".")
+        if name != token.name or len(secret) < _SECRET_BYTES:
+            raise
+        return Token(name, digest(secret), token.rules)
     return token

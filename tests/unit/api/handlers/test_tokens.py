@@ -527,3 +527,18 @@ async def test_secret_of_a_generated_token_is_invalid_without_its_name(closed: A
 async def test_invalid_secret_is_rejected_without_repeating_it(closed: Any, secret: object) -> None:
     response = await import_token(closed, "web", secret)
     assert (response.status, b"hunter2" in response.body) == (400, False)
+
+
+def test_previous_local_token_stays_valid_if_the_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The container tracker reads that file, and would otherwise be refused until the next restart."""
+    first = tokens.write_local_token(tmp_path, "n1")
+
+    def fail(*arguments, **options):
+        raise OSError(28, "No space left on device")
+
+    monkeypatch.setattr(tokens.atomic_file, "write", fail)
+
+    assert tokens.write_local_token(tmp_path, "n1") == first
+    (tmp_path / tokens.FILE).write_text("")
+    with pytest.raises(OSError, match="No space"):
+        tokens.write_local_token(tmp_path, "n1")
