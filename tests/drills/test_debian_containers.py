@@ -358,3 +358,16 @@ def test_init_names_a_program_that_the_unit_cannot_read(tmp_path: Path) -> None:
 
         host.output(re.findall(r"`(chmod .*?)`", refused.stderr)[0])
         assert "n1 is ready" in host.output("discovery init --systemd")
+
+
+def test_uninstalling_takes_the_socket_of_podman_from_the_group(tmp_path: Path) -> None:
+    with debian_hosts(tmp_path, ["n1"], [PODMAN]) as (host,):
+        host.install()
+        host.output("discovery init --systemd --containers")
+        assert host.output("stat --format %G /run/podman/podman.sock").strip() == "discovery"
+
+        for script in code_blocks("install.md", "Uninstall")[1:]:
+            host.shell(script)
+
+        assert host.output("stat --format %G /run/podman /run/podman/podman.sock").split() == ["root", "root"]
+        assert host.output("find /etc/systemd -name '*discovery*'") == ""

@@ -529,7 +529,7 @@ async def test_invalid_secret_is_rejected_without_repeating_it(closed: Any, secr
     assert (response.status, b"hunter2" in response.body) == (400, False)
 
 
-def test_previous_local_token_stays_valid_if_the_disk_is_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_previous_local_token_stays_valid_if_the_disk_is_full(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """The container tracker reads that file, and would otherwise be refused until the next restart."""
     first = tokens.write_local_token(tmp_path, "n1")
 
