@@ -97,13 +97,15 @@ class Group(Command, click.Group):
 
 def _report(error: click.UsageError, as_json: bool) -> None:
     """Print a usage error as JSON or for the journal, and exit. In other cases, leave it to click."""
-    from discovery.cli.common import output  # imported late, because a supervisor does not need the client library
     from discovery.system import log
+
+    if not as_json and not log.is_journal(sys.stderr):
+        return
+    from discovery.cli.common import output  # imported late, because a supervisor does not need the client library
 
     if as_json:
         output.fail_as_json({"error": error.format_message()}, error.exit_code)
-    if log.is_journal(sys.stderr):
-        output.fail(error.format_message(), code=error.exit_code)
+    output.fail(error.format_message(), code=error.exit_code)
 
 
 def _group(names: Collection[str], sections: Sections, default_heading: str) -> Iterator[tuple[str, list[str]]]:
