@@ -15,9 +15,9 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Final
 
 from harness.cluster.nodes import HOST, HttpResponse
-from harness.consul.host import Host
 from harness.fleet.model import BEATING, CONSUL, LISTENING, OPERATOR, REPORTING, TTL_S, Action, Entry, Kind
 from harness.fleet.plan import Operation
+from harness.fleet.site import Host
 
 BEAT_S: Final = 1.5
 BEAT_TIMEOUT_S: Final = 3.0
@@ -26,10 +26,15 @@ REQUEST_TIMEOUT_S: Final = 30.0
 _STATUSES: Final = {Action.DRAIN: "draining", Action.MAINTAIN: "maintenance", Action.RELEASE: "ready"}
 
 
-def attempt(host: Host, method: str, path: str, body: object = None, timeout_s: float = 5.0) -> HttpResponse | None:
-    """Send a request to the host's agent. Return ``None`` after a server error or without a response."""
+def attempt(
+    host: Host, method: str, path: str, body: object = None, timeout_s: float = 5.0, token: str = ""
+) -> HttpResponse | None:
+    """Send a request to the host's agent, by default as an application.
+
+    Return ``None`` after a server error or without a response.
+    """
     try:
-        response = host.request(method, path, body, timeout_s=timeout_s)
+        response = host.request(method, path, body, timeout_s=timeout_s, token=token or host.agent.token)
     except (OSError, http.client.HTTPException):
         return None
     return response if response.status < 500 else None
@@ -131,8 +136,8 @@ class Client:
         return None, 0
 
     def _send(self, host: Host, method: str, path: str, body: object = None) -> tuple[HttpResponse, int]:
-        attempts = 1
-        while not (response := attempt(host, method, path, body, REQUEST_TIMEOUT_S)):
+        attempts, token = 1, "" if host is self._host else host.operator_token
+        while not (response := attempt(host, method, path, body, REQUEST_TIMEOUT_S, token)):
             if self._closed.wait(RETRY_S):
                 raise ConnectionAbortedError("the test has ended")
             attempts += 1

@@ -11,8 +11,8 @@ import threading
 import time
 from typing import Final
 
-from harness.consul.host import Host
 from harness.fleet.clients import attempt
+from harness.fleet.site import Host
 
 SESSION_TTL_S: Final = 12
 RENEW_S: Final = 2.0

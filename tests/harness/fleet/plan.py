@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from harness.consul.deployment import NAMES, SERVERS
 from harness.fleet.model import (
     CONSUL,
     EXPIRING,
@@ -22,8 +21,9 @@ from harness.fleet.model import (
     Model,
 )
 
-NODES: Final = NAMES[:SERVERS]
-EDGES: Final = NAMES[SERVERS:]
+NODES: Final = ("n1", "n2", "n3")
+EDGES: Final = ("n4", "n5")
+NAMES: Final = (*NODES, *EDGES)
 SHARED_SERVICES: Final = ("web", "db", "mq")
 
 

@@ -6,30 +6,25 @@ import contextlib
 import http.client
 import itertools
 import os
-import shutil
 import signal
 import threading
 import time
-import uuid
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
-from harness.cluster.hosts import hosts
 from harness.cluster.nodes import HttpResponse
-from harness.cluster.requirements import require_root, require_tool
-from harness.consul.deployment import NAMES, Deployment
-from harness.consul.host import Host
 from harness.fleet import views
 from harness.fleet.clients import Client, attempt
 from harness.fleet.locks import Contender
 from harness.fleet.model import BEATING, CONSUL, TTL_S, Action, Model
 from harness.fleet.plan import (
     ISOLATING,
+    NAMES,
     NODES,
     POWER_OFF,
-    WIPING,
     Contest,
     Fault,
     FaultKind,
@@ -37,10 +32,9 @@ from harness.fleet.plan import (
     Plan,
     Round,
 )
+from harness.fleet.site import Host, Site, empty_site
 from harness.waiting import eventually
 
-PROGRAM: Final = os.environ.get("FLEET_PROGRAM", "")
-"""The path of the ``discovery`` program to test, if it is not the one of this environment."""
 TIMEOUT_S: Final = float(os.environ.get("FLEET_TIMEOUT_S", "90"))
 POLL_S: Final = 0.5
 OPERATION_GAP_S: Final = 0.05
@@ -51,7 +45,7 @@ _NETWORK_FAULTS: Final = ISOLATING | {FaultKind.LINK}
 class Fleet:
     """The hosts, their clients and the model. Use :func:`running_fleet`."""
 
-    def __init__(self, site: Deployment, plan: Plan) -> None:
+    def __init__(self, site: Site, plan: Plan) -> None:
         self.site, self.hosts = site, {host.name: host for host in site}
         self.model = Model({entry.id: replace(entry) for entry in plan.entries})
         self.services = sorted({entry.service for entry in plan.entries})
@@ -63,11 +57,6 @@ class Fleet:
         self._clients = {entry.id: Client(entry, self.hosts, self._guard, self.log) for entry in self.model}
         self._contenders: list[Contender] = []
         self._history = ""
-        self._prefixes = {host.name: host.agent.prefix for host in site}
-        for host in site:
-            self._new_boot_id(host)
-            if PROGRAM:
-                host.agent.program = Path(PROGRAM)
 
     def log(self, text: str) -> None:
         """Add a line to the failure report, with the time of day as in the agents' logs."""
@@ -237,7 +226,7 @@ class Fleet:
             client.healing = True
         self.site.network.heal()
         stopped = [fault for fault in faults if fault.kind not in _NETWORK_FAULTS]
-        for fault in stopped:
+        for fault in sorted(stopped, key=lambda fault: fault.kind is FaultKind.REPLACE):  # a join needs a quorum
             self._start_agent(fault)
         for fault in stopped:
             self.hosts[fault.host].agent.wait_ready(TIMEOUT_S)
@@ -250,21 +239,21 @@ class Fleet:
         if fault.kind is FaultKind.FREEZE:
             host.agent.signal_processes(signal.SIGCONT)
             return
-        if fault.kind in WIPING:
-            shutil.rmtree(host.agent.data)
-            with self._guard:
-                if fault.kind is FaultKind.REPLACE:
-                    self.model.replace(host.name, time.monotonic())
-                else:
-                    self.model.forget(host.name)
         if fault.kind in POWER_OFF:
-            self._new_boot_id(host)
+            host.new_boot_id()
             self.site.network.plug(host.number)
             self.perform(Operation(Action.START, entry) for entry in fault.restarted)
+        if fault.kind is FaultKind.REPLACE:
+            host.reinstall()
+            with self._guard:
+                self.model.replace(host.name, time.monotonic())
+            self.site.join(host)
+            return
+        if fault.kind is FaultKind.RECREATE:
+            host.erase_disk()
+            with self._guard:
+                self.model.forget(host.name)
         host.agent.start()
-
-    def _new_boot_id(self, host: Host) -> None:
-        host.agent.prefix = (*self._prefixes[host.name], "env", f"DISCOVERY_TESTING_BOOT_ID={uuid.uuid4()}")
 
     def _healthy(self, faults: Sequence[Fault]) -> list[Host]:
         """Return the nodes without a fault, first those that have all their links."""
@@ -284,7 +273,8 @@ class Fleet:
         self._history = self._insist(host, "PUT", "/api/v1/snapshot?force=true", backup).json()["history"]
 
     def _insist(self, host: Host, method: str, path: str, body: object = None) -> HttpResponse:
-        response = eventually(lambda: attempt(host, method, path, body, TIMEOUT_S), TIMEOUT_S, f"{method} {path}")
+        send = partial(attempt, host, method, path, body, TIMEOUT_S, host.operator_token)
+        response = eventually(send, TIMEOUT_S, f"{method} {path}")
         assert response is not None
         assert response.status == 200, f"{method} {path}: {response}"
         return response
@@ -341,17 +331,10 @@ def _dropped(fault: Fault) -> list[tuple[int, int]]:
 @contextlib.contextmanager
 def running_fleet(folder: Path, plan: Plan, title: str) -> Iterator[Fleet]:
     """Start the hosts and carry out the plan's setup. A failure in the block shows ``title`` and all that was done."""
-    require_root()
-    require_tool("ip", "iproute2")
-    require_tool("nft", "nftables")
-    require_tool("unshare", "util-linux")
-    with (
-        hosts(len(NAMES)) as network,
-        contextlib.closing(Fleet(Deployment(network, folder, "discovery", ()), plan)) as fleet,
-    ):
+    with empty_site(folder) as site, contextlib.closing(Fleet(site, plan)) as fleet:
         try:
-            fleet.site.start()
-            fleet.site.wait_healthy(TIMEOUT_S)
+            site.start()
+            fleet.log("the cluster is set up")
             with fleet.watcher.watching(fleet.site.hosts, fleet.services):
                 fleet.perform(plan.setup)
                 fleet.converge()

@@ -10,8 +10,8 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from harness.consul.host import Host
 from harness.fleet.model import CONSUL, Entry, Model
+from harness.fleet.site import Host
 
 ZONES: Final = ("default.svc.cluster.local.", "service.consul.")
 WATCH_S: Final = 0.1
@@ -43,7 +43,7 @@ def resolve_all(host: Host, services: Collection[str]) -> dict[str, set[str]]:
 
 def read(host: Host, path: str) -> tuple[Any, Mapping[str, str]]:
     """Return the body and headers of a read. Raises :class:`OSError` unless it succeeds."""
-    response = host.request("GET", path)
+    response = host.request("GET", path, token=host.operator_token)
     if response.status != 200:
         raise Unavailable(f"{host}: GET {path}: {response.status} {response.body[:200]!r}")
     return response.json(), response.headers
