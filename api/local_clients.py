@@ -20,7 +20,7 @@ from discovery import limits
 from discovery.access.acl import AccessTarget
 from discovery.api.agents.entries import Location, Name
 from discovery.api.auth import request_token
-from discovery.api.consul.protocol.request import ConsulRequest, decode_object, report_of
+from discovery.api.consul.protocol.request import ConsulRequest, decode_object, report_of, with_plain_errors
 from discovery.api.handlers import instances, registrations
 from discovery.api.http.body import read_body
 from discovery.api.http.server import Connection
@@ -175,9 +175,12 @@ async def _report(verb: str, host: Host, handler: Handler, call: Call) -> web.St
                 host.reported(id, status, output, request_token(call), started_s)
         if not ((response.status == 404 or response.status >= 500) and _may_speak_for(host, call, name)):
             return response
-    if await host.accept_report(id, status, output, started_s):
-        return ConsulRequest(call).respond_empty()
-    return await handler(call)
+
+    async def accept(request: ConsulRequest) -> web.StreamResponse:
+        is_known = await host.accept_report(id, status, output, started_s)
+        return request.respond_empty() if is_known else await handler(call)
+
+    return await with_plain_errors(accept)(call)
 
 
 async def _deregister_service(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
@@ -189,8 +192,12 @@ async def _deregister_service(host: Host, handler: Handler, call: Call) -> web.S
             response = await handler(call)
         if not ((response.status == 404 or response.status >= 500) and _may_speak_for(host, call, name)):
             return response
-    await host.withdraw(name)
-    return ConsulRequest(call).respond_empty()
+
+    async def accept(request: ConsulRequest) -> web.StreamResponse:
+        await host.withdraw(name)
+        return request.respond_empty()
+
+    return await with_plain_errors(accept)(call)
 
 
 # Native leases

@@ -7,6 +7,7 @@ its conditions with each heartbeat. None of this enters the Raft log.
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, Literal
 
@@ -23,6 +24,7 @@ RENEW_REMEDY: Final = (
 DISK_REMEDY: Final = (
     "free space without deleting the node's own files, or check the disk (dmesg). Start the node if it exited"
 )
+SPACE_REMEDY: Final = "free space in its data directory, but do not delete the daemon's own files; it resumes by itself"
 _BACKUP_REMEDY: Final = (
     "check its log, and that --backup-dir is writable and has free space; backups also need a quorum"
 )
@@ -73,6 +75,12 @@ _BY_METRIC: Final = {
 def disk(error: str) -> Condition:
     """Return the condition of a data directory that is full or does not respond."""
     return Condition("disk", f"cannot write: {error}", DISK_REMEDY)
+
+
+def unsaved(what: str, error: OSError) -> Condition:
+    """Return the condition of a file in the data directory that cannot be saved."""
+    is_full = error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+    return Condition("disk", f"cannot save {what}: {error.strerror}", SPACE_REMEDY if is_full else DISK_REMEDY)
 
 
 def of_metrics(samples: Iterable[tuple[str, Mapping[str, str], float]]) -> Iterator[Condition]:

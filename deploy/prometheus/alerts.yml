@@ -69,8 +69,8 @@ groups:
         expr: discovery_disk_full == 1
         labels: { severity: critical }
         annotations:
-          summary: "The disk of {{ $labels.instance }} is full: the node accepts no writes and does not vote"
-          action: Free space outside the data directory. The node resumes automatically.
+          summary: "The disk of {{ $labels.instance }} is full: a node cannot write or vote, and an edge cannot save its state"
+          action: Free space outside the data directory. The daemon resumes automatically.
           page: docs/recovery.md#the-disk-is-full
 
       - alert: DiscoveryDiskHangs

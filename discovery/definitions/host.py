@@ -16,11 +16,11 @@ from msgspec.structs import replace
 from discovery import feature_levels, limits
 from discovery.api.agents.entries import Correction, Location, Name, Outcome
 from discovery.checks.subjects import Key
-from discovery.conditions import DISK_REMEDY, Condition
+from discovery.conditions import Condition, unsaved
 from discovery.definitions.client_tokens import ClientTokens
 from discovery.definitions.record import HostRecord
 from discovery.definitions.record_file import RecordFile
-from discovery.errors import NotApplied, RegistryError
+from discovery.errors import NotApplied, OutcomeUnknown, RegistryError
 from discovery.keys.agents import AgentInfo
 from discovery.model import Group, InstanceRecord, Lease
 from discovery.registry.waiters import ChangeNotifier
@@ -131,8 +131,7 @@ class Host:
     def conditions(self) -> Iterator[Condition]:
         """Yield a condition if the record cannot be saved."""
         if self._file.error:
-            what = f"cannot save the record of its services: {self._file.error}"
-            yield Condition("disk", what, DISK_REMEDY)
+            yield unsaved("the record of its services", self._file.error)
 
     # Change notifications
 
@@ -247,14 +246,23 @@ class Host:
             async with asyncio.timeout(SAVE_WAIT_S):
                 await asyncio.shield(self._save())
 
+    def _require_saved(self, version: int) -> None:
+        """Refuse to acknowledge a change that a restart would lose. It stays in force until then."""
+        if self._saved_version < version:
+            cause = self._file.error.strerror if self._file.error else "the disk does not respond"
+            raise OutcomeUnknown(
+                f"this agent can neither deliver the change nor save it ({cause}), so a restart would lose it; "
+                f"free space in its data directory or check the disk, and retry"
+            )
+
     async def _save(self) -> None:
         async with self._saving:
             record, version = self.record, self.record.version
-            if version != self._saved_version:
+            if version != self._saved_version or self._file.error:
                 data = self._file.encode(record, self.tokens.keep(record.items))
                 if await asyncio.to_thread(self._file.write, data):
                     self._saved_version = version
-            elif record.items:
+            else:
                 await asyncio.to_thread(self._file.touch)
 
     async def _request_vouchers(self) -> None:
@@ -431,16 +439,17 @@ class Host:
                 self._publish()
 
     async def accept_report(self, id: str, status: CheckStatus, output: str, at_s: float) -> bool:
-        """Take responsibility for a report. Return false if its check turns out to be gone."""
+        """Take responsibility for a report. Return false if its check turns out to be gone. Raises OutcomeUnknown."""
         if (name := self.record.ttl_check(id)) is not None:
-            version = self.record.version
             self.record.report(id, status, output, at_s, is_acknowledged=False)
             self._publish()
-            if self.record.version != version:
+            if (version := self.record.version) != self._saved_version:
                 await self.save()
             if status != "critical" and self.is_cut_off:
                 await self._renew_check(name, id)
             await self._wait_for_delivery(lambda: name not in self.record.items or not self.record.is_behind(name))
+            if name in self.record.items and self.record.is_behind(name):
+                self._require_saved(version)
         return self.record.ttl_check(id) is not None
 
     async def _renew_check(self, name: Name, id: str) -> None:
@@ -452,11 +461,13 @@ class Host:
                     await self._state.renew_lease(lease)
 
     async def withdraw(self, name: Name) -> None:
-        """Take responsibility for a deregistration."""
+        """Take responsibility for a deregistration. Raises OutcomeUnknown."""
         self.record.withdraw(name)
+        version = self.record.version
         self._publish()
         self.wake()
         await self.save()
+        self._require_saved(version)
 
     def renewing(self, name: Name, lease: int, token: str, *, is_active: bool = True, sent_s: float = math.inf) -> bool:
         """Note that a client tries to renew a lease, or has stopped. Return whether its instance may be restored."""

@@ -49,14 +49,14 @@ class RecordFile:
 
     Attributes:
         vouchers: the saved vouchers of the entries.
-        error: why the last write failed; empty if it succeeded.
+        error: why the last write failed; ``None`` if it succeeded.
     """
 
     def __init__(self, directory: Path, agent: str, boot: str) -> None:
         self._path: Final = directory / FILE
         self._agent: Final = agent
         self._boot: Final = boot
-        self.error = ""
+        self.error: OSError | None = None
         self.vouchers: dict[Name, str] = {}
 
     def open_record(self, now: float) -> HostRecord:
@@ -85,14 +85,17 @@ class RecordFile:
         try:
             atomic_file.write(self._path, data, temporary=self._path.with_suffix(".new"))
         except OSError as error:
-            if error.strerror != self.error:
+            if self.error is None or error.errno != self.error.errno:
                 log.warning("cannot save the record of this host's services, will retry: %s", error)
-            self.error = str(error.strerror)
+            self.error = error.with_traceback(None)
             return False
-        self.error = ""
+        self.error = None
         return True
 
     def touch(self) -> None:
-        """Note that the agent is running."""
+        """Note that the agent is running. If the disk seems full, try a write, so that ``error`` shows it early."""
         with contextlib.suppress(OSError):
             os.utime(self._path)
+            disk = os.statvfs(self._path)
+            if (disk.f_blocks and not disk.f_bavail) or (disk.f_files and not disk.f_favail):
+                self.write(self._path.read_bytes())

@@ -31,7 +31,7 @@ import uvloop
 from discovery import feature_levels, limits
 from discovery.api.edge.forwarder import Link
 from discovery.api.edge.upstream import Upstream
-from discovery.conditions import Condition
+from discovery.conditions import Condition, unsaved
 from discovery.config.schema import Config
 from discovery.definitions import record_file
 from discovery.definitions.host import Host
@@ -116,13 +116,12 @@ class StateFile:
         self._outdated_store: Store | None = None
         self._lacks_records = False
         self._has_token = bool(config.edge.token_file)
-        self._error = ""
+        self._error: OSError | None = None
 
     def conditions(self) -> Iterator[Condition]:
         """Yield a condition if the state cannot be saved."""
         if self._error:
-            what = f"cannot save its copy of the registry, and would start with an old one: {self._error}"
-            yield Condition("disk", what, "free space in its data directory, or check the disk (dmesg)")
+            yield unsaved("its copy of the registry, and would start with an old one", self._error)
 
     def close(self) -> None:
         """Unlock the data directory."""
@@ -192,10 +191,10 @@ class StateFile:
             self._legacy_path.unlink(missing_ok=True)
             # last, so that after a crash the state of an older version never counts as complete
             await self._save_metadata(msgspec.structs.replace(metadata, level=self._saved_level))
-            self._error = ""
+            self._error = None
         except OSError as problem:
             logger.warning("cannot save the edge's state to disk: %s", problem)
-            self._error = str(problem)
+            self._error = problem.with_traceback(None)
 
     def load_members(self, servers: ServerList, accept_history: str) -> None:
         """Add the saved members to ``servers``, unless the operator moves the edge to another cluster."""

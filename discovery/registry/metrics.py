@@ -394,9 +394,9 @@ class _NodeCollector(Collector):
         yield known
 
     def _disk(self, disk: DiskStatus) -> Iterator[Metric]:
-        yield _gauge(
-            "discovery_disk_full", "1 if the disk is full, so this node cannot write or vote.", bool(disk.full)
-        )
+        remedies = {condition.remedy for source in self._node.conditions for condition in source()}
+        is_full = bool(disk.full) or conditions.SPACE_REMEDY in remedies
+        yield _gauge("discovery_disk_full", "1 if the disk of the data directory is full.", is_full)
         yield _counter("discovery_disk_full_batches", "Log batches that failed on a full disk.", disk.full_count)
         yield _gauge("discovery_disk_log_bytes", "Size of the log files.", disk.log_bytes)
         yield _gauge("discovery_disk_snapshot_bytes", "Size of the newest snapshot.", disk.snapshot_bytes)

@@ -345,3 +345,16 @@ async def test_other_failed_deregistration_changes_no_answer(agent: Agent) -> No
     await agent.client.request("DELETE", f"{DB}?lease={lease:016x}")
 
     assert agent.host.record.overrides(agent.registry.store, agent.now) == {}
+
+
+@pytest.mark.parametrize("path", ["/v1/agent/service/deregister/web", "/v1/agent/check/fail/service:web"])
+async def test_node_without_a_leader_acknowledges_only_what_it_saved(agent: Agent, tmp_path: Path, path: str) -> None:
+    assert await agent.put(REGISTER, WEB) == 200
+    agent.cut()
+    (obstacle := (tmp_path / FILE).with_suffix(".new")).mkdir()
+    assert await agent.put(path) == 500
+    assert await agent.put(path) == 500
+    assert [condition.name for condition in agent.host.conditions()] == ["disk"]
+    obstacle.rmdir()
+    assert await agent.put(path) == 200
+    assert list(agent.host.conditions()) == []
