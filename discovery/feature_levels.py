@@ -70,6 +70,8 @@ MESH: Final = 12
 """A service can list the services that may call it."""
 CONTAINERS: Final = 13
 """An edge's token can register its host's containers, and agents report their host's conditions."""
+REVOCATIONS: Final = 13
+"""The state and its backups hold the revoked tokens, and a restore keeps them out."""
 LEVEL: Final = 13
 """The highest level that this version supports."""
 

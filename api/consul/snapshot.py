@@ -41,7 +41,7 @@ async def save(request: ConsulRequest) -> web.StreamResponse:
 
 async def restore(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``PUT /v1/snapshot``. As in Consul, it replaces whatever the cluster holds."""
-    result, _ = await native.restore(request.call, _state(stream_body(request.call.request)), force=True)
+    result, *_ = await native.restore(request.call, _state(stream_body(request.call.request)), force=True)
     await request.call.registry.visible(result)
     return request.respond_empty()
 

@@ -26,6 +26,7 @@ from discovery.api.schema import codec
 from discovery.command import Command, Idempotency, Stage, Switch, Unstage, Written
 from discovery.errors import Conflict, CorruptData, InvalidInput, NotApplied, OutcomeUnknown, Overloaded, RegistryError
 from discovery.lease.ids import new_lease_id
+from discovery.registry import restored_tokens
 from discovery.store import Snapshot
 from discovery.store.snapshot import backup
 
@@ -94,19 +95,20 @@ def _next(chunks: Iterator[bytes]) -> bytes:
 async def put(call: Call) -> web.StreamResponse:
     """Restore a backup and start a new revision history. 409 unless the cluster is empty or ``force`` is set."""
     force = call.option("force")
-    result, head = await restore(
+    result, head, added = await restore(
         call, stream_body(call.request), force=force is not None and codec.query_flag("force", force)
     )
     body = {
         "revision": result.revision,
         "history": call.store.history,
         "from": {"revision": head.revision, "history": head.history, "zone": head.zone, "counts": head.counts},
+        "tokens_to_review": added,
     }
     return await call.write_response(result, 200, body)
 
 
-async def restore(call: Call, file: AsyncIterator[bytes], *, force: bool) -> tuple[Written, backup.Header]:
-    """Restore a backup, and return the result and the file's header. Raises RegistryError."""
+async def restore(call: Call, file: AsyncIterator[bytes], *, force: bool) -> tuple[Written, backup.Header, list[str]]:
+    """Restore a backup, and return the result, the file's header and the added tokens. Raises RegistryError."""
     if call.app.restoring:
         raise Overloaded("another restore is in progress on this node")
     call.app.restoring = True
@@ -134,7 +136,7 @@ class _Restore:
         self._staging = True
         self._parts = 0
 
-    async def run(self) -> tuple[Written, backup.Header]:
+    async def run(self) -> tuple[Written, backup.Header, list[str]]:
         """Stage the backup, then switch to it.
 
         With an idempotency key, a non-empty cluster is no immediate error: an earlier attempt may have filled it.
@@ -145,7 +147,12 @@ class _Restore:
             raise Conflict(not_empty.detail)
         self._staging = not_empty is None
         head = await self._stage_body()
-        return await self._switch(head), head
+        tokens, history = self._call.store.token_table, secrets.token_hex(8)
+        result = await self._switch(head, history)
+        if self._call.store.history != history:  # a repeated request got the stored result
+            await self._abort()
+            tokens = {}  # the first request may have added any of them
+        return result, head, restored_tokens.report(tokens, self._call.store)
 
     async def _stage_body(self) -> backup.Header:
         try:
@@ -168,20 +175,17 @@ class _Restore:
             await self._write(Stage(self._id, self._parts, part, self._splitter.header.level, self._force))
         self._parts += 1
 
-    async def _switch(self, head: backup.Header) -> Written:
+    async def _switch(self, head: backup.Header, history: str) -> Written:
         serial = backup.restored_serial(head.serial, time.time_ns() // 1_000_000)
-        command = Switch(self._id, self._parts, secrets.token_hex(8), head.revision, serial, self._force)
+        command = Switch(self._id, self._parts, history, head.revision, serial, self._force)
         idempotency = None if self._key is None else Idempotency(self._key, self._request_digest.digest())
         try:
-            result = await self._write(command, idempotency)
+            return await self._write(command, idempotency)
         except OutcomeUnknown:
             raise
         except RegistryError:
             await self._abort()
             raise
-        if self._call.store.history != command.history:  # a repeated request got the stored result
-            await self._abort()
-        return result
 
     async def _write(self, command: Command, idempotency: Idempotency | None = None) -> Written:
         result = await self._call.registry.write(

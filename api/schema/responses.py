@@ -310,10 +310,11 @@ class Quotas(TypedDict):
 
 
 class Restored(TypedDict):
-    """The revision after a restore, and the ID of the new sequence of revisions."""
+    """The revision after a restore, the ID of the new sequence of revisions, and the tokens that it added."""
 
     revision: int
     history: str
+    tokens_to_review: list[str]
 
 
 class ResolvedSource(TypedDict):

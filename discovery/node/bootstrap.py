@@ -25,14 +25,14 @@ from typing import Final
 import msgspec
 
 from discovery import feature_levels
-from discovery.access import host_tokens, join_token
-from discovery.command import Command, DropToken, Failure, Meta, Put, Stage, Switch, encode
+from discovery.access import host_tokens
+from discovery.command import Command, Failure, Meta, Put, Stage, Switch, encode
 from discovery.errors import ConfigError, CorruptData, NotApplied, NotFound, Overloaded, RegistryError, ServerError
 from discovery.keys import consul_names
 from discovery.keys.agents import NEW_CLUSTER, SETTINGS_KEY, liveness_key
 from discovery.node.agent import supports_agents
 from discovery.raft.node import Raft
-from discovery.registry import host_removal
+from discovery.registry import host_removal, restored_tokens
 from discovery.registry.service import Registry
 from discovery.store import Store
 from discovery.store.snapshot import backup
@@ -188,13 +188,7 @@ class Bootstrap:
             self._marker.unlink()
 
     async def _finish_rebuild(self) -> None:
-        """Revoke the backup's join tokens, and store the time, so that any later leader also waits for the clients.
-
-        The backup cannot tell which join tokens were revoked after it was taken.
-        """
-        for token in self._registry.store.tokens():
-            if join_token.is_join_token(token.rules) and self._registry.store.token(token.name) == token:
-                await self._write_until_decided(DropToken(token.name))
+        """Store the time of the rebuild, so that any later leader also waits for the clients."""
         await self._write_until_decided(Put(REBUILT_KEY, b"%d" % time.time()))
         self._is_rebuild = False
 
@@ -244,6 +238,7 @@ class Bootstrap:
                 raise CorruptData(f"{file} changed after it was verified")
             await registry.write(command, actor=registry.node_id)
         logger.info("restored backup %s (%s)", file, describe(splitter.header))
+        restored_tokens.report({}, registry.store)
 
     async def _prepare_empty_history(self) -> None:
         """Require that no member has a backup, and write the settings of a new cluster.

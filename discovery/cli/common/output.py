@@ -116,6 +116,13 @@ def warn_if_token_is_public() -> None:
             warn("the token file is readable by all users of this host; run chmod 600 on it")
 
 
+def warn_of_restored_tokens(names: Sequence[str]) -> None:
+    """Ask the operator to review the tokens that a restore has added, if there are any."""
+    if names:
+        warn(f"the cluster cannot know whether these tokens were revoked after the backup: {', '.join(names)}")
+        note("hint: repeat each `discovery tokens revoke` and `discovery tokens rotate` that came after the backup")
+
+
 def print_notes(view: Mapping[str, Any]) -> None:
     """Print the server's notes on a write that has less effect than it asked for, such as a capped DNS TTL."""
     for text in view.get("notes", ()):

@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from discovery import limits
+from discovery.access import host_tokens, join_token
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
 from discovery.cli.common.progress import Progress
@@ -20,7 +22,7 @@ from discovery.cli.setup import join_tokens, preflight
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout, default_layout
 from discovery.client import profile
-from discovery.client.http import Unreachable
+from discovery.client.http import API, Client, Unreachable
 from discovery.errors import RegistryError
 from discovery.keys.agents import LOCALITY_RULE, is_locality
 from discovery.syntax import inputs
@@ -208,6 +210,8 @@ def init(**flags: Any) -> None:
     click.echo(summary + (RESTORED if settings.restore else ""))
     label, namespaces = "restore" if settings.restore else "", ["*"] if settings.engines else []
     with _running(settings.layout), daemon.client() as client:
+        if settings.restore:
+            output.warn_of_restored_tokens(_restored_tokens(client, daemon.config.id))
         systemd = settings.systemd or join_tokens.uses_systemd(client)
         node = join_tokens.create(client, "node", join_tokens.DEFAULT_TTL_S, label, namespaces)
         edge = join_tokens.create(client, "edge", join_tokens.DEFAULT_TTL_S, label, namespaces)
@@ -219,6 +223,13 @@ def init(**flags: Any) -> None:
         f"  {join_tokens.command(edge, systemd)}\n\n"
         "Keep both secret. They expire in 24 hours; `discovery tokens join` prints new ones."
     )
+
+
+def _restored_tokens(client: Client, node: str) -> list[str]:
+    """Return the names of a rebuilt cluster's tokens, except those that ``init`` creates."""
+    tokens = output.require_success(client.get(f"{API}tokens?limit={limits.TOKENS_MAX}")).json()["tokens"]
+    names = (token["name"] for token in tokens if not join_token.is_join_token(token["allow"]))
+    return [name for name in names if name != host_tokens.of_node(node)]
 
 
 @click.command(cls=Command, epilog=JOIN_EPILOG)

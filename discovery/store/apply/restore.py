@@ -17,8 +17,8 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery import feature_levels, limits, validation
-from discovery.access import host_tokens
-from discovery.access.token_lifecycle import supersedes
+from discovery.access import host_tokens, join_token
+from discovery.access.token_lifecycle import is_expired, supersedes
 from discovery.command import Failure, Result, Stage, Switch, Unstage, Written
 from discovery.errors import CorruptData, FieldError, InvalidInput
 from discovery.keys import consul_names
@@ -30,7 +30,7 @@ from discovery.store.snapshot.writer import CONTENT, KeyRow, LeaseRow, Namespace
 from discovery.store.tables import agent_records, audit
 from discovery.store.tables.catalog import ServiceState
 from discovery.store.tables.changelog import ChangeLog
-from discovery.store.tables.state import StagedRestore, Tables
+from discovery.store.tables.state import Revocation, StagedRestore, Tables
 
 STEP: Final = 2**30
 """A restore adds this to the revision and serial, to exceed any value that clients saw after the backup was taken."""
@@ -39,6 +39,7 @@ SERIAL_STEP_MAX: Final = 2**31 - 2**24
 """Secondaries see a step of 2**31 as going back (RFC 1982). The margin covers changes until their next transfer."""
 FORCE_HINT: Final = "to replace its contents, run `discovery snapshot restore --force` (API: ?force=true)"
 _LEGACY_BYTES_MAX: Final = 2**30
+_SECTION_LEVELS: Final = {"audit": feature_levels.AUDIT, "revocations": feature_levels.REVOCATIONS}
 _INVALID_BACKUP_ERRORS: Final = (
     CorruptData,
     InvalidInput,
@@ -69,7 +70,7 @@ class ValidatingLoader(Loader):
         """Load a part, which must consist of complete frames."""
         for frame in frames([part]):
             section, raw = frame_decoder.decode(frame)
-            if section not in CONTENT[self._section :] or (section == "audit" and self.level < feature_levels.AUDIT):
+            if section not in CONTENT[self._section :] or self.level < _SECTION_LEVELS.get(section, 0):
                 raise CorruptData(f"the backup has a section {section!r} out of place")
             self._section = CONTENT.index(section)
             self.load_rows(section, raw)
@@ -372,12 +373,11 @@ def _keep_tokens(old: Tables, fresh: Tables, level: int) -> None:
     """Keep the restoring cluster's tokens. On a name clash the backup's token wins, since many clients may hold it."""
     if level >= feature_levels.CONVERGENCE:
         _keep_removals(old, fresh)
+        live = _keep_revocations(old, fresh) if level >= feature_levels.REVOCATIONS else old.tokens
         kept = {
-            name: token
-            for name, token in old.tokens.items()
-            if _is_kept(token, fresh.tokens.get(name, token), old.time_ms)
+            name: token for name, token in live.items() if _is_kept(token, fresh.tokens.get(name, token), old.time_ms)
         }
-        fresh.tokens = {**old.tokens, **fresh.tokens, **kept}
+        fresh.tokens = {**live, **fresh.tokens, **kept}
     elif level >= feature_levels.EXACT:
         fresh.tokens = {**old.tokens, **fresh.tokens}
     else:  # as older versions do
@@ -389,6 +389,36 @@ def _is_kept(token: Token, saved: Token, time_ms: int) -> bool:
     is_valid = not token.expires_ms or token.expires_ms > time_ms
     is_needed = "operate" in token.rules or host_tokens.is_host_token(token.name, token.rules)
     return supersedes(token, saved) or (is_valid and is_needed)
+
+
+def _keep_revocations(old: Tables, fresh: Tables) -> dict[str, Token]:
+    """Drop the backup's tokens that have ended, and return the cluster's tokens that the backup has not seen revoked.
+
+    A join token of the backup is never added: it can obtain the CA key, and its revocation may be unknown here.
+    """
+    ended = old.revocations.keys() | _audited_revocations(old)
+    fresh.tokens = {
+        name: token
+        for name, token in fresh.tokens.items()
+        if (name, token.created_ms) not in ended
+        and not join_token.is_join_token(token.rules)
+        and not (name in old.tokens and is_expired(token, old.time_ms))
+    }
+    learned = fresh.revocations.keys() - old.revocations.keys()
+    fresh.revoke(old.revocations)
+    return {name: token for name, token in old.tokens.items() if (name, token.created_ms) not in learned}
+
+
+def _audited_revocations(tables: Tables) -> set[Revocation]:
+    """Return the revocations in the audit trail, which also has those from before feature level 13."""
+    created: dict[str, int] = {}
+    revoked = set()
+    for record in sorted(tables.audit.records(["token"]), key=audit.by_id):
+        if record.action == "created":
+            created[record.name] = record.time_ms
+        elif record.action == "revoked" and record.name in created:
+            revoked.add((record.name, created[record.name]))
+    return revoked
 
 
 def _keep_removals(old: Tables, fresh: Tables) -> None:

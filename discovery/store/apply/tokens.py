@@ -30,6 +30,9 @@ def put(ctx: ApplyContext, command: PutToken) -> Result:
     creator = ctx.client if ctx.level >= feature_levels.CONVERGENCE else ""
     token = msgspec.structs.replace(token, created_ms=ctx.wall_ms, creator=creator)
     ctx.tables.tokens = {**(kept if len(kept) < limits.TOKENS_MAX else valid), token.name: token}
+    if ctx.level >= feature_levels.REVOCATIONS:  # a backup from before a rotation can have a later expiry
+        removed = (old for name, old in tokens.items() if old.serial and ctx.tables.tokens.get(name) is not old)
+        ctx.tables.revoke(sorted((old.name, old.created_ms) for old in removed))
     return ctx.written(created=True)
 
 
@@ -49,4 +52,6 @@ def drop(ctx: ApplyContext, command: DropToken) -> Result:
     tokens = ctx.tables.tokens
     if command.name in tokens:
         ctx.tables.tokens = {name: token for name, token in tokens.items() if name != command.name}
+        if ctx.level >= feature_levels.REVOCATIONS:
+            ctx.tables.revoke([(command.name, tokens[command.name].created_ms)])
     return ctx.written(deleted=int(command.name in tokens))

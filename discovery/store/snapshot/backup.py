@@ -10,8 +10,8 @@ Format 1::
 Format 2 adds the required feature level to the header. It is written only if the content needs a level, so older
 versions still read the backups that they understand and reject the rest.
 
-A backup contains namespaces, services, leases, instances, keys, tokens (without secrets), drains (statuses set by
-operators) and the audit trail. It does not contain the change log, events or idempotency results.
+A backup contains namespaces, services, leases, instances, keys, tokens (without secrets), revocations, drains
+(statuses set by operators) and the audit trail. It does not contain the change log, events or idempotency results.
 """
 
 from __future__ import annotations

@@ -111,6 +111,7 @@ class Loader:
             "owners": self._owners,
             "departures": self._departures,
             "audit": self._audit,
+            "revocations": self.tables.revoke,
         }
 
     def load_rows(self, section: str, raw: msgspec.Raw) -> None:

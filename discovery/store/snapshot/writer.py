@@ -39,7 +39,7 @@ from discovery.store.tables.drains import Drain
 from discovery.store.tables.idempotency import StoredResult
 from discovery.store.tables.leases import LeaseRecord
 from discovery.store.tables.ledger import OwnerRow, owner_rows
-from discovery.store.tables.state import StagedRestore, Tables
+from discovery.store.tables.state import Revocation, StagedRestore, Tables
 
 FORMAT: Final = 1
 LENGTH: Final = struct.Struct(">I")
@@ -118,10 +118,11 @@ SECTIONS: Final[dict[str, Any]] = {
     "owners": OwnerRow,  # the token that each record is charged to
     "departures": Departure,  # the removals that agents must not undo
     "audit": AuditRecord,
+    "revocations": Revocation,
 }
-CONTENT: Final = ("namespaces", "services", "leases", "instances", "keys", "tokens", "drains", "audit")
+CONTENT: Final = ("namespaces", "services", "leases", "instances", "keys", "tokens", "drains", "audit", "revocations")
 """The sections in a backup: the current data and the audit trail, without changes and events."""
-NODE_ONLY: Final = frozenset({"audit", "dedup", "departures", "drains", "staged", "owners"})
+NODE_ONLY: Final = frozenset({"audit", "dedup", "departures", "drains", "staged", "owners", "revocations"})
 """The sections that are not sent to edges (read-only replicas)."""
 
 
@@ -140,6 +141,7 @@ class Snapshot:
         "_leases",
         "_namespaces",
         "_owners",
+        "_revocations",
         "_services",
         "_staged",
         "_tokens",
@@ -176,6 +178,7 @@ class Snapshot:
         self._drains = tables.drains.rows()
         self._departures = tables.departures.rows()
         self._tokens = [tables.tokens[name] for name in sorted(tables.tokens)]
+        self._revocations = list(tables.revocations)
         self._brakes: list[BrakeRow] = [
             (*key, brake.losses.copy(), sorted(brake.held.items()))
             for key, brake in sorted(tables.brakes.services.items(), key=_first)
@@ -228,11 +231,18 @@ class Snapshot:
         """
         instances = sum(len(service[4]) for service in self._services)
         counts = (len(self._namespaces), len(self._services), len(self._leases), instances, len(self._keys))
-        later: dict[str, list[Any]] = {"tokens": self._tokens, "drains": self._drains, "audit": self._audit}
+        later: dict[str, list[Any]] = {
+            "tokens": self._tokens,
+            "drains": self._drains,
+            "audit": self._audit,
+            "revocations": self._revocations,
+        }
         return dict(zip(CONTENT, counts, strict=False)) | {name: len(rows) for name, rows in later.items() if rows}
 
     def level(self) -> int:
         """Return the feature level required to restore the content, or 0."""
+        if self._revocations:
+            return feature_levels.REVOCATIONS
         if any(map(validation.has_container_rule, self._tokens)):
             return feature_levels.CONTAINERS
         if self._audit:
@@ -325,6 +335,7 @@ class Snapshot:
             "owners": owner_rows(self._owners, ordered),
             "departures": self._departures,
             "audit": _in_order(self._audit),
+            "revocations": self._revocations,
         }
 
 

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from itertools import islice
+
+from discovery import limits
 from discovery.model import Group, Token
 from discovery.store.tables.audit import AuditTrail
 from discovery.store.tables.brakes import Brakes
@@ -14,6 +18,9 @@ from discovery.store.tables.interning import Interner
 from discovery.store.tables.keyspace import Keyspace
 from discovery.store.tables.leases import Leases
 from discovery.store.tables.ledger import Ledger
+
+Revocation = tuple[str, int]
+"""The name and ``created_ms`` of a token. They stay the same in a rotation, but not if the name is used again."""
 
 
 class StagedRestore:
@@ -58,6 +65,7 @@ class Tables:
         departures: the removals that agents must not undo.
         ledger: the token that each record is charged to, for quotas.
         staged: a restore in progress.
+        revocations: the tokens that a restore must not bring back, oldest first.
     """
 
     __slots__ = (
@@ -76,6 +84,7 @@ class Tables:
         "ledger",
         "log",
         "revision",
+        "revocations",
         "serial",
         "staged",
         "time_ms",
@@ -102,6 +111,13 @@ class Tables:
         self.interner = Interner(lambda: catalog.instances)  # without a cycle, so that replaced tables are freed
         self.staged: StagedRestore | None = None
         self.tokens: dict[str, Token] = {}
+        self.revocations: dict[Revocation, None] = {}
+
+    def revoke(self, revocations: Iterable[Revocation]) -> None:
+        """Remember tokens that have ended, and forget the oldest if there are too many."""
+        self.revocations.update(dict.fromkeys(revocations))
+        for oldest in list(islice(self.revocations, max(0, len(self.revocations) - limits.REVOCATIONS_MAX))):
+            del self.revocations[oldest]
 
     def commit(self, group: Group) -> None:
         """Advance to the revision of ``group``, whose changes have been made, and append it to the change log."""

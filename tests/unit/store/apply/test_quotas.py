@@ -358,6 +358,7 @@ def test_largest_state_within_the_limits_fits_a_restore():
         "drains": (limits.INSTANCES_MAX + limits.DRAINS_RETAINED_MAX) * size(drain),
         "audit": (limits.AUDIT_KEY_RECORDS_MAX + (len(KINDS) - 1) * limits.AUDIT_RECORDS_MAX)
         * (limits.AUDIT_RECORD_BYTES + size(AuditRecord(big, big, "", "setting"))),
+        "revocations": limits.REVOCATIONS_MAX * size((label, big)),
     }
     assert set(sections) == set(CONTENT)
     framing = 1.01  # less than 32 bytes per 64 KiB

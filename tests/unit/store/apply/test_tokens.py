@@ -5,11 +5,24 @@ from __future__ import annotations
 import pytest
 
 from discovery import feature_levels, limits
-from discovery.access import host_tokens
-from discovery.command import DropToken, Failure, Meta, Put, PutToken, Stage, StartHistory, Switch, Written, encode
+from discovery.access import host_tokens, join_token, token_lifecycle
+from discovery.command import (
+    DropToken,
+    Failure,
+    Meta,
+    Put,
+    PutToken,
+    ReplaceToken,
+    Stage,
+    StartHistory,
+    Switch,
+    Written,
+    encode,
+)
 from discovery.model import Token
 from discovery.store import Store
 from discovery.store.snapshot import backup
+from discovery.store.snapshot.writer import NODE_ONLY
 
 
 def token(name="web", expires_ms=0, **fields):
@@ -116,3 +129,146 @@ def test_restore_keeps_the_access_of_operators_and_hosts_and_revives_no_removed_
             **dict.fromkeys(("admin", "operator-n1", "joined-edge-joined"), b"r"),
             **dict.fromkeys(("web", "joined-edge-back", "joined-edge-unknown"), b"s"),
         }
+
+
+def restore(log, saved):
+    """Restore a snapshot of a store by force."""
+    assert isinstance(log(Stage(5, 0, b"".join(saved.content()), saved.level(), True)), Written)
+    assert isinstance(log(Switch(5, 1, f"h{log.store.revision}", saved.head.revision, 0, True)), Written)
+
+
+def create(log, name="web", secret=b"1", rules=("read",), ttl_ms=0):
+    log.time_ms += 1_000
+    assert log(PutToken(Token(name, secret * 32, rules, 0, ttl_ms and log.time_ms + ttl_ms))).created
+
+
+def rotate(log, ttl_ms=None):
+    old = log.store.token("web")
+    new = token_lifecycle.retire(token_lifecycle.rotate(old, b"2" * 32, ttl_ms, log.time_ms), 0, log.time_ms)
+    assert isinstance(log(ReplaceToken(old, new)), Written)
+
+
+def secrets(log):
+    return {secret.name: secret.digest[:1] for secret in token_lifecycle.secrets_of(log.store.tokens())}
+
+
+@pytest.mark.parametrize(
+    ("name", "rules"),
+    [
+        ("web", ("register:default/web",)),
+        ("admin", ("operate",)),
+        ("join-node-1", (join_token.RULES["node"],)),
+        ("joined-edge-e1", host_tokens.EDGE_RULES),
+    ],
+)
+def test_revoked_token_stays_out_after_restarts_and_repeated_restores(log, name, rules):
+    create(log, name, rules=rules)
+    saved = log.store.snapshot()
+    log(DropToken(name))
+    for _ in range(2):
+        log.store = Store.load(log.store.snapshot().chunks())
+        restore(log, saved)
+        assert secrets(log) == {}
+
+
+def test_restore_keeps_the_token_that_took_the_name_of_a_revoked_one(log):
+    create(log)
+    saved = log.store.snapshot()
+    log(DropToken("web"))
+    create(log, secret=b"2")
+    restore(log, saved)
+    assert secrets(log) == {"web": b"2"}
+
+
+def test_restore_keeps_the_token_that_took_the_name_of_an_expired_one(log):
+    create(log, ttl_ms=500)
+    saved = log.store.snapshot()
+    create(log, secret=b"2")
+    restore(log, saved)
+    assert secrets(log) == {"web": b"2"}
+
+
+def test_restore_keeps_a_token_that_was_created_again_within_a_millisecond(log):
+    create(log)
+    saved = log.store.snapshot()
+    log(DropToken("web"))
+    log(PutToken(Token("web", b"2" * 32, ("read",))))
+    restore(log, saved)
+    assert secrets(log) == {"web": b"2"}
+
+
+def test_restore_does_not_bring_back_the_old_secret_of_a_rotated_token(log):
+    create(log)
+    saved = log.store.snapshot()
+    rotate(log)
+    restore(log, saved)
+    assert secrets(log) == {"web~1": b"2"}
+
+
+def test_old_secret_stays_out_after_its_rotated_token_has_expired(log):
+    create(log)
+    saved = log.store.snapshot()
+    rotate(log, ttl_ms=500)
+    create(log, "other")  # this removes the expired token
+    restore(log, saved)
+    assert secrets(log) == {"other": b"1"}
+
+
+def test_revocation_does_not_depend_on_the_clock(log):
+    create(log)
+    saved = log.store.snapshot()
+    log.store.apply(encode(DropToken("web")), Meta(9, 1, log.time_ms, wall_ms=log.time_ms - 86_400_000))
+    restore(log, saved)
+    assert secrets(log) == {}
+
+
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+def test_backup_carries_its_revocations_into_a_rebuilt_cluster(log, new_log, order):
+    create(log)
+    backups = [log.store.snapshot()]
+    log(DropToken("web"))
+    backups.append(log.store.snapshot())
+    rebuilt = new_log()
+    for position in order:
+        restore(rebuilt, backups[position])
+    assert secrets(rebuilt) == {}
+
+
+def test_restore_adds_the_tokens_of_another_cluster_except_its_join_tokens(log, new_log):
+    create(log)
+    create(log, "join-node-1", rules=(join_token.RULES["node"],))
+    rebuilt = new_log()
+    rebuilt.time_ms += 60_000
+    create(rebuilt, secret=b"2")
+    rebuilt(DropToken("web"))  # another token of that name
+    create(rebuilt, "join-edge-1", rules=(join_token.RULES["edge"],))
+    restore(rebuilt, log.store.snapshot())
+    assert secrets(rebuilt) == {"web": b"1", "join-edge-1": b"1"}
+
+
+def test_restore_keeps_a_revocation_from_before_the_upgrade(new_log):
+    log = new_log(level=feature_levels.AUDIT)
+    create(log)
+    create(log, "db")
+    saved = log.store.snapshot()
+    log(DropToken("web"))
+    log.level = feature_levels.LEVEL
+    restore(log, saved)
+    assert secrets(log) == {"db": b"1"}
+
+
+def test_revocations_are_not_stored_below_their_level(new_log):
+    log = new_log(level=feature_levels.AUDIT)
+    create(log)
+    log(DropToken("web"))
+    assert b"revocations" not in b"".join(log.store.snapshot().chunks())
+    assert log.store.snapshot().level() == feature_levels.AUDIT
+
+
+def test_only_the_latest_revocations_are_stored_and_edges_get_none(log, monkeypatch):
+    monkeypatch.setattr(limits, "REVOCATIONS_MAX", 2)
+    for name in ("a", "b", "c"):
+        create(log, name)
+        log(DropToken(name))
+    assert log.store.snapshot().counts()["revocations"] == 2
+    assert b"revocations" not in b"".join(log.store.snapshot().chunks(NODE_ONLY))
