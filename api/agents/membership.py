@@ -175,7 +175,9 @@ async def heartbeat(call: Call) -> web.StreamResponse:
         conditions = tuple(Condition(**condition) for condition in fields.get("conditions", ()))
         contacts.report(name, fields["revision"], conditions)
     authority = cast(NodeApp, call.app).authority
-    headers = {**_VISIBLE, trust.HEADER: authority.digest} if authority and authority.digest else _VISIBLE
+    headers = _VISIBLE | contacts.wall_clock.exchange(name, call.request.headers)
+    if authority and authority.digest:
+        headers[trust.HEADER] = authority.digest
     return call.app.respond_json(call.request, 204, None, headers)
 
 

@@ -9,8 +9,9 @@ import asyncio
 import json
 import logging
 import math
+import time
 import uuid
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
@@ -28,6 +29,7 @@ from discovery.errors import NotApplied, RegistryError
 from discovery.keys import consul_names, consul_records
 from discovery.keys.agents import AgentInfo, Registration
 from discovery.model import is_host_name
+from discovery.registry.clocks import EdgeClock
 from discovery.retry.server_list import ServerList
 from discovery.security import client_tls
 from discovery.system import host
@@ -97,6 +99,7 @@ class ClusterClient:
 
     Attributes:
         conditions: returns the conditions to send with a heartbeat.
+        wall_clock: compares this host's clock with the cluster's at each heartbeat.
     """
 
     def __init__(
@@ -107,6 +110,7 @@ class ClusterClient:
         self._token = token
         self._revision = revision
         self.conditions: Callable[[], Sequence[Condition]] = tuple
+        self.wall_clock = EdgeClock()
         self._announced_ca = ""
         self._bundle: trust.Bundle | None = None
 
@@ -132,12 +136,13 @@ class ClusterClient:
         fields: dict[str, object] = {"registration": registration, "revision": self._revision()}
         if conditions := self.conditions():
             fields["conditions"] = conditions
+        path, started = f"/api/v1/agents/{name}/heartbeat", time.monotonic()
+        announced: Mapping[str, str] = {}
         try:
-            reply = await self._send("PUT", f"/api/v1/agents/{name}/heartbeat", msgspec.json.encode(fields))
-        except RegistryError:
-            self._announced_ca = ""
-            raise
-        self._announced_ca = reply.headers.get(trust.HEADER, "")
+            announced = (await self._send("PUT", path, msgspec.json.encode(fields), self.wall_clock.headers)).headers
+        finally:
+            self._announced_ca = announced.get(trust.HEADER, "")
+            self.wall_clock.compare(announced, time.monotonic() - started, time.time())
 
     async def bundle(self) -> trust.Bundle | None:
         """Return the CAs that the last heartbeat announced, fetching them if they are new; ``None`` if unknown."""
@@ -154,8 +159,8 @@ class ClusterClient:
         """Post a report that is safe to repeat. Raises RegistryError."""
         return (await self._send("POST", path, body)).body
 
-    async def _send(self, method: str, path: str, body: bytes) -> Reply:
-        headers: dict[str, str] = {hdrs.CONTENT_TYPE: "application/json"}
+    async def _send(self, method: str, path: str, body: bytes, extra: Mapping[str, str] | None = None) -> Reply:
+        headers: dict[str, str] = {hdrs.CONTENT_TYPE: "application/json", **(extra or {})}
         if token := self._token():
             headers[hdrs.AUTHORIZATION] = f"Bearer {token}"
         reply = await self._upstream.send(Request(method, path, headers, body, repeatable=True, attempt_s=ATTEMPT_S))

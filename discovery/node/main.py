@@ -115,6 +115,7 @@ class Node:
         self._frontend.definition_errors = self._services.reconciler.error_count
         parts = (control, self._certificates, self._client_files, self._host, self._services.reconciler)
         self._registry.conditions += [part.conditions for part in parts]
+        self._registry.conditions.append(self._registry.agents.wall_clock.conditions)
         self._xds = self._xds_server() if settings.xds_fds else None
 
     def _local_services(self) -> LocalServices:
@@ -168,6 +169,7 @@ class Node:
         self._spawn("client files", self._client_files.run(self._registry.status, self._bundle, self._agent.wake))
         self._spawn("consul", CheckReaper(self._registry).run())
         self._spawn("former members", self._member_reaper.run())
+        self._spawn("clock", self._registry.agents.wall_clock.run())
         self._spawn("locality", Relocator(self._registry).run())
         self._spawn("sync settings", SyncReaper(self._registry).run())
         await self._stop.wait()

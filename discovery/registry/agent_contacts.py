@@ -19,6 +19,7 @@ from discovery.feed.frames import Sample
 from discovery.keys.agents import TTL_MS
 from discovery.lease.heartbeats import MISSING, Beat
 from discovery.lease.leadership import BackgroundTasks, Consensus
+from discovery.registry.clocks import NodeClock
 from discovery.registry.metrics import condition_samples
 
 # The RPC kind is sent between nodes of different versions and must not change.
@@ -80,6 +81,7 @@ class AgentContacts:
 
     Attributes:
         own_conditions: returns the conditions of this node's host.
+        wall_clock: compares this node's clock with those of its peers and edges.
     """
 
     def __init__(
@@ -98,6 +100,7 @@ class AgentContacts:
         self._exists = exists
         self._clock = clock
         self.own_conditions: Callable[[], tuple[Condition, ...]] = tuple
+        self.wall_clock = NodeClock(raft, clock)
         # edge -> revisions behind, time and conditions, oldest first
         self._reports: dict[str, tuple[int, float, tuple[Condition, ...]]] = {}
         self._prune_above = 0

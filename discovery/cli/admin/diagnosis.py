@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime
-from statistics import median_low
 from typing import Any, Final, Literal
 
 import msgspec
@@ -23,7 +22,6 @@ from discovery.keys.agents import learns_members
 from discovery.security import rotation_plan
 
 LAG_ENTRIES_MAX: Final = 1_000  # a smaller lag is normal under load
-CLOCK_SKEW_S_MAX: Final = 5.0  # the Date header has a resolution of one second, and responses take time
 SYNC_S_MAX: Final = 0.1  # the mean fsync time above which a disk is reported as slow
 SYNCS_MIN: Final = 50  # one slow fsync among the first few does not indicate a slow disk
 CERTIFICATE_S_SOON: Final = 30 * 24 * 3600.0
@@ -70,7 +68,6 @@ class NodeReport(msgspec.Struct, frozen=True):
         cluster: the node's view of the cluster (``/api/v1/cluster``).
         metrics: samples with their labels, by metric name.
         error_status: the HTTP status if the request for ``cluster`` or ``metrics`` failed, otherwise 0.
-        clock_offset_s: the node's clock minus the local clock.
         now: the local Unix time.
         quotas: usage of each resource (``/api/v1/quotas``).
         tokens: ``/api/v1/tokens``, if one needs attention and the client may list them.
@@ -83,7 +80,6 @@ class NodeReport(msgspec.Struct, frozen=True):
     cluster: Mapping[str, Any] = {}
     metrics: Samples = {}
     error_status: int = 0
-    clock_offset_s: float | None = None
     now: float = 0.0
     quotas: Sequence[Mapping[str, Any]] = ()
     tokens: Sequence[Mapping[str, Any]] = ()
@@ -410,18 +406,6 @@ def _finding(host: str, condition: Condition) -> Finding:
     return Finding(condition.kind, host, condition.what, condition.remedy)
 
 
-def _check_clocks(view: ClusterView) -> Iterator[Finding]:
-    clocks = {node.id: node.clock_offset_s for node in view.reachable if node.clock_offset_s is not None}
-    median = median_low(clocks.values()) if len(clocks) > 1 else 0.0
-    for id, clock in clocks.items():
-        skew_s = clock - median
-        if len(clocks) > 1 and abs(skew_s) > CLOCK_SKEW_S_MAX:
-            what = f"has a clock that is {abs(skew_s):.0f} s {'ahead of' if skew_s > 0 else 'behind'} the other nodes"
-            yield Finding(
-                "advice", id, what, "set up NTP; clock skew affects certificates and event times, but not leases"
-            )
-
-
 def _check_versions(view: ClusterView) -> Iterator[Finding]:
     versions = {str(member["id"]): str(member.get("version") or "") for member in view.members}
     if len(set(filter(None, versions.values()))) > 1:
@@ -629,7 +613,6 @@ RULES: Final[tuple[Callable[[ClusterView], Iterator[Finding]], ...]] = (
     _check_cluster_size,
     _check_replication_lag,
     _check_edges,
-    _check_clocks,
     _check_quotas,
     _check_brakes,
     _check_versions,

@@ -8,7 +8,6 @@ import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
-from email.utils import parsedate_to_datetime
 from typing import Any, Final
 
 import click
@@ -89,7 +88,6 @@ def _probe_node(id: str, url: str, token: str, timeout_s: float) -> NodeReport:
     try:
         with Client([url], token, timeout_s) as node:
             ready = node.send("GET", "/readyz", failover_on=frozenset())
-            now = time.time()
             response, metrics = node.get(PATH), node.get("/metrics")
             cluster = response.json() if response.ok else {}
             quotas = _fetch_list(node, "quotas") if b"discovery_quota_limit" in metrics.body else ()  # 0.1.0 has none
@@ -104,8 +102,7 @@ def _probe_node(id: str, url: str, token: str, timeout_s: float) -> NodeReport:
         cluster=cluster,
         metrics=_parse_metrics(metrics.body.decode(errors="replace")) if metrics.ok else {},
         error_status=next((reply.status for reply in (response, metrics) if not reply.ok), 0),
-        clock_offset_s=_clock_offset_s(ready, now),
-        now=now,
+        now=time.time(),
         quotas=quotas,
         tokens=tokens,
     )  # fmt: skip
@@ -128,13 +125,6 @@ def _readiness_failures(ready: Response) -> tuple[tuple[str, str], ...]:
         return tuple((str(error["field"]), str(error["rule"])) for error in errors)
     except (ValueError, AttributeError, KeyError, TypeError):
         return (("readyz", f"HTTP status {ready.status}"),)
-
-
-def _clock_offset_s(response: Response, now: float) -> float | None:
-    try:
-        return parsedate_to_datetime(response.headers["date"]).timestamp() - now
-    except (KeyError, ValueError):
-        return None
 
 
 def _parse_metrics(text: str) -> Samples:

@@ -84,3 +84,14 @@ class ClockOffset:
     def set(self, seconds: int) -> None:
         """Set the clock ``seconds`` ahead of the host's, or behind it if negative."""
         self._page[:] = struct.pack("q", seconds)
+
+
+class HostClocks(dict[str, ClockOffset]):
+    """The wall clocks of hosts, by ID. Each is created at its first use, and is right until it is set."""
+
+    def __init__(self, gcc: str, folder: Path) -> None:
+        self._folder, self._library = folder, build(gcc, folder)
+
+    def __missing__(self, id: str) -> ClockOffset:
+        self[id] = ClockOffset(self._folder / f"{id}.offset", self._library)
+        return self[id]

@@ -18,6 +18,7 @@ from unittest.mock import patch
 from discovery.cli.setup import runners
 from discovery.cli.setup.layout import Layout
 from harness.cluster.cli import run_cli
+from harness.cluster.clocks import HostClocks
 from harness.cluster.installations import EdgeHost, Host
 from harness.cluster.nodes import Cluster
 from harness.cluster.setup_hosts import join_commands
@@ -32,11 +33,19 @@ class SecuredCluster:
         workers: the number of DNS workers per node.
         options: options of the nodes' daemons, which override their configuration.
         init: options of ``discovery init``.
+        clocks: gives each daemon a wall clock of its own.
     """
 
     def __init__(
-        self, folder: Path, size: int = 1, workers: int = 1, options: Sequence[str] = (), init: Sequence[str] = ()
+        self,
+        folder: Path,
+        size: int = 1,
+        workers: int = 1,
+        options: Sequence[str] = (),
+        init: Sequence[str] = (),
+        clocks: HostClocks | None = None,
     ) -> None:
+        self._clocks = clocks
         self._folder, self._init, self._stack = folder, init, contextlib.ExitStack()
         self.nodes = [Host(f"n{number + 1}", folder, workers=workers, options=options) for number in range(size)]
         self.node, self.cluster = self.nodes[0], Cluster.of(self.nodes)
@@ -69,6 +78,8 @@ class SecuredCluster:
         command = runners.command(Layout(host.home, host.data), is_edge)
         host.start_command = [*command, "--dns-workers", str(host.workers)]
         host.prefix = ("env", *(f"--unset={name}" for name in _CLIENT_VARIABLES), "DISCOVERY_PROFILE=")
+        if self._clocks is not None:
+            host.prefix = (*host.prefix, *self._clocks[host.id].prefix)
         self._stack.callback(host.close)
         with patch.multiple(runners.Detached, start=lambda _: host.start(), check=check):
             environment = dict.fromkeys(_CLIENT_VARIABLES) | {"DISCOVERY_PROFILE": str(host.profile)}

@@ -33,6 +33,7 @@ class Contacts:
     def __init__(self) -> None:
         self.renewed: list[int] = []
         self.revisions: dict[str, int] = {}
+        self.wall_clock = SimpleNamespace(exchange=lambda edge, headers: {})
 
     async def renew(self, lease: int) -> bool:
         self.renewed.append(lease)

@@ -35,9 +35,7 @@ def member(id: str, **more: Any) -> dict[str, Any]:
 
 def node(id: str, cluster: dict[str, Any] | None = None, **more: Any) -> NodeReport:
     status = {"node": id, "leader": "n1", "history": "abc", "processes": [], **(cluster or {})}
-    return msgspec.structs.replace(
-        NodeReport(id, f"http://{id}:8500", cluster=status, clock_offset_s=0.0, now=NOW), **more
-    )
+    return msgspec.structs.replace(NodeReport(id, f"http://{id}:8500", cluster=status, now=NOW), **more)
 
 
 def view_with(*members: dict[str, Any], cluster: dict[str, Any] | None = None, **others: NodeReport) -> ClusterView:
@@ -111,12 +109,6 @@ CASES: list[tuple[ClusterView, dict[str, str], dict[str, str]]] = [
     (view_with(n2=node("n2", error_status=403)), {}, {"n2": "denied access (HTTP 403)"}),
     (view_with(n2=node("n2", CRASH_LOOP)), {"n2": "dns-0 process that keeps exiting; next restart in 1.6 s"}, {}),
     (view_with(n2=node("n2", STARTED)), {}, {"n2": "has started its node process 5 times"}),
-    (view_with(n2=node("n2", clock_offset_s=-40.2)), {}, {"n2": "40 s behind the other nodes"}),
-    (
-        view_with(n1=node("n1", clock_offset_s=90), n2=node("n2", clock_offset_s=90), n3=node("n3", clock_offset_s=90)),
-        {},
-        {},
-    ),
     (view_with(n2=synced(3, 0.9)), {}, {}),
     (view_with(n2=synced(30, 9.0)), {}, {"n2": "fsync takes 0.30 s"}),
     (view_with(member("n2", applied=200)), {}, {"n2": "4,800 entries behind"}),
