@@ -13,6 +13,7 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Final, Protocol, runtime_checkable
+from urllib.parse import unquote
 
 from aiohttp import hdrs, web
 from msgspec import structs
@@ -44,6 +45,7 @@ RECHECK_INTERVAL_S: Final = 2.0  # how often the tokens of open watches are chec
 CATCH_UP_INTERVAL_S: Final = 0.05  # limits the load that unknown tokens can put on the leader
 CONSUL_PREFIX: Final = "/v1/"
 _BACKUP_ROUTES: Final = ("snapshot", "consul_snapshot")
+_TOKEN_PATHS: Final = ("/api/v1/tokens/", "/v1/acl/")
 _CONSUL_TOKEN: Final = istr("X-Consul-Token")
 
 
@@ -336,6 +338,7 @@ def audited(route: Route) -> Route:
 def _audited(handler: Callable[[Call], Awaitable[web.StreamResponse]]) -> Callable[[Call], Awaitable[object]]:
     async def handle(call: Call) -> web.StreamResponse:
         outcome: object = "aborted"
+        request = _describe(call)  # while a token that it revokes still exists
         try:
             response = await handler(call)
             outcome = response.status
@@ -344,12 +347,17 @@ def _audited(handler: Callable[[Call], Awaitable[web.StreamResponse]]) -> Callab
             outcome = f"{error.status}, {error.detail}"
             raise
         finally:
-            log.info("operator request: %s, result: %s", _describe(call), outcome)
+            log.info("operator request: %s, result: %s", request, outcome)
 
     return handle
 
 
 def _describe(call: Call) -> str:
-    """Describe a request for the log, without its query, which may contain a token."""
-    path = codec.excerpt(call.request.raw_path.partition("?")[0])
-    return f"{call.actor or 'unknown'} {call.request.method} {path}"
+    """Describe a request for the log, without its query or any part of its path that may be a token's value."""
+    path = call.request.raw_path.partition("?")[0]
+    if any(token_path in unquote(path) for token_path in _TOKEN_PATHS):
+        path = "/".join(
+            "REDACTED" if token_lifecycle.may_be_secret(part) and call.store.token(part) is None else part
+            for part in path.split("/")
+        )
+    return f"{call.actor or 'unknown'} {call.request.method} {codec.excerpt(path)}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable, Mapping
 from typing import Any, Final
@@ -17,10 +18,10 @@ from discovery.api.request.pagination import PAGE_QUERY, names_after, page_of, t
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, views
 from discovery.api.schema.requests import LABEL
-from discovery.api.schema.responses import NewToken, OldSecretView, RotatedToken, Tokens, TokenView
-from discovery.api.schema.types import DURATION, Body, Field, Kind, described, list_of, nullable
+from discovery.api.schema.responses import NewToken, OldSecretView, RevokedToken, RotatedToken, Tokens, TokenView
+from discovery.api.schema.types import DURATION, TEXT, Body, Field, Kind, described, list_of, nullable
 from discovery.command import DropToken, PutToken, ReplaceToken, Written
-from discovery.errors import Conflict, NotApplied, NotFound, PreconditionFailed
+from discovery.errors import Conflict, InvalidInput, NotApplied, NotFound, PreconditionFailed
 from discovery.lease.leadership import require_level
 from discovery.model import Token
 from discovery.security import tokens
@@ -43,10 +44,16 @@ def _secret(field: str, value: object) -> str:
     return value
 
 
+def _name_as_given(field: str, value: object) -> object:
+    """Validate a name but keep its case, so that a secret in its place can be recognized."""
+    LABEL.read(field, value)
+    return value
+
+
 RULE: Final = described(Kind(_rule, {"type": "string"}), "A permission, optionally followed by its scope")
 CREATE: Final = Body(
     {
-        "name": Field(LABEL, "The token's name, which is also its prefix", required=True),
+        "name": Field(replace(LABEL, read=_name_as_given), "The token's name, which is also its prefix", required=True),
         "allow": Field(
             list_of(RULE, limits.TOKEN_RULES_MAX),
             "Rules such as read, register:default/web, operate:default, read:key:config/* or operate:alias:*.example",
@@ -65,6 +72,7 @@ ROTATE: Final = Body(
         "ttl": Field(nullable(DURATION), "Time until the token expires; by default as long as before, null for never"),
     }
 )
+REVOKE: Final = Body({"token": Field(TEXT, "The value or the name of the token", required=True)})
 RETIRE: Final = Body({"overlap": Field(DURATION, "The longest time that the old secrets still work", required=True)})
 EXTEND: Final = Body(
     {
@@ -101,8 +109,10 @@ async def create(call: Call) -> web.StreamResponse:
     """
     _reject_idempotency_key(call)
     fields = _read(call, CREATE)
+    if await _owner(call, fields["name"]):
+        codec.reject("name", "must not be the secret of a token")
     expires_ms = 0 if fields.get("ttl") is None else _now_ms() + fields["ttl"]
-    text, token = tokens.generate(fields["name"], tuple(fields["allow"]), expires_ms)
+    text, token = tokens.generate(codec.ascii_lower(fields["name"]), tuple(fields["allow"]), expires_ms)
     codec.reject_all(codec.field_error(error.field, error.rule, error.value) for error in validation.token(token))
     if validation.has_container_rule(token) and join_token.RULES["edge"] not in token.rules:
         rule = "can have a rule for containers only in a join token: use `discovery tokens join --edge --containers`"
@@ -193,16 +203,44 @@ def _name(call: Call) -> str:
 
 
 def _not_found(name: str) -> NotFound:
+    if token_lifecycle.may_be_secret(name):
+        return NotFound("no token has this name or value; see `discovery tokens list`")
     return NotFound(f"no token {codec.excerpt(name)}; see `discovery tokens list`")
+
+
+async def _owner(call: Call, text: str) -> str:
+    """Return the name of the token that has a value, which may be a join or login token, or an empty string."""
+    if not token_lifecycle.may_be_secret(text):
+        return ""
+    await call.registry.barrier()
+    with contextlib.suppress(InvalidInput):
+        text = join_token.decode(text).secret
+    secret = call.app.tokens.verify(text)
+    return "" if secret is None else token_lifecycle.name_of(secret.name)
+
+
+async def _revoke(call: Call, text: str) -> tuple[str, Written]:
+    """Revoke the token with a name or a value, and return its name. Raises NotFound."""
+    name = await _owner(call, text) or codec.ascii_lower(text)
+    if token_lifecycle.may_be_secret(name) and call.store.token(name) is None:
+        name = ""  # keep it out of the Raft log, but let a repeated request find its stored result
+    result = await call.write(DropToken(name))
+    if not result.deleted:
+        raise _not_found(codec.ascii_lower(text))
+    return name, result
 
 
 async def revoke(call: Call) -> web.StreamResponse:
     """Revoke a token. Each node rejects it as soon as it has applied the change."""
-    name = codec.ascii_lower(call.parameters["name"])
-    result = await call.write(DropToken(name))
-    if not result.deleted:
-        raise _not_found(name)
+    _, result = await _revoke(call, call.parameters["name"])
     return await call.write_response(result, 204)
+
+
+async def revoke_value(call: Call) -> web.StreamResponse:
+    """Revoke a token by its value, without putting that into a URL."""
+    name, result = await _revoke(call, REVOKE.read(call.body)["token"].strip())
+    body: RevokedToken = {"name": name or None}
+    return await call.write_response(result, 200, body)
 
 
 async def list_tokens(call: Call) -> web.StreamResponse:
@@ -239,12 +277,17 @@ def _expires(token: Token) -> str | None:
     return views.timestamp(token.expires_ms) if token.expires_ms else None
 
 
-def _action(handler: Callable[[Call], object], body: Body, response: type) -> Route:
+def _post(handler: Callable[[Call], object], body: Body, response: type) -> dict[str, Endpoint]:
     endpoint = Endpoint(
         handler, "write", body_max=limits.HTTP_BODY_BYTES_MAX, body=body, responses={200: response},
         permission="operate", scope="all",
     )  # fmt: skip
-    return Route(f"token_{handler.__name__}", f"/api/v1/tokens/{{name}}/{handler.__name__}", {"POST": endpoint})
+    return {"POST": endpoint}
+
+
+def _action(handler: Callable[[Call], object], body: Body, response: type) -> Route:
+    action = handler.__name__
+    return Route(f"token_{action}", f"/api/v1/tokens/{{name}}/{action}", _post(handler, body, response))
 
 
 ROUTES: Final = (
@@ -277,6 +320,7 @@ ROUTES: Final = (
         "/api/v1/tokens/{name}",
         {"DELETE": Endpoint(revoke, "write", responses={204: None}, permission="operate", scope="all")},
     ),
+    Route("revocations", "/api/v1/revocations", _post(revoke_value, REVOKE, RevokedToken)),
     _action(rotate, ROTATE, RotatedToken),
     _action(retire, RETIRE, TokenView),
     _action(extend, EXTEND, TokenView),

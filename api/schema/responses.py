@@ -161,6 +161,12 @@ class NewToken(TypedDict):
     expires: str | None
 
 
+class RevokedToken(TypedDict):
+    """The name of a revoked token. It is null in the response to a repeated request."""
+
+    name: str | None
+
+
 class Tokens(TypedDict):
     """A page of tokens."""
 

@@ -35,6 +35,11 @@ def name_of(text: str) -> str:
     return text.partition(".")[0].partition(_SEPARATOR)[0]
 
 
+def may_be_secret(text: str) -> bool:
+    """Return whether a text in place of a token's name could be its value, and so must not be logged or stored."""
+    return len(text) >= limits.TOKEN_SECRET_CHARS_MIN or name_of(text) != text
+
+
 def is_expired(subject: Token | OldSecret, now_ms: float) -> bool:
     """Return whether a token or an old secret has expired."""
     return 0 < subject.expires_ms <= now_ms

@@ -64,7 +64,8 @@ Examples:
   discovery tokens rotate web > web.token.new   # the old secret works for another hour
   discovery tokens extend prometheus --ttl 365d
   discovery tokens join --edge --ttl 1h         # prints the command that adds a host
-  discovery tokens revoke web""",
+  discovery tokens revoke web
+  discovery tokens revoke "$(cat leaked.token)" # by its value""",
 )
 def tokens() -> None:
     """Create, list, rotate and revoke API tokens and join tokens."""
@@ -257,7 +258,7 @@ def rotate(name: str, overlap: float, ttl: float | str | None, login: bool, as_j
     if overlap * 1000 > limits.TOKEN_TTL_MS_MAX:
         raise click.BadParameter("must be at most 100 years", param_hint="--overlap")
     with Client(**connection) as node:
-        path = _action_path(name, "rotate")
+        path = _action_path(node, name, "rotate")
         _refuse_other_host(node, name.lower(), connection["servers"], options.token_file_in_use())
         cluster = _invitation(node) if login else None
         response = _post(node, {"overlap": None, **_ttl(ttl)}, NOT_APPLIED, path)
@@ -266,7 +267,7 @@ def rotate(name: str, overlap: float, ttl: float | str | None, login: bool, as_j
         _update_files(token, connection["servers"], options.token_file_in_use())
         if token["is_own"]:
             node.token = token["token"]
-        response = options.send(node, "POST", _action_path(name, "retire"), {"overlap": overlap})
+        response = options.send(node, "POST", http.path("tokens", name, "retire"), {"overlap": overlap})
     hint = f"the new secret works, but so does the old one; run `discovery tokens extend {name} --overlap TIME`"
     output.note(_describe(output.require_success(response, hint).json()))
 
@@ -288,14 +289,17 @@ def extend(name: str, ttl: float | str | None, overlap: float | None, as_json: b
     """
     if not (body := _ttl(ttl) | ({} if overlap is None else {"overlap": overlap})):
         raise click.UsageError("--ttl or --overlap is required, such as --ttl 30d")
-    token = options.request("POST", _action_path(name, "extend"), body, **connection).json()
+    with Client(**connection) as node:
+        token = output.require_success(options.send(node, "POST", _action_path(node, name, "extend"), body)).json()
     output.print_json(token) if as_json else click.echo(_describe(token))
 
 
-def _action_path(name: str, action: str) -> str:
+def _action_path(node: Client, name: str, action: str) -> str:
     """Return the path of an action on a token. A whole token must not get into a path, which is logged."""
     if token_lifecycle.name_of(name) != name:
         raise click.BadParameter("must be the token's name, the text before its first ~ or dot", param_hint="NAME")
+    if not _is_name(node, name):
+        output.fail("no token has this name; see `discovery tokens list`")
     return http.path("tokens", name, action)
 
 
@@ -368,7 +372,8 @@ def _row(token: Mapping[str, Any]) -> tuple[object, ...]:
 def revoke(name: str, as_json: bool, **connection: Any) -> None:
     """Revoke a token.
 
-    NAME is a name from `discovery tokens list`, a join token or a login token. Hosts that have joined are not affected.
+    NAME is a name from `discovery tokens list`, or the value of a token, a join token or a login token. Hosts that have
+    joined are not affected.
     """
     prefixes = ("discovery-node-", "discovery-edge-", "discovery-login-", "discovery join", "discovery login")
     if name.strip().startswith(prefixes) and len(name) > NAME_CHARS_MAX:
@@ -376,9 +381,21 @@ def revoke(name: str, as_json: bool, **connection: Any) -> None:
             name = join_tokens.parse(name).name
         except InvalidInput as error:
             output.fail(error.detail, code=2)
-    options.request("DELETE", http.path("tokens", name), **connection)
+    with Client(**connection) as node:
+        if _is_name(node, name):
+            output.require_success(options.send(node, "DELETE", http.path("tokens", name)))
+        else:
+            response = options.send(node, "POST", f"{API}revocations", {"token": name})
+            name = output.require_success(response).json()["name"]
     if as_json:
         output.print_json({"revoked": name})
+
+
+def _is_name(node: Client, text: str) -> bool:
+    """Return whether a text is certainly no secret. Proxies and older nodes log the path of a request."""
+    if not token_lifecycle.may_be_secret(text):
+        return True
+    return any(token["name"] == text.lower() for token in _get(node, "tokens?limit=10000")["tokens"])
 
 
 def _refuse_other_host(node: Client, name: str, servers: Sequence[str], own_file: Path | None) -> None:

@@ -73,6 +73,7 @@ REQUESTS = [
     ("POST", "/api/v1/tokens", {"name": "spare", "allow": ["read"]}),
     *(("POST", f"/api/v1/tokens/spare/{action}", {"overlap": "1h"}) for action in ("rotate", "retire", "extend")),
     ("DELETE", "/api/v1/tokens/spare", None),
+    ("POST", "/api/v1/revocations", {"token": "spare.secret"}),
     ("PUT", "/api/v1/snapshot", "not a backup"),
     ("PUT", "/v1/agent/service/deregister/w1", None),
     ("PUT", "/v1/agent/service/maintenance/w1?enable=true&reason=r", None),

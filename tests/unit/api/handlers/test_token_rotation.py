@@ -186,7 +186,7 @@ async def test_invalid_requests_change_nothing(closed, registry):
     assert registry.store.tokens() == before
 
 
-async def test_backup_has_both_secrets_and_a_restore_keeps_a_later_rotation(closed, registry):
+async def test_restore_keeps_a_later_rotation_and_revocation(closed, registry):
     async def snapshot(method, query="", body=None):
         response = await closed.client.request(method, f"/api/v1/snapshot{query}", body, bearer(OPERATOR))
         assert response.status == 200, response.body
@@ -199,7 +199,7 @@ async def test_backup_has_both_secrets_and_a_restore_keeps_a_later_rotation(clos
     assert await closed.accepts(first, second, third) == [False, False, True]
     await closed.cli("tokens", "revoke", "web")
     await snapshot("PUT", "?force=true", backup)
-    assert await closed.accepts(first, second, third) == [True, True, False]
+    assert await closed.accepts(first, second, third) == [False, False, False]
 
 
 @pytest.mark.parametrize("kind", ["edge", "node"])

@@ -205,6 +205,15 @@ def test_restore_does_not_bring_back_the_old_secret_of_a_rotated_token(log):
     assert secrets(log) == {"web~1": b"2"}
 
 
+def test_backup_has_both_secrets_of_a_rotation_in_progress(log, new_log):
+    create(log)
+    old = log.store.token("web")
+    log(ReplaceToken(old, token_lifecycle.rotate(old, b"2" * 32, None, log.time_ms)))
+    rebuilt = new_log()
+    restore(rebuilt, log.store.snapshot())
+    assert secrets(rebuilt) == {"web": b"1", "web~1": b"2"}
+
+
 def test_old_secret_stays_out_after_its_rotated_token_has_expired(log):
     create(log)
     saved = log.store.snapshot()
