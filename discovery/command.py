@@ -91,7 +91,11 @@ class ReportChecks(msgspec.Struct, frozen=True, array_like=True, tag="judge"):
 
 
 class Relocation(msgspec.Struct, frozen=True, array_like=True):
-    """The host and locality that an instance inherits. It is ignored unless the instance is at ``revision``."""
+    """What an instance inherits. It is ignored unless the instance is at ``revision``.
+
+    Args:
+        address: its new address, or empty. It needs feature level 13.
+    """
 
     namespace: str
     service: str
@@ -99,12 +103,18 @@ class Relocation(msgspec.Struct, frozen=True, array_like=True):
     revision: int
     host: str
     locality: str
+    address: str = ""
 
 
 class Relocate(msgspec.Struct, frozen=True, array_like=True, tag="relocate"):
     """Command with which the leader makes instances follow their agents. It renews no lease."""
 
     moves: tuple[Relocation, ...]
+
+    @property
+    def has_addresses(self) -> bool:
+        """Whether a field of feature level 13 is set."""
+        return any(move.address for move in self.moves)
 
 
 class SetService(msgspec.Struct, frozen=True, array_like=True, tag="set_service"):
@@ -433,7 +443,9 @@ SINCE_FIELD: Final[dict[type, tuple[tuple[str, int], ...]]] = {
         ("instance.is_extended", feature_levels.AGENTS),
         ("instance.has_position", feature_levels.POLICIES),
         ("instance.mirror", feature_levels.SITES),
+        ("instance.follows_host", feature_levels.ADDRESSES),
     ),
+    Relocate: (("has_addresses", feature_levels.ADDRESSES),),
     SetService: (
         ("service.has_routing", feature_levels.POLICIES),
         ("retained", feature_levels.POLICIES),

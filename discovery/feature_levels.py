@@ -72,6 +72,8 @@ CONTAINERS: Final = 13
 """An edge's token can register its host's containers, and agents report their host's conditions."""
 REVOCATIONS: Final = 13
 """The state and its backups hold the revoked tokens, and a restore keeps them out."""
+ADDRESSES: Final = 13
+"""A native instance that was registered without an address follows that of its host."""
 LEVEL: Final = 13
 """The highest level that this version supports."""
 

@@ -156,7 +156,7 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The specification of one instance of a service, as registered, without lease and revisions.
 
     A host name as the address, and the fields from ``node`` on, need feature level 8. Those from ``host`` on need 10.
-    ``mirror`` and a mirror namespace (:mod:`discovery.naming.sites`) need 11.
+    ``mirror`` and a mirror namespace (:mod:`discovery.naming.sites`) need 11, and ``follows_host`` needs 13.
 
     Args:
         addresses: IPv4 and IPv6 literals in canonical form (:mod:`ipaddress`), in the client's order, or exactly one
@@ -175,6 +175,8 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
         inherits_locality: the locality is that of its agent, because the registration gave none.
         inherits_host: the registration named no host, so ``host`` is that of its client, or empty.
         mirror: its origin, if a sync has copied it from another system.
+        follows_host: the address of a native instance is that of the agent ``host``, because the registration gave
+            none. With ``inherits_address``, earlier edges would hide the address from Consul clients.
     """
 
     namespace: str
@@ -200,6 +202,7 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
     inherits_locality: bool = False
     inherits_host: bool = False
     mirror: Mirror | None = None
+    follows_host: bool = False
 
     @property
     def agent(self) -> str:
@@ -228,6 +231,7 @@ _BASIC_CHECK_FIELDS: Final = Check.__struct_fields__.index("method")
 _BASIC_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("node")
 _EXTENDED_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("host")
 _POSITIONED_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("mirror")
+_MIRRORED_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("follows_host")
 
 
 class Verdict(msgspec.Struct, frozen=True, array_like=True):
@@ -485,15 +489,17 @@ def canonical_checks(checks: Checks | None) -> Any:
 
 
 def canonical_record(record: InstanceRecord) -> Any:
-    """Return a value that encodes ``record`` without the fields of feature levels 8 to 11 that it does not need.
+    """Return a value that encodes ``record`` without the fields of feature levels 8 to 13 that it does not need.
 
     Sizes and digests are computed from this form, so they equal those of versions that lack the fields. Everything
     else may encode the record itself, because decoders ignore trailing fields that they do not know.
     """
     spec = record.spec
-    if spec.mirror is not None:
+    if spec.follows_host:
         return record
-    if spec.has_position:
+    if spec.mirror is not None:
+        fields = astuple(spec)[:_MIRRORED_INSTANCE_FIELDS]
+    elif spec.has_position:
         fields = astuple(spec)[:_POSITIONED_INSTANCE_FIELDS]
     elif spec.is_extended:
         fields = astuple(spec)[:_EXTENDED_INSTANCE_FIELDS]

@@ -18,9 +18,10 @@ from discovery.access.acl import permission_error
 from discovery.api.agents import entries, vouchers
 from discovery.api.agents.admission import admitted
 from discovery.api.agents.entries import Correction, Entry, Outcome
-from discovery.api.request.context import JSON, VISIBLE, Call
+from discovery.api.request.context import AGENT_LOCK, JSON, VISIBLE, Call
 from discovery.api.schema import codec
 from discovery.api.schema.types import ANYTHING, TEXT, Body, Field, choice
+from discovery.catalog import agent_membership
 from discovery.catalog.check_definition import require_own_targets, targets_are_limited
 from discovery.catalog.fields import ConsulError
 from discovery.catalog.parsing import ServiceRegistration
@@ -55,6 +56,9 @@ async def post(call: Call) -> web.StreamResponse:
         msgspec.msgpack.encode(correction)  # numbers must fit into a command
     except (msgspec.MsgspecError, ValueError, OverflowError, RecursionError) as error:
         codec.reject("body", "is malformed", str(error))
+    holder, lock = agent_membership.find(call.store, caller.agent), call.request.headers.get(AGENT_LOCK)
+    if holder and lock and holder.lock not in ("", lock) and agent_membership.is_alive(call.store, holder.name):
+        return call.app.respond(200, codec.encode(Receipt("changed")), JSON)  # the sender may be a copy of that edge
     async with admitted(call, "correction"):
         if correction.voucher:
             call.access = await vouchers.redeem(call, correction.voucher, caller.agent)
@@ -80,7 +84,7 @@ async def apply(
     await registry.barrier()
     try:
         if correction.name.kind == "instance":
-            return await _correct_instance(registry, correction, agent.agent, access, actor)
+            return await _correct_instance(registry, correction, agent, access, actor)
         writer = CatalogWriter(registry, actor, access if _needs_permission(correction) else acl.FULL)
         return await writer.run(lambda catalog: _plan(catalog, correction, agent))
     except PreconditionFailed:
@@ -124,9 +128,9 @@ def _require_own(correction: Correction, agent: str) -> None:
 
 
 async def _correct_instance(
-    registry: CatalogBackend, correction: Correction, agent: str, access: acl.Access, actor: str
+    registry: CatalogBackend, correction: Correction, caller: Caller, access: acl.Access, actor: str
 ) -> Outcome:
-    store = registry.store
+    store, agent = registry.store, caller.agent
     stored = entries.read(store, agent, correction.name)
     if not _is_current(correction, store.history, stored, agent):
         return "changed"
@@ -139,6 +143,8 @@ async def _correct_instance(
     _require_own(correction, agent)
     record = correction.entry.instance
     assert record is not None
+    if record.spec.follows_host:  # the host may have moved since the registry lost the instance
+        record = replace(record, spec=replace(record.spec, addresses=(caller.agent_address,)))
     is_own_container = access.owns(record.spec) and (old is None or access.owns(old.spec))
     if record.spec.checks is not None or not is_own_container:
         _authorize(record.spec, access)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import partial
 from typing import Final, Literal, Protocol, cast, runtime_checkable
 
 import msgspec
@@ -12,16 +13,25 @@ from discovery import limits, validation
 from discovery.access import trust
 from discovery.api.agents.admission import admitted
 from discovery.api.handlers.operator import readable_conditions
-from discovery.api.request.context import JSON, VISIBLE, Call
+from discovery.api.request.context import AGENT_HELD, AGENT_LOCK, JSON, VISIBLE, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import TEXT, Body, Field, Kind, choice, integer_range, list_of, map_of
 from discovery.catalog import agent_membership
 from discovery.conditions import Condition
-from discovery.errors import Conflict, NotFound
+from discovery.errors import Conflict, NotFound, TooManyRequests
 from discovery.keys import consul_names
-from discovery.keys.agents import LOCALITY_RULE, PERMISSION_TARGET, AgentInfo, Registration, is_locality, learns_members
+from discovery.keys.agents import (
+    LOCALITY_RULE,
+    NAME_TAKEN,
+    PERMISSION_TARGET,
+    AgentInfo,
+    Registration,
+    is_locality,
+    learns_members,
+    liveness_key,
+)
 from discovery.keys.consul_records import NodeRecord
 from discovery.registry import host_removal
 from discovery.registry.agent_contacts import AgentContacts, Lag
@@ -150,7 +160,8 @@ async def register(call: Call) -> web.StreamResponse:
     """Register an edge as an agent and renew its lease. Repeating the request writes nothing."""
     require_agent(call, _name(call))
     name, datacenter = _name(call), call.app.agent.datacenter
-    agent = AgentInfo(**{"name": name, "role": "edge", "datacenter": datacenter, **AGENT.read(call.body)})
+    lock = _line(AGENT_LOCK, call.request.headers.get(AGENT_LOCK, ""))
+    agent = AgentInfo(**{"name": name, "role": "edge", "datacenter": datacenter, "lock": lock, **AGENT.read(call.body)})
     if agent.name != name:
         codec.reject("name", "must equal the name in the path", agent.name)
     codec.reject_all(validation.meta(tuple(sorted(agent.meta.items()))))
@@ -159,9 +170,32 @@ async def register(call: Call) -> web.StreamResponse:
             f"agent {name} is in the datacenter {agent.datacenter}, but this cluster is {datacenter}: "
             f"start the agent with --datacenter {datacenter}"
         )
-    async with admitted(call, "registration"):
-        registration = await agent_membership.register(call.registry, agent, call.actor)
+    is_gone = partial(_is_gone, call, agent)
+    try:
+        async with admitted(call, "registration"):
+            registration = await agent_membership.register(call.registry, agent, call.actor, is_gone)
+    except Conflict as error:
+        if error.detail.startswith(NAME_TAKEN) and isinstance(call.registry, NodeRegistry):
+            call.registry.agents.claims.refused(name, f"{agent.address} (connecting from {call.request.remote})")
+        raise
     return call.app.respond(200, codec.encode(Registration(registration)), JSON, _VISIBLE)
+
+
+async def _is_gone(call: Call, agent: AgentInfo, holder: NodeRecord) -> bool:
+    """Return whether the live holder of an edge's name has stopped. Raises TooManyRequests until that is known."""
+    if AGENT_HELD in call.request.headers and holder.modify <= call.store.base:
+        return True  # a restore has brought back an earlier description of this edge
+    if (alive := call.store.key(liveness_key(agent.name))) is None:
+        return True
+    remaining_ms = (await call.registry.remaining([alive.lease]))[alive.lease]
+    claims, claimant = (
+        cast(NodeRegistry, call.registry).agents.claims,
+        (agent.name, agent.address, agent.boot, agent.lock),
+    )
+    verdict = "wait" if remaining_ms is None else claims.judge(claimant, remaining_ms, call.registry.status().term)
+    if verdict == "wait":
+        raise TooManyRequests(f"{NAME_TAKEN} {agent.name} may still be alive at {holder.address}: retry in a second")
+    return verdict == "accept"
 
 
 async def heartbeat(call: Call) -> web.StreamResponse:

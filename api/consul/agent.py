@@ -304,7 +304,10 @@ async def _report(request: ConsulRequest, verb: str) -> web.StreamResponse:
         check = _check(request, catalog, id, "disrupt" if status == "critical" else "keep_alive")
         catalog.report(check, status, output)
         if check.node not in (consul_names.CLUSTER_NODE, request.call.caller.agent):
-            catalog.detach(check)
+            if not request.call.caller.is_local:
+                catalog.detach(check)
+            elif catalog.is_on_failed_agent(check):  # its client must register it here, as after a change of --id
+                _reject_unknown(request, "check", id)
         if fence is not None:
             _apply_fence(catalog, check, fence)
 

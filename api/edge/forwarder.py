@@ -40,7 +40,8 @@ from discovery.api.request.context import REVISION, VISIBLE, Call, ServedRegistr
 from discovery.api.request.fence import Fence
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec
-from discovery.errors import Forbidden, NotApplied, Overloaded, ServerError, Unavailable
+from discovery.errors import Conflict, Forbidden, NotApplied, Overloaded, ServerError, Unavailable
+from discovery.keys.agents import TTL_MS
 from discovery.model import Token, lease_text
 from discovery.registry.topics import ANYTHING
 
@@ -84,9 +85,13 @@ class Registration(Protocol):
     def refusal(self) -> str:
         """Why the cluster refuses it as an agent, with the remedy; empty if that is undecided."""
 
+    @property
+    def is_contested(self) -> bool:
+        """Whether it is no agent, and another one with its name is or may be alive."""
+
 
 class _NoAgent:
-    registered = False
+    registered = is_contested = False
     refusal = "it does not register as one"
 
 
@@ -135,6 +140,8 @@ class Forwarder:
         try:
             require_copy(call)
             self._check_old_nodes(call, endpoint)
+            if self._link.registration.is_contested:
+                await self._require_name(route, call)
             headers = self._identity.client_headers(call) | self._identity.limits(call)
             if (renewed := await self._renew_in_batch(route, call, headers)) is not None:
                 return call.heartbeat_response(renewed)
@@ -168,6 +175,22 @@ class Forwarder:
         reply = await self._link.upstream.send(Request("GET", "/api/v1/tokens?limit=1", headers, repeatable=True))
         if reply.status != 200:
             raise reply.error()
+
+    async def _require_name(self, route: Route, call: Call) -> None:
+        """Hold a write until the edge has its name. The applications on a copied host have the original's IDs too.
+
+        Raises Conflict or NotApplied.
+        """
+        if call.request.method in ("GET", "HEAD") or _is_renewal(route, call) or is_relayed(call):
+            return
+        registration = self._link.registration
+        for _ in range(round(TTL_MS / 1000 / POLL_S)):
+            if not registration.is_contested:
+                return
+            if registration.refusal:
+                raise Conflict(f"this edge accepts no writes, because {registration.refusal}")
+            await asyncio.sleep(POLL_S)
+        raise NotApplied("this edge has not registered as an agent yet, and nothing was changed; retry")
 
     def _check_old_nodes(self, call: Call, endpoint: Endpoint) -> None:
         """Keep the edge's certificate from widening a token's scope. Raises Unauthorized, Forbidden.

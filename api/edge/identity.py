@@ -18,7 +18,7 @@ from discovery.api import caller as callers
 from discovery.api.auth import Authorizer, request_token
 from discovery.api.caller import AGENT, AGENT_TOKEN, ANONYMOUS, HOPS
 from discovery.api.http.problem import BadRequest
-from discovery.api.request.context import CLIENT, IDEMPOTENCY_KEY, LEVEL, Call
+from discovery.api.request.context import AGENT_HELD, AGENT_LOCK, CLIENT, IDEMPOTENCY_KEY, LEVEL, Call
 from discovery.errors import NotApplied
 from discovery.model import Token, is_host_name
 from discovery.security import tokens
@@ -30,7 +30,7 @@ _PASSED_ON: Final = frozenset(
     name.lower()
     for name in (
         hdrs.ACCEPT, hdrs.ACCEPT_ENCODING, hdrs.AUTHORIZATION, hdrs.CONTENT_TYPE, hdrs.IF_MATCH, hdrs.IF_NONE_MATCH,
-        IDEMPOTENCY_KEY, hdrs.LAST_EVENT_ID,
+        IDEMPOTENCY_KEY, hdrs.LAST_EVENT_ID, AGENT_LOCK, AGENT_HELD,
     )
 )  # fmt: skip
 _AUTHORIZATION: Final = hdrs.AUTHORIZATION.lower()

@@ -475,17 +475,21 @@ def _place(call: Call, spec: Instance, registration: Registration, *, is_resubmi
     if record is not None and is_resubmission:
         stored = record.spec
         if completed := placement.resubmit(spec, stored, agents):
-            return completed
+            is_same = (spec.addresses, spec.networks) == (stored.addresses, stored.networks)
+            return msgspec.structs.replace(completed, follows_host=stored.follows_host and is_same)
         spec = placement.without_inherited(spec, stored)
     caller = call.forwarded or call.caller  # an edge that is not registered yet can still forward registrations
     local_agent = caller.agent if caller.is_local else ""
     is_permanent = registration.ttl_given and registration.ttl_ms is None and not registration.join
     if record is not None and is_permanent and placement.is_elsewhere(spec, record.spec, agents, local_agent):
         local_agent = ""
-    return placement.inherit(
+    spec = placement.inherit(
         spec,
         agents,
         host_given=registration.host_given,
         local_agent=local_agent,
         locality=own.locality if caller.agent == own.name else agents.locality(caller.agent) or "",
     )
+    if registration.address_given or not spec.host or call.registry.level < feature_levels.ADDRESSES:
+        return spec
+    return msgspec.structs.replace(spec, follows_host=spec.host in (local_agent, agents.at(spec)))

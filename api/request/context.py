@@ -66,6 +66,10 @@ SITE_STALE: Final = istr("X-Registry-Site-Stale")
 """Whether the site of the mirror namespace in the path is unreachable."""
 CLIENT: Final = istr("X-Registry-Client")
 """``ADDRESS LOCALITY`` of the edge's client. Every forwarded request has it."""
+AGENT_LOCK: Final = istr("X-Registry-Agent-Lock")
+""":attr:`discovery.keys.agents.AgentInfo.lock`, in an edge's own requests. Earlier nodes would reject a new field."""
+AGENT_HELD: Final = istr("X-Registry-Agent-Held")
+"""Present in a registration if the cluster has accepted this process before, and has not refused it since."""
 LEVEL: Final = istr("X-Registry-Level")
 """The highest feature level of the client's edge. Without it, a node of release 0.7.0 keeps omitted policies."""
 IDEMPOTENCY_KEY: Final = "Idempotency-Key"

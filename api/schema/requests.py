@@ -274,6 +274,7 @@ class Registration(msgspec.Struct, frozen=True):
         resubmission: set if :mod:`discovery.api.schema.resubmission` must complete the registration.
         holder: the instance's current lease, which is kept with the new TTL, or 0.
         host_given: the request names the instance's host, or states with an empty one that it has none.
+        address_given: false if the instance has the address of its client's host by default.
     """
 
     instance: Instance
@@ -284,6 +285,7 @@ class Registration(msgspec.Struct, frozen=True):
     resubmission: Resubmission | None = None
     holder: int = 0
     host_given: bool = False
+    address_given: bool = True
 
 
 _Small = Annotated[int, msgspec.Meta(ge=0, le=limits.LEASE_TTL_MS_MAX // 1000)]
@@ -436,7 +438,10 @@ def decoded_registration(
     )
     reject_all(_rename_address_errors(validation.instance(spec), "address" in fields))
     resubmission = _resubmission(fields, spec, can_complete)
-    return Registration(spec, "status" in fields, ttl_ms, ttl_given, join, resubmission, host_given="host" in fields)
+    return Registration(
+        spec, "status" in fields, ttl_ms, ttl_given, join, resubmission,
+        host_given="host" in fields, address_given="address" in fields or "addresses" in fields,
+    )  # fmt: skip
 
 
 def _mirror(fields: dict[str, Any]) -> Mirror:

@@ -6,7 +6,7 @@ An agent is a node record with a role. It is alive while its liveness key exists
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from typing import Final
 
 from discovery import feature_levels, limits, validation
@@ -15,7 +15,15 @@ from discovery.catalog.planner import CatalogPlan
 from discovery.catalog.writer import CatalogBackend, CatalogWriter
 from discovery.errors import Conflict, NotFound
 from discovery.keys import consul_names
-from discovery.keys.agents import LIVENESS_CHECK, TTL_MS, AgentInfo, is_loopback, liveness_key
+from discovery.keys.agents import (
+    DUPLICATE_REMEDY,
+    LIVENESS_CHECK,
+    NAME_TAKEN,
+    TTL_MS,
+    AgentInfo,
+    is_loopback,
+    liveness_key,
+)
 from discovery.keys.consul_records import NodeRecord, encode, node_named
 from discovery.lease.leadership import require_level
 from discovery.registry import host_removal
@@ -91,8 +99,21 @@ def refusal(node: NodeRecord, holder: NodeRecord | None, *, alive: bool, members
         )
     is_neighbor = holder.id != "" and holder.url != node.url  # a recreated container has the URL of its predecessor
     if node.role == "edge" and alive and (is_neighbor or not _is_same_host(node, holder)):
-        return f"another agent named {node.name} is alive at {holder.address}: {rename}"
+        return _taken(holder)
     return ""
+
+
+def _taken(holder: NodeRecord) -> str:
+    return f"{NAME_TAKEN} {holder.name} is alive at {holder.address}: {DUPLICATE_REMEDY}"
+
+
+def may_be_copy(node: NodeRecord, holder: NodeRecord) -> bool:
+    """Return whether an edge could be running beside the holder of its name, rather than be its restart."""
+    marks = [(node.address, holder.address), (node.boot, holder.boot)]
+    if node.id == holder.id:  # a recreated container has a new ID and a new directory
+        marks.append((node.lock, holder.lock))
+    are_edges = node.role == holder.role == "edge" and bool(holder.id)
+    return are_edges and any(own and other and own != other for own, other in marks)
 
 
 def _is_same_host(node: NodeRecord, holder: NodeRecord) -> bool:
@@ -105,8 +126,13 @@ def _is_at_limit(store: Store) -> bool:
     return sum(key.endswith(_LIVENESS_SUFFIX) for key, _ in node_checks) >= limits.AGENTS_MAX
 
 
-def plan_registration(catalog: CatalogPlan, node: NodeRecord, members: Collection[str]) -> bool:
+def plan_registration(
+    catalog: CatalogPlan, node: NodeRecord, members: Collection[str], gone: NodeRecord | None = None
+) -> bool:
     """Plan a registration. Raises Conflict.
+
+    Args:
+        gone: a holder of the name that has stopped, although its lease still exists.
 
     Returns:
         False if the plan only prepares the registration. It removes the local services of the name's previous host, or
@@ -116,6 +142,8 @@ def plan_registration(catalog: CatalogPlan, node: NodeRecord, members: Collectio
     alive = catalog.plan.key(liveness_key(node.name)) is not None
     if text := refusal(node, holder, alive=alive, members=members):
         raise Conflict(text)
+    if alive and holder is not None and holder != gone and may_be_copy(node, holder):
+        raise Conflict(_taken(holder))
     if holder is None and node.role == "edge" and _is_at_limit(catalog.plan.store):
         raise Conflict(
             f"the cluster has {limits.AGENTS_MAX} agents: remove failed ones with DELETE /api/v1/agents/NAME"
@@ -133,8 +161,14 @@ def plan_registration(catalog: CatalogPlan, node: NodeRecord, members: Collectio
     return True
 
 
-async def register(registry: CatalogBackend, agent: AgentInfo, actor: str) -> str:
+async def register(
+    registry: CatalogBackend, agent: AgentInfo, actor: str,
+    is_gone: Callable[[NodeRecord], Awaitable[bool]] | None = None,
+) -> str:  # fmt: skip
     """Register an agent and renew its lease. Return the digest that its heartbeats must repeat.
+
+    Args:
+        is_gone: returns whether a live holder of the name, of which the agent may be a copy, has stopped.
 
     Raises:
         Conflict: the name is taken, or the feature level is too low.
@@ -145,12 +179,16 @@ async def register(registry: CatalogBackend, agent: AgentInfo, actor: str) -> st
     node = NodeRecord(
         agent.name, address, id, meta=agent.meta, role=agent.role, url=agent.url, version=agent.version,
         locality=placement.to_consul(agent.locality), record=agent.record, boot=agent.boot, ca=agent.ca,
+        lock=agent.lock,
     )  # fmt: skip
     await registry.barrier()
     status = registry.status()
     require_level(status, feature_levels.AGENTS)
     members = {member.id for member in status.members}
-    while not await CatalogWriter(registry, actor).run(lambda catalog: plan_registration(catalog, node, members)):
+    holder, gone = find(registry.store, node.name) if is_alive(registry.store, node.name) else None, None
+    if is_gone and holder and may_be_copy(node, holder) and not refusal(node, holder, alive=True, members=members):
+        gone = holder if await is_gone(holder) else None
+    while not await CatalogWriter(registry, actor).run(lambda catalog: plan_registration(catalog, node, members, gone)):
         pass
     return _digest(encode(node))
 

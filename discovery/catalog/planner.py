@@ -240,7 +240,7 @@ class CatalogPlan:
         if not (self._remove_services(name, only_local=True) and self._delete_checks("", name)):
             self.remainder = lambda catalog: catalog.remove_agent(name)
         elif (node := self.node(name)) is not None:
-            self._write_node(replace(node, role="", url="", version="", record="", boot="", left=True), node)
+            self._write_node(replace(node, role="", url="", version="", record="", boot="", lock="", left=True), node)
             self._remove_if_left(name)
 
     def remove_local_services(self, name: str) -> None:
@@ -452,6 +452,11 @@ class CatalogPlan:
                 encode(replace(record, local=False)),
             )
             self.instances.affected.add((check.label, check.instance))
+
+    def is_on_failed_agent(self, check: CheckRecord) -> bool:
+        """Return whether a check belongs to a local service of an agent whose lease has expired."""
+        record = self._view.service_at(check.label, check.instance) if check.label else None
+        return record is not None and record.local and self.plan.key(agents.liveness_key(record.node)) is None
 
     def remember_owner(self, record: ServiceRecord) -> None:
         """Note, ahead of its removal, that a client had a replica. It must not mistake another one for its own."""

@@ -89,6 +89,7 @@ class Backend(msgspec.Struct, frozen=True):
         results_max: the largest number of results in a report.
         cluster: the node's registry, or ``None`` on an edge, which runs only its own checks.
         runs_scripts: the operator has enabled script checks.
+        is_suspended: returns whether no probe may start.
     """
 
     address: Callable[[], str]
@@ -98,6 +99,7 @@ class Backend(msgspec.Struct, frozen=True):
     renewals_max: int = limits.HEARTBEATS_PER_REQUEST_MAX
     cluster: Registry | None = None
     runs_scripts: bool = False
+    is_suspended: Callable[[], bool] = bool
 
 
 class Runner:
@@ -282,6 +284,9 @@ class Runner:
             if self._needs_reload:
                 await self._reload()
             await self._reassign()
+            if self._backend.is_suspended():
+                await asyncio.sleep(POLL_INTERVAL_S)
+                continue
             free = limits.CHECKS_OPEN_MAX - len(self._probes)
             probes = self._scheduler.due(self._clock(), min(PROBES_PER_ROUND, free))
             for probe in probes:

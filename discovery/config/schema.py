@@ -107,7 +107,7 @@ class Option(msgspec.Struct, frozen=True):
 
 OPTIONS: Final[tuple[Option, ...]] = (
     Option("id", "text", NODE, "ID", "Unique node id, a DNS label. Required with --peer",
-           default_note="n1 for a node, the host name for an edge"),
+           default_note="n1 for a node, for an edge its previous id or the host name"),
     Option("data_dir", "text", NODE, "DIR", "Data directory", default_note="$STATE_DIRECTORY or ./discovery-data"),
     Option("zone", "text", NODE, "ZONE", "DNS zone to serve. Must be the same on all nodes"),
     Option("datacenter", "text", NODE, "NAME",

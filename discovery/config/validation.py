@@ -626,6 +626,19 @@ _RULES: Final[tuple[Callable[[Config, RawConfig], None], ...]] = (
 )
 
 
+class _HostRecord(msgspec.Struct):
+    agent: str
+
+
+def _default_edge_id(config: Config) -> str:
+    """Return the name under which an edge has run before, which its services are registered on, or the host name."""
+    try:
+        name = msgspec.json.decode((Path(config.data_dir) / "host.json").read_bytes(), type=_HostRecord).agent
+    except (OSError, ValueError, msgspec.MsgspecError):
+        name = ""
+    return name if model.is_label(name) else host_label(socket.gethostname()) or "edge"
+
+
 def _normalize(config: Config, raw: RawConfig) -> Config:
     """Canonicalize zones, URLs and paths, and remove this node from ``peers``.
 
@@ -643,9 +656,7 @@ def _normalize(config: Config, raw: RawConfig) -> Config:
         agent=msgspec.structs.replace(
             config.agent, address=canonical_host(config.agent.address), locality=config.agent.locality.lower()
         ),
-        id=(host_label(socket.gethostname()) or "edge")
-        if config.edge.follow and "id" not in raw.origins
-        else config.id,
+        id=_default_edge_id(config) if config.edge.follow and "id" not in raw.origins else config.id,
         zone=_canonical(config.zone),
         dns=msgspec.structs.replace(config.dns, consul_zone=consul_zone, extra_zones=extra_zones),
         peers=others,

@@ -91,6 +91,7 @@ class Host:
     Attributes:
         tokens: the tokens of the entries. It stays empty on a node.
         prove: probes a check anew, and returns whether this agent runs it.
+        is_duplicate: returns whether another agent has this one's name. The record is then that of another host.
         wake: asks for the corrections to be sent.
     """
 
@@ -109,6 +110,7 @@ class Host:
         self.clock: Final = clock
         self.record: Final[HostRecord] = file.open_record(clock())
         self.prove: Callable[[Key], bool] = lambda key: False
+        self.is_duplicate: Callable[[], bool] = bool
         self.wake: Callable[[], None] = lambda: None
         self.tokens: Final = ClientTokens(file.vouchers, lambda: state.store, own_token or str)
         self._requests: Final[dict[Name, int]] = {}
@@ -184,7 +186,7 @@ class Host:
         self._is_publishing = False
         overrides = self.record.overrides(self._state.store, self.clock()) | dict.fromkeys(self._hidden)
         self._has_overrides = bool(overrides)
-        self._override(overrides)
+        self._override({} if self.is_duplicate() else overrides)
 
     # Background tasks
 
@@ -320,7 +322,11 @@ class Host:
     def corrections(self) -> list[Correction]:
         """Return the corrections that are due."""
         self._notice_pause()
-        due = self.record.corrections(self._state.store, self.clock()) if self.record.in_contact else []
+        due = (
+            self.record.corrections(self._state.store, self.clock())
+            if self.record.in_contact and not self.is_duplicate()
+            else []
+        )
         if due or self._has_overrides:
             self._refresh()
         return due

@@ -6,6 +6,7 @@ These use connections of their own, so that a slow feed or a busy forwarder cann
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import json
 import logging
 import math
@@ -23,9 +24,10 @@ from aiohttp import hdrs
 from discovery import feature_levels
 from discovery.access import trust
 from discovery.api.edge.upstream import Reply, Request, Upstream
+from discovery.api.request.context import AGENT_HELD, AGENT_LOCK
 from discovery.conditions import Condition
 from discovery.edge.replica import Replica
-from discovery.errors import NotApplied, RegistryError
+from discovery.errors import Conflict, NotApplied, RegistryError
 from discovery.keys import consul_names, consul_records
 from discovery.keys.agents import AgentInfo, Registration
 from discovery.model import is_host_name
@@ -58,6 +60,12 @@ def load_id(directory: Path) -> str:
         logger.warning("cannot save the agent's ID, so another edge with this name may replace it: %s", error)
         return ""
     return id
+
+
+def lock_id(directory: Path, boot: str) -> str:
+    """Return :attr:`discovery.keys.agents.AgentInfo.lock`. A copy of a directory has another inode or another boot."""
+    status = directory.stat()
+    return hashlib.blake2b(f"{boot} {status.st_dev} {status.st_ino}".encode(), digest_size=8).hexdigest()
 
 
 def route_address(urls: Sequence[str]) -> str | None:
@@ -113,6 +121,7 @@ class ClusterClient:
         self.wall_clock = EdgeClock()
         self._announced_ca = ""
         self._bundle: trust.Bundle | None = None
+        self._held: dict[str, str] = {}
 
     async def close(self) -> None:
         """Close the connections."""
@@ -121,11 +130,17 @@ class ClusterClient:
     async def register(self, agent: AgentInfo) -> str:
         """Register the agent and return its registration. Raises RegistryError."""
         fields = msgspec.structs.asdict(agent)
+        headers = {AGENT_LOCK: fields.pop("lock"), **self._held}
         if not agent.ca:
             del fields["ca"]
         if not agent.record:
             del fields["record"], fields["boot"]  # nodes of release 0.7.0 reject the fields
-        reply = await self._send("PUT", f"/api/v1/agents/{agent.name}", msgspec.json.encode(fields))
+        try:
+            reply = await self._send("PUT", f"/api/v1/agents/{agent.name}", msgspec.json.encode(fields), headers)
+        except Conflict:
+            self._held = {}
+            raise
+        self._held = {AGENT_HELD: "true"}
         try:
             return msgspec.json.decode(reply.body, type=Registration).registration
         except msgspec.MsgspecError as error:
@@ -184,7 +199,11 @@ async def track_address(servers: ServerList, fallback: str, on_change: Callable[
             address = await asyncio.to_thread(_external_source, await _node_addresses(replica)) or address
         if address and address != known:
             on_change(known := address)
-        await asyncio.sleep(ADDRESS_INTERVAL_S if known else ADDRESS_RETRY_S)
+        is_own = host.has_address(known)
+        for _ in range(round(ADDRESS_INTERVAL_S / ADDRESS_RETRY_S) if known else 1):
+            await asyncio.sleep(ADDRESS_RETRY_S)
+            if is_own and not host.has_address(known):
+                break
 
 
 def _is_loopback(address: str) -> bool:

@@ -17,7 +17,7 @@ from discovery.api.agents.entries import Correction, Name, Outcome
 from discovery.api.agents.vouchers import Issued
 from discovery.api.caller import AGENT, AGENT_TOKEN, HOPS
 from discovery.api.edge.upstream import HISTORY, Reply, Request, Upstream
-from discovery.api.request.context import CLIENT, REVISION
+from discovery.api.request.context import AGENT_LOCK, CLIENT, REVISION
 from discovery.catalog.active_checks import StoredChecks
 from discovery.catalog.fields import ConsulError
 from discovery.checks.allowlist import Allowlist
@@ -111,6 +111,7 @@ class EdgeTransport:
     async def _send(self, method: str, target: str, body: bytes, token: str) -> Reply:
         own = self._token()
         headers: dict[str, str] = {CLIENT: f"{FILE_CLIENT} host", AGENT: self._describe().name, HOPS: self._hop}
+        headers[AGENT_LOCK] = self._describe().lock
         if own:
             headers[AGENT_TOKEN] = own
         if token or own:
@@ -136,12 +137,14 @@ def check_runner(
     address: Callable[[], str],
     post: Callable[[str, bytes], Awaitable[object]],
     fatal: Callable[[str, BaseException], object],
+    is_suspended: Callable[[], bool] = bool,
 ) -> Runner:
     """Return a runner that sends its results to a node.
 
     Args:
         address: returns the agent's advertised address.
         post: sends a JSON body to a path of a node, with the edge's own token. Raises RegistryError.
+        is_suspended: returns whether the checks under this edge's name may be those of another host.
     """
     path = f"/api/v1/agents/{replica.node_id}/checks"
     backend = Backend(
@@ -151,5 +154,6 @@ def check_runner(
         results_max=check_results.RESULTS_MAX,
         renewals_max=check_results.RENEWALS_MAX,
         runs_scripts=config.checks.scripts,
+        is_suspended=is_suspended,
     )
     return Runner(replica, backend, Allowlist(config.checks.allow, is_in_shared_range=shared_range.has_host), fatal)

@@ -277,13 +277,18 @@ class Edge:
         )
         file = record_file.RecordFile(Path(config.data_dir), config.id, record_file.boot_id())
         self._host = Host(file, self._replica, self._hub.override, self._token)
-        description = msgspec.structs.replace(self._frontend.agent, id=agent.load_id(Path(config.data_dir)))
+        id, lock = agent.load_id(Path(config.data_dir)), agent.lock_id(Path(config.data_dir), self._host.record.boot)
+        description = msgspec.structs.replace(self._frontend.agent, id=id, lock=lock)
         self._frontend.set_agent(self._host.identify(description))
         self._has_address = bool(config.agent.address)
         self._client_files = ClientFiles(find_ca_file(config, settings.config_file))
         self._agent_loop = AgentLoop(self._describe, self._cluster)
         self._agent_loop.on_removal = Removal(Path(config.data_dir), self._replica).update
-        self._checks = check_runner(self._replica, config, self._address, self._post_results, self._on_fatal)
+        self._host.is_duplicate = lambda: self._agent_loop.is_duplicate
+        self._checks = check_runner(
+            self._replica, config, self._address, self._post_results, self._on_fatal,
+            lambda: self._agent_loop.is_contested,
+        )  # fmt: skip
         self._replica.samples += [self._samples, self._checks.samples]
         transport = EdgeTransport(
             self._replica, self._upstream, self._agent_loop, lambda: self._frontend.agent, self._token,
@@ -294,7 +299,7 @@ class Edge:
         self._agent_loop.host = self._services.reconciler
         self._frontend.request_reload = self._services.request_reload
         self._frontend.definition_errors = self._services.reconciler.error_count
-        parts = (control, self._state_file, self._client_files, self._host, self._services.reconciler)
+        parts = (control, self._agent_loop, self._state_file, self._client_files, self._host, self._services.reconciler)
         self._replica.conditions += [part.conditions for part in parts]
         self._replica.conditions.append(self._cluster.wall_clock.conditions)
         self._cluster.conditions = self._reported_conditions
@@ -360,6 +365,7 @@ class Edge:
         self._services.start(self._tasks)
         following = self._client_files.run(self._replica.status, self._cluster.bundle, self._agent_loop.wake)
         self._tasks.spawn("client files", following)
+        self._tasks.spawn("addresses", self._frontend.addresses.run())
         self._tasks.spawn("saving", self._save_loop())
         self._tasks.spawn("members", self._save_members_loop())
         gc.collect()

@@ -27,6 +27,12 @@ HEARTBEAT_S: Final = 3.0
 FILE_CLIENT: Final = "0.0.0.0"  # noqa: S104
 """The client address with which an edge sends its own definitions and corrections. No connection has it."""
 LOCALITY_RULE: Final = "must be REGION or REGION/ZONE, each a DNS label, such as eu-west/a"
+NAME_TAKEN: Final = "another agent named"
+"""Begins the detail of a refusal for that reason. Earlier releases would take a new type of error for an outage."""
+DUPLICATE_REMEDY: Final = (
+    "stop the second one, or start it with another --id. If it is a copy of a disk, empty its configuration and data "
+    "directories and run `discovery join` there (docs/deploy/hosts.md#vm-images)"
+)
 
 Role = Literal["node", "edge"]
 ClientPlace = Literal["host", "container", "remote"]
@@ -48,7 +54,7 @@ def is_loopback(address: str) -> bool:
     return address.startswith("127.") or address in ("::1", "localhost")
 
 
-class AgentInfo(msgspec.Struct, frozen=True):
+class AgentInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     """The description that an agent registers.
 
     Args:
@@ -61,6 +67,8 @@ class AgentInfo(msgspec.Struct, frozen=True):
             ones, the host was replaced. Empty for an agent that keeps no record.
         ca: the :func:`discovery.access.trust.digest` of the CAs in its host's CA file, or ``unwritable``. Empty for an
             agent that does not update that file.
+        lock: identifies an edge's data directory during one boot. Only one process can lock that directory, so an equal
+            value proves a restart. Empty for a node, and before release 0.9.0.
     """
 
     name: str
@@ -75,6 +83,7 @@ class AgentInfo(msgspec.Struct, frozen=True):
     record: str = ""
     boot: str = ""
     ca: str = ""
+    lock: str = ""
 
     @property
     def position(self) -> Position:

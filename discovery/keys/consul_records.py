@@ -41,7 +41,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         left: the agent was removed. Its node lasts as long as it has services of remote clients.
         external: ``catalog/register`` created it at feature level 8. Older nodes show a passing ``serfHealth``.
         locality: in Consul's JSON form.
-        record, boot, ca: as in :class:`discovery.keys.agents.AgentInfo`.
+        record, boot, ca, lock: as in :class:`discovery.keys.agents.AgentInfo`.
         create, modify: the revisions of the key, filled in by :func:`read`.
     """
 
@@ -59,6 +59,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     record: str = ""
     boot: str = ""
     ca: str = ""
+    lock: str = ""
     create: int = 1
     modify: int = 1
 

@@ -8,11 +8,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final, Protocol
 
 import msgspec
 
+from discovery.conditions import Condition
 from discovery.errors import (
     ClientError,
     Forbidden,
@@ -24,7 +25,7 @@ from discovery.errors import (
     RegistryError,
     Unauthorized,
 )
-from discovery.keys.agents import HEARTBEAT_S, PERMISSION_TARGET, AgentInfo
+from discovery.keys.agents import DUPLICATE_REMEDY, HEARTBEAT_S, NAME_TAKEN, PERMISSION_TARGET, AgentInfo
 from discovery.retry.backoff import retry_delay_s
 
 logger: Final = logging.getLogger(__name__)
@@ -67,6 +68,7 @@ class AgentLoop:
     Attributes:
         host: decides whether the agent may register and renew; ``None`` if it always may.
         refusal: why the cluster refuses this agent, with the remedy; empty if it does not.
+        is_contested: this agent is not registered, and another one with its name is or may be alive.
         on_removal: called with true when the cluster reports the removal of this host, and with false when it accepts
             a registration.
     """
@@ -82,11 +84,23 @@ class AgentLoop:
         self.host: Host | None = None
         self.on_removal: Callable[[bool], None] = lambda is_removed: None
         self.refusal = ""
+        self.is_contested = False
 
     @property
     def registered(self) -> bool:
         """Whether the cluster accepted this agent and has not reported its loss. An outage does not change this."""
         return bool(self._registration)
+
+    @property
+    def is_duplicate(self) -> bool:
+        """Whether the cluster refuses this agent because another one has its name."""
+        return self.refusal.startswith(NAME_TAKEN)
+
+    def conditions(self) -> Iterator[Condition]:
+        """Yield a condition if this agent is a duplicate."""
+        if self.is_duplicate:
+            what = f"is refused on this host, because {self.refusal.partition(': ')[0]}"
+            yield Condition("duplicate_id", what, DUPLICATE_REMEDY)
 
     def wake(self) -> None:
         """Register or renew at once, for example after a restore."""
@@ -141,10 +155,10 @@ class AgentLoop:
             except NotFound:
                 logger.info("the registration of agent %s was lost; registering again", agent.name)
                 self._registration = ""
-        if self.host is not None:
+        if self.host is not None and not self.is_duplicate:
             await self.host.send_removals()
         self._registration, self._agent = await self._register(agent), agent
-        self.refusal = ""
+        self.refusal, self.is_contested = "", False
         self.on_removal(False)
         self._decided.set()
         logger.info("registered as agent %s with the address %s", agent.name, agent.address)
@@ -174,6 +188,7 @@ class AgentLoop:
     def _on_refusal(self, error: RegistryError) -> float:
         """Log a refusal once, and return the seconds until the next attempt."""
         if error.status in (408, 429):  # the request was not refused, only not served
+            self.is_contested |= error.detail.startswith(NAME_TAKEN) and not self.registered
             return RETRY_S_MAX
         refusal, pause_s = error.detail, HEARTBEAT_S
         if isinstance(error, HostRemoved):
@@ -188,5 +203,6 @@ class AgentLoop:
         if refusal != self.refusal:
             logger.warning("cannot register as an agent: %s", refusal)
         self._registration, self.refusal = "", refusal
+        self.is_contested = self.is_duplicate
         self._decided.set()
         return pause_s

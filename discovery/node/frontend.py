@@ -33,6 +33,7 @@ from discovery.dns.zone import static_file
 from discovery.dns.zone.settings import DnsSettings
 from discovery.keys.agents import AgentInfo
 from discovery.model import Token
+from discovery.node.own_addresses import AddressWatch
 from discovery.node.self_registration import own_names
 from discovery.node.tracker_reports import TrackerReports
 from discovery.raft.protocol.status import CertificateStatus
@@ -68,6 +69,7 @@ class Frontend:
         cert_reloader: holds the HTTPS certificate; ``None`` for plain HTTP.
         local_token: the token in the data directory; ``None`` if requests need no token.
         tracker_reports: the conditions of the container tracker. Run it as a task.
+        addresses: notices a lost address. Run it as a task.
         request_reload: reloads the configuration as SIGHUP does. Set it before :meth:`start`.
         definition_errors: counts the errors of the service files. Set it before :meth:`start`.
     """
@@ -84,7 +86,8 @@ class Frontend:
         self.cert_reloader = _https_reloader(settings.config, renewer)
         self.local_token = _create_local_token(settings.config)
         self.tracker_reports = TrackerReports(settings.tracker_socket)
-        registry.conditions += [self._conditions, self.tracker_reports.conditions]
+        self.addresses = AddressWatch(Path(settings.config.data_dir), lambda: self.agent, lambda: registry.store)
+        registry.conditions += [self._conditions, self.tracker_reports.conditions, self.addresses.conditions]
 
     def _conditions(self) -> Iterator[conditions.Condition]:
         if self.cert_reloader is not None and self.cert_reloader.load_error:

@@ -167,6 +167,7 @@ class Node:
             self._spawn("self-registration", self._self_registration.run())
         self._services.start(self._tasks)
         self._spawn("client files", self._client_files.run(self._registry.status, self._bundle, self._agent.wake))
+        self._spawn("addresses", self._frontend.addresses.run())
         self._spawn("consul", CheckReaper(self._registry).run())
         self._spawn("former members", self._member_reaper.run())
         self._spawn("clock", self._registry.agents.wall_clock.run())

@@ -1,4 +1,4 @@
-"""Keep the inherited hosts and localities of instances up to date (:func:`discovery.traffic.placement.follow`).
+"""Keep the inherited hosts, localities and addresses of instances up to date (:mod:`discovery.traffic.placement`).
 
 Only the leader acts. It scans all instances when it takes office and when an agent changes, and otherwise examines the
 instances that are written. The latter covers registrations that a lagging node completed with an outdated locality.
@@ -71,9 +71,8 @@ class Relocator(LeaderLoop):
         moves: list[Relocation] = []
         spent_s, started = 0.0, time.monotonic()
         for number, record in enumerate(records, 1):
-            spec = record.spec
-            if target := placement.follow(spec, self._agents):
-                moves.append(Relocation(spec.namespace, spec.service, spec.id, record.mod_revision, *target))
+            if move := self._move(record):
+                moves.append(move)
             if number % SLICE == 0:
                 spent_s += time.monotonic() - started
                 if is_full := len(moves) >= SLICE:
@@ -82,6 +81,14 @@ class Relocator(LeaderLoop):
                 started = time.monotonic()
         await self._send(moves)
         return spent_s
+
+    def _move(self, record: InstanceRecord) -> Relocation | None:
+        spec = record.spec
+        position, address = placement.follow(spec, self._agents), self._agents.new_address(spec)
+        if not (position or address):
+            return None
+        host, locality = position or (spec.host, spec.locality)
+        return Relocation(spec.namespace, spec.service, spec.id, record.mod_revision, host, locality, address)
 
     async def _send(self, moves: list[Relocation]) -> None:
         """Write and clear ``moves``. An instance that changed meanwhile is skipped, but its change has queued it."""
@@ -98,7 +105,7 @@ class Relocator(LeaderLoop):
         if not self._is_active():
             return
         for change in group.changes:
-            if isinstance(change.record, InstanceRecord) and placement.follow(change.record.spec, self._agents):
+            if isinstance(change.record, InstanceRecord) and self._move(change.record):
                 self._due.add((change.namespace, change.service, change.name))
 
     def replaced(self) -> None:

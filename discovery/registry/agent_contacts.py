@@ -21,6 +21,7 @@ from discovery.lease.heartbeats import MISSING, Beat
 from discovery.lease.leadership import BackgroundTasks, Consensus
 from discovery.registry.clocks import NodeClock
 from discovery.registry.metrics import condition_samples
+from discovery.registry.name_claims import NameClaims
 
 # The RPC kind is sent between nodes of different versions and must not change.
 KIND: Final = "agent-contacts"
@@ -44,11 +45,12 @@ class Lag(msgspec.Struct, frozen=True, array_like=True):
 
 
 class View(msgspec.Struct, frozen=True, array_like=True):
-    """One node's revision and conditions, and the lag of the edges that sent it heartbeats."""
+    """One node's revision and conditions, the lag of the edges that sent it heartbeats, and their duplicates."""
 
     revision: int
     edges: dict[str, Lag]
     conditions: tuple[Condition, ...] = ()
+    duplicates: dict[str, Condition] = {}
 
 
 def merge(views: Mapping[str, View], unreachable: Iterable[tuple[str, int | None]]) -> dict[str, Lag]:
@@ -67,6 +69,9 @@ def merge(views: Mapping[str, View], unreachable: Iterable[tuple[str, int | None
     newest = max(view.revision for view in views.values())
     lags.update({node: Lag(newest - view.revision, 0, (), view.conditions) for node, view in views.items()})
     lags.update({node: Lag(None, contact_ms) for node, contact_ms in unreachable})
+    for name, duplicate in {name: each for view in views.values() for name, each in view.duplicates.items()}.items():
+        lag = lags.get(name, Lag())
+        lags[name] = msgspec.structs.replace(lag, conditions=(duplicate, *lag.conditions))
     return lags
 
 
@@ -80,6 +85,7 @@ class AgentContacts:
         clock: returns monotonic seconds.
 
     Attributes:
+        claims: the attempts of other edges to register under the names of live ones.
         own_conditions: returns the conditions of this node's host.
         wall_clock: compares this node's clock with those of its peers and edges.
     """
@@ -99,6 +105,7 @@ class AgentContacts:
         self._revision = revision
         self._exists = exists
         self._clock = clock
+        self.claims = NameClaims(clock)
         self.own_conditions: Callable[[], tuple[Condition, ...]] = tuple
         self.wall_clock = NodeClock(raft, clock)
         # edge -> revisions behind, time and conditions, oldest first
@@ -124,6 +131,8 @@ class AgentContacts:
         for name, (_, at, conditions) in self._reports.items():
             if conditions and at > since:
                 yield from condition_samples(name, conditions)
+        for name, duplicate in self.claims.conditions().items():
+            yield from condition_samples(name, (duplicate,))
 
     def renew(self, lease: int) -> Awaitable[bool]:
         """Renew a lease with the next batch, and return whether it exists. Raises NotApplied."""
@@ -163,7 +172,7 @@ class AgentContacts:
             name: Lag(behind, round((now - at) * 1000), (), conditions)
             for name, (behind, at, conditions) in self._reports.items()
         }
-        return View(self._revision(), edges, self.own_conditions())
+        return View(self._revision(), edges, self.own_conditions(), self.claims.conditions())
 
     async def _request_view(self, node: str) -> tuple[str, View | None]:
         try:

@@ -75,6 +75,11 @@ class AgentDirectory:
             return entry[0]
         return None if self._source.store.key(NODES + name) is None else ""
 
+    def new_address(self, spec: Instance) -> str:
+        """Return the address of an instance's host if the instance inherits it and has another one, or else ""."""
+        address = self._entries.get(spec.host, ("", ""))[1] if spec.follows_host else ""
+        return "" if spec.addresses == (address,) else address
+
     def at(self, spec: Instance) -> str:
         """Return the name of the only live agent that has an address of the instance, or an empty string.
 

@@ -204,7 +204,7 @@ def test_instances_follow_the_address_of_their_host(tmp_path: Path) -> None:
         set_up([n1], w1)
         token = n1.output("discovery tokens create app --allow 'register:default/*'").strip()
         w1.environment["DISCOVERY_TOKEN"] = token
-        w1.output("discovery register fixed --ttl none")
+        w1.output(f"discovery register fixed --address {w1.address} --ttl none")
         w1.start("discovery run job --ttl 3 -- sleep 600", "run.log")
         program = "import signal, discovery.client as c; r = c.Client().register('app', port=80, ttl=3); signal.pause()"
         many = program.replace("register('app', port=80,", "register_many([{'service': s} for s in 'ab'],")

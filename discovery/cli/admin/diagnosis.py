@@ -382,7 +382,9 @@ def _check_conditions(view: ClusterView) -> Iterator[Finding]:
     """Yield the conditions of all hosts. A node's own report is newer than the list of agents, and needs no quorum."""
     by_host = {agent["name"]: _conditions_of_agent(agent) for agent in view.agents if agent["status"] == "alive"}
     for node in view.reachable:
-        known = [] if "conditions" in node.cluster else by_host.get(node.id, [])
+        known = by_host.get(node.id, [])
+        if "conditions" in node.cluster:  # only the nodes know that a host has a duplicate
+            known = [condition for condition in known if condition.name == "duplicate_id"]
         by_host[node.id] = known + _conditions_of(node)
     return (_finding(host, condition) for host, raised in by_host.items() for condition in raised)
 

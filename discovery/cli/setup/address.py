@@ -21,19 +21,24 @@ from discovery.cli.common.progress import Progress
 from discovery.cli.setup import configuration, preflight, remote, runners, steps
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout, rewrite
-from discovery.cli.setup.local import LocalDaemon
+from discovery.cli.setup.local import PROBE_TIMEOUT_S, LocalDaemon
 from discovery.client.http import Client, Unreachable, path, with_query
 from discovery.client.problem import format_problem, printable
 from discovery.config.addresses import is_wildcard
 from discovery.config.loader import load
 from discovery.config.schema import Config
 from discovery.edge import removal
+from discovery.node import own_addresses
 from discovery.raft.protocol.identity import Identity
 from discovery.security import ca
 from discovery.syntax import inputs
 from discovery.system import host, own_address, user_files
 
 ATTEMPT_S: Final = 5.0
+FOLLOW_S: Final = 10.0  # the time for the cluster to accept a moved edge, and for its instances to follow
+COPY_REMEDY: Final = (
+    "empty this host's configuration and data directories, and run `discovery join` (docs/deploy/hosts.md#vm-images)"
+)
 
 
 def move(
@@ -82,20 +87,33 @@ def move(
     return daemon, previous
 
 
-def instances_at(daemon: LocalDaemon, address: str) -> list[str]:
-    """Return the instances that have an address, except mirrored ones and the nodes' own. Empty if that is unknown."""
-    found: list[str] = []
+def left_behind(daemon: LocalDaemon, previous: str, new: str) -> dict[str, str]:
+    """Return the instances that keep a former address of this host, each with that address. Empty if that is unknown.
+
+    The daemon may have noticed the change long ago, so its file counts too.
+    """
+    former = {previous, *own_addresses.read(daemon.layout.data_dir)} - {"", new}
+    if not former or daemon.wait(lambda: not _instances_at(daemon, former), FOLLOW_S):
+        return {}
+    return _instances_at(daemon, former)
+
+
+def _instances_at(daemon: LocalDaemon, addresses: Collection[str]) -> dict[str, str]:
+    """Leave out mirrored instances, the nodes' own, and those of other hosts, which may have got the address since."""
+    found: dict[str, str] = {}
     page: dict[str, Any] = {"next": ""}
     with daemon.client() as client, contextlib.suppress(Unreachable):
         while "next" in page:
             query = {"limit": 1000, "after": page["next"] or None, "consistency": "strong"}
             response = client.get(with_query(path("instances"), query))
             page = response.json() if response.ok else {}
-            found += [
-                "{namespace}/{service}/{id}".format_map(each)
+            found |= {
+                "{namespace}/{service}/{id}".format_map(each): address
                 for each in page.get("instances", ())
-                if address in each["addresses"] and "mirror" not in each and each["namespace"] != "system"
-            ]
+                if "mirror" not in each and each["namespace"] != "system"
+                for address in each["addresses"]
+                if address in addresses and each.get("host", daemon.config.id) == daemon.config.id
+            }
     return found
 
 
@@ -150,7 +168,20 @@ def _check_node(layout: Layout, config: Config, old: str, new: str, peers: Colle
     if is_loopback != ip_address(old).is_loopback and (is_loopback or others):
         hint = "a loopback address can only replace another one, and only a single node can leave loopback"
         raise SetupError(f"cannot move {config.id} from {old} to {new}", hint)
+    if not host.has_address(old) and _runs_elsewhere(layout, config):
+        raise SetupError(f"{config.id} is still running at {old}, so this host is a copy of it", COPY_REMEDY)
     return others
+
+
+def _runs_elsewhere(layout: Layout, config: Config) -> bool:
+    """Return whether a node of this cluster with this ID responds at the configured URL."""
+    context = remote.trusting(user_files.read_pem(layout.client_ca))
+    with (
+        contextlib.suppress(Unreachable),
+        Client([config.http.advertise], "", PROBE_TIMEOUT_S, None, lambda: context) as node,
+    ):
+        return node.send("GET", "/healthz", timeout_s=PROBE_TIMEOUT_S).headers.get("x-registry-node") == config.id
+    return False
 
 
 def _reissue(config: Config, change: Callable[[tuple[str, ...]], Collection[str]]) -> bool:

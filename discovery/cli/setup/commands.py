@@ -289,18 +289,15 @@ def set_address(
     layout, ip = _settings(config_dir, data_dir=None, systemd=False, timeout_s=timeout_s).layout, chosen.ip
     with _running(layout) as progress:
         daemon, old = address.move(layout, chosen, dict(peers), timeout_s, progress)
-        left = address.instances_at(daemon, old) if old not in ("", ip) else []
+        left = address.left_behind(daemon, old, ip)
         summary = _summary(daemon, daemon.write_profile())
         settings = containers.engine_settings(daemon) if old not in ("", ip) else []
         is_alone = not daemon.is_edge and len(daemon.members()) == 1
     click.echo(f"{daemon.config.id} has the address {ip}\n{summary}")
     if left:
-        names = ", ".join(left[:10]) + (f" and {len(left) - 10} more" if left[10:] else "")
-        output.warn(
-            f"{old} is still the address of {names}. "
-            "`discovery run` and the Python client follow by themselves if they were given no address and had started "
-            "before this host lost that one. Register the others again"
-        )
+        names = ", ".join(f"{name} ({left[name]})" for name in list(left)[:10])
+        names += f" and {len(left) - 10} more" if len(left) > 10 else ""
+        output.warn(f"these instances still have a former address of this host, so register them again: {names}")
     if settings:
         click.echo("\n" + "\n\n".join(settings))
         output.warn(f"containers that have {old} as their name server resolve nothing until you create them again")

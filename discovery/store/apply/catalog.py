@@ -418,7 +418,7 @@ def delete_service(ctx: ApplyContext, command: DeleteService) -> Result:
 
 
 def relocate(ctx: ApplyContext, command: Relocate) -> Result:
-    """Give instances the host and locality that they inherit. Skip those that are no longer at the given revision.
+    """Give instances the host, locality and address that they inherit. Skip those that are at another revision.
 
     No quota applies: an agent's locality must reach all its instances, and each grows by a bounded amount.
     """
@@ -435,10 +435,15 @@ def _move(ctx: ApplyContext, move: Relocation, record: InstanceRecord) -> None:
     errors: list[FieldError] = []
     host = move.host and ctx.tables.interner.agents.intern(move.host, errors)
     locality = move.locality and ctx.tables.interner.localities.intern(move.locality, errors)
-    if errors or (host, locality) == (record.spec.host, record.spec.locality):
+    old = record.spec
+    addresses = ctx.tables.interner.hosts.intern((move.address,), errors) if move.address else old.addresses
+    if errors or (host, locality, addresses) == (old.host, old.locality, old.addresses):
         return
-    spec = placement.relocated(record.spec, host, locality)
+    if addresses != old.addresses and not old.follows_host:
+        return
+    spec = msgspec.structs.replace(placement.relocated(old, host, locality), addresses=addresses)
     moved = InstanceRecord(spec, record.lease, record.create_revision, ctx.revision, record.version + 1)
-    ctx.put_instance(moved, "updated", f"host {spec.agent or 'unknown'}, locality {locality or 'unknown'}")
+    detail = f"host {spec.agent or 'unknown'}, locality {locality or 'unknown'}"
+    ctx.put_instance(moved, "updated", f"{detail}, address {move.address}" if move.address else detail)
     if record.lease:
         ctx.attach(record.lease, spec)  # the lease references the specification, so replace the old one

@@ -165,6 +165,7 @@ class Interner:
             spec.inherits_locality,
             spec.inherits_host,
             spec.mirror and self._mirror(spec.mirror, errors),
+            spec.follows_host,
         )
 
     def _mirror(self, origin: Mirror, errors: list[FieldError]) -> Mirror:
@@ -216,6 +217,7 @@ class LoadInterner:
             spec.inherits_locality,
             spec.inherits_host,
             spec.mirror and self._mirror(spec.mirror),
+            spec.follows_host,
         )
 
     def _mirror(self, origin: Mirror) -> Mirror:

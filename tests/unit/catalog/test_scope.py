@@ -308,6 +308,18 @@ async def test_report_through_another_agent_detaches_a_service_once(hosts: Any, 
     assert not registry.store.local_instances("h2")
 
 
+async def test_report_of_a_local_client_does_not_revive_a_service_of_a_failed_agent(hosts: Any, registry: Any) -> None:
+    await add_checked(hosts.h2)
+    await start_edge(registry, "renamed", "10.0.0.2")
+    client = hosts.n1.via("renamed")
+    assert await put(client, "agent/check/pass/service:web") == 200
+    await kill(registry, "h2")
+    assert await put(client, "agent/check/pass/service:web") == 404
+    assert ready(registry) == []
+    await add_checked(client)
+    assert await nodes_of(hosts.n1, "?passing") == ["renamed"]
+
+
 async def test_removed_agent_leaves_its_node_to_remote_services(hosts: Any, registry: Any) -> None:
     await add_checked(hosts.h2)
     await add_checked(remote(hosts, "h2"), ID="far")

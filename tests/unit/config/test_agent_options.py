@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from discovery.config.loader import load
+from discovery.definitions.record_file import RecordFile
 from discovery.errors import ConfigError
 from discovery.supervisor.launch import dns_settings
 
@@ -39,6 +41,13 @@ def test_invalid_value_is_rejected(flags: dict[str, Any], message: str) -> None:
 def test_names_are_normalized() -> None:
     config = load(None, {}, {"datacenter": "EU-West", "agent_address": "FD00:0::1", "http_host": ("*.Example.com.",)})
     assert (config.datacenter, config.agent.address, config.http.hosts) == ("eu-west", "fd00::1", ("*.example.com",))
+
+
+def test_edge_keeps_its_name_unless_it_gets_an_id(tmp_path: Path) -> None:
+    flags = {"follow": ("http://127.0.0.1:8501",), "data_dir": str(tmp_path)}
+    RecordFile(tmp_path, "before", "boot").open_record(0.0)
+    assert load(None, {}, flags).id == "before"
+    assert load(None, {}, flags | {"id": "given"}).id == "given"
 
 
 def test_locality_is_normalized_and_reaches_the_dns_workers() -> None:

@@ -19,6 +19,7 @@ from discovery.command import Evict
 from discovery.keys.agents import AgentInfo, liveness_key
 from discovery.keys.consul_records import NodeRecord
 from discovery.registry.agent_contacts import Lag
+from discovery.registry.name_claims import NameClaims
 from harness.scale import scaled
 from harness.waiting import until
 
@@ -31,6 +32,7 @@ class Contacts:
     """Stands in for the node's tracker of heartbeats."""
 
     def __init__(self) -> None:
+        self.claims = NameClaims(float)
         self.renewed: list[int] = []
         self.revisions: dict[str, int] = {}
         self.wall_clock = SimpleNamespace(exchange=lambda edge, headers: {})

@@ -181,6 +181,34 @@ async def test_instances_follow_their_agent_and_keep_their_state(hosts, monkeypa
     assert (after["a"].spec.status, after["own"], list(store.leases())) == ("draining", before["own"], leases)
 
 
+async def move_h2(hosts):
+    await hosts.registry.write(Revoke(hosts.registry.store.key(liveness_key("h2")).lease))
+    await hosts.start_edge("h2", "eu/b", "10.0.0.22")
+    assert await hosts.relocator.step()
+    return {id: record.spec.addresses[0] for id, record in hosts.registry.store.instances("default", "web").items()}
+
+
+async def test_only_an_inherited_address_follows_its_host(hosts):
+    lease = (await hosts.h2.request("PUT", f"{WEB}/inherited", {"ttl": 30})).json["lease"]["id"]
+    await hosts.n1.remote("10.0.0.2").request("PUT", f"{WEB}/failed-over", {})
+    shown = (await hosts.h2.request("PUT", f"{WEB}/resubmitted", {})).json
+    await hosts.h2.request("PUT", f"{WEB}/resubmitted", shown | {"weight": 2})
+    await hosts.h2.request("PUT", f"{WEB}/elsewhere", {"host": "h3"})
+    await hosts.put(hosts.h2, "given", address="10.0.0.2")
+    addresses = await move_h2(hosts)
+    assert {id for id in addresses if addresses[id] == "10.0.0.22"} == {"inherited", "failed-over", "resubmitted"}
+    assert addresses["given"] == addresses["elsewhere"] == "10.0.0.2"
+    assert (await hosts.h2.request("PUT", f"{WEB}/inherited/heartbeat?lease={lease}")).status == 200
+    listed = (await hosts.n1.request("GET", "/v1/catalog/service/web")).json
+    assert {entry["ServiceAddress"] for entry in listed} == {"10.0.0.2", "10.0.0.22"}
+
+
+async def test_address_follows_only_from_its_feature_level(hosts):
+    hosts.set_level(feature_levels.ADDRESSES - 1)
+    await hosts.h2.request("PUT", f"{WEB}/a", {})
+    assert await move_h2(hosts) == {"a": "10.0.0.2"}
+
+
 async def test_leader_pauses_after_each_full_batch(hosts, monkeypatch):
     for id in "abcde":
         await hosts.put(hosts.h3, id)

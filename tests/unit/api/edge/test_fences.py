@@ -17,7 +17,7 @@ from discovery.client.servers import to_list
 from discovery.keys.agents import AgentInfo
 from harness.api.server import serving
 
-AGENT = SimpleNamespace(registered=True, refusal="")
+AGENT = SimpleNamespace(registered=True, is_contested=False, refusal="")
 
 
 @pytest.fixture

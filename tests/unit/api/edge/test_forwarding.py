@@ -31,8 +31,8 @@ from harness.api.server import serving
 from harness.waiting import until
 
 INSTANCES = "/api/v1/namespaces/default/services/web/instances"
-AGENT = SimpleNamespace(registered=True, refusal="")
-NO_AGENT = SimpleNamespace(registered=False, refusal="give it a token")
+AGENT = SimpleNamespace(registered=True, is_contested=False, refusal="")
+NO_AGENT = SimpleNamespace(registered=False, is_contested=False, refusal="give it a token")
 OK = b"HTTP/1.1 200 OK\r\nX-Registry-History: h1\r\nX-Registry-Revision: 1\r\nContent-Length: 4\r\n\r\ntrue"
 NO_LEADER = b"HTTP/1.1 500 No\r\nX-Registry-History: h1\r\nRetry-After: 1\r\nContent-Length: 9\r\n\r\nno leader"
 UNKNOWN = b"HTTP/1.1 500 No\r\nX-Registry-History: h1\r\nContent-Length: 7\r\n\r\nunknown"

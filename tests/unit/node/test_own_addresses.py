@@ -1,0 +1,66 @@
+"""The condition of a host that has lost an address."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from discovery.command import Register
+from discovery.keys.agents import AgentInfo
+from discovery.model import Instance
+from discovery.node import own_addresses
+from discovery.store import Store
+from harness.api.registry import MemoryRegistry
+from harness.waiting import until
+
+AGENT = AgentInfo("h4", "10.0.0.4")
+
+
+@pytest.fixture
+def interfaces(monkeypatch: pytest.MonkeyPatch) -> set[str]:
+    addresses: set[str] = set()
+    monkeypatch.setattr(own_addresses.host, "has_address", addresses.__contains__)
+    monkeypatch.setattr(own_addresses, "INTERVAL_S", 0.001)
+    return addresses
+
+
+@contextlib.asynccontextmanager
+async def watching(folder: Path) -> AsyncIterator[own_addresses.AddressWatch]:
+    watch = own_addresses.AddressWatch(folder, lambda: AGENT, Store)
+    task = asyncio.create_task(watch.run())
+    await asyncio.sleep(0)
+    yield watch
+    task.cancel()
+
+
+async def test_address_that_the_host_never_had_is_not_lost(tmp_path: Path, interfaces: set[str]) -> None:
+    async with watching(tmp_path) as watch:
+        assert list(watch.conditions()) == []
+
+
+async def test_address_that_was_lost_while_the_agent_was_down_is_reported(tmp_path: Path, interfaces: set[str]) -> None:
+    interfaces.add(AGENT.address)
+    async with watching(tmp_path):
+        await until(lambda: own_addresses.read(tmp_path))
+    interfaces.clear()
+    async with watching(tmp_path) as watch:
+        [condition] = watch.conditions()
+        assert "set-address" in condition.remedy
+        interfaces.add(AGENT.address)
+        await until(lambda: not list(watch.conditions()))
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_reported"),
+    [({"host": "h4"}, True), ({"host": "h5"}, False), ({"host": "h4", "follows_host": True}, False)],
+)
+async def test_instance_that_keeps_a_lost_address_is_reported(fields: dict[str, Any], is_reported: bool) -> None:
+    registry = MemoryRegistry()
+    spec = Instance("default", "web", "a", ("10.0.0.3",), **fields)
+    await registry.write(Register(spec, False, None, True, 0, 0, 0))
+    assert bool(own_addresses.diagnose(AGENT, ["10.0.0.3"], registry.store)) == is_reported
