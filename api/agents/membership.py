@@ -182,16 +182,19 @@ async def register(call: Call) -> web.StreamResponse:
 
 
 async def _is_gone(call: Call, agent: AgentInfo, holder: NodeRecord) -> bool:
-    """Return whether the live holder of an edge's name has stopped. Raises TooManyRequests until that is known."""
-    if AGENT_HELD in call.request.headers and holder.modify <= call.store.base:
+    """Return whether the holder of an edge's name has stopped. Raises TooManyRequests until that is known."""
+    held, alive = call.request.headers.get(AGENT_HELD), call.store.key(liveness_key(agent.name))
+    if held == "true" and holder.modify <= call.store.base:
         return True  # a restore has brought back an earlier description of this edge
-    if (alive := call.store.key(liveness_key(agent.name))) is None:
+    if held == "false" and holder.id == agent.id:
+        if alive is None:
+            raise TooManyRequests(f"{NAME_TAKEN} {agent.name} has failed at {holder.address}, but may return")
+        return False
+    if alive is None:
         return True
     remaining_ms = (await call.registry.remaining([alive.lease]))[alive.lease]
-    claims, claimant = (
-        cast(NodeRegistry, call.registry).agents.claims,
-        (agent.name, agent.address, agent.boot, agent.lock),
-    )
+    claims = cast(NodeRegistry, call.registry).agents.claims
+    claimant = (agent.name, agent.address, agent.boot, agent.lock)
     verdict = "wait" if remaining_ms is None else claims.judge(claimant, remaining_ms, call.registry.status().term)
     if verdict == "wait":
         raise TooManyRequests(f"{NAME_TAKEN} {agent.name} may still be alive at {holder.address}: retry in a second")

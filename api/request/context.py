@@ -69,7 +69,7 @@ CLIENT: Final = istr("X-Registry-Client")
 AGENT_LOCK: Final = istr("X-Registry-Agent-Lock")
 """:attr:`discovery.keys.agents.AgentInfo.lock`, in an edge's own requests. Earlier nodes would reject a new field."""
 AGENT_HELD: Final = istr("X-Registry-Agent-Held")
-"""Present in a registration if the cluster has accepted this process before, and has not refused it since."""
+"""In a registration: ``true`` if this process held the name and was not refused since, ``false`` if it is a copy."""
 LEVEL: Final = istr("X-Registry-Level")
 """The highest feature level of the client's edge. Without it, a node of release 0.7.0 keeps omitted policies."""
 IDEMPOTENCY_KEY: Final = "Idempotency-Key"

@@ -168,7 +168,7 @@ async def register(
     """Register an agent and renew its lease. Return the digest that its heartbeats must repeat.
 
     Args:
-        is_gone: returns whether a live holder of the name, of which the agent may be a copy, has stopped.
+        is_gone: returns whether a holder of the name, of which the agent may be a copy, has stopped.
 
     Raises:
         Conflict: the name is taken, or the feature level is too low.
@@ -185,9 +185,11 @@ async def register(
     status = registry.status()
     require_level(status, feature_levels.AGENTS)
     members = {member.id for member in status.members}
-    holder, gone = find(registry.store, node.name) if is_alive(registry.store, node.name) else None, None
+    holder, gone = find(registry.store, node.name), None
     if is_gone and holder and may_be_copy(node, holder) and not refusal(node, holder, alive=True, members=members):
-        gone = holder if await is_gone(holder) else None
+        if not await is_gone(holder):
+            raise Conflict(_taken(holder))
+        gone = holder
     while not await CatalogWriter(registry, actor).run(lambda catalog: plan_registration(catalog, node, members, gone)):
         pass
     return _digest(encode(node))

@@ -29,7 +29,7 @@ from discovery.conditions import Condition
 from discovery.edge.replica import Replica
 from discovery.errors import Conflict, NotApplied, RegistryError
 from discovery.keys import consul_names, consul_records
-from discovery.keys.agents import AgentInfo, Registration
+from discovery.keys.agents import TTL_MS, AgentInfo, Registration
 from discovery.model import is_host_name
 from discovery.registry.clocks import EdgeClock
 from discovery.retry.server_list import ServerList
@@ -45,6 +45,8 @@ ADDRESS_RETRY_S: Final = 0.5
 NODE_WAIT_S: Final = 1.5
 NODE_POLL_S: Final = 0.05
 TOKEN_TTL_S: Final = 1.0
+COPY_AFTER_S: Final = 2 * TTL_MS / 1000  # no lease of a stopped predecessor lasts this long
+COPY_WAIT_S: Final = 180.0  # the time that a copy leaves its failed original to reboot or reconnect
 
 
 def load_id(directory: Path) -> str:
@@ -98,6 +100,29 @@ class TokenFile:
         return self._token
 
 
+class Standing:
+    """What an edge's process has learned about its right to its name. Times are monotonic seconds."""
+
+    def __init__(self) -> None:
+        self._holds = self._has_held = False
+        self._first_refusal, self._last_refusal = math.inf, -math.inf
+
+    def accepted(self) -> None:
+        """Note a registration."""
+        self._holds = self._has_held = True
+
+    def refused(self, now: float) -> None:
+        """Note a conflict."""
+        self._holds, self._first_refusal, self._last_refusal = False, min(self._first_refusal, now), now
+
+    def held(self, now: float) -> str:
+        """Return the value of :data:`AGENT_HELD`. An edge that has lost its name to another one is no copy."""
+        if self._has_held:
+            return "true" if self._holds else ""
+        is_copy = self._last_refusal - self._first_refusal >= COPY_AFTER_S
+        return "false" if is_copy and now - self._last_refusal < COPY_WAIT_S else ""
+
+
 class ClusterClient:
     """The transport of :class:`discovery.node.agent_loop.AgentLoop`. It stays with one node until that node fails.
 
@@ -121,7 +146,7 @@ class ClusterClient:
         self.wall_clock = EdgeClock()
         self._announced_ca = ""
         self._bundle: trust.Bundle | None = None
-        self._held: dict[str, str] = {}
+        self._standing = Standing()
 
     async def close(self) -> None:
         """Close the connections."""
@@ -130,7 +155,7 @@ class ClusterClient:
     async def register(self, agent: AgentInfo) -> str:
         """Register the agent and return its registration. Raises RegistryError."""
         fields = msgspec.structs.asdict(agent)
-        headers = {AGENT_LOCK: fields.pop("lock"), **self._held}
+        headers: dict[str, str] = {AGENT_LOCK: fields.pop("lock"), AGENT_HELD: self._standing.held(time.monotonic())}
         if not agent.ca:
             del fields["ca"]
         if not agent.record:
@@ -138,9 +163,9 @@ class ClusterClient:
         try:
             reply = await self._send("PUT", f"/api/v1/agents/{agent.name}", msgspec.json.encode(fields), headers)
         except Conflict:
-            self._held = {}
+            self._standing.refused(time.monotonic())
             raise
-        self._held = {AGENT_HELD: "true"}
+        self._standing.accepted()
         try:
             return msgspec.json.decode(reply.body, type=Registration).registration
         except msgspec.MsgspecError as error:

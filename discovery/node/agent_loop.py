@@ -127,6 +127,7 @@ class AgentLoop:
                 if isinstance(error, Overloaded) and error.errors:  # only a quota names a field
                     self._on_refusal(error)
                 logger.debug("cannot renew this agent's lease, will retry: %s", error.detail)
+                self.is_contested = self.is_duplicate  # a rebooted host needs its checks during a cut
                 failures += 1
                 pause_s = retry_delay_s(failures, RETRY_S_MAX, min_s=RETRY_S)
             with contextlib.suppress(TimeoutError):

@@ -9,8 +9,10 @@ from typing import Any
 
 import pytest
 
+from discovery.keys.agents import HEARTBEAT_S
 from harness.cluster.dns_query import query_dns
 from harness.cluster.hosts import DNS_PORT, NETWORK, in_namespace, run
+from harness.cluster.releases import source_of
 from harness.cluster.setup_hosts import Machine, join_commands, machines
 from harness.cluster.walkthrough import operating
 from harness.guides import Page
@@ -114,6 +116,13 @@ def test_clone_of_an_edge_is_refused_and_reported(tmp_path: Path) -> None:
         assert count_probes(clone) == probes
 
         clone.network.heal()
+        w1.network.unplug(w1.number)
+        eventually(lambda: lookup(n1, "plain") == "", 60, "the failure of the original")
+        time.sleep(2 * HEARTBEAT_S)  # the copy asks for the name meanwhile
+        w1.network.plug(w1.number)
+        eventually(lambda: lookup(n1, "plain") == w1.address, 60, "the return of the original")
+        assert "registered as agent" not in log(clone).rpartition("cannot register")[2]
+
         clone.output(STOP)
         eventually(lambda: conditions(n1, "w1") == [], 60, "the end of the condition")
 
@@ -136,6 +145,24 @@ def test_clone_that_advertises_the_same_address_is_refused(tmp_path: Path) -> No
         start(clone)
         assert_keeps_its_services(w1, n1)
         eventually(lambda: conditions(n1, "w1") == ["duplicate_id"], 60, "the condition")
+
+
+@pytest.mark.parametrize("version", ["0.7.0", "0.8.0"])
+def test_clone_of_an_earlier_release_is_refused(tmp_path: Path, version: str) -> None:
+    with machines(tmp_path, ["n1", "w1", "clone"]) as (n1, w1, clone):
+        set_up([n1], w1, clone)
+        w1.output(f"{STOP}; rm /var/lib/discovery/edge.*")
+        for host in (w1, clone):
+            host.install(source_of(version))
+        start(w1)
+        eventually(lambda: version in n1.output("discovery members"), 60, "the earlier release")
+        eventually(lambda: put(w1, "/v1/agent/service/register", WEB) == 200, 60, "the API")
+        serve_web(w1)
+        copy_disk(w1, clone)
+        start(clone)
+        assert_keeps_its_services(w1, n1)
+        eventually(lambda: conditions(n1, "w1") == ["duplicate_id"], 60, "the condition")
+        assert "another agent named w1" in log(clone)
 
 
 def test_edge_that_moves_or_reboots_is_no_clone(tmp_path: Path) -> None:

@@ -152,6 +152,8 @@ class Recorder:
         moves = (
             c.Relocation(*name, self.store.index_of_instance(*name) - pick(0, 0, 1), *self.position()) for name in names
         )
+        if self.level >= feature_levels.ADDRESSES:
+            moves = [replace(move, address=pick("", "10.0.0.9", "10.0.0.9", "10.0.0.256")) for move in moves]
         rule = pick("operate:alias:*.example", "operate:alias:db.example", "read:alias:db.example")
         return pick(
             *[c.SetService(spec, None, pick((), (), aliases[:1]))] * 4,
@@ -218,6 +220,8 @@ class Recorder:
             host, locality = self.position()
             inherits = {"inherits_host": self.pick(True, True, False), "inherits_locality": self.pick(True, False)}
             spec = replace(spec, host=host, locality=locality, **inherits)
+        if self.level >= feature_levels.ADDRESSES:
+            spec = replace(spec, follows_host=self.pick(False, True))
         if self.at_sites_level(0.1):
             spec = replace(spec, mirror=self.pick(*MIRRORS))
         old = self.store.instance(*name)

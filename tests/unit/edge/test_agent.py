@@ -26,6 +26,24 @@ def test_id_is_kept_in_the_data_directory(tmp_path: Path) -> None:
     assert agent.load_id(tmp_path / "missing") == ""
 
 
+def test_edge_is_a_copy_after_long_refusal_and_until_its_original_is_overdue() -> None:
+    standing = agent.Standing()
+    standing.refused(0.0)
+    assert standing.held(1.0) == ""
+    standing.refused(agent.COPY_AFTER_S)
+    assert standing.held(agent.COPY_WAIT_S) == "false"
+    assert standing.held(agent.COPY_AFTER_S + agent.COPY_WAIT_S) == ""
+
+
+def test_edge_that_has_lost_its_name_is_no_copy() -> None:
+    standing = agent.Standing()
+    standing.accepted()
+    assert standing.held(0.0) == "true"
+    standing.refused(0.0)
+    standing.refused(agent.COPY_AFTER_S)
+    assert standing.held(agent.COPY_AFTER_S) == ""
+
+
 async def test_edge_that_follows_loopback_keeps_its_fallback_address() -> None:
     found: asyncio.Future[str] = asyncio.get_running_loop().create_future()
     replica = Replica("e1", FeedHub())

@@ -85,6 +85,19 @@ async def test_refusal_is_logged_once_and_retried(
     assert (cluster.loop.registered, cluster.loop.refusal) == (True, "")
 
 
+@pytest.mark.parametrize(("kind", "lasts"), [(errors.TooManyRequests, False), (errors.Conflict, True)])
+async def test_only_a_refused_name_stays_contested_during_an_outage(
+    kind: type[errors.RegistryError], lasts: bool
+) -> None:
+    cluster = Cluster()
+    cluster.errors = [kind("another agent named h4 is alive"), errors.NotApplied("no leader")]
+    await cluster.run(1)
+    assert cluster.loop.is_contested
+    await cluster.run(1)
+    assert cluster.loop.is_contested == lasts
+    assert [condition.name for condition in cluster.loop.conditions()] == ["duplicate_id"] * lasts
+
+
 async def test_readiness_does_not_hang_on_registration(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(agent_loop, "READY_WAIT_S", 0.01)
     cluster = Cluster()

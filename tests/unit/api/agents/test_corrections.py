@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from discovery.api.agents import entries
 from discovery.api.agents.entries import Correction, Name
 from discovery.command import Deregister, Revoke
-from discovery.keys.agents import FILE_CLIENT
+from discovery.keys.agents import FILE_CLIENT, liveness_key
 from harness.api.server import serving
 
 pytestmark = pytest.mark.usefixtures("agent_scope")
@@ -96,6 +96,17 @@ async def test_revoked_lease_is_not_restored(client: Any, registry: Any) -> None
     entry = entries.read(registry.store, "e1", NATIVE)
     await registry.write(Revoke(entry.instance.lease))
     assert (await send(client, Correction("restore", NATIVE, "h1", 0, entry))).json == {"outcome": "gone"}
+
+
+async def test_instance_is_restored_at_the_new_address_of_its_host(client: Any, registry: Any) -> None:
+    edge = await client.add_edge("e1", "10.0.0.1")
+    await edge.request("PUT", NATIVE_PATH, {})
+    entry = entries.read(registry.store, "e1", NATIVE)
+    await registry.write(Deregister("default", "db", "db-0", reason="check_failed"))
+    await registry.write(Revoke(registry.store.key(liveness_key("e1")).lease))
+    await client.add_edge("e1", "10.0.0.2")
+    assert (await send(client, Correction("restore", NATIVE, "h1", 0, entry))).json == {"outcome": "done"}
+    assert registry.store.instance("default", "db", "db-0").spec.addresses == ("10.0.0.2",)
 
 
 async def test_lease_with_a_key_does_not_belong_to_the_agent(client: Any, registry: Any) -> None:

@@ -82,6 +82,15 @@ async def test_moved_or_rebooted_edge_is_accepted_before_its_lease_ends(node: No
     assert node.claims.conditions() == {}
 
 
+async def test_known_copy_leaves_the_name_to_its_failed_original(node: Node) -> None:
+    known = {"X-Registry-Agent-Held": "false"}
+    node.now += SILENCE_S
+    assert await node.claim(OTHER_ADDRESS, known) == 409
+    await node.registry.write(Revoke(node.registry.store.key(liveness_key("h4")).lease))
+    assert await node.claim(OTHER_ADDRESS, known) == 429
+    assert await node.claim({"boot": "b2", "lock": "l2"}) == 200
+
+
 async def test_edge_that_held_its_name_cannot_take_it_back_from_a_live_one(node: Node) -> None:
     assert await node.claim(OTHER_ADDRESS, {"X-Registry-Agent-Held": "true"}) == 429
 
