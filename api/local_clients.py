@@ -28,11 +28,12 @@ from discovery.api.request.context import CLIENT, Call
 from discovery.api.request.router import Route
 from discovery.api.schema import codec
 from discovery.catalog.fields import ConsulError, string_field
-from discovery.errors import InvalidInput, NotApplied, NotFound, ServerError
+from discovery.errors import InvalidInput, NotApplied, NotFound, RegistryError, ServerError
 from discovery.keys import consul_names
 from discovery.traffic.health import CheckStatus
 
 Handler = Callable[[Call], Awaitable[web.StreamResponse]]
+Wrapper = Callable[["Host", Handler, Call], Awaitable[web.StreamResponse]]
 
 
 class Host(Protocol):
@@ -60,6 +61,8 @@ class Host(Protocol):
     def reported(self, id: str, status: CheckStatus, output: str, token: str, at_s: float) -> None: ...
     async def accept_report(self, id: str, status: CheckStatus, output: str, at_s: float) -> bool: ...
     async def withdraw(self, name: Name) -> None: ...
+    def undoable(self) -> set[Name]: ...
+    def deregistered(self, names: Iterable[Name]) -> None: ...
     def renewing(self, name: Name, lease: int, token: str, *, is_active: bool = True, sent_s: float = ...) -> bool: ...
     def died(self, name: Name, lease: int) -> None: ...
     async def wait_restored(self, location: Location) -> bool: ...
@@ -71,7 +74,10 @@ def with_record(routes: Iterable[Route], host: Host) -> Iterator[Route]:
         methods = dict(route.methods)
         for method, endpoint in route.methods.items():
             key, handler = (method, route.name), endpoint.handler
-            for wrapper in filter(None, (_WRAPPERS.get(key), _save if key in _WITHDRAWALS else None)):
+            named = _DEREGISTRATIONS.get(key)
+            note = None if named is None else partial(_note_deregistration, named)
+            wrappers: list[Wrapper | None] = [_WRAPPERS.get(key), note, _save if key in _WITHDRAWALS else None]
+            for wrapper in filter(None, wrappers):
                 handler = update_wrapper(partial(wrapper, host, handler), handler)
                 methods[method] = structs.replace(endpoint, handler=handler)
         yield structs.replace(route, methods=methods)
@@ -108,6 +114,25 @@ async def _read_body(call: Call) -> bytes:
 async def _save(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
     async with host.saving():
         return await handler(call)
+
+
+async def _note_deregistration(
+    named: Callable[[Call], set[Name]], host: Host, handler: Handler, call: Call
+) -> web.StreamResponse:
+    """Keep a restore from undoing what a local client has removed, or would have if the registry still had it."""
+    if not _is_local(call):
+        return await handler(call)
+    earlier, status = host.undoable(), 500
+    try:
+        response = await handler(call)
+        status = response.status
+        return response
+    except RegistryError as error:
+        status = error.status
+        raise
+    finally:
+        if status < 300 or status == 404 or status >= 500:
+            host.deregistered(named(call) | (host.undoable() - earlier))
 
 
 # Registrations
@@ -273,7 +298,7 @@ async def _deregister_instance(host: Host, handler: Handler, call: Call) -> web.
             raise
 
 
-_WRAPPERS: Final[dict[tuple[str, str], Callable[[Host, Handler, Call], Awaitable[web.StreamResponse]]]] = {
+_WRAPPERS: Final[dict[tuple[str, str], Wrapper]] = {
     ("PUT", "consul_agent_service_register"): partial(_register_consul, False),
     ("PUT", "consul_agent_check_register"): partial(_register_consul, True),
     ("PUT", "consul_agent_service_deregister"): _deregister_service,
@@ -284,12 +309,19 @@ _WRAPPERS: Final[dict[tuple[str, str], Callable[[Host, Handler, Call], Awaitable
     ("POST", "heartbeats"): _heartbeats,
     ("DELETE", "instance"): _deregister_instance,
 }
+_DEREGISTRATIONS: Final[dict[tuple[str, str], Callable[[Call], set[Name]]]] = {
+    ("DELETE", "instance"): lambda call: {Name.of_instance(*_location(call))},
+    ("PUT", "consul_agent_service_deregister"): lambda call: {Name("service", call.parameters["id"])},
+    ("PUT", "consul_catalog_deregister"): lambda _: set(),
+    ("POST", "consul_catalog_deregister"): lambda _: set(),
+    ("PUT", "consul_txn"): lambda _: set(),
+}
+"""The requests that can deregister a service, each with the entries that its path names."""
 _WITHDRAWALS: Final = frozenset(
     {
-        *(("DELETE", name) for name in ("instance", "lease")),
-        *(("PUT", name) for name in ("status", "consul_txn", "consul_catalog_deregister", "consul_agent_maintenance")),
-        *(("PUT", f"consul_agent_service_{verb}") for verb in ("deregister", "maintenance")),
-        ("POST", "consul_catalog_deregister"),
+        *_DEREGISTRATIONS,
+        ("DELETE", "lease"),
+        *(("PUT", name) for name in ("status", "consul_agent_maintenance", "consul_agent_service_maintenance")),
     }
 )
 """The requests, besides TTL reports, with which a client takes a service out of DNS."""

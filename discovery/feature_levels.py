@@ -74,6 +74,8 @@ REVOCATIONS: Final = 13
 """The state and its backups hold the revoked tokens, and a restore keeps them out."""
 ADDRESSES: Final = 13
 """A native instance that was registered without an address follows that of its host."""
+DEPARTURES: Final = 13
+"""Departures have a revision, and backups hold them. A restore keeps those of the instances that its backup lacks."""
 LEVEL: Final = 13
 """The highest level that this version supports."""
 

@@ -150,7 +150,7 @@ async def _correct_instance(
         _authorize(record.spec, access)
     if record.spec.checks is not None and targets_are_limited(store, access):
         require_own_targets((check.target for check in record.spec.checks.items), record.spec.addresses)
-    departure = None if old else store.departure(record.spec)
+    departure = None if old else store.departure(record.spec, record.create_revision)
     if departure == "deregistered":
         return "gone"
     # The store applies an operator's drain of a leased instance by itself, and keeps the given status for its end.
@@ -237,7 +237,7 @@ def _restore_service(
     entry = correction.entry
     assert entry.instance is not None
     spec = entry.instance.spec
-    departure = None if stored else catalog.plan.store.departure(spec)
+    departure = None if stored else catalog.plan.store.departure(spec, entry.created)
     if departure == "deregistered" or (not stored and catalog.is_deregistered(service.node, service.id, entry.created)):
         return "gone"
     service = replace(service, origin=agent.agent_address, file_agent="")

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hmac
 import time
+from typing import Final
 
 import msgspec
 from aiohttp import hdrs, web
@@ -23,6 +24,9 @@ from discovery.errors import Forbidden, Unauthorized
 from discovery.keys.agents import FILE_CLIENT, Caller
 from discovery.model import Token
 from discovery.security.tokens import new_key
+from discovery.store import Store
+
+_INVALID: Final = "the voucher is invalid, or its token has expired or was revoked"
 
 
 class Issued(msgspec.Struct):
@@ -68,17 +72,20 @@ def _with_key(token: Token, now_ms: int) -> Token:
     return replace(token, voucher_key=token.voucher_key or new_key())
 
 
+def token_of(store: Store, voucher: str) -> Token:
+    """Return the token that a voucher names, without checking the MAC. Raises Forbidden if that token has ended."""
+    token = store.token(voucher.partition(".")[0])
+    if token is None or not voucher.startswith(subject(token)) or token_lifecycle.is_expired(token, time.time() * 1000):
+        raise Forbidden(_INVALID)
+    return token
+
+
 async def redeem(call: Call, voucher: str, agent: str) -> acl.Access:
     """Return the permissions of a request together with those of a voucher's token. Raises Forbidden, Unavailable."""
     if call.access is acl.FULL:
         return call.access
     await call.registry.barrier()
-    token = call.store.token(voucher.partition(".")[0])
-    if (
-        token is None
-        or not token.voucher_key
-        or token_lifecycle.is_expired(token, time.time() * 1000)
-        or not hmac.compare_digest(_sign(token, agent).encode(), voucher.encode(errors="replace"))
-    ):
-        raise Forbidden("the voucher is invalid, or its token has expired or was revoked")
+    token = token_of(call.store, voucher)
+    if not (token.voucher_key and hmac.compare_digest(_sign(token, agent).encode(), voucher.encode(errors="replace"))):
+        raise Forbidden(_INVALID)
     return acl.Access((*call.access.rules, *filter(None, map(acl.parse_rule, token.rules))), token.name)

@@ -1,6 +1,7 @@
-"""What an edge knows about the tokens with which its clients registered their entries.
+"""What an agent knows about the tokens with which its clients registered their entries.
 
-A token stays in memory. The disk gets only a voucher (:mod:`discovery.api.agents.vouchers`), and none for an operator.
+A token stays in memory. The disk gets only a voucher (:mod:`discovery.api.agents.vouchers`), and an edge's disk none
+for an operator. A node trusts its own record, so its vouchers only name their tokens.
 """
 
 from __future__ import annotations
@@ -36,13 +37,15 @@ class ClientTokens:
 
     Args:
         saved: the vouchers from the disk. An empty one stands for a client without a token.
-        own_token: returns the edge's own token, which covers the entries that have no other.
+        own_token: returns the edge's own token, which covers the entries that have no other; ``None`` on a node.
 
     Attributes:
         request_voucher: asks a node for the voucher of a token. Raises RegistryError.
     """
 
-    def __init__(self, saved: Mapping[Name, str], store: Callable[[], Store], own_token: Callable[[], str]) -> None:
+    def __init__(
+        self, saved: Mapping[Name, str], store: Callable[[], Store], own_token: Callable[[], str] | None
+    ) -> None:
         self.request_voucher: Callable[[str], Awaitable[str]] = _no_voucher
         self._store: Final = store
         self._own_token: Final = own_token
@@ -73,6 +76,8 @@ class ClientTokens:
 
     def knows(self, name: Name, token: str) -> bool:
         """Return whether the cluster last accepted this token for an entry, with this or another of its secrets."""
+        if self._own_token is None:  # a node has checked the token itself
+            return True
         known = self._tokens.get(name) if name in self else self._own_token()
         if known is not None and hmac.compare_digest(known.encode(errors="replace"), token.encode(errors="replace")):
             return True
@@ -83,6 +88,8 @@ class ClientTokens:
         if self._tokens.get(name) == token:
             return False
         self._tokens[name] = token
+        if self._own_token is None and (secret := self._valid(token)) is not None:
+            self._issued[token] = vouchers.subject(secret)
         if not token or self._issued.get(token):
             self._vouchers[name] = token and self._issued[token]
         elif not self._has_voucher_for(name, token):

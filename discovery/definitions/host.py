@@ -7,7 +7,7 @@ import contextlib
 import logging
 import math
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Final, Protocol
 
@@ -86,10 +86,10 @@ class Host:
 
     Args:
         override: sets the instances that the host's DNS serves instead of the store's.
-        own_token: returns an edge's own token. It is ``None`` on a node, which needs no tokens.
+        own_token: returns an edge's own token. It is ``None`` on a node.
 
     Attributes:
-        tokens: the tokens of the entries. It stays empty on a node.
+        tokens: the tokens of the entries.
         prove: probes a check anew, and returns whether this agent runs it.
         is_duplicate: returns whether another agent has this one's name. The record is then that of another host.
         wake: asks for the corrections to be sent.
@@ -112,7 +112,7 @@ class Host:
         self.prove: Callable[[Key], bool] = lambda key: False
         self.is_duplicate: Callable[[], bool] = bool
         self.wake: Callable[[], None] = lambda: None
-        self.tokens: Final = ClientTokens(file.vouchers, lambda: state.store, own_token or str)
+        self.tokens: Final = ClientTokens(file.vouchers, lambda: state.store, own_token)
         self._requests: Final[dict[Name, int]] = {}
         self._corrections: Final[dict[Name, asyncio.Event]] = {}
         self._ticked_s = self._resumed_s = clock()
@@ -261,7 +261,7 @@ class Host:
         async with self._saving:
             record, version = self.record, self.record.version
             if version != self._saved_version or self._file.error:
-                data = self._file.encode(record, self.tokens.keep(record.items))
+                data = self._file.encode(record, self.tokens.keep(record.items | record.undoable()))
                 if await asyncio.to_thread(self._file.write, data):
                     self._saved_version = version
             else:
@@ -381,8 +381,8 @@ class Host:
         return self.record.is_withdrawn(name)
 
     def knows_token(self, name: Name, token: str) -> bool:
-        """Return whether the cluster last accepted this token for an entry. A node has checked the token itself."""
-        return self._own_token is None or self.tokens.knows(name, token)
+        """Return whether the cluster last accepted this token for an entry."""
+        return self.tokens.knows(name, token)
 
     def must_queue(self, name: Name) -> bool:
         """Return whether a report for an entry cannot go to the registry directly."""
@@ -406,11 +406,10 @@ class Host:
             raise NotApplied(f"this agent has not delivered the earlier deregistration of {name} yet; retry")
 
     def _accept_token(self, name: Name, token: str) -> None:
-        if self._own_token is None:
-            return
         has_room = name in self.record.items or len(self.tokens) < 2 * limits.HOST_ENTRIES_MAX
         if has_room and self.tokens.accept(name, token):
             self.record.version += 1
+            self._is_unsaved.set()
 
     def registered(self, name: Name, token: str, at_s: float) -> None:
         """Note a registration that the registry has acknowledged."""
@@ -474,6 +473,15 @@ class Host:
         self.wake()
         await self.save()
         self._require_saved(version)
+
+    def undoable(self) -> set[Name]:
+        """Return the removed entries that a restore can bring back."""
+        return set(self.record.undoable())
+
+    def deregistered(self, names: Iterable[Name]) -> None:
+        """Note that a local client has asked for the removal of these entries."""
+        for name in names:
+            self.record.deregistered(name)
 
     def renewing(self, name: Name, lease: int, token: str, *, is_active: bool = True, sent_s: float = math.inf) -> bool:
         """Note that a client tries to renew a lease, or has stopped. Return whether its instance may be restored."""

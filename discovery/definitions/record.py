@@ -34,6 +34,8 @@ SETTLE_S: Final = 15.0
 """The longest time after the return of contact for which DNS waits for the registry to agree with the checks."""
 IN_FLIGHT_S: Final = 3.0
 """The time after the return of contact in which a heartbeat from before it may still be answered."""
+DEREGISTERED: Final = ("deregistered", "drained")
+"""The reasons for a removal that say nothing about whether the service still runs."""
 NATIVE: Final = ""
 """The ID under which all checks of a native instance have their common result."""
 
@@ -58,20 +60,27 @@ class Item(msgspec.Struct):
     Args:
         results: by check ID.
         is_inherited: the entry is from before a restore, and the registry has not confirmed it since.
+        is_leaving: a local client has deregistered it, and the store does not show that yet.
     """
 
     entry: Entry
     results: dict[str, Result] = {}
     is_inherited: bool = False
+    is_leaving: bool = False
 
 
 class Removal(msgspec.Struct, frozen=True):
-    """An entry that the host no longer has. It is ``pending`` while the registry still does."""
+    """An entry that the host no longer has. It is ``pending`` while the registry still does.
+
+    Args:
+        undo: the entry, if it was deregistered from another host. It returns with a backup that has it.
+    """
 
     history: str
     created: int
     location: Location | None
     pending: bool = False
+    undo: Item | None = None
 
 
 class Contents(msgspec.Struct):
@@ -174,9 +183,8 @@ class HostRecord:
         if absent_s > ABSENCE_S:
             self._was_absent = True
             self._doubts.update({name: _Doubt() for name in self._doubts})
-            unproven = Result("critical", UNPROVEN, "host", now)
             for item in self.items.values():
-                item.results |= {id: unproven for id, result in item.results.items() if result.status != "critical"}
+                _require_new_results(item, now)
             self.version += 1
 
     def is_alive_in(self, store: Store) -> bool:
@@ -191,6 +199,8 @@ class HostRecord:
             return False
         joined = _joined(store, self.agent)
         is_new = store.history != self._history
+        if is_new:
+            self._undo_removals(store, now)
         if is_new or joined != self._joined:
             for name, item in self.items.items():
                 item.is_inherited |= is_new or name.kind == "check"  # a removed agent loses its node checks
@@ -203,6 +213,21 @@ class HostRecord:
         self._was_absent = False
         self.version += 1
         return True
+
+    def _undo_removals(self, store: Store, now: float) -> None:
+        """Take back the entries that were deregistered from another host, and that a restore has brought back."""
+        for name, item in self.undoable().items():
+            stored = entries.read(store, self.agent, name)
+            is_restored = stored is not None and stored.belongs_to(self.agent) and stored.created <= store.base
+            if is_restored and len(self.items) < limits.HOST_ENTRIES_MAX:
+                _require_new_results(item, now)
+                self._set_removal(name, None)
+                self._put(name, item)
+                self._doubt(name, now)
+
+    def undoable(self) -> dict[Name, Item]:
+        """Return the removed entries that a restore can bring back."""
+        return {name: removal.undo for name, removal in self._removed.items() if removal.undo is not None}
 
     # Following the store
 
@@ -268,7 +293,7 @@ class HostRecord:
         stored = entries.read(store, self.agent, name)
         if stored is None:
             if item is not None and not self._outlasts_removal(name, item, reason, now):
-                self._remove(name, pending=False)
+                self._remove(name, pending=False, is_undoable=reason in DEREGISTERED)
             elif item is not None:
                 self._doubt(name, now)
             elif removal is not None and removal.pending:
@@ -326,12 +351,13 @@ class HostRecord:
         self._doubts.pop(name, None)
         self.version += self.items.pop(name, None) is not None
 
-    def _remove(self, name: Name, *, pending: bool) -> None:
-        """Forget an entry, and remember that it must not come back with a backup. Files have their own rule."""
-        entry = self.items[name].entry
+    def _remove(self, name: Name, *, pending: bool, is_undoable: bool = False) -> None:
+        """Forget an entry, and remember whether it may come back with a backup. Files have their own rule."""
+        item = self.items[name]
         self._forget(name)
-        if not entry.is_from_file:
-            self._set_removal(name, Removal(self._history, entry.created, entry.location, pending))
+        if not item.entry.is_from_file:
+            undo = item if is_undoable and not item.is_leaving else None
+            self._set_removal(name, Removal(self._history, item.entry.created, item.entry.location, pending, undo))
 
     def _set_removal(self, name: Name, removal: Removal | None) -> None:
         self.version += self._removed.pop(name, None) != removal
@@ -404,6 +430,13 @@ class HostRecord:
         """Note a deregistration that the registry has not received."""
         if name in self.items:
             self._remove(name, pending=True)
+
+    def deregistered(self, name: Name) -> None:
+        """Note that a local client has asked for the removal of an entry, which no restore may then undo."""
+        if (removal := self._removed.get(name)) is not None:
+            self._set_removal(name, replace(removal, undo=None))
+        elif (item := self.items.get(name)) is not None:
+            self._put(name, replace(item, is_leaving=True))
 
     # Decisions
 
@@ -537,7 +570,7 @@ class HostRecord:
             if (removal := self._removed.get(name)) is not None:
                 self._set_removal(name, replace(removal, pending=False) if outcome else None)
         elif item is not None and outcome == "gone":
-            self._remove(name, pending=False)
+            self._remove(name, pending=False, is_undoable=True)
         elif outcome is None:
             self._forget(name)
         elif item is not None:
@@ -616,6 +649,12 @@ class HostRecord:
 def _joined(store: Store, agent: str) -> int:
     check = store.key(consul_names.key(consul_names.CHECKS, "", agent, agents.LIVENESS_CHECK))
     return 0 if check is None else check.create_revision
+
+
+def _require_new_results(item: Item, now: float) -> None:
+    """Count the checks of an entry as critical until they pass again."""
+    unproven = Result("critical", UNPROVEN, "host", now)
+    item.results |= {id: unproven for id, result in item.results.items() if result.status != "critical"}
 
 
 def _is_renewed_by_client(entry: Entry) -> bool:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from discovery import feature_levels
 from discovery.access import acl
 from discovery.api import auth
-from discovery.api.agents import check_results, corrections
+from discovery.api.agents import check_results, corrections, vouchers
 from discovery.api.agents.entries import Correction, Name, Outcome
 from discovery.catalog import check_definition, parsing
 from discovery.catalog.active_checks import StoredChecks
@@ -99,7 +99,13 @@ class NodeTransport:
         await self._write(operation, "", per_agent=False)  # that scope covers both nodes
 
     async def correct(self, correction: Correction, token: str) -> Outcome:
-        """Apply a correction. This node has authorized the entry before, so it needs no token."""
+        """Apply a correction. Raises Forbidden or Unauthorized if the token that registered its entry has ended."""
+        if self._authorizer is not None and (correction.voucher or token):
+            await self._registry.barrier()
+            if correction.voucher:
+                vouchers.token_of(self.store, correction.voucher)
+            else:
+                await self._authorizer.authenticate(token)
         return await corrections.apply(self._registry, correction, self._caller, acl.FULL, self._agent.address)
 
     def _admit(self, check: CheckRecord) -> CheckRecord:

@@ -267,9 +267,9 @@ class Store:
         table = self._tables.catalog
         return [record for names in sorted(table.local.get(agent, ())) if (record := table.instance(*names))]
 
-    def departure(self, spec: Instance) -> Cause | None:
-        """Return how a removed instance departed, if its agent must know. Edges do not have this."""
-        return self._tables.departures.cause(spec)
+    def departure(self, spec: Instance, created: int = 0) -> Cause | None:
+        """Return how a removed instance departed, unless it was ``created`` later. Edges do not have this."""
+        return self._tables.departures.cause(spec, created, self.base)
 
     def drain(self, spec: Instance) -> Drain | None:
         """Return the operator's status of an instance with a lease, also a lost one. Edges do not have this."""

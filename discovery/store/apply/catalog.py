@@ -279,7 +279,7 @@ def deregister(ctx: ApplyContext, command: Deregister) -> Result:
     if record is None:
         ctx.tables.drains.discard(names)
         if ctx.level >= feature_levels.CONVERGENCE and command.reason not in INVOLUNTARY:
-            ctx.tables.departures.on_missing(*names)
+            ctx.tables.departures.on_missing(*names, ctx.departure_revision)
         return ctx.written(dns=ctx.tables.catalog.index(ctx.tables.log.floor, *names))
     ctx.remove_instance(record, command.reason, None, command.detail)
     if record.lease:

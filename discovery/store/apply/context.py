@@ -184,7 +184,12 @@ class ApplyContext:
         """Remember that an instance has left its agent."""
         if self.level >= feature_levels.CONVERGENCE and spec.agent and not spec.is_mirrored:
             agent_failed = liveness_key(spec.agent) not in self.tables.keys.records
-            self.tables.departures.on_removal(spec, kind, agent_failed=agent_failed)
+            self.tables.departures.on_removal(spec, kind, self.departure_revision, agent_failed=agent_failed)
+
+    @property
+    def departure_revision(self) -> int:
+        """The revision with which a departure is dated, or 0 if the feature level has no such date."""
+        return self.tables.revision if self.level >= feature_levels.DEPARTURES else 0
 
     def _touch_dns(self, spec: Instance) -> None:
         if sites.SEPARATOR in spec.namespace:

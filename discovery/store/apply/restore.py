@@ -39,7 +39,11 @@ SERIAL_STEP_MAX: Final = 2**31 - 2**24
 """Secondaries see a step of 2**31 as going back (RFC 1982). The margin covers changes until their next transfer."""
 FORCE_HINT: Final = "to replace its contents, run `discovery snapshot restore --force` (API: ?force=true)"
 _LEGACY_BYTES_MAX: Final = 2**30
-_SECTION_LEVELS: Final = {"audit": feature_levels.AUDIT, "revocations": feature_levels.REVOCATIONS}
+_SECTION_LEVELS: Final = {
+    "departures": feature_levels.DEPARTURES,
+    "audit": feature_levels.AUDIT,
+    "revocations": feature_levels.REVOCATIONS,
+}
 _INVALID_BACKUP_ERRORS: Final = (
     CorruptData,
     InvalidInput,
@@ -274,6 +278,8 @@ def switch(ctx: ApplyContext, command: Switch) -> Result:
     _keep_node_instances(tables, fresh)
     if ctx.level >= feature_levels.AGENTS:
         _keep_agents(tables, fresh)
+    if ctx.level >= feature_levels.DEPARTURES:
+        _keep_departures(tables, fresh)
     _keep_tokens(tables, fresh, ctx.level)
     fresh.audit = audit.combine(fresh.audit, tables.audit)
     ctx.tables = fresh
@@ -367,6 +373,17 @@ def _live_agents(tables: Tables) -> dict[int, str]:
     """Return the names of the agents that have a lease, by lease ID."""
     leases = (tables.keys.records[key].lease for key in tables.keys.with_prefix(f"{consul_names.ALIVE}/"))
     return {id: agent for id in leases if id and (agent := agent_records.lease_agent(tables.leases.records[id]))}
+
+
+def _keep_departures(old: Tables, fresh: Tables) -> None:
+    """Add the cluster's deregistrations to the backup's departures, and drop those of instances that either one has."""
+    for departure in old.departures.rows():
+        if departure.cause == "deregistered":
+            fresh.departures.put(departure)
+    for departure in fresh.departures.rows():
+        for tables in (old, fresh):
+            if (record := tables.catalog.instance(*departure.key[:3])) is not None:
+                fresh.departures.on_registration(record.spec)
 
 
 def _keep_tokens(old: Tables, fresh: Tables, level: int) -> None:

@@ -11,7 +11,8 @@ Format 2 adds the required feature level to the header. It is written only if th
 versions still read the backups that they understand and reject the rest.
 
 A backup contains namespaces, services, leases, instances, keys, tokens (without secrets), revocations, drains
-(statuses set by operators) and the audit trail. It does not contain the change log, events or idempotency results.
+(statuses set by operators), departures and the audit trail. It does not contain the change log, events or idempotency
+results.
 """
 
 from __future__ import annotations

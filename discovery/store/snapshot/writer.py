@@ -120,7 +120,18 @@ SECTIONS: Final[dict[str, Any]] = {
     "audit": AuditRecord,
     "revocations": Revocation,
 }
-CONTENT: Final = ("namespaces", "services", "leases", "instances", "keys", "tokens", "drains", "audit", "revocations")
+CONTENT: Final = (
+    "namespaces",
+    "services",
+    "leases",
+    "instances",
+    "keys",
+    "tokens",
+    "drains",
+    "departures",
+    "audit",
+    "revocations",
+)
 """The sections in a backup: the current data and the audit trail, without changes and events."""
 NODE_ONLY: Final = frozenset({"audit", "dedup", "departures", "drains", "staged", "owners", "revocations"})
 """The sections that are not sent to edges (read-only replicas)."""
@@ -221,8 +232,12 @@ class Snapshot:
 
     def content(self) -> Iterator[bytes]:
         """Yield the ``CONTENT`` sections for a backup, in frames of about 64 KiB."""
-        sections = self._sections(ordered=False)
+        sections = self._sections(ordered=False) | {"departures": self._dated_departures()}
         return _framed_sections({section: sections[section] for section in CONTENT})
+
+    def _dated_departures(self) -> list[Departure]:
+        """Return the departures for a backup. Only a date tells whether an agent's entry is newer than one."""
+        return [departure for departure in self._departures if departure.revision]
 
     def counts(self) -> dict[str, int]:
         """Return the row count of each section of :meth:`content`.
@@ -234,6 +249,7 @@ class Snapshot:
         later: dict[str, list[Any]] = {
             "tokens": self._tokens,
             "drains": self._drains,
+            "departures": self._dated_departures(),
             "audit": self._audit,
             "revocations": self._revocations,
         }
@@ -241,6 +257,8 @@ class Snapshot:
 
     def level(self) -> int:
         """Return the feature level required to restore the content, or 0."""
+        if self._dated_departures():
+            return feature_levels.DEPARTURES
         if self._revocations:
             return feature_levels.REVOCATIONS
         if any(map(validation.has_container_rule, self._tokens)):
@@ -333,7 +351,7 @@ class Snapshot:
             "tokens": self._tokens if convert is None else convert.tokens(self._tokens),
             "drains": self._drains,
             "owners": owner_rows(self._owners, ordered),
-            "departures": self._departures,
+            "departures": map(Departure.row, self._departures),
             "audit": _in_order(self._audit),
             "revocations": self._revocations,
         }

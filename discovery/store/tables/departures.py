@@ -2,7 +2,7 @@
 
 An agent restores what the registry lost while the two were apart. It cannot tell an expiry from a deregistration that
 it missed, or know that an operator drained the instance first. The store therefore remembers both, from feature level
-12, until the instance is registered again. Departures belong to one history and are not in backups.
+12, until the instance is registered again. From level 13 they are dated, and backups hold them.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Final, Literal
 
 import msgspec
+from msgspec.structs import astuple
 
 from discovery import limits
 from discovery.model import EventKind, Instance
@@ -28,11 +29,17 @@ class Departure(msgspec.Struct, frozen=True, array_like=True, gc=False):
     Args:
         unseen: its agent had failed or is unknown. These have a limit of their own, so that the routine
             deregistrations on other hosts do not displace them.
+        revision: the last one before the departure; 0 below feature level 13.
     """
 
     key: DepartureKey
     cause: Cause
     unseen: bool
+    revision: int = 0
+
+    def row(self) -> tuple[object, ...]:
+        """Return the stored form. Without a revision it is that of feature level 12."""
+        return astuple(self) if self.revision else astuple(self)[:-1]
 
 
 class Departures:
@@ -60,10 +67,18 @@ class Departures:
         self._seen.pop(key, None)
         self._unseen.pop(key, None)
 
-    def cause(self, spec: Instance) -> Cause | None:
-        """Return how an instance departed, or ``None`` if it was in service and nobody asked for its removal."""
-        found = (self._seen.get(key) or self._unseen.get(key) for key in _keys(spec))
-        return next((departure.cause for departure in found if departure is not None), None)
+    def cause(self, spec: Instance, created: int, base: int) -> Cause | None:
+        """Return how an instance departed, or ``None`` if it was in service and nobody asked for its removal.
+
+        Args:
+            created: the revision at which the instance was created. A departure from a backup can be older than that.
+            base: the first revision after the last restore.
+        """
+        for key in _keys(spec):
+            departure = self._seen.get(key) or self._unseen.get(key)
+            if departure is not None and not 0 < departure.revision < min(created, base):
+                return departure.cause
+        return None
 
     def on_registration(self, spec: Instance) -> None:
         """Forget the departure of an instance that exists again."""
@@ -71,15 +86,15 @@ class Departures:
             for key in _keys(spec):
                 self._discard(key)
 
-    def on_removal(self, spec: Instance, reason: EventKind, *, agent_failed: bool) -> None:
+    def on_removal(self, spec: Instance, reason: EventKind, revision: int, *, agent_failed: bool) -> None:
         """Remember the removal of an instance that has an agent, unless that agent may undo it."""
         cause: Cause | None = hold_of(spec.status) if reason in INVOLUNTARY else "deregistered"
         if cause is not None:
-            self.put(Departure(_keys(spec)[-1], cause, agent_failed))
+            self.put(Departure(_keys(spec)[-1], cause, agent_failed, revision))
 
-    def on_missing(self, namespace: str, service: str, id: str) -> None:
+    def on_missing(self, namespace: str, service: str, id: str, revision: int) -> None:
         """Remember the deregistration of an instance that does not exist. It may have expired a moment ago."""
-        self.put(Departure((namespace, service, id, ""), "deregistered", unseen=True))
+        self.put(Departure((namespace, service, id, ""), "deregistered", unseen=True, revision=revision))
 
 
 def _keys(spec: Instance) -> tuple[DepartureKey, DepartureKey]:

@@ -38,6 +38,7 @@ from discovery.store import Store
 from discovery.store.apply import batch, kv, restore
 from discovery.store.snapshot.writer import CONTENT, NODE_ONLY
 from discovery.store.tables.audit import KINDS, AuditRecord
+from discovery.store.tables.departures import Departure
 from discovery.store.tables.drains import Drain
 from harness.commands import registration
 from harness.scale import scaled
@@ -344,7 +345,8 @@ def test_largest_state_within_the_limits_fits_a_restore():
     largest_row = size((key, KeyRecord(value, big, big, big, big)))
     key_row = largest_row - len(key) - len(value)
     rules = ("\U0001f600" * limits.TOKEN_RULE_CHARS_MAX,) * limits.TOKEN_RULES_MAX
-    drain = Drain((label, label, "x" * limits.INSTANCE_ID_CHARS_MAX), "maintenance", "maintenance", big, label)
+    id = "x" * limits.INSTANCE_ID_CHARS_MAX
+    drain = Drain((label, label, id), "maintenance", "maintenance", big, label)
     reserve = 1 + limits.CONSUL_RESERVE_PERCENT / 100
     sections = {
         "namespaces": limits.SERVICES_MAX * size((label, big)),
@@ -356,6 +358,7 @@ def test_largest_state_within_the_limits_fits_a_restore():
         + reserve * limits.CONSUL_RECORDS_BYTES_MAX,
         "tokens": limits.TOKENS_MAX * size(Token(label, bytes(32), rules, big, big)),
         "drains": (limits.INSTANCES_MAX + limits.DRAINS_RETAINED_MAX) * size(drain),
+        "departures": 2 * limits.DEPARTURES_MAX * size(Departure((label, label, id, id), "deregistered", True, big)),
         "audit": (limits.AUDIT_KEY_RECORDS_MAX + (len(KINDS) - 1) * limits.AUDIT_RECORDS_MAX)
         * (limits.AUDIT_RECORD_BYTES + size(AuditRecord(big, big, "", "setting"))),
         "revocations": limits.REVOCATIONS_MAX * size((label, big)),

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from discovery import limits
-from discovery.command import Deregister, Evict, Put, SetStatus
+from discovery import feature_levels, limits
+from discovery.command import Deregister, Evict, Put, SetStatus, Stage, Switch, Written
 from discovery.keys.agents import liveness_key
 from discovery.store import Store
 from discovery.store.snapshot.writer import NODE_ONLY
@@ -56,4 +56,59 @@ def test_departures_are_in_snapshots_but_not_at_edges(log):
     snapshot = log.store.snapshot()
     assert Store.load(snapshot.chunks()).departure(spec) == "deregistered"
     assert Store.load(snapshot.chunks(NODE_ONLY)).departure(spec) is None
-    assert b"departures" not in b"".join(snapshot.content())
+
+
+def restore(log, saved):
+    assert isinstance(log(Stage(5, 0, b"".join(saved.content()), saved.level(), True)), Written)
+    assert isinstance(log(Switch(5, 1, f"h{log.store.revision}", saved.head.revision, 0, True)), Written)
+
+
+def departure(log, record):
+    return log.store.departure(record.spec, record.create_revision)
+
+
+@pytest.mark.parametrize("has_expired", [False, True])
+def test_backup_carries_a_departure_that_spares_a_later_registration(log, new_log, has_expired):
+    earlier = add_on_host(log)
+    if has_expired:
+        expire(log, earlier)
+    log(Deregister("default", "web", "web-0"))
+    saved = log.store.snapshot()
+    later = add_on_host(log)
+    rebuilt = new_log()
+    restore(rebuilt, saved)
+    assert departure(rebuilt, earlier) == "deregistered"
+    assert departure(rebuilt, later) is None
+
+
+def test_restore_undoes_only_the_deregistrations_of_instances_in_the_backup(log):
+    saved_instance = add_on_host(log, "web-0")
+    saved = log.store.snapshot()
+    later_instance = add_on_host(log, "web-1")
+    for id in ("web-0", "web-1"):
+        log(Deregister("default", "web", id))
+    restore(log, saved)
+    assert departure(log, saved_instance) is None
+    assert departure(log, later_instance) == "deregistered"
+
+
+def test_departure_from_another_cluster_spares_a_registered_instance(log, new_log):
+    for _ in range(3):
+        add_on_host(log)
+        log(Deregister("default", "web", "web-0"))
+    other = new_log()
+    registered = add_on_host(other)
+    restore(other, log.store.snapshot())
+    assert departure(other, registered) is None
+
+
+def test_departure_from_before_the_upgrade_is_in_no_backup_but_survives_a_restore(new_log):
+    log = new_log(level=feature_levels.CONVERGENCE)
+    record = add_on_host(log)
+    log(Deregister("default", "web", "web-0"))
+    saved = log.store.snapshot()
+    assert "departures" not in saved.counts()
+    assert saved.level() <= feature_levels.CONVERGENCE
+    log.level = feature_levels.LEVEL
+    restore(log, saved)
+    assert departure(log, record) == "deregistered"

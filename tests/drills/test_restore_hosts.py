@@ -1,0 +1,147 @@
+"""What a restore and a revocation do to the services of a host (guarantees 12 and 14), after ``init`` and ``join``."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterator
+
+import pytest
+
+from harness.cluster.installations import Host
+from harness.cluster.nodes import HOST, Node, bearer, free_port
+from harness.cluster.secured import SecuredCluster
+from harness.waiting import eventually
+
+REGISTER = "/v1/agent/service/register"
+
+
+@pytest.fixture
+def listener() -> Iterator[socket.socket]:
+    with socket.create_server((HOST, free_port()), backlog=1024) as listener:
+        yield listener
+
+
+def register(agent: Node, service: str, token: str = "", **fields: object) -> None:
+    headers = bearer(token) if token else None
+    assert agent.request("PUT", REGISTER, {"Name": service, **fields}, headers=headers).status == 200
+
+
+def deregister_from_another_host(secured: SecuredCluster, agent: Node, service: str) -> None:
+    other = secured.edge if agent is secured.node else secured.node
+    assert other.request("PUT", "/v1/catalog/deregister", {"Node": agent.id, "ServiceID": service}).status == 200
+
+
+def ports(node: Node, service: str) -> list[int]:
+    return [entry["ServicePort"] for entry in node.request("GET", f"/v1/catalog/service/{service}").json()]
+
+
+def restore(node: Node, backup: bytes) -> None:
+    assert node.request("PUT", "snapshot?force=true", backup).status == 200
+
+
+def test_restore_undoes_only_a_deregistration_from_another_host(
+    secured: SecuredCluster, agent: Host, listener: socket.socket
+) -> None:
+    node = secured.node
+    token = node.create_token(f"app-{agent.id}", "register:default")
+    mistaken, moved, stopped, own, dead = (
+        f"{name}-{agent.id}" for name in ("mistaken", "moved", "stopped", "own", "dead")
+    )
+    check = {"TCP": f"{HOST}:{listener.getsockname()[1]}", "Interval": "1s"}
+    for service in (mistaken, moved, stopped, own):
+        register(agent, service, token, Port=80, Check=check)
+    with socket.create_server((HOST, free_port())) as doomed:
+        register(agent, dead, token, Check={"TCP": f"{HOST}:{doomed.getsockname()[1]}", "Interval": "1s"})
+        eventually(lambda: node.query(f"{dead}.default").answers)
+        backup = node.request("GET", "snapshot").body
+        register(agent, moved, token, Port=81, Check=check)
+        for service in (mistaken, moved, stopped, dead):
+            deregister_from_another_host(secured, agent, service)
+    eventually(lambda: ports(agent, dead) == [])
+    assert agent.request("PUT", f"/v1/agent/service/deregister/{stopped}").status == 404
+    assert agent.request("PUT", f"/v1/agent/service/deregister/{own}").status == 200
+    agent.kill()
+    agent.start()
+    agent.wait_ready()
+
+    restore(node, backup)
+
+    eventually(lambda: ports(node, own) == ports(node, stopped) == [], what="the agent's corrections")
+    eventually(lambda: ports(node, moved) == [81], what="the latest definition")
+    eventually(lambda: not node.query(f"{dead}.default").answers, what="the failure of the check")
+    eventually(lambda: node.query(f"{mistaken}.default").answers)
+    eventually(lambda: agent.query(f"{mistaken}.default").answers)
+    assert f"removed service '{mistaken}'" not in agent.log()
+
+
+@pytest.mark.parametrize("path", ["namespaces/default/services/{0}/instances/{0}", "/v1/catalog/deregister"])
+def test_deregistration_by_a_local_client_is_final_on_every_route(
+    secured: SecuredCluster, agent: Host, path: str
+) -> None:
+    node, service = secured.node, f"final-{agent.id}-{len(path)}"
+    register(agent, service, Port=80)
+    backup = node.request("GET", "snapshot").body
+    if path.startswith("/v1/"):
+        assert agent.request("PUT", path, {"Node": agent.id, "ServiceID": service}).status == 200
+    else:
+        assert agent.request("DELETE", path.format(service)).status == 204
+
+    restore(node, backup)
+
+    eventually(lambda: ports(node, service) == [], what="the agent's correction")
+
+
+def test_restore_brings_back_an_instance_under_its_lease(secured: SecuredCluster, agent: Host) -> None:
+    node, other = secured.node, secured.edge if agent is secured.node else secured.node
+    mistaken, own = (f"namespaces/default/services/leased-{agent.id}/instances/{id}" for id in ("mistaken", "own"))
+    lease = agent.request("PUT", mistaken, {"ttl": 600}).json()["lease"]["id"]
+    assert agent.request("PUT", own, {"ttl": 600}).status == 201
+    backup = node.request("GET", "snapshot").body
+    assert other.request("DELETE", mistaken).status == 204
+    assert agent.request("DELETE", own).status == 204
+
+    restore(node, backup)
+
+    eventually(lambda: node.request("GET", own).status == 404, what="the agent's correction")
+    assert agent.request("PUT", f"{mistaken}/heartbeat?lease={lease}").status == 200
+
+
+def test_restore_keeps_a_deregistration_that_the_host_missed_before_the_backup(secured: SecuredCluster) -> None:
+    node, edge = secured.node, secured.edge
+    token = node.create_token("missed", "register:default")
+    for service in ("missed", "returned"):
+        register(edge, service, token, Port=80)
+    deregister_from_another_host(secured, edge, "returned")
+    early_backup = node.request("GET", "snapshot").body
+    register(edge, "returned", token, Port=81)
+    assert edge.terminate() == 0
+    deregister_from_another_host(secured, edge, "missed")
+
+    restore(node, node.request("GET", "snapshot").body)
+    edge.start()
+    edge.wait_ready()
+
+    eventually(lambda: edge.request("PUT", REGISTER, {"Name": "later"}).status == 200)
+    eventually(lambda: not edge.query("missed.default").answers)
+    assert ports(node, "missed") == []
+    restore(node, early_backup)
+    eventually(lambda: ports(node, "returned") == [81], what="the registration that followed the deregistration")
+
+
+def test_agent_does_not_restore_an_entry_of_a_revoked_token(secured: SecuredCluster, agent: Host) -> None:
+    node = secured.node
+    valid, revoked = (f"{name}-{agent.id}" for name in ("valid", "revoked"))
+    backup = node.request("GET", "snapshot").body
+    for service in (valid, revoked):
+        register(agent, service, node.create_token(service, f"register:default/{service}"), Port=80)
+    assert agent.terminate() == 0
+    agent.start()
+    agent.wait_ready()
+    assert node.request("DELETE", f"tokens/{revoked}").status == 204
+    node.create_token(revoked, "register")
+
+    restore(node, backup)
+
+    eventually(lambda: ports(node, valid) == [80])
+    eventually(lambda: f"cannot restore service '{revoked}'" in agent.log(), what="the refusal")
+    assert ports(node, revoked) == []
