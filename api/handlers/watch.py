@@ -53,7 +53,7 @@ async def stream_changes(
     _check_resumable(call, since)
     history = call.store.history
     with (
-        call.app.long_polls.track(connection.peer),
+        call.app.long_polls.track(connection),
         call.app.watches.watcher(topic, format, connection, since, history, request.remote or "") as watcher,
         call.app.on_token_invalid(call, lambda: watcher.terminate("token", "the token has expired or was revoked")),
         call.app.quorum.on_loss(lambda: watcher.terminate("quorum", quorum.LOST)) if call.strong else nullcontext(),

@@ -30,18 +30,18 @@ from aiohttp import StreamReader, hdrs, web
 from aiohttp.http_exceptions import LineTooLong
 
 from discovery import limits
+from discovery.api.http import listeners
 from discovery.api.http.arrivals import READ_PREFIXES, Arrivals
 from discovery.api.http.chunk_framing import ChunkFraming
 from discovery.api.http.problem import BadRequest, HeadersTooLarge, RequestTimeout, internal_error
 from discovery.api.http.raw_response import RawResponse
 from discovery.errors import Overloaded, RegistryError
 from discovery.raft.protocol.status import CertificateStatus
+from discovery.system import resources
 
 log: Final = logging.getLogger(__name__)
 
 SWEEP_S: Final = 0.5  # interval between timeout checks
-ACCEPTS_PER_ITERATION: Final = 8
-BACKLOG: Final = 1024
 
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
@@ -91,6 +91,7 @@ class Connection(web.RequestHandler):
 
     Attributes:
         peer: the client, see :func:`client_of`.
+        allowance: multiplies the limits per client. All programs of this host share one address, so it gets more.
         local: the IP address that the client connected to; still known after it disconnects.
         queued: its request is a read that waits for the read budget.
         in_transfer: its response is counted by :mod:`discovery.api.http.chunked`.
@@ -98,7 +99,7 @@ class Connection(web.RequestHandler):
 
     __slots__ = (
         "_framing", "_head", "_head_bytes", "_open_body", "_pending_checks", "_phase", "_requests_paused",
-        "in_transfer", "local", "long_poll", "peer", "queued", "server", "stream",
+        "allowance", "in_transfer", "local", "long_poll", "peer", "queued", "server", "stream",
     )  # fmt: skip
 
     def __init__(self, server: Server) -> None:
@@ -113,6 +114,7 @@ class Connection(web.RequestHandler):
         )
         self.server: Final = server
         self.peer = ""
+        self.allowance = 1
         self.local = ""
         self.queued = False
         self.in_transfer = False
@@ -130,9 +132,11 @@ class Connection(web.RequestHandler):
         """Start aiohttp's task first, because it must exist before a rejection can end it."""
         super().connection_made(transport)
         name = transport.get_extra_info("peername")
-        self.peer = client_of(name[0]) if isinstance(name, tuple) else ""
+        source = name[0] if isinstance(name, tuple) else ""
+        self.peer = client_of(source)
         name = transport.get_extra_info("sockname")
         self.local = name[0] if isinstance(name, tuple) else ""
+        self.allowance = limits.OWN_HOST_FACTOR if source in (self.local, "127.0.0.1") else 1
         self.server.admit(self)
 
     def connection_lost(self, exc: BaseException | None) -> None:
@@ -410,7 +414,7 @@ class Server(web.Server):
 
     def admit(self, connection: Connection) -> None:
         """Register a new connection. At a limit, close another one for it, or reject it."""
-        if not self._make_space(connection.peer):
+        if not self._make_space(connection):
             self.refused += 1
             connection.reject(Overloaded("too many connections, and all are busy; retry later or use another node"))
             return
@@ -418,13 +422,13 @@ class Server(web.Server):
         self.peers.setdefault(connection.peer, {})[connection] = None
         self.expect_head(connection)
 
-    def _make_space(self, peer: str) -> bool:
-        """Return whether another connection of ``peer`` fits, after closing at most one other."""
-        own = self.peers.get(peer, {})
-        if peer and len(own) >= limits.HTTP_CONNECTIONS_PER_CLIENT_MAX:
+    def _make_space(self, connection: Connection) -> bool:
+        """Return whether a new connection fits, after closing at most one other."""
+        own = self.peers.get(connection.peer, {})
+        if connection.peer and len(own) >= limits.HTTP_CONNECTIONS_PER_CLIENT_MAX * connection.allowance:
             return self._evict_one(own)
-        if self.connection_count >= limits.HTTP_CONNECTIONS_MAX:
-            return self._evict_one(max(self.peers.values(), key=len))
+        if resources.is_used_up(self.connection_count, limits.HTTP_CONNECTIONS_MAX, resources.HTTP_SHARE):
+            return self._evict_one(max(self.peers.values(), key=len, default=own))
         return True
 
     def _evict_one(self, candidates: dict[Connection, None]) -> bool:
@@ -494,7 +498,7 @@ class Server(web.Server):
     def linger(self, connection: Connection, transport: asyncio.Transport) -> None:
         """Abort the transport of a rejected connection unless its client closes it soon."""
         self.lingering[connection] = (self.clock, transport)
-        if len(self.lingering) > limits.HTTP_LINGERING_MAX:
+        if len(self.lingering) > resources.share(limits.HTTP_LINGERING_MAX, resources.LINGERING_SHARE):
             self._stop_lingering(next(iter(self.lingering)))
         self._schedule_sweep()
 
@@ -563,18 +567,9 @@ class Runner(web.ServerRunner):
     """The listening sockets of a :class:`Server`."""
 
     async def listen(self, bound: socket, ssl_context: SSLContext | None) -> None:
-        """Accept connections on ``bound`` and on several duplicates of it.
-
-        Since version 1.45, libuv (used by uvloop) accepts one connection per socket and loop iteration. An iteration of
-        a busy node is long, and when another node fails, all of its clients connect at once. With a single socket, the
-        last of them would wait for as many iterations as there are clients.
-        """
+        """Accept connections on ``bound``."""
         assert self.server is not None
-        handshake_s = None if ssl_context is None else limits.HTTP_HANDSHAKE_S_MAX
-        for sock in (bound, *(bound.dup() for _ in range(ACCEPTS_PER_ITERATION - 1))):
-            listener = await asyncio.get_running_loop().create_server(
-                self.server, sock=sock, ssl=ssl_context, backlog=BACKLOG, ssl_handshake_timeout=handshake_s
-            )
+        for listener in await listeners.listen(bound, self.server, ssl_context):
             await _Site(self, listener).start()
 
     @property
@@ -587,7 +582,7 @@ class Runner(web.ServerRunner):
 class _Site(web.BaseSite):
     """A listener that is already running. aiohttp's own sites cannot set the TLS handshake timeout (default 60 s)."""
 
-    def __init__(self, runner: Runner, listener: asyncio.Server) -> None:
+    def __init__(self, runner: Runner, listener: listeners.Listener) -> None:
         super().__init__(runner)
         self.listener: Final = listener
 

@@ -19,6 +19,7 @@ from discovery.api.request.context import Call
 from discovery.api.schema import codec
 from discovery.errors import Overloaded, Unavailable
 from discovery.registry.topics import ANYTHING, Topic, index_of
+from discovery.system import resources
 
 QUERY: Final = frozenset({"index", "wait"})
 
@@ -32,15 +33,19 @@ class LongPolls:
         self._clients: dict[str, int] = {}
 
     @contextlib.contextmanager
-    def track(self, client: str) -> Iterator[None]:
-        """Count one request of ``client`` within the block. Raises Overloaded at a limit."""
+    def track(self, connection: Connection) -> Iterator[None]:
+        """Count the request of a connection within the block. Raises Overloaded at a limit."""
+        client = connection.peer
         client_count = self._clients.get(client, 0)
         # The FOLLOWERS limits count clients that wait for changes, not Raft followers.
-        if self.count >= limits.FOLLOWERS_MAX or (client and client_count >= limits.FOLLOWERS_PER_CLIENT_MAX):
+        is_full = resources.is_used_up(self.count, limits.FOLLOWERS_MAX, resources.WAITING_SHARE)
+        client_limit = (limits.FOLLOWERS_PER_CLIENT_MAX * connection.allowance, resources.CLIENT_WAITING_SHARE)
+        if is_full or (client and resources.is_used_up(client_count, *client_limit)):
             self.refused += 1
+            total_max = resources.share(limits.FOLLOWERS_MAX, resources.WAITING_SHARE)
             raise Overloaded(
-                f"too many blocking queries and watches: {self.count} on this node (limit {limits.FOLLOWERS_MAX}), "
-                f"{client_count} from this client (limit {limits.FOLLOWERS_PER_CLIENT_MAX}); "
+                f"too many blocking queries and watches: {self.count} on this node (limit {total_max}), "
+                f"{client_count} from this client (limit {resources.share(*client_limit)}); "
                 "use another node, or combine them into fewer watches"
             )
         self._clients[client] = client_count + 1
@@ -104,7 +109,7 @@ async def _wait_for_change(call: Call, topic: Topic, index: int, wait_s: float, 
     connection = call.request.protocol
     assert isinstance(connection, Connection)
     try:
-        with call.app.long_polls.track(connection.peer), call.app.coalescer.subscribe(key, connection, index):
+        with call.app.long_polls.track(connection), call.app.coalescer.subscribe(key, connection, index):
             connection.long_poll = waiter
             async with asyncio.timeout(wait_s):
                 await waiter.future

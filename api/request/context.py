@@ -20,6 +20,7 @@ from discovery import feature_levels, limits
 from discovery.access import acl, actors
 from discovery.access.acl import Access, AccessTarget, Permission, permission_error
 from discovery.api.http.body import Uploads
+from discovery.api.http.server import Connection
 from discovery.api.request.candidate_cache import CandidateCache
 from discovery.api.request.coalescing import Coalescer
 from discovery.api.request.list_cache import ListCache
@@ -154,8 +155,8 @@ class ServedRegistry(NodeStats, Protocol):
 class LongPolls(Protocol):
     """A counter of blocking queries and watches."""
 
-    def track(self, client: str) -> AbstractContextManager[None]:
-        """Count one request of ``client`` within the block. Raises Overloaded at a limit."""
+    def track(self, connection: Connection) -> AbstractContextManager[None]:
+        """Count the request of a connection within the block. Raises Overloaded at a limit."""
 
 
 class Application(Protocol):

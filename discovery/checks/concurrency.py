@@ -16,8 +16,6 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator
 from typing import Final, Generic, TypeVar
 
-from discovery import limits
-
 Owner = tuple[str, ...]
 """``(namespace,)`` or ``(namespace, service)``."""
 _SHARES: Final = ((2, 1), (1, 15))  # (length of the owner tuple, multiple of the free slots that it may use)
@@ -31,18 +29,19 @@ class ProbeLimiter(Generic[Item]):
 
     Args:
         is_current: returns whether a waiting item still has to run.
+        slots: how many probes may run at once.
 
     Attributes:
         left: how many more probes may start in this round.
         waiting: the number of waiting items.
     """
 
-    def __init__(self, is_current: Callable[[Item], bool]) -> None:
+    def __init__(self, is_current: Callable[[Item], bool], slots: int) -> None:
         self._is_current: Final = is_current
         self._open: Final[Counter[Owner]] = Counter()
         self._started: Final[Counter[Owner]] = Counter()
         self._waiting: Final[OrderedDict[Owner, list[Item]]] = OrderedDict()
-        self._free = limits.CHECKS_OPEN_MAX
+        self._free = slots
         self.left = 0
         self.waiting = 0
 

@@ -15,6 +15,7 @@ from discovery.checks.subjects import CheckedConsul
 from discovery.keys.agents import stored_settings
 from discovery.model import Checks, is_host_name
 from discovery.store import Store
+from discovery.system import resources
 
 
 class Evaluator:
@@ -43,7 +44,18 @@ class Evaluator:
         self._scripts: Final = scripts or Scripts()
 
     async def run(self, probe: Probe, store: Store) -> Outcome | None:
-        """Return the outcome of a probe, or ``None`` if only its own agent can tell, and that may yet return."""
+        """Return the outcome of a probe.
+
+        It is ``None`` if this host lacks the resources, or if only the check's own agent can tell and may yet return.
+        """
+        try:
+            with resources.detecting_shortage():
+                return await self._run(probe, store)
+        except resources.Shortage as shortage:
+            resources.report(f"cannot run health checks, which keep their last status: {shortage}")
+            return None
+
+    async def _run(self, probe: Probe, store: Store) -> Outcome | None:
         subject = probe.subject
         if isinstance(subject, CheckedConsul):
             return await self._consul(probe, subject, store)

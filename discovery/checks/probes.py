@@ -23,6 +23,7 @@ from discovery.checks.http_probe import HttpProbe
 from discovery.checks.resolver import Resolver
 from discovery.checks.results import ProbeResult
 from discovery.model import Check
+from discovery.system import resources
 
 REFUSED: Final = "connection refused"
 INVALID_RESPONSE: Final = "invalid response"
@@ -61,6 +62,9 @@ class Prober:
         """Run one probe of ``host``, an IP address or a host name.
 
         With ``redirects``, it follows HTTP redirects, and with ``same_host`` it fails at one to another host.
+
+        Raises:
+            Shortage: this host lacks the resources for the probe.
         """
         try:
             if check.type == "grpc":
@@ -78,6 +82,7 @@ class Prober:
         except ssl.SSLError as problem:
             error = f"TLS failed: {(problem.reason or 'unknown error').lower().replace('_', ' ')}"
         except OSError as problem:
+            resources.raise_if_shortage(problem)
             error = os.strerror(problem.errno).lower() if problem.errno else "connection failed"
         except ValueError:
             error = INVALID_RESPONSE
@@ -151,6 +156,7 @@ class Prober:
             except ssl.SSLError:
                 raise
             except OSError as error:
+                resources.raise_if_shortage(error, address)
                 errors.append(error)
         try:
             raise errors[0]
@@ -174,7 +180,8 @@ class Prober:
     async def _context(self, check: Check) -> ssl.SSLContext:
         """Return the TLS context of a check. The first use loads the system's CA certificates in a thread."""
         key = (not check.tls_skip_verify, check.type == "grpc")
-        if key not in self._contexts:
+        loading = self._contexts.get(key)
+        if loading is None or (loading.done() and loading.exception()):
             self._contexts[key] = asyncio.get_running_loop().run_in_executor(None, _create_context, *key)
         return await asyncio.shield(self._contexts[key])
 
@@ -183,6 +190,7 @@ def _create_context(verify: bool, http2: bool) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     if verify:
         context.load_default_certs()
+        resources.require_spare_file()
     else:
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     if http2:

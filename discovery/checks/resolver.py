@@ -17,6 +17,7 @@ from typing import Final
 
 from discovery.checks.allowlist import LOOPBACK_ADDRESSES, is_localhost
 from discovery.model import is_host_name
+from discovery.system.resources import Shortage, raise_if_shortage
 
 LOOKUPS_MAX: Final = 32
 CACHE_NAMES_MAX: Final = 4_096
@@ -26,10 +27,11 @@ Addresses = tuple[str, ...]
 
 
 def system_lookup(name: str) -> Addresses:
-    """Return the addresses of a name, or none if the lookup fails. It blocks."""
+    """Return the addresses of a name, or none if the lookup fails. It blocks. Raises Shortage."""
     try:
         entries = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
+    except (OSError, UnicodeError) as error:
+        raise_if_shortage(error)
         return ()
     return tuple(dict.fromkeys(str(entry[4][0]) for entry in entries))
 
@@ -70,15 +72,21 @@ class Resolver:
         loop = asyncio.get_running_loop()
 
         def run() -> None:
-            addresses = self._lookup(name)[:ADDRESSES_MAX]
+            try:
+                result: Addresses | Shortage = self._lookup(name)[:ADDRESSES_MAX]
+            except Shortage as shortage:
+                result = shortage
             with contextlib.suppress(RuntimeError):  # the loop has been closed
-                loop.call_soon_threadsafe(self._finish, name, addresses)
+                loop.call_soon_threadsafe(self._finish, name, result)
 
         threading.Thread(target=run, name="check-resolver", daemon=True).start()
         future = self._running[name] = loop.create_future()
         return future
 
-    def _finish(self, name: str, addresses: Addresses) -> None:
+    def _finish(self, name: str, addresses: Addresses | Shortage) -> None:
+        if isinstance(addresses, Shortage):
+            self._running.pop(name).set_exception(addresses)
+            return
         self._cache.pop(name, None)
         if addresses:
             self._cache[name] = (self._clock() + CACHE_S, addresses)

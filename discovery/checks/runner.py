@@ -29,6 +29,7 @@ from discovery.lease.leadership import BackgroundTasks
 from discovery.model import CHECK_TYPES, Group, InstanceRecord
 from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
+from discovery.system import resources
 
 if TYPE_CHECKING:  # an edge uses this module too, and has no Raft
     from discovery.registry.service import Registry
@@ -127,7 +128,8 @@ class Runner:
         self.allowlist = allowlist
         self._clock = clock
         self._tasks = BackgroundTasks(fatal)
-        self._scheduler = Scheduler(state.node_id)
+        self._slots = resources.share(limits.CHECKS_OPEN_MAX, resources.PROBES_SHARE)
+        self._scheduler = Scheduler(state.node_id, self._slots)
         self._wake = asyncio.Event()
         self._results_ready = asyncio.Event()
         self.scripts = Scripts(enabled=backend.runs_scripts)
@@ -287,7 +289,7 @@ class Runner:
             if self._backend.is_suspended():
                 await asyncio.sleep(POLL_INTERVAL_S)
                 continue
-            free = limits.CHECKS_OPEN_MAX - len(self._probes)
+            free = self._slots - len(self._probes)
             probes = self._scheduler.due(self._clock(), min(PROBES_PER_ROUND, free))
             for probe in probes:
                 task = asyncio.get_running_loop().create_task(self._run_probe(probe))
@@ -299,7 +301,7 @@ class Runner:
 
     async def _wait_until_due(self) -> None:
         """Wait until a probe may be due. If all slots are in use, a finished probe ends the wait."""
-        full = len(self._probes) >= limits.CHECKS_OPEN_MAX
+        full = len(self._probes) >= self._slots
         wait_s = POLL_INTERVAL_S if full else self._scheduler.due_s() - self._clock()
         if wait_s <= 0 or self._scheduler.waiting:
             await asyncio.sleep(ROUND_INTERVAL_S)  # there is a backlog, but the node must also have time for heartbeats
@@ -309,7 +311,7 @@ class Runner:
                 await self._wake.wait()
 
     def _on_probe_done(self, task: asyncio.Task[None]) -> None:
-        full = len(self._probes) >= limits.CHECKS_OPEN_MAX
+        full = len(self._probes) >= self._slots
         self._probes.pop(task, None)
         if full:
             self._wake.set()

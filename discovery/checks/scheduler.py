@@ -53,18 +53,19 @@ class Scheduler:
 
     Args:
         node: this agent's name.
+        slots: how many probes may run at once.
 
     Attributes:
         subjects: all subjects that it tracks.
         assigned: the subjects whose checks this agent runs.
     """
 
-    def __init__(self, node: str) -> None:
+    def __init__(self, node: str, slots: int = limits.CHECKS_OPEN_MAX) -> None:
         self._node: Final = node
         self._nodes: frozenset[str] = frozenset()
         self._edges: frozenset[str] = frozenset()
         self._queue: list[QueueEntry] = []
-        self._limiter: Final[ProbeLimiter[QueueEntry]] = ProbeLimiter(_is_current)
+        self._limiter: Final[ProbeLimiter[QueueEntry]] = ProbeLimiter(_is_current, slots)
         self._sequence: Final = count()
         self._pending: dict[Key, Verdict | ConsulResult] = {}
         self._renewing: dict[Key, CheckedInstance] = {}

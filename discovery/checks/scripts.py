@@ -23,6 +23,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery.checks.results import SCRIPT_OUTPUT_BYTES_MAX, ConsulCheck, Outcome, Script, Status
+from discovery.system.resources import raise_if_shortage
 
 RUNNING_MAX: Final = 16
 POLL_S: Final = 0.05
@@ -85,7 +86,7 @@ class Scripts:
 
 
 def execute(args: tuple[str, ...], timeout_s: float, canceled: threading.Event) -> Outcome:
-    """Run a command in a process group of its own, and kill whatever remains of that group. It blocks."""
+    """Run a command in a process group of its own, and kill what remains of it. It blocks. Raises Shortage."""
     environment = {name: os.environ[name] for name in _VARIABLES if name in os.environ}
     try:
         with subprocess.Popen(  # noqa: S603
@@ -95,6 +96,7 @@ def execute(args: tuple[str, ...], timeout_s: float, canceled: threading.Event) 
             assert child.stdout is not None
             output, has_exited = _collect(child.pid, child.stdout.fileno(), time.monotonic() + timeout_s, canceled)
     except OSError as error:
+        raise_if_shortage(error)
         return Outcome("critical", _text(f"Cannot run {args[0]}: {error.strerror}".encode()))
     if not has_exited:
         return Outcome("critical", _text(f"Timed out ({timeout_s:g}s) running check\n\n".encode() + output))

@@ -44,7 +44,7 @@ from discovery.security.renewal_scheduler import Renewer
 from discovery.security.server_tls import TlsFiles, load_https
 from discovery.store import Store
 from discovery.supervisor.launch import NodeSettings
-from discovery.system import host, liveness, log
+from discovery.system import host, liveness, log, resources
 from discovery.validation import canonical_host, host_rule
 
 logger: Final = logging.getLogger(__name__)
@@ -90,6 +90,7 @@ class Frontend:
         registry.conditions += [self._conditions, self.tracker_reports.conditions, self.addresses.conditions]
 
     def _conditions(self) -> Iterator[conditions.Condition]:
+        yield from resources.conditions()
         if self.cert_reloader is not None and self.cert_reloader.load_error:
             yield conditions.CERTIFICATE_FILES
         if self.local_token is None and self._settings.config.http.anonymous != "operate":
@@ -124,6 +125,7 @@ class Frontend:
             dns_addresses=_dns_addresses(self._settings),
             is_unit=host.runs_in_unit("discovery.service"),
         )
+        resources.report_low_limit()
         self._server = app.make_app(self._registry, resolver=self._resolver, settings=api_settings, streams=streams)
         if (reloader := self.cert_reloader) is not None:
             self._server.certificate = lambda: CertificateStatus(reloader.expires, reloader.load_error)

@@ -47,10 +47,10 @@ def serve(config: Config, sources: Sources | None = None) -> int:
         return _run_preflight(config)
     try:
         process.check_kernel()
+        startup = _prepare(config, sources)
     except ConfigError as error:
         logger.error("cannot start the daemon: %s", error.detail)
         return 2
-    startup = _prepare(config, sources)
     with contextlib.suppress(OSError):  # this process can supervise too, with more memory
         _execute_again(startup)
     return main.run(startup)

@@ -11,10 +11,12 @@ import time
 from pathlib import Path
 from typing import Final
 
+from discovery.errors import ConfigError
 from discovery.system.process import PrivateDirectory
 
 DIRECTORY_PREFIX: Final = "discovery-feed-"
 BASE_BYTES_MAX: Final = 107 - len("/discovery-feed-xxxxxxxx/feed")  # longest parent path; see create
+_FALLBACKS: Final = ("/tmp", "/dev/shm")  # noqa: S108 -- mkdtemp in them is safe
 
 
 def create(base: str | None = None) -> PrivateDirectory:
@@ -22,9 +24,24 @@ def create(base: str | None = None) -> PrivateDirectory:
 
     An unlocked directory of the same user is a leftover. A socket's path is limited to 107 bytes (unix(7)), which a
     path in the data directory or in ``$TMPDIR`` could exceed.
+
+    Raises:
+        ConfigError: no directory is writable.
     """
-    base = base or os.environ.get("RUNTIME_DIRECTORY", "").split(":")[0] or tempfile.gettempdir()
-    base = base if len(os.fsencode(base)) <= BASE_BYTES_MAX else "/tmp"  # noqa: S108 -- mkdtemp in it is safe
+    base = base or os.environ.get("RUNTIME_DIRECTORY", "").split(":")[0]
+    with contextlib.suppress(FileNotFoundError):  # as with a read-only root
+        base = base or tempfile.gettempdir()
+    bases = [path for path in (base, *_FALLBACKS) if 0 < len(os.fsencode(path)) <= BASE_BYTES_MAX]
+    for candidate in bases:
+        with contextlib.suppress(OSError):
+            return _create_in(candidate)
+    raise ConfigError(
+        f"cannot create a directory for its sockets in {', '.join(bases)}; "
+        f"set TMPDIR to a writable directory whose path has at most {BASE_BYTES_MAX} bytes"
+    )
+
+
+def _create_in(base: str) -> PrivateDirectory:
     _remove_leftovers(Path(base))
     path = tempfile.mkdtemp(prefix=DIRECTORY_PREFIX, dir=base)
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)

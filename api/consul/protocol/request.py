@@ -571,7 +571,7 @@ async def wait_for_change(
             if waiter is None:
                 return False
             waiters.append(waiter)
-        with app.long_polls.track(connection.peer), app.coalescer.subscribe(key, connection, index):
+        with app.long_polls.track(connection), app.coalescer.subscribe(key, connection, index):
             connection.long_poll = WaiterGroup(waiters)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait_s):

@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import resource
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
-from itertools import chain
 from socket import socket
 from ssl import SSLContext
 from typing import Final, Protocol
@@ -27,8 +25,9 @@ from discovery.api.envoy.xds.grpc import Code, GrpcError
 from discovery.api.envoy.xds.messages import CLUSTER, ENDPOINTS, LISTENER, ROUTES
 from discovery.api.envoy.xds.resource_cache import CatalogSource, ResourceCache
 from discovery.api.envoy.xds.stream import Stream
-from discovery.api.http.server import ACCEPTS_PER_ITERATION, BACKLOG
+from discovery.api.http import listeners
 from discovery.errors import Forbidden, Overloaded, RegistryError, Unauthorized
+from discovery.system import resources
 from discovery.traffic.selection import Position
 
 log: Final = logging.getLogger(__name__)
@@ -107,20 +106,14 @@ class Server:
         self._pending_input: Final[dict[Connection, None]] = {}  # connections with buffered input, in round-robin order
         self._streams: Final[dict[GrpcCall, Stream]] = {}
         self._stream_counts: Final[Counter[str]] = Counter()  # by client address
-        self._servers: list[asyncio.Server] = []
+        self._servers: list[listeners.Listener] = []
 
     # Lifecycle
 
     async def start(self, sockets: Iterable[socket], tls: SSLContext | None = None) -> None:
         """Serve on bound sockets. The caller must also run :meth:`watch`."""
-        loop = asyncio.get_running_loop()
-        handshake_s = None if tls is None else limits.HTTP_HANDSHAKE_S_MAX
-        self._servers = [
-            await loop.create_server(
-                lambda: Connection(self), sock=listener, backlog=BACKLOG, ssl=tls, ssl_handshake_timeout=handshake_s
-            )
-            for listener in chain.from_iterable(map(_with_duplicates, sockets))
-        ]
+        for bound in sockets:
+            self._servers += await listeners.listen(bound, lambda: Connection(self), tls)
 
     async def stop(self) -> None:
         """Stop serving, and tell all clients to reconnect to another node."""
@@ -143,13 +136,13 @@ class Server:
 
     def _connection_limit(self, peer: str) -> str:
         """Describe the limit that leaves no room for another connection, if any."""
-        count, files_max = self.connection_count, resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        count = self.connection_count
         if len(self._connections.get(peer, ())) >= limits.XDS_CONNECTIONS_PER_CLIENT_MAX:
             return f"that address has reached its limit of {limits.XDS_CONNECTIONS_PER_CLIENT_MAX} connections"
         if count >= limits.XDS_CONNECTIONS_MAX:
             return f"this server has reached its limit of {limits.XDS_CONNECTIONS_MAX} connections"
-        if 0 <= files_max <= 2 * count:  # the log, Raft and HTTP need descriptors too
-            return f"xDS may use only half of the limit of {files_max} open files; raise LimitNOFILE (ulimit -n)"
+        if resources.is_used_up(count, limits.XDS_CONNECTIONS_MAX, resources.XDS_SHARE):
+            return "xDS may use only a quarter of the limit of open files; raise LimitNOFILE (ulimit -n)"
         return ""
 
     def refuse(self, peer: str, reason: str) -> None:
@@ -294,11 +287,6 @@ class Server:
                     call.abort(GrpcError(Code.RESOURCE_EXHAUSTED, text, "slow_reader"))
             for connection in self._all_connections():
                 _check_idle(connection, now)
-
-
-def _with_duplicates(bound: socket) -> list[socket]:
-    """Return the socket and several duplicates, because libuv accepts one connection per socket and loop iteration."""
-    return [bound, *(bound.dup() for _ in range(ACCEPTS_PER_ITERATION - 1))]
 
 
 def _check_idle(connection: Connection, now: float) -> None:

@@ -19,6 +19,7 @@ from discovery import __version__, model
 from discovery.checks.http_messages import ResponseParser, encode_request
 from discovery.security import client_tls
 from discovery.syntax import inputs
+from discovery.system.resources import Shortage, raise_if_shortage
 
 STARTUP_INTERVAL_S: Final = 0.25  # the longest check interval until the instance is first ready
 _READ_BYTES: Final = 4096
@@ -33,7 +34,7 @@ class Check(Protocol):
     """A readiness check."""
 
     def probe(self, timeout_s: float) -> str | None:
-        """Return ``None`` on success or the reason for the failure, within ``timeout_s``."""
+        """Return ``None`` on success or the reason for the failure, within ``timeout_s``. Raises Shortage."""
 
 
 @dataclass(frozen=True)
@@ -51,7 +52,7 @@ class TcpCheck:
         try:
             connect(self.host, self.port, timeout_s).close()
         except OSError as error:
-            return _reason(error)
+            return _reason(error, self.host)
         return None
 
 
@@ -79,7 +80,7 @@ class HttpCheck:
                 sock.sendall(self._request())
                 status = _read_status(sock, deadline)
         except (OSError, ValueError) as error:
-            return _reason(error)
+            return _reason(error, self.host)
         if status is None:
             return "not an HTTP response"
         return None if 200 <= status < 300 else f"{status}{_redirect_note(status)}"
@@ -141,7 +142,8 @@ def _remaining_s(deadline: float) -> float:
     return remaining_s
 
 
-def _reason(error: Exception) -> str:
+def _reason(error: Exception, host: str) -> str:
+    raise_if_shortage(error, host)
     if isinstance(error, TimeoutError):
         return "timed out"
     text = error.strerror if isinstance(error, OSError) else None
@@ -272,7 +274,11 @@ class Checker(threading.Thread):
     def run_once(self) -> None:
         """Run the checks in order, stopping at the first failure."""
         results = ((check, check.probe(self._timeout_s)) for check in self._checks)
-        failure = next((f"{check}: {reason}" for check, reason in results if reason is not None), None)
+        try:
+            failure = next((f"{check}: {reason}" for check, reason in results if reason is not None), None)
+        except Shortage as shortage:
+            self._log_once(f"cannot run the checks, keeping the last status: {shortage}")
+            return
         changed = self._readiness.record(failure is None)
         self._was_ready |= self._readiness.ready
         if changed and not self._stopped.is_set():
@@ -286,6 +292,9 @@ class Checker(threading.Thread):
             text = "checks passed: ready" if self._readiness.ready else f"not ready: {failure}"
         elif failure and not self._readiness.ready:
             text = f"not ready{'' if self._was_ready else ' yet'}: {failure}"
+        self._log_once(text)
+
+    def _log_once(self, text: str) -> None:
         if text and text != self._last_message:
             self._log(text)
             self._last_message = text

@@ -23,6 +23,7 @@ from discovery.containers.tracker.tasks import BackgroundTasks
 from discovery.containers.tracker.telemetry import Telemetry
 from discovery.model import Check, is_host_name
 from discovery.retry.backoff import retry_delay_s
+from discovery.system import resources
 
 _STARTING_DELAY_S_MAX: Final = 30.0
 _Subject = tuple[str, Check]
@@ -71,9 +72,15 @@ class ClaimChecker:
         privileges = Privileges(is_loopback, check.target)
         attempts, is_starting = 0, True
         while True:
-            result = await self._prober.attempt(
-                check, check.target, privileges, redirects=not is_loopback, same_host=True
-            )
+            try:
+                with resources.detecting_shortage():
+                    result = await self._prober.attempt(
+                        check, check.target, privileges, redirects=not is_loopback, same_host=True
+                    )
+            except resources.Shortage as shortage:
+                resources.report(f"cannot check its containers, which keep their last status: {shortage}")
+                await asyncio.sleep(interval_s)
+                continue
             attempts, passes = attempts + 1, result.status != "critical"
             delay_s = retry_delay_s(attempts + 1, interval_s)
             is_starting = is_starting and not passes and delay_s < min(interval_s, _STARTING_DELAY_S_MAX)

@@ -31,7 +31,7 @@ from discovery.containers.tracker.tasks import BackgroundTasks
 from discovery.containers.tracker.telemetry import Telemetry
 from discovery.containers.tracker.watcher import EngineWatcher
 from discovery.security import client_tls
-from discovery.system import listener, process
+from discovery.system import listener, process, resources
 
 logger: Final = logging.getLogger(__name__)
 
@@ -112,7 +112,7 @@ class Tracker:
         """Send the conditions to the daemon, once the tracker has reached its engine and the registry, or failed to."""
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock:
             while True:
-                raised = conditions.bounded(self._telemetry.conditions())
+                raised = conditions.bounded([*self._telemetry.conditions(), *resources.conditions()])
                 if raised or self._has_swept:
                     with contextlib.suppress(OSError):  # the daemon's main process is restarting
                         sock.sendto(msgspec.json.encode(raised), self._settings.report_socket)

@@ -222,7 +222,7 @@ async def test_connection_limit_evicts_incomplete_requests(
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_HEADER_S_MAX", 60.0)
     monkeypatch.setattr(limits, "HTTP_BODY_S_MAX", 60.0)
-    monkeypatch.setattr(limits, "HTTP_CONNECTIONS_PER_CLIENT_MAX", 20)
+    monkeypatch.setattr(limits, "HTTP_CONNECTIONS_PER_CLIENT_MAX", 20 // limits.OWN_HOST_FACTOR)
     slow = [await dial(unfinished) for _ in range(60)]
     started = time.monotonic()
     for _ in range(5):
@@ -254,6 +254,7 @@ async def test_connection_limit_rejects_a_new_one_when_all_are_busy(
     client: Any, dial: Dial, registry: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_CONNECTIONS_PER_CLIENT_MAX", 2)
+    monkeypatch.setattr(limits, "OWN_HOST_FACTOR", 1)
     release = asyncio.Event()
     registry.barrier = release.wait
     strong = b"GET /api/v1/namespaces?consistency=strong HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"

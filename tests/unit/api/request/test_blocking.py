@@ -158,7 +158,8 @@ async def test_shutdown_ends_blocking_queries_with_503(client: Any, registry: An
 async def test_blocking_query_limit_rejects_only_new_ones(
     client: Any, waiters: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "FOLLOWERS_PER_CLIENT_MAX", 2)
+    monkeypatch.setattr(limits, "FOLLOWERS_PER_CLIENT_MAX", 1)
+    monkeypatch.setattr(limits, "OWN_HOST_FACTOR", 2)
     tasks = [blocked(client, "/api/v1/kv/a", 0) for _ in range(2)]
     await waiters(2)
     rejected = await client.request("GET", "/api/v1/kv/a?index=0")

@@ -106,7 +106,7 @@ async def test_streams_per_client_are_limited(xds: Any, monkeypatch: pytest.Monk
     [
         ("XDS_CONNECTIONS_PER_CLIENT_MAX", "that address has reached its limit of 1 "),
         ("XDS_CONNECTIONS_MAX", "this server has reached its limit of 1 "),
-        ("", "half of the limit of 2 open files"),
+        ("", "a quarter of the limit of open files"),
     ],
 )
 async def test_connections_are_limited_and_refusals_logged(
@@ -115,7 +115,7 @@ async def test_connections_are_limited_and_refusals_logged(
     if limit:
         monkeypatch.setattr(limits, limit, 1)
     else:
-        monkeypatch.setattr(resource, "getrlimit", lambda _: (2, 2))
+        monkeypatch.setattr(resource, "getrlimit", lambda _: (4, 4))
     accepted = await xds.envoy()
     accepted.send(ENDPOINTS, "web.default")
     await accepted.receive()

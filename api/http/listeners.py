@@ -1,0 +1,85 @@
+"""Accept the connections of the HTTP and xDS servers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+from collections.abc import Callable
+from ssl import SSLContext
+from typing import ClassVar, Final, TypeAlias
+
+from discovery import limits
+from discovery.system import resources
+
+ACCEPTS_PER_ITERATION: Final = 8
+BACKLOG: Final = 1024
+RETRY_S: Final = 0.1
+
+Factory: TypeAlias = Callable[[], asyncio.Protocol]
+
+
+class TlsListener:
+    """A listening socket whose TLS handshakes are limited. At the limit, a new one replaces the oldest.
+
+    A server counts a connection only after its handshake, so those of the event loop's own listener could use up all
+    files.
+    """
+
+    _handshakes: ClassVar[dict[asyncio.Task[None], socket.socket]] = {}  # of all listeners, oldest first
+
+    def __init__(self, bound: socket.socket, factory: Factory, context: SSLContext) -> None:
+        self.sockets: Final = (bound,)
+        self._factory, self._context, self._loop = factory, context, asyncio.get_running_loop()
+        bound.setblocking(False)
+        bound.listen(BACKLOG)
+        self._resume()
+
+    def close(self) -> None:
+        """Stop accepting connections."""
+        if self.sockets[0].fileno() >= 0:
+            self._loop.remove_reader(self.sockets[0])
+            self.sockets[0].close()
+
+    def _resume(self) -> None:
+        if self.sockets[0].fileno() >= 0:
+            self._loop.add_reader(self.sockets[0], self._accept)
+
+    def _accept(self) -> None:
+        for _ in range(ACCEPTS_PER_ITERATION):
+            try:
+                sock, _ = self.sockets[0].accept()
+            except (BlockingIOError, ConnectionError):
+                return
+            except OSError:  # without a free file, the socket would stay readable
+                self._loop.remove_reader(self.sockets[0])
+                self._loop.call_later(RETRY_S, self._resume)
+                return
+            if resources.is_used_up(len(self._handshakes), limits.HTTP_HANDSHAKES_MAX, resources.HANDSHAKES_SHARE):
+                with contextlib.suppress(OSError):
+                    self._handshakes.pop(next(iter(self._handshakes))).shutdown(socket.SHUT_RDWR)
+            task = self._loop.create_task(self._shake_hands(sock))
+            self._handshakes[task] = sock
+            task.add_done_callback(lambda done: self._handshakes.pop(done, None))
+
+    async def _shake_hands(self, sock: socket.socket) -> None:
+        with contextlib.suppress(OSError):
+            await self._loop.connect_accepted_socket(
+                self._factory, sock, ssl=self._context, ssl_handshake_timeout=limits.HTTP_HANDSHAKE_S_MAX
+            )
+
+
+Listener: TypeAlias = asyncio.Server | TlsListener
+
+
+async def listen(bound: socket.socket, factory: Factory, context: SSLContext | None) -> list[Listener]:
+    """Accept connections on a bound socket, several in each iteration of the event loop.
+
+    Since version 1.45, libuv (used by uvloop) accepts one connection per socket and loop iteration. An iteration of a
+    busy node is long, and when another node fails, all of its clients connect at once. Without duplicates of the
+    socket, the last of them would wait for as many iterations as there are clients.
+    """
+    if context is not None:
+        return [TlsListener(bound, factory, context)]
+    sockets = (bound, *(bound.dup() for _ in range(ACCEPTS_PER_ITERATION - 1)))
+    return [await asyncio.get_running_loop().create_server(factory, sock=sock, backlog=BACKLOG) for sock in sockets]
