@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import logging
 from collections.abc import Sequence
 from typing import Final
 
-from discovery.catalog import check_definition
+from discovery.catalog import check_definition, check_rules
 from discovery.catalog.fields import ConsulError
 from discovery.catalog.planner import CatalogPlan
-from discovery.catalog.reader import CatalogReader, ServiceEntry
+from discovery.catalog.reader import CatalogReader
 from discovery.catalog.writer import CatalogBackend, CatalogWriter
 from discovery.checks.results import OUTPUT_CHARS_MAX, ConsulCheck, ConsulResult, Outcome
 from discovery.command import ReportChecks
@@ -26,7 +25,6 @@ log: Final = logging.getLogger(__name__)
 
 BATCH_SIZE: Final = 32  # results planned per event loop iteration
 _NAME_CHARS_MAX: Final = 100  # of a name in an output
-_MIRROR_SCAN_MAX: Final = 10_000  # instances of one node; the scan cannot pause
 _HAS_AGENT: Final = b'"agent"'
 
 
@@ -74,19 +72,8 @@ def _aliased_checks(store: Store, reader: CatalogReader, alias: CheckRecord) -> 
             return reader.checks_of_node(node)
         instances = store.mirrored_nodes.get(node_name)
         return mirrored.node(next(iter(instances.values()))).check_records() if instances else None
-    service = reader.find(node_name, service_id)
-    # With cluster-wide IDs, no service is on an agent's node.
-    if service is None and alias.node == consul_names.CLUSTER_NODE:
-        service = reader.find(consul_names.CLUSTER_NODE, service_id)
-    host = alias.agent if node_name == consul_names.CLUSTER_NODE else node_name
-    entry = _mirrored_entry(store, reader, host, service_id) if service is None else reader.entry(service)
+    entry = check_rules.aliased_service(store, reader, alias)
     return None if entry is None else reader.effective_checks(entry)
-
-
-def _mirrored_entry(store: Store, reader: CatalogReader, node: str, service_id: str) -> ServiceEntry | None:
-    specs = itertools.islice(store.mirrored_nodes.get(node, {}).values(), _MIRROR_SCAN_MAX)
-    spec = next((spec for spec in specs if mirrored.service_id(spec) == service_id), None)
-    return None if spec is None else reader.entry_at(spec.service, spec.id)
 
 
 async def record_results(registry: CatalogBackend, results: Sequence[ConsulResult], actor: str) -> None:

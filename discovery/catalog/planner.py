@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from discovery import feature_levels, limits, model
 from discovery.access import acl
 from discovery.access.acl import Access, AccessTarget, permission_error
-from discovery.catalog import check_definition, instance_plan, takeover
+from discovery.catalog import check_definition, check_rules, instance_plan, takeover
 from discovery.catalog.check_definition import require_own_targets, targets_are_limited
 from discovery.catalog.fields import reject
 from discovery.catalog.instance_plan import NODE_SERVICES_PER_PLAN, InstancePlan
@@ -590,6 +590,7 @@ class CatalogPlan:
     def _put_check(self, check: CheckRecord, *, keep_status: bool) -> None:
         self._authorize_check(check)
         self._authorize_target(check)
+        check_rules.authorize_alias(self.plan.store, self._access, check)
         self._displace(check)
         old = self._view.check_at(key_of(check))
         if old is not None and old.origin != check.origin:

@@ -32,6 +32,9 @@ _FORBIDDEN: Final[tuple[tuple[str, str], ...]] = (
     ("fe80::/10", "must not be checked: it is link-local"),
     ("fd00:ec2::/32", _METADATA),  # AWS
     ("fd20:ce::/32", _METADATA),  # Google
+    ("fd00:a9fe:a9fe::1/128", _METADATA),  # Akamai
+    ("fd00:42::42/128", _METADATA),  # Scaleway
+    ("fd00:c1::a9fe:a9fe/128", _METADATA),  # Oracle
     ("100.100.100.200/32", _METADATA),  # Alibaba
     ("168.63.129.16/32", _METADATA),  # Azure
     ("192.0.0.0/24", _METADATA),  # Oracle; RFC 6890
@@ -44,7 +47,8 @@ _FORBIDDEN: Final[tuple[tuple[str, str], ...]] = (
     ("2002::/16", _EMBEDDED),  # RFC 3056
 )
 # Services that trust their clients, at addresses that pods have elsewhere. Only an explicit list allows them.
-_SHARED_RANGE_SERVICES: Final = ("100.96.0.96", "100.100.100.100")  # Volcengine's metadata, Tailscale's local service
+# They are Volcengine's metadata service, and Tailscale's local service in both families.
+_EXPLICIT_ONLY: Final = tuple(map(ipaddress.ip_network, ("100.96.0.96", "100.100.100.100", "fd7a:115c:a1e0::53")))
 
 
 class Privileges(msgspec.Struct, frozen=True, gc=False):
@@ -82,7 +86,8 @@ class Allowlist:
     ) -> None:  # fmt: skip
         networks = tuple(networks)
         self._networks: Final = tuple(map(ipaddress.ip_network, networks))
-        self._allows_shared_range: Final = is_in_shared_range if networks == CHECKS_ALLOW else bool
+        self._is_default: Final = networks == CHECKS_ALLOW
+        self._is_in_shared_range: Final = is_in_shared_range
         self.loopback_only: Final = loopback
         self._forbidden: Final = tuple((ipaddress.ip_network(network), rule) for network, rule in _FORBIDDEN)
 
@@ -94,12 +99,13 @@ class Allowlist:
                 return _LOOPBACK
         elif (rule := next((rule for network, rule in self._forbidden if ip in network), None)) is not None:
             return rule
-        elif address == privileges.own_address or self._is_shared_neighbor(ip):
+        elif address == privileges.own_address:
+            return None
+        elif self._is_default and any(ip in service for service in _EXPLICIT_ONLY):
+            return _UNLISTED
+        elif self._is_default and ip in SHARED_RANGE and self._is_in_shared_range():
             return None
         return None if any(ip in network for network in self._networks) else _UNLISTED
-
-    def _is_shared_neighbor(self, ip: ipaddress.IPv4Address | ipaddress.IPv6Address) -> bool:
-        return ip in SHARED_RANGE and str(ip) not in _SHARED_RANGE_SERVICES and self._allows_shared_range()
 
     def registration_violation(self, host: str, caller: Caller, own_agent: str) -> str | None:
         """Return the rule that a client's check of ``host`` would violate, as far as that is known before a probe.

@@ -15,6 +15,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery import feature_levels, limits
+from discovery.catalog.check_rules import has_checks
 from discovery.command import Command, Guarded, Idempotency, Register, Txn, Written
 from discovery.dns.primary import records, update
 from discovery.dns.protocol import codes
@@ -127,7 +128,7 @@ class UpdateHandler:
         Raises UpdateRejected if the update is invalid or its prerequisites fail.
         """
         store = self._registry.store
-        command = update.plan(request, self._origin, store)
+        command = update.plan(request, self._origin, store, lambda spec: has_checks(store, spec))
         if isinstance(command, Register) and self._registry.level >= feature_levels.POLICIES:
             command = replace(
                 command, instance=placement.by_address(command.instance, AgentDirectory.of(self._registry))

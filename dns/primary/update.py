@@ -143,8 +143,11 @@ def _read_record(buffer: _BoundedBuffer) -> Record:
 Command = Register | Deregister
 
 
-def plan(request: Request, origin: Origin, source: Source) -> Command:
+def plan(request: Request, origin: Origin, source: Source, has_checks: Callable[[Instance], bool]) -> Command:
     """Return the command that applies an update to ``source``. It is conditional on the instance's revision.
+
+    Args:
+        has_checks: returns whether an instance has health checks. ``source`` lacks those of the Consul API.
 
     Raises:
         UpdateRejected: if a prerequisite fails (section 3.2), the update is malformed (section 3.4.1), or the change is
@@ -155,7 +158,7 @@ def plan(request: Request, origin: Origin, source: Source) -> Command:
         _check_prerequisite(prerequisite, request.prerequisites, catalog)
     for update in request.updates:
         _prescan(update)
-    return _command(_target_instance(request.updates, origin), request.updates, source)
+    return _command(_target_instance(request.updates, origin), request.updates, source, has_checks)
 
 
 def dependencies(request: Request, origin: Origin, source: Source) -> tuple[_InstanceKey, ...]:
@@ -225,9 +228,11 @@ def _provides(spec: Instance, parsed: ParsedName, rtype: int) -> bool:
     return rtype == codes.ANY or any(_ADDRESS_SIZES.get(rtype) == len(packed(address)) for address in spec.addresses)
 
 
-def _command(key: _InstanceKey, updates: tuple[Record, ...], source: Source) -> Command:
+def _command(
+    key: _InstanceKey, updates: tuple[Record, ...], source: Source, has_checks: Callable[[Instance], bool]
+) -> Command:
     record = source.instances(key[0], key[1]).get(key[2])
-    if record is not None and (record.lease or record.spec.checks is not None or host_name(record.spec) is not None):
+    if record is not None and (record.lease or has_checks(record.spec) or host_name(record.spec) is not None):
         raise UpdateRejected(codes.REFUSED)
     _check_conflicts(key, updates, source)
     if record is not None and not _has_name(record.spec, key[2]):

@@ -70,6 +70,22 @@ def test_nsupdate_registers_and_removes_an_instance(
     assert primary.request("GET", "namespaces/default/services/web/instances/web-0").status == 404
 
 
+@pytest.mark.parametrize("kind", ["TTL", "TCP"])
+def test_update_cannot_change_a_consul_service_with_a_check(primary: Node, kind: str) -> None:
+    name = f"db-{kind.lower()}"
+    check = {"TTL": "1h"} if kind == "TTL" else {"TCP": f"{primary.host}:{primary.http_port}", "Interval": "1s"}
+    service = {"Name": name, "Address": "10.0.0.9", "Check": check | {"Status": "passing"}}
+    assert primary.request("PUT", "/v1/agent/service/register", service).status == 200
+    host = f"{name}.{name}.default.svc.cluster.local."
+    keyring = dns.tsigkeyring.from_text({"writer": base64.b64encode(SECRETS["writer"]).decode()})
+    deletion, addition = (dns.update.UpdateMessage("cluster.local", keyring=keyring) for _ in range(2))
+    deletion.delete(host, "A")
+    addition.add(host, 60, "A", "10.0.0.10")
+    for message in (deletion, addition):
+        assert dns.query.tcp(message, primary.dns[0], 30, primary.dns[1]).rcode() == dns.rcode.REFUSED
+    assert addresses(primary, host) == ["10.0.0.9"]
+
+
 def packet(secret: str, *, name: str = "", late_s: int = 0, address: str = "10.0.0.7", delete: bool = False) -> bytes:
     request = dns.update.UpdateMessage("cluster.local")
     if delete:

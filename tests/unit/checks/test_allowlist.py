@@ -33,10 +33,19 @@ def test_default_list_has_the_shared_range_while_the_host_is_in_it():
     assert "checks.allow" in Allowlist(["10.0.0.0/8"], is_in_shared_range=lambda: True).violation("100.64.7.7")
 
 
+@pytest.mark.parametrize("address", ["fd7a:115c:a1e0::53", "fd7a:115c:a1e0::53%eth0", "100.100.100.100"])
+def test_local_service_of_tailscale_needs_an_explicit_list(address):
+    default = Allowlist(is_in_shared_range=lambda: True)
+    assert "checks.allow" in default.violation(address)
+    assert default.violation("fd7a:115c:a1e0::54") is None
+    assert Allowlist(["fd7a:115c:a1e0::/48", "100.64.0.0/10"]).violation(address) is None
+
+
 @pytest.mark.parametrize(
     "address",
     [
         "169.254.169.254", "169.254.1.1", "fe80::1", "fd00:ec2::254", "fd20:ce::254", "100.100.100.200",
+        "fd00:a9fe:a9fe::1", "fd00:42::42", "fd00:c1::a9fe:a9fe", "fd00:42::42%eth0",
         "168.63.129.16", "192.0.0.192", "0.0.0.7", "255.255.255.255", "::a9fe:a9fe",
         "64:ff9b::a9fe:a9fe", "2002:a9fe:a9fe::1", "::ffff:a9fe:a9fe", "::ffff:127.0.0.1", "fe80::1%lo",
     ],

@@ -234,7 +234,9 @@ def test_mutated_update_is_planned_or_rejected(seed: int) -> None:
         for _ in range(rng.randint(1, 3)):
             mutant[rng.randrange(len(mutant))] = rng.choice([0, 0xC0, 0xFF, rng.randrange(256)])
         with contextlib.suppress(update.UpdateRejected):
-            update.plan(update.read(bytes(mutant), ORIGIN.labels), ORIGIN, Registry())
+            update.plan(
+                update.read(bytes(mutant), ORIGIN.labels), ORIGIN, Registry(), lambda spec: spec.checks is not None
+            )
 
 
 def test_unauthenticated_packets_never_reach_dnslib(monkeypatch: pytest.MonkeyPatch) -> None:

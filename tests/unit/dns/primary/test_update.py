@@ -38,7 +38,9 @@ def message() -> dns.update.UpdateMessage:
 def plan(request: dns.update.UpdateMessage, *existing: Instance | Service) -> update.Command:
     registry = LeasingRegistry()
     registry.put(*existing)
-    return update.plan(update.read(request.to_wire(), ORIGIN.labels), ORIGIN, registry)
+    return update.plan(
+        update.read(request.to_wire(), ORIGIN.labels), ORIGIN, registry, lambda spec: spec.checks is not None
+    )
 
 
 def planned_instance(request: dns.update.UpdateMessage, *existing: Instance | Service) -> Instance:
@@ -351,7 +353,7 @@ def test_service_is_scanned_once_for_many_prerequisites() -> None:
     request.add(HOST, 5, "A", "10.0.0.7")
     registry = CountingRegistry()
     registry.put(*(instance("web", f"web-{number}", "10.0.0.1") for number in range(3)))
-    update.plan(update.read(request.to_wire(), ORIGIN.labels), ORIGIN, registry)
+    update.plan(update.read(request.to_wire(), ORIGIN.labels), ORIGIN, registry, lambda spec: spec.checks is not None)
     assert registry.scans <= 4
     request.add(HOST, 5, "A", "10.0.0.8")
     assert rejection(request) == codes.REFUSED
@@ -368,9 +370,8 @@ def test_any_bytes_are_planned_or_rejected(data: st.DataObject) -> None:
         packet[data.draw(st.integers(0, len(packet) - 1))] = data.draw(st.integers(0, 255))
     cut = bytes(packet[: data.draw(st.integers(12, len(packet)))])
     with contextlib.suppress(update.UpdateRejected):
-        update.plan(
-            update.read(cut, ORIGIN.labels), ORIGIN, LeasingRegistry().put(instance("web", "web-0", "10.0.0.7"))
-        )
+        registry = LeasingRegistry().put(instance("web", "web-0", "10.0.0.7"))
+        update.plan(update.read(cut, ORIGIN.labels), ORIGIN, registry, lambda spec: spec.checks is not None)
 
 
 def test_srv_at_service_name_sets_and_deletes_the_unnamed_port() -> None:
