@@ -170,14 +170,17 @@ async def register(call: Call) -> web.StreamResponse:
             f"agent {name} is in the datacenter {agent.datacenter}, but this cluster is {datacenter}: "
             f"start the agent with --datacenter {datacenter}"
         )
-    is_gone = partial(_is_gone, call, agent)
+    is_gone, origin = partial(_is_gone, call, agent), f"{agent.address} (connecting from {call.request.remote})"
+    claims = call.registry.agents.claims if isinstance(call.registry, NodeRegistry) else None
     try:
         async with admitted(call, "registration"):
             registration = await agent_membership.register(call.registry, agent, call.actor, is_gone)
     except Conflict as error:
-        if error.detail.startswith(NAME_TAKEN) and isinstance(call.registry, NodeRegistry):
-            call.registry.agents.claims.refused(name, f"{agent.address} (connecting from {call.request.remote})")
+        if claims and error.detail.startswith(NAME_TAKEN):
+            claims.refused(name, origin)
         raise
+    if claims:
+        claims.accepted(name, origin)
     return call.app.respond(200, codec.encode(Registration(registration)), JSON, _VISIBLE)
 
 

@@ -135,8 +135,12 @@ class AgentLoop:
                     await self._wake.wait()
 
     async def renew_last(self) -> None:
-        """Renew once more at shutdown, so that a restart has the whole TTL."""
-        if self._agent is not None and self._registration:
+        """Renew once more at shutdown, so that a restart has the whole TTL.
+
+        A host that waits for its new address to be accepted must stay silent, or it would count as its own copy.
+        """
+        agent = self._describe() or self._agent
+        if agent and self._agent and self._registration and agent.address == self._agent.address:
             with contextlib.suppress(RegistryError, TimeoutError):
                 async with asyncio.timeout(LAST_RENEWAL_TIMEOUT_S):
                     await self._transport.renew(self._agent.name, self._registration)

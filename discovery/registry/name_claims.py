@@ -52,6 +52,11 @@ class NameClaims:
         self._refused.pop(name, None)
         self._refused[name] = (self._clock(), address)
 
+    def accepted(self, name: str, address: str) -> None:
+        """Note that an edge at an address has got its name, which ends the condition if it was the refused one."""
+        if name in self._refused and self._refused[name][1] == address:
+            del self._refused[name]
+
     def conditions(self) -> dict[str, Condition]:
         """Return the condition of each name that a second edge has recently claimed."""
         self._prune()

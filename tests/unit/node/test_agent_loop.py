@@ -65,6 +65,14 @@ async def test_changed_description_is_registered_and_renewed_at_shutdown() -> No
     assert cluster.calls.get_nowait() == "renew 10.0.0.5"
 
 
+async def test_host_that_is_moving_does_not_renew_at_shutdown() -> None:
+    cluster = Cluster()
+    await cluster.run(1)
+    cluster.agent = AgentInfo("h4", "10.0.0.5")
+    await cluster.loop.renew_last()
+    assert cluster.calls.empty()
+
+
 @pytest.mark.parametrize(
     ("error", "remedy"),
     [

@@ -70,6 +70,7 @@ async def test_copy_is_refused_until_the_original_has_failed(node: Node, changes
     assert node.registry.index == index
     await node.registry.write(Revoke(node.registry.store.key(liveness_key("h4")).lease))
     assert await node.claim(changes) == 200
+    assert node.claims.conditions() == {}
 
 
 @pytest.mark.parametrize("changes", CHANGES)
