@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import errno
 import os
@@ -23,10 +24,12 @@ from discovery.checks.scheduler import Probe
 from discovery.checks.scripts import Scripts
 from discovery.checks.subjects import CheckedConsul
 from discovery.cli.services import run_check
+from discovery.containers.tracker.checker import ClaimChecker
 from discovery.model import Check
 from discovery.store import Store
 from discovery.system import resources
 from harness.cluster.nodes import HOST, free_port
+from harness.waiting import until
 
 SCRIPT = Script(("/bin/true",), Check("alias", 0))
 
@@ -123,3 +126,14 @@ async def test_condition_ends_after_the_shortage(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(resources, "REPORT_S", 0)
     monkeypatch.setattr(limits, "OPEN_FILES_MIN", 0)
     assert list(resources.conditions()) == []
+
+
+async def test_container_is_not_failed_without_resources(monkeypatch: pytest.MonkeyPatch) -> None:
+    check, reconciler, tasks = Check("tcp", free_port(), target=HOST, interval_ms=10), Mock(), []
+    claim = Mock(container="c1", started_at="now", checks=(check,), status="ready")
+    fail_tcp_connections(monkeypatch, errno.ENOBUFS)
+    starter = Mock(start=lambda probing: tasks.append(asyncio.create_task(probing)))
+    ClaimChecker(reconciler, "n1", Mock(), starter).set_claims("c1", [claim], Mock())
+    await until(lambda: tasks[0].done() or uvloop.Loop.create_connection.call_count > 2)
+    assert tasks[0].cancel()
+    assert [call.args[1] for call in reconciler.set_claims.call_args_list] == [[]]
