@@ -67,7 +67,7 @@ def test_seed_reproduces_the_run_in_a_process_with_other_string_hashes():
 
 def test_mutant_that_ignores_departures_is_caught(monkeypatch):
     run_round(Kind.HEARTBEAT, FaultKind.CUT, late=[Action.REMOVE])
-    monkeypatch.setattr(Store, "departure", lambda self, spec: None)
+    monkeypatch.setattr(Store, "departure", lambda self, spec, created: None)
     with pytest.raises(Violation, match=r"reappeared|must not be registered"):
         run_round(Kind.HEARTBEAT, FaultKind.CUT, late=[Action.REMOVE])
 

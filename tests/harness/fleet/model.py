@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import enum
 import math
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -81,6 +81,7 @@ class Entry:
     up: bool = False  # its application passes its check or sends heartbeats
     held: bool = False  # by an operator's drain or maintenance
     paused: bool = False
+    removed: bool = False  # by an operator at another host
     unknown: bool = False  # a fault may or may not have removed it
     report_unknown: bool = False  # a fault may or may not have voided its last report
     pending: Action | None = None  # sent and not yet acknowledged
@@ -139,12 +140,12 @@ class Entry:
         match action:
             case Action.REGISTER:
                 self.registered = self.up = True
-                self.held = self.paused = self.unknown = self.report_unknown = False
+                self.held = self.paused = self.removed = self.unknown = self.report_unknown = False
                 self.registrations += 1
             case Action.DEREGISTER:
-                self.registered = self.up = False
+                self.registered = self.up = self.removed = False
             case Action.REMOVE:
-                self.registered = False
+                self.registered, self.removed = False, True
             case Action.START | Action.STOP | Action.FAIL:
                 self.up, self.report_unknown = action is Action.START, False
             case Action.PAUSE | Action.UNPAUSE:
@@ -179,6 +180,7 @@ class Model:
 
     entries: dict[str, Entry] = field(default_factory=dict)
     _backup: dict[str, _Saved] = field(default_factory=dict)
+    _copied: dict[str, int] = field(default_factory=dict)  # the registrations of an entry when its disk was copied
 
     def __iter__(self) -> Iterator[Entry]:
         return iter(list(self.entries.values()))
@@ -220,6 +222,15 @@ class Model:
         for entry in self.on(host):
             entry.unknown |= entry.kind in EXPIRING
 
+    def copy_disk(self, host: str) -> None:
+        """Record a copy of a host's data directory."""
+        self._copied |= {entry.id: entry.registrations for entry in self.on(host)}
+
+    def revert_disk(self, host: str) -> None:
+        """Record that an agent has gone back to the copy. It cannot bring back a newer entry that expires meanwhile."""
+        for entry in self.on(host):
+            entry.unknown |= entry.kind in EXPIRING and entry.registrations != self._copied.get(entry.id)
+
     def replace(self, host: str, now: float) -> None:
         """Record that another host has taken the name and address of one that was powered off."""
         for entry in self.on(host):
@@ -231,11 +242,19 @@ class Model:
         """Record a backup."""
         self._backup = {entry.id: _Saved(entry.registered, entry.held, entry.registrations) for entry in self}
 
-    def restore(self) -> None:
-        """Record a restore of the last backup."""
+    def restore(self, faulty: Collection[str] = ()) -> None:
+        """Record a restore of the last backup. It undoes an operator's removal of an entry that the backup has.
+
+        Such an entry may expire again before its agent learns of the restore, if its host is among the ``faulty``.
+        """
         for entry in self:
             saved = self._backup.get(entry.id, _Saved())
             entry.may_reappear()
+            if saved.registered and entry.removed:
+                entry.registered, entry.removed, entry.dead_from = True, False, math.inf
+                entry.operated, entry.pinned = True, False
+                entry.report_unknown |= entry.kind is Kind.REPORTED  # its agent asks for a new result
+                entry.unknown |= entry.kind in EXPIRING - UNRECORDED and entry.host in faulty
             if entry.kind in UNRECORDED:
                 entry.registered, entry.held = saved.registered, saved.held
                 entry.up |= entry.kind is Kind.PERMANENT
