@@ -11,6 +11,7 @@ import re
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from socket import socket
 from ssl import SSLContext
 from typing import Final
@@ -59,7 +60,7 @@ from discovery.keys import consul_names
 from discovery.keys.agents import AgentInfo, Caller
 from discovery.keys.consul_records import node_named, service_at
 from discovery.model import Instance, Token
-from discovery.registry import forwarded
+from discovery.registry import forwarded, unconfirmed
 from discovery.registry.metrics import Exposition, HttpCounters, ReadCounts, XdsStats
 
 log: Final = logging.getLogger(__name__)
@@ -268,12 +269,14 @@ class App:
         if query and endpoint.kind != "plain":
             call.query = parse_query(query, endpoint.query | _QUERY_BY_KIND[endpoint.kind], {})
         response: web.StreamResponse
-        authorizer = self.authorizer
+        authorizer, end_checks = self.authorizer, None
         try:
             if CLIENT in request.headers:
                 authorizer = await self._admit_forwarded(call, route)
             if authorizer is not None:
                 await authorizer.authorize(call, endpoint)
+                if method != "GET" and self.registry.staleness_ms() >= limits.STALE_AFTER_S * 1000:
+                    end_checks = unconfirmed.begin(partial(authorizer.recheck, call.access))
             if self._key_reads is not None and is_key_read(route, call):
                 endpoint = self._key_reads.start(route, endpoint, call)
             if endpoint.kind in ("read", "stream"):
@@ -294,6 +297,8 @@ class App:
         except NotFound as error:
             response = self._error_response(request, error)
         finally:
+            if end_checks is not None:
+                end_checks()
             if self._key_reads is not None:
                 self._key_reads.finish(call)
         if member_news.HEADER in request.headers and endpoint.permission != "open":

@@ -43,7 +43,8 @@ async def get(call: Call) -> web.StreamResponse:
     oldest = Counter([call.request.remote or ""] if format.downgraded else [])
     call.app.member_news.oldest_edges += oldest
     try:
-        headers: dict[str, str] = {hdrs.CONTENT_TYPE: edge_frames.CONTENT_TYPE}
+        clock_ms = str(int(call.app.watches.now() * 1000))
+        headers: dict[str, str] = {hdrs.CONTENT_TYPE: edge_frames.CONTENT_TYPE, edge_frames.CLOCK_HEADER: clock_ms}
         return await watch.stream_changes(call, topics.ANYTHING, format, since, headers)
     finally:
         call.app.member_news.oldest_edges -= oldest

@@ -30,7 +30,10 @@ STEP: Final = Body(
 
 async def step(call: Call) -> web.StreamResponse:
     """Take the next step in a rotation of the CA or the cluster secret. Repeat it until the phase is ``done``."""
-    fields, status = STEP.read(call.body), call.registry.status()
+    fields = STEP.read(call.body)
+    await call.registry.barrier()
+    call.app.recheck_token(call)  # a stale node may have missed a revocation
+    status = call.registry.status()
     require_level(status, feature_levels.CONVERGENCE)
     if status.leader is None:
         raise Unavailable("no leader is known")

@@ -1,7 +1,7 @@
-"""End the consistent reads that are waiting when this agent loses contact with a quorum.
+"""End the consistent reads that are waiting when this agent loses contact with a quorum, or falls behind it.
 
 A lock holder learns that it has lost its lock from a blocking query. That query waits on the local copy, which stops
-changing during a partition, so it must fail before the cluster ends the holder's session.
+changing during a partition and is late over a slow link, so it must fail before the cluster ends the holder's session.
 
 While the copy is fresh, this costs one timer for all reads. Once it is stale, they share one read barrier, which
 outlasts an election. Only if that barrier fails do the reads fail.
@@ -23,14 +23,14 @@ CONFIRM_S: Final = 2.5
 """How long the barrier may take. It starts when the copy is ``limits.STALE_AFTER_S`` old."""
 RECONFIRM_S: Final = 0.25
 """The same after a barrier has failed in this outage: ``consul lock`` retries three times before it gives up."""
-LOST: Final = "this agent has lost contact with a quorum, so its state may be outdated; use another agent or retry"
+LOST: Final = "this agent has lost contact with a quorum, or lags behind it; use another agent or retry"
 
 
 class QuorumContact(Protocol):
     """The part of a node's or an edge's registry that knows about the quorum."""
 
     def staleness_ms(self) -> int:
-        """Return the time since the last contact with a leader."""
+        """Return the time since the local copy was last known to be current."""
 
     async def barrier(self) -> None:
         """Wait until local reads are linearizable. Raises Unavailable."""

@@ -43,7 +43,7 @@ class ClusterView(Protocol):
     """The part of the registry that reports the cluster's status."""
 
     def staleness_ms(self) -> int:
-        """Return the milliseconds since this node's last contact with a leader."""
+        """Return the milliseconds since this node was last known to be current."""
 
     def status(self) -> RaftStatus:
         """Return the cluster status as this node sees it."""
@@ -103,12 +103,18 @@ class GroupEncoder:
             raise Compacted(_OVERSIZED.format(revision))
 
 
-def state_chunk(node: ClusterView, tokens: Mapping[str, Token] | None, format: Format) -> Chunk:
+def state_chunk(node: ClusterView, tokens: Mapping[str, Token] | None, format: Format, now: float) -> Chunk:
     """Encode the node's status. This frame has no revision and may be sent between any two others."""
     status = node.status()
     token_list = None if tokens is None else tuple(secrets_of(tokens.values()))
     frame = edge_frames.State(
-        status.leader, status.term, node.staleness_ms(), status.level, tuple(status.members), token_list
+        status.leader,
+        status.term,
+        node.staleness_ms(),
+        status.level,
+        tuple(status.members),
+        token_list,
+        int(now * 1000),
     )
     return Chunk(encoding.transfer_encode(frames.encode(frame), format), 0, 0, True)
 

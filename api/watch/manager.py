@@ -229,7 +229,7 @@ class WatchManager:
     def synced(self, revision: int, format: Format) -> Chunk:
         """Encode the message that all changes up to ``revision`` have been sent."""
         if format.feed:
-            return edge_feed.state_chunk(self._node, self.store.token_table, format)
+            return edge_feed.state_chunk(self._node, self.store.token_table, format, self.now())
         return encoding.marker("synced", revision, format)
 
     def end_message(self, revision: int, reason: str, detail: str, format: Format) -> bytes:
@@ -245,7 +245,7 @@ class WatchManager:
         if group.format.feed:
             last_tokens, group.tokens = group.tokens, self.store.token_table
             return edge_feed.state_chunk(
-                self._node, None if last_tokens is group.tokens else self.store.token_table, group.format
+                self._node, None if last_tokens is group.tokens else self.store.token_table, group.format, now
             )
         if group.idle and now - group.quiet_since >= limits.WATCH_PROGRESS_S:
             return encoding.marker("progress", self.store.revision, group.format)

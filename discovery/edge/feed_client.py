@@ -1,6 +1,6 @@
 """The edge's client of the change feed, an HTTP stream of every change that a node applies.
 
-An edge is a read-only replica. It switches to another node if the current one is silent, behind or without a leader.
+An edge is a read-only replica. It switches to another node if the current one is silent, stale or behind.
 It learns the members from the status that the node sends every second.
 
 A *history* is a sequence of revisions with a random id; each bootstrap or restore starts a new one. Within one history,
@@ -24,6 +24,7 @@ from discovery import feature_levels, limits
 from discovery.api.edge.upstream import new_socket
 from discovery.client.async_http import describe_error
 from discovery.edge.replica import Replica
+from discovery.edge.transit import Transit
 from discovery.errors import ConfigError, CorruptData, NotApplied, Unavailable
 from discovery.feed import edge_frames, frames
 from discovery.retry.backoff import retry_delay_s
@@ -40,6 +41,7 @@ CONNECT_TIMEOUT_S: Final = (1.5, 2.0)
 """It ends before the kernel slows its retransmission of SYN, and is random so that the edges of a site drift apart."""
 HEDGE_S: Final = 0.5  # a strong read also asks the next node after this time
 READ_TIMEOUT_S: Final = 3.0  # a node sends its state every second
+LATE_S: Final = 1.0  # a stale edge leaves a node whose frames are under way for this long
 SNAPSHOT_READ_TIMEOUT_S: Final = 30.0
 AVOID_S: Final = 3.0  # after the followed node has failed a write, the others get the writes first for this long
 RETRY_S_MAX: Final = 1.0
@@ -203,30 +205,37 @@ class FeedClient:
             self._following_timeout = None
 
     async def _read_changes(self) -> bool:
-        store = self._replica.store
+        store, clock = self._replica.store, asyncio.get_running_loop().time
         async with self._get({"history": store.history, "since": str(store.revision)}, READ_TIMEOUT_S) as response:
+            headers_at = clock()
             if response.status == 410:
                 return False
             if response.status in (200, 401) and response.headers.get("X-Registry-History") == store.history:
                 self._replica.token_required = await self._requires_token(response)
             await _check_response(response)
-            splitter = frames.Splitter()
+            splitter, transit = frames.Splitter(), Transit()
+            if (started_ms := response.headers.get(edge_frames.CLOCK_HEADER)) is not None:
+                transit.delay_s(int(started_ms), headers_at)
             async for data in response.content.iter_any():
                 for body in splitter.push(data):
-                    self._handle_frame(edge_frames.decode(body))
+                    self._handle_frame(edge_frames.decode(body), transit)
         raise FollowError("the connection was closed")
 
-    def _handle_frame(self, frame: edge_frames.Frame) -> None:
+    def _handle_frame(self, frame: edge_frames.Frame, transit: Transit) -> None:
         match frame:
             case edge_frames.Groups():
                 self._apply(frame)
             case edge_frames.State():
-                self._replica.update_node_state(frame)
+                delay_s = transit.delay_s(frame.clock_ms, asyncio.get_running_loop().time())
+                self._replica.update_node_state(frame, delay_s)
                 self._on_node_state(frame)
+                if delay_s >= LATE_S and self._replica.stale:  # another link may be faster
+                    raise FollowError(f"its changes arrive {delay_s:.0f} s late")
             case edge_frames.End():
                 raise FollowError(frame.detail)
 
     def _apply(self, frame: edge_frames.Groups) -> None:
+        self._replica.note_receiving()
         try:
             self._replica.apply(frame)
         except CorruptData:
@@ -234,7 +243,7 @@ class FeedClient:
             raise
 
     def _on_node_state(self, state: edge_frames.State) -> None:
-        """Record that the node is up. Raise FollowError if it has lost its leader and there are other nodes to try."""
+        """Record that the node is up. Raise FollowError if it is stale and there are other nodes to try."""
         if state.leader is not None and state.stale_ms < limits.STALE_AFTER_S * 1000:
             urls = [member.http for member in state.members]
             self.servers.learn(self._replica.store.history, random.sample(urls, len(urls)))
@@ -249,7 +258,7 @@ class FeedClient:
             self._returning = asyncio.create_task(self._return_to(preferred), name="return")
         if state.stale_ms >= READ_TIMEOUT_S * 1000 and len(self.servers.urls) > 1:
             self._made_contact = False
-            raise FollowError(f"the node has had no leader for {state.stale_ms / 1000:.0f} s")
+            raise FollowError(f"the node has had no leader, or has lagged, for {state.stale_ms / 1000:.0f} s")
 
     async def _return_to(self, url: str) -> None:
         """Follow a preferred server again if it answers a strong read."""
@@ -273,7 +282,10 @@ class FeedClient:
             self._check_snapshot(response)
             await self._confirm_history(response.headers["X-Registry-History"])
             token_required = await self._requires_token(response)
-            chunks = [data async for data in response.content.iter_any()]
+            chunks = []
+            async for data in response.content.iter_any():
+                chunks.append(data)
+                self._replica.note_receiving()
         store = await asyncio.to_thread(edge_frames.unpack, chunks)
         self.needs_snapshot = False
         self.snapshots += 1

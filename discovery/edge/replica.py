@@ -25,8 +25,9 @@ from discovery.feed.server import FeedHub
 from discovery.keys import edge_keys
 from discovery.lease.heartbeats import Beat, HeartbeatResult, Records
 from discovery.lease.leadership import Consensus, Leadership
-from discovery.model import Lease
-from discovery.raft.protocol.types import RaftStatus
+from discovery.model import Lease, Token
+from discovery.raft.protocol.status import RaftStatus, is_lagging
+from discovery.registry import readiness
 from discovery.registry.readiness import ALL, Problem
 from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
@@ -67,7 +68,7 @@ class Replica:
         self.store = Store()
         self.waiting = ChangeNotifier(lambda: self.store)
         self.samples: list[Callable[[], Iterable[Sample]]] = []
-        self.conditions: list[Callable[[], Iterable[Condition]]] = []
+        self.conditions: list[Callable[[], Iterable[Condition]]] = [lambda: readiness.conditions(self.status())]
         self.evictions = NoEvictions()
         self.lead = Leadership(node_id, clock)
         self.fetch_latest_revision: Callable[[], Awaitable[int]] = _no_node
@@ -76,8 +77,10 @@ class Replica:
         self.removal = ""
         self._clock = clock
         self._fresh_at = clock()
+        self._received_at = float("-inf")
         self._node_state = edge_frames.State(None, 0, 0, 0)
         self._node_state_received = asyncio.Event()
+        self._offered_tokens: Sequence[Token] | None = None
 
     # Input from the followed node
 
@@ -114,12 +117,16 @@ class Replica:
         """Whether the state has the keys of users exactly if its settings say so."""
         return edge_keys.are_missing(self.store.key) == edge_keys.are_kept_off(self.store.key)
 
-    def update_node_state(self, state: edge_frames.State) -> None:
-        """Record the status that the followed node reports."""
+    def update_node_state(self, state: edge_frames.State, delay_s: float = 0.0) -> None:
+        """Record the status that the followed node reported ``delay_s`` ago."""
         if state.tokens is not None:
-            self.store.follow_tokens(state.tokens)
+            self._offered_tokens = state.tokens
+        # Token changes do not advance the revision, so a stale node may not know of a revocation that this edge knows.
+        if self._offered_tokens is not None and state.stale_ms < limits.STALE_AFTER_S * 1000:
+            self.store.follow_tokens(self._offered_tokens)
+            self._offered_tokens = None
         self._node_state = state
-        self._fresh_at = max(self._fresh_at, self._clock() - state.stale_ms / 1000)
+        self._fresh_at = max(self._fresh_at, self._clock() - delay_s - state.stale_ms / 1000)
         self._node_state_received.set()
         self._node_state_received = asyncio.Event()
         self.publish_freshness()
@@ -136,8 +143,16 @@ class Replica:
 
     @property
     def stale(self) -> bool:
-        """Whether the last contact with a node that has a leader was ``limits.STALE_AFTER_S`` or more ago."""
+        """Whether the state was last known to be current ``limits.STALE_AFTER_S`` or more ago."""
         return self._clock() - self._fresh_at >= limits.STALE_AFTER_S
+
+    def note_receiving(self) -> None:
+        """Record that a node is sending changes or a snapshot."""
+        self._received_at = self._clock()
+
+    @property
+    def _is_lagging(self) -> bool:
+        return is_lagging(self._fresh_at, self._received_at, self._clock())
 
     # The registry interface for the API
 
@@ -173,6 +188,8 @@ class Replica:
             members=state.members,
             leaderless_s=self.staleness_ms() / 1000 if self.stale else 0.0,
             level=state.level,
+            stale_s=self.staleness_ms() / 1000,
+            lagging=self._is_lagging,
         )
 
     def readiness(self) -> list[Problem]:
@@ -182,7 +199,10 @@ class Replica:
         problems = []
         if not self.store.history:
             problems.append(Problem("history", "this edge has not received the state from a node yet", ALL))
-        if self.stale:
+        if self._is_lagging:
+            text = f"this edge is {self.staleness_ms() / 1000:.0f} s behind"
+            problems.append(Problem("lag", text, frozenset({"reads", "writes"})))
+        elif self.stale:
             text = f"no contact with a node that has a leader for {self.staleness_ms() / 1000:.0f} s"
             problems.append(Problem("leader", text, frozenset({"reads", "writes"})))
         return problems + [Problem("dns_workers", detail, frozenset({"dns"})) for detail in self.hub.lagging_workers()]

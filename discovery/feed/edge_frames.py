@@ -34,6 +34,8 @@ from discovery.store.snapshot.writer import NODE_ONLY, ChangeRow, Converter, cha
 CONTENT_TYPE: Final = "application/vnd.discovery.feed"
 STATE_TYPE: Final = "application/gzip"
 LEVEL_HEADER: Final = "X-Registry-Level"
+CLOCK_HEADER: Final = "X-Registry-Clock-Ms"
+"""The node's monotonic clock at the start of a feed. With it, an edge can tell how long a frame was under way."""
 RECORDS_LEVEL: Final = feature_levels.SITES
 """The last feature level that added to the records that DNS needs. An edge below it drops or misreads some of them."""
 _GZIP: Final = 16 + zlib.MAX_WBITS
@@ -56,6 +58,7 @@ class State(msgspec.Struct, frozen=True, array_like=True, tag="state"):
     Args:
         stale_ms: how far the node's state may be out of date.
         tokens: one for each secret of each token, if they may have changed since the previous frame.
+        clock_ms: the node's monotonic clock, like :data:`CLOCK_HEADER`; ``None`` before release 0.9.0.
     """
 
     leader: str | None
@@ -64,6 +67,7 @@ class State(msgspec.Struct, frozen=True, array_like=True, tag="state"):
     level: int
     members: tuple[MemberStatus, ...] = ()
     tokens: tuple[Token, ...] | None = None
+    clock_ms: int | None = None
 
 
 class End(msgspec.Struct, frozen=True, array_like=True, tag="end"):

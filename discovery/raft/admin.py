@@ -69,6 +69,8 @@ class Admin:
         self._raft = raft
         self.after_removal: Callable[[str, str], Awaitable[None]] | None = None
         """Awaited on the leader with the id of a removed member and the actor. Its RegistryError is ignored."""
+        self.before_change: Callable[[float], Awaitable[float]] | None = None
+        """Awaited with the timeout before a request goes to the leader. It returns the time left, or raises."""
         raft.on_request(_CHANGE_RPC, self._on_change_request)
         raft.on_request(_TRANSFER_RPC, self._on_transfer_request)
 
@@ -142,6 +144,8 @@ class Admin:
 
     async def _send_to_leader(self, kind: str, payload: bytes, timeout_s: float) -> None:
         """Send a request to the current leader, and retry until the result is definite or the timeout expires."""
+        if self.before_change is not None:
+            timeout_s = await self.before_change(timeout_s)
         deadline = time.monotonic() + timeout_s
         last_error: NotApplied | OutcomeUnknown = Unavailable("no leader is known")
         while (remaining_s := deadline - time.monotonic()) > 0:

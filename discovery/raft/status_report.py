@@ -32,7 +32,7 @@ def status_before_bootstrap(
     report = RaftStatus(
         members.node, *initial_state, member_statuses, leaderless_s, member_role="unknown", certificate=certificate
     )
-    return msgspec.structs.replace(report, level=members.identity.level)
+    return msgspec.structs.replace(report, level=members.identity.level, stale_s=leaderless_s)
 
 
 def status(
@@ -62,6 +62,9 @@ def status(
         certificate=certificate,
         level=members.identity.level,
         caught_up=engine.caught_up,
+        stale_s=max(engine.stale_s, leaderless_s) if disk.stalled else engine.stale_s,
+        lagging=engine.lagging,
+        reverted_by=engine.reverted_by,
     )
 
 

@@ -32,7 +32,16 @@ from discovery.command import (
     format_level,
 )
 from discovery.conditions import Condition
-from discovery.errors import InvalidInput, NotApplied, NotFound, OutcomeUnknown, RegistryError, TooLarge
+from discovery.errors import (
+    DiskFull,
+    InvalidInput,
+    NotApplied,
+    NotFound,
+    OutcomeUnknown,
+    RegistryError,
+    TooLarge,
+    Unavailable,
+)
 from discovery.feed.frames import Sample
 from discovery.feed.server import FeedHub
 from discovery.keys.consul_names import NODES
@@ -44,7 +53,7 @@ from discovery.lease.leadership import BackgroundTasks, Consensus, Leadership, l
 from discovery.lease.remaining import RemainingTimes
 from discovery.model import Lease, lease_text
 from discovery.raft.protocol.types import RaftStatus, Role
-from discovery.registry import forwarded
+from discovery.registry import forwarded, readiness, unconfirmed
 from discovery.registry.agent_contacts import AgentContacts
 from discovery.registry.disk_health import DiskHealth
 from discovery.registry.metrics import conditions_of
@@ -57,7 +66,9 @@ logger: Final = logging.getLogger(__name__)
 
 STATE_INTERVAL_S: Final = 1.0
 CATCH_UP_POLL_S: Final = 0.01
+FRESHNESS_POLL_S: Final = 0.1
 BOOTSTRAP_RETRY_S: Final = 0.1
+WRITE_S_MIN: Final = 1.0  # for a write that has used up its time waiting for this node to catch up
 _VISIBLE: Final = "visible"
 _EFFECT_LEASE: Final = attrgetter("id")
 _YES, _NO = b"\x01", b"\x00"
@@ -115,6 +126,8 @@ class Registry:
         self.current = asyncio.Event()
         self._feeding = False  # whether changes are being sent to the DNS workers
         self._catch_up_check: asyncio.Handle | None = None
+        self._was_reverted = False
+        self._freshness_timer: asyncio.Handle | None = None
         self.waiting = ChangeNotifier(lambda: self.store)
         self.samples: list[Callable[[], Iterable[Sample]]] = []
         self.conditions: list[Callable[[], Iterable[Condition]]] = []
@@ -144,6 +157,7 @@ class Registry:
         self.agents.own_conditions = lambda: conditions_of(self)
         self.samples.append(self.agents.samples)
         self._freshness = Freshness(raft.status, self._clock)
+        self.conditions.append(lambda: readiness.conditions(raft.status()))
         self._disk_health = DiskHealth(raft, self._clock)
         raft.on_request(_VISIBLE, self._handle_visible)
 
@@ -158,8 +172,8 @@ class Registry:
     async def stop(self) -> None:
         """Stop all background tasks."""
         self._heartbeats.close()
-        if self._catch_up_check is not None:
-            self._catch_up_check.cancel()
+        for timer in filter(None, (self._catch_up_check, self._freshness_timer)):
+            timer.cancel()
         self._demote()
         self._tasks.cancel()
         await asyncio.sleep(0)
@@ -263,7 +277,7 @@ class Registry:
         self._freshness.invalidate()
         self._schedule_catch_up_check()
         self._check_removal()
-        self.hub.publish_state(leader is not None, self._freshness.leaderless_ms())
+        self._publish_freshness()
 
     def _check_removal(self) -> None:
         """Stop serving after a removal, and resume if it was never committed or the node is added again."""
@@ -317,9 +331,29 @@ class Registry:
             self._schedule_catch_up_check()
             self._disk_health.broadcast()
             self._check_removal()
-            leaderless_ms = self._freshness.leaderless_ms()  # a stalled disk also hides leadership changes
-            self.hub.publish_state(self.lead.leader is not None and not leaderless_ms, leaderless_ms)
+            self._publish_freshness()
+            self._log_reverted_disk()
             await asyncio.sleep(STATE_INTERVAL_S)
+
+    def _log_reverted_disk(self) -> None:
+        """Log it once, also if the node has already repaired itself."""
+        if not self._was_reverted and (peer := self.consensus().status().reverted_by):
+            self._was_reverted = True
+            logger.warning(
+                "this node started from an older copy of its data directory: it lacked entries that %s has seen it "
+                "store. It votes again once it has caught up with a leader",
+                peer,
+            )
+
+    def _publish_freshness(self) -> None:
+        """Tell the DNS workers whether the state is current, and again as soon as that may change."""
+        is_current, staleness_ms = self.has_leader(), self.staleness_ms()
+        self.hub.publish_state(is_current, 0 if is_current else staleness_ms)
+        if self._freshness_timer is not None:
+            self._freshness_timer.cancel()
+        delay_s = max(limits.STALE_AFTER_S - staleness_ms / 1000, FRESHNESS_POLL_S)
+        if self.lead.leader is not None and delay_s < STATE_INTERVAL_S:
+            self._freshness_timer = asyncio.get_running_loop().call_later(delay_s, self._publish_freshness)
 
     # Writing
 
@@ -347,6 +381,7 @@ class Registry:
         if len(data) > limits.COMMAND_BYTES_MAX:
             raise TooLarge(f"the command has {len(data)} bytes, at most {limits.COMMAND_BYTES_MAX} are allowed")
         try:
+            timeout_s = await self.prepare_write(timeout_s)
             if (request := forwarded.current()) is None:
                 result = await raft.propose(data, timeout_s)
             else:
@@ -359,6 +394,27 @@ class Registry:
             raise to_exception(result)
         assert isinstance(result, Written | TxnDone)
         return result
+
+    async def prepare_write(self, timeout_s: float) -> float:
+        """Wait until a stale node has caught up, check the request's token again, and return the time that is left.
+
+        A write that a lagging node proposed would take effect, but the node would not learn the result in time.
+
+        Raises:
+            NotApplied: it did not catch up in time. An edge's request does not wait, because it can try another node.
+            Unauthorized: the token was revoked while this node was stale.
+        """
+        if self._freshness.staleness_ms() >= limits.STALE_AFTER_S * 1000:
+            raft, started = self.consensus(), self._clock()
+            if cause := raft.status().disk.full:
+                raise DiskFull(cause)
+            try:
+                await raft.read_barrier(0.0 if forwarded.current() else timeout_s)
+            except Unavailable as error:
+                raise NotApplied(error.detail) from None
+            timeout_s = max(timeout_s - (self._clock() - started), WRITE_S_MIN)
+        unconfirmed.check_token()
+        return timeout_s
 
     async def visible(self, result: Written | TxnDone, *, cluster: bool = False) -> tuple[bool, list[str]]:
         """Wait until a write is visible in DNS on this node or, with ``cluster``, on all nodes.
@@ -443,11 +499,11 @@ class Registry:
         await self.barrier()
 
     def staleness_ms(self) -> int:
-        """Return how stale the local state may be: the time since the last contact with a leader."""
+        """Return the time since the local state was last known to hold everything committed."""
         return self._freshness.staleness_ms()
 
     def has_leader(self) -> bool:
-        """Return whether a leader is known. This is much cheaper than :meth:`status`."""
+        """Return whether this node keeps up with a leader. This is much cheaper than :meth:`status`."""
         return self._freshness.has_leader()
 
     @property

@@ -34,6 +34,7 @@ def test_runs_exercise_every_checked_behavior():
     reports = [simulate(seed) for seed in range(1, 9)]
     # A subscriber falls behind the change log only if one node is down for long while the others keep committing.
     reports += [simulate(seed, Plan(weights=(("long_outage", 1),)), only=[1]) for seed in scaled([1], [1, 2])]
+    reports.append(simulate(1, Plan(weights=(("full_disk", 1),))))
     sums = {name: sum(getattr(report, name) for report in reports) for name in Report.__struct_fields__[1:-1]}
     minimums = {
         "acknowledged": 1000,

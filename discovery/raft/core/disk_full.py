@@ -65,7 +65,7 @@ class DiskFullHandler:
     def on_append(self, peer: str, message: AppendEntries) -> None:
         """Handle an append while the log cannot be written: buffer its entries in memory, up to a limit.
 
-        A node that falls behind forgets the leader, so that its reads are marked as stale.
+        A node that falls behind forgets the leader, because it cannot catch up.
         """
         core = self._core
         if not self._disk_space.try_buffer(sum(len(entry[0]) for entry in message.entries)):

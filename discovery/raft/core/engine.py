@@ -28,6 +28,7 @@ from discovery import feature_levels
 from discovery.errors import DiskFull
 from discovery.raft.core import read_index, syncobj_patch
 from discovery.raft.core.conf_change import ConfChanges, LeadershipTransfer
+from discovery.raft.core.currency import Currency
 from discovery.raft.core.disk_full import DiskFullHandler
 from discovery.raft.core.disk_space import DiskSpace
 from discovery.raft.core.install_snapshot import SnapshotInstaller, reconcile, release_covered_entries
@@ -35,6 +36,7 @@ from discovery.raft.core.prevote import PreVoter
 from discovery.raft.core.proposals import NO_LEADER, ForwardedProposals, Proposals
 from discovery.raft.core.read_index import Waiter
 from discovery.raft.core.replication import Replication
+from discovery.raft.core.reverted_disk import RevertedDiskGuard
 from discovery.raft.core.syncobj import CANDIDATE, FOLLOWER, LEADER, Core
 from discovery.raft.core.syncobj_patch import frozen
 from discovery.raft.protocol import entries, messages
@@ -68,6 +70,7 @@ _APPLY_MAX: Final = 10_000
 """Limit on commands applied per pass, so that a node that is far behind still responds to its peers."""
 _STOP_SNAPSHOT_FRACTION: Final = 1 / 8
 """The part of the snapshot interval from which a stopping node saves more replay time than a snapshot takes."""
+_NOT_CONFIRMED: Final = "no leader confirmed the read in time"
 _MEMBER_ONLY_MESSAGES: Final = (
     messages.NextIndex,
     messages.ResponseVote,
@@ -128,7 +131,9 @@ class Engine:
         self._proposals = Proposals(process_id.to_bytes(8, "big"), settings)
         self._forwarded = ForwardedProposals(settings)
         self._replication = Replication(core, snapshots, settings)
-        self._prevote = PreVoter(core, settings)
+        self._currency = Currency(core, settings, process_id)
+        self._guard = RevertedDiskGuard(core, self._currency, settings)
+        self._prevote = PreVoter(core, settings, self._guard)
         self._disk_space = DiskSpace()
         self._disk_full = DiskFullHandler(self._disk_space, core, self._prevote, self._proposals)
         self._rounds = read_index.ConfirmationRounds(core.majority)
@@ -167,7 +172,7 @@ class Engine:
         return {
             messages.AppendEntries: self._on_append,
             messages.NextIndex: self._on_next_index,
-            messages.RequestVote: core.on_request_vote,
+            messages.RequestVote: self._on_request_vote,
             messages.ResponseVote: core.on_response_vote,
             messages.PreVote: self._prevote.on_request,
             messages.PreVoteResponse: self._prevote.on_response,
@@ -178,6 +183,7 @@ class Engine:
             messages.ReadIndex: self._on_read_index,
             messages.ReadIndexReply: self._on_read_reply,
             messages.Campaign: self._on_campaign,
+            messages.Reminder: self._guard.on_reminder,
         }
 
     # -- events: queued until the next pass -----------------------------------------------------------------------
@@ -286,6 +292,7 @@ class Engine:
             self._disk_space.retry_receive(frozen.now, self._installer.request_resend)
         self._leader_step() if core.state == LEADER else self._follower_step()
         self._snapshot_if_due()
+        self._currency.advance()
         self._expire()
         self._report_role()
         return self._output()
@@ -430,15 +437,17 @@ class Engine:
         self._proposals.expire(frozen.now, self._no_leader_reason)
         if self._reads.waiting:
             self._reads.on_applied(self._core.applied)
-            self._reads.expire(frozen.now)
+            self._reads.expire(frozen.now, lambda: self._no_leader_reason(_NOT_CONFIRMED))
 
-    def _no_leader_reason(self) -> str:
-        """Explain why no leader accepted a write."""
+    def _no_leader_reason(self, default: str = NO_LEADER) -> str:
+        """Explain why no leader accepted a write or confirmed a read."""
         core = self._core
+        if self._currency.is_lagging(frozen.now):
+            return f"this node is {self._currency.stale_s(frozen.now):.0f} s behind the leader: use another node"
         voters = len(core.configurations.active.voters())
         reachable = core.connected_voters() - (core.member_role != "voter")
         if 2 * reachable > voters:
-            return NO_LEADER
+            return default
         return f"no quorum: only {reachable} of {voters} voting nodes {'is' if reachable == 1 else 'are'} reachable"
 
     def _report_role(self) -> None:
@@ -513,6 +522,7 @@ class Engine:
 
     def _on_deposed(self) -> None:
         """Refuse forwarded commands and drop those bound to this term: none may outlive the leadership (hazard 17)."""
+        self._guard.note_followers()
         self._transfer.reset()
         self._changes.on_deposed()
         for waiter in self._rounds.abort():
@@ -597,6 +607,7 @@ class Engine:
                 core.mark_disconnected(node)
             elif not is_connected and core.is_member(peer):
                 core.mark_connected(node)
+                self._guard.remind(peer)
                 if core.state == LEADER:
                     self._replication.on_connected(node)
 
@@ -605,6 +616,8 @@ class Engine:
         core = self._core
         self._replication.members_changed()
         self._changes.members_changed()
+        self._currency.members_changed()
+        self._guard.members_changed()
         self._rounds.members_changed(core.voters, core.majority)
         self._update_connected()
         self._last_contact = {
@@ -637,6 +650,8 @@ class Engine:
     def _on_disconnected(self, peer: str, closed_by_peer: bool) -> None:
         core = self._core
         self._changes.empty_nodes.pop(peer, None)
+        if core.state == LEADER:
+            self._guard.note_followers()
         if core.links.pop(peer, None) is None:
             return
         core.mark_disconnected(core.peer(peer))
@@ -649,6 +664,9 @@ class Engine:
 
     def _on_append(self, peer: str, message: messages.AppendEntries) -> None:
         self._on_leader_contact(peer, message.term, message.round)
+        if message.term == self._core.term:
+            self._currency.ask(peer)
+            self._guard.note_held(peer, message.commit)
         if self._disk_space.log_blocked:
             self._disk_full.on_append(peer, message)
         else:
@@ -675,8 +693,13 @@ class Engine:
         core = self._core
         if core.on_next_index(peer, message):
             self._replication.on_next_index(core.nodes[peer], message)
+            self._currency.on_response(peer)
             if peer in core.voters:  # a learner does not vote, so it cannot rule out another leader
                 self._rounds.on_ack(peer, message.round)
+
+    def _on_request_vote(self, peer: str, message: messages.RequestVote) -> None:
+        if self._guard.may_vote:
+            self._core.on_request_vote(peer, message)
 
     def _on_propose(self, peer: str, message: messages.Propose) -> None:
         """Accept forwarded commands only as the leader of exactly the term they were sent to (hazard 24)."""
@@ -736,6 +759,7 @@ class Engine:
             self._rounds.enqueue(waiter)
 
     def _on_read_reply(self, peer: str, message: messages.ReadIndexReply) -> None:
+        self._currency.on_reply(message)
         term = self._reads.on_reply(message, frozen.now)
         if term:
             self._core.forget_leader(peer, term)
@@ -844,7 +868,10 @@ class Engine:
             peers=tuple(peers),
             full=self._disk_space.cause,
             member_role=core.member_role,
-            caught_up=core.caught_up,
+            caught_up=self._currency.is_known,
+            stale_s=self._currency.stale_s(now),
+            lagging=self._currency.is_lagging(now),
+            reverted_by=self._guard.reported_by,
         )
 
     def members(self) -> tuple[Configuration, Configuration]:

@@ -9,6 +9,7 @@ of the pass. Hazard numbers refer to ``docs/internals/raft.md``.
 
 from __future__ import annotations
 
+from discovery.raft.core.reverted_disk import RevertedDiskGuard
 from discovery.raft.core.syncobj import LEADER, Core
 from discovery.raft.core.syncobj_patch import frozen
 from discovery.raft.protocol.messages import PreVote, PreVoteResponse
@@ -24,8 +25,9 @@ _TIE_BREAK_S = 0.05
 class PreVoter:
     """A node's numbered pre-vote attempts. Any append or change of term cancels the current one (hazard 16)."""
 
-    def __init__(self, core: Core, settings: RaftSettings) -> None:
+    def __init__(self, core: Core, settings: RaftSettings, guard: RevertedDiskGuard) -> None:
         self._core = core
+        self._guard = guard
         self._settings = settings
         self._attempt = 0
         self._term: int | None = None
@@ -51,7 +53,7 @@ class PreVoter:
         won, self._won = self._won, False
         if core.state == LEADER or core.election_deadline > frozen.now:
             return
-        may_campaign = self.may_campaign and core.member_role == "voter"
+        may_campaign = self.may_campaign and self._guard.may_vote and core.member_role == "voter"
         if may_campaign and (won or not core.voters):
             self.elections += 1
             core.election_deadline = _EXPIRED_DEADLINE
@@ -83,7 +85,7 @@ class PreVoter:
 
     def _should_grant(self, peer: str, message: PreVote) -> bool:
         core = self._core
-        if not self.may_vote or core.state == LEADER or message.next_term <= core.term:
+        if not (self.may_vote and self._guard.may_vote) or core.state == LEADER or message.next_term <= core.term:
             return False
         if not core.up_to_date(message.last_log_term, message.last_log_index):
             return False

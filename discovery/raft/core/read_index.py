@@ -9,7 +9,7 @@ A *token* is the caller's handle for a result.
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from itertools import chain
 from operator import itemgetter
 from typing import Final
@@ -179,11 +179,11 @@ class PendingReads:
             self.readable += [(token, index) for read_index, token, _ in self._awaiting_apply if read_index <= index]
             self._awaiting_apply = [read for read in self._awaiting_apply if read[0] > index]
 
-    def expire(self, now: float) -> None:
+    def expire(self, now: float, reason: Callable[[], str]) -> None:
         """Fail the reads whose deadline has passed."""
         if self.next_deadline() > now:
             return
-        error = Unavailable("no leader confirmed the read in time")
+        error = Unavailable(reason())
         waiting = self._pending + self._requested + [(token, deadline) for _, token, deadline in self._awaiting_apply]
         self.readable += [(token, error) for token, deadline in waiting if deadline <= now]
         self._pending = [read for read in self._pending if read[1] > now]

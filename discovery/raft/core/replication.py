@@ -153,13 +153,16 @@ class Replication:
         self.progress = {node: existing.get(node) or Progress(deque()) for node in nodes}
 
     def on_connected(self, node: Node) -> None:
-        """Resume after the match index on a new connection, because messages in flight were lost."""
+        """Resume after the match index on a new connection, because messages in flight were lost.
+
+        The follower must acknowledge that index again, because its disk may have been reverted (hazard 26).
+        """
         core = self._core
         progress = self.progress[node]
         progress.reset()
-        self.announce_promptly(core.commit)  # the first append tells a starting node how far it must catch up
+        self.announce_promptly(core.commit)
         if core.match.get(node):
-            core.next[node] = core.match[node] + 1
+            core.next[node], core.match[node] = core.match[node] + 1, 0
         if progress.transfer is not None:
             progress.transfer.rewind(progress.transfer.acked)
 

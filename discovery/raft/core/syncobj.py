@@ -101,7 +101,6 @@ class Core(SyncObj):  # type: ignore[misc]
         """The last acknowledgment sent, as (peer, term, next, round); ``None`` if it may have been lost."""
         self.suppress_ack_until = float("-inf")
         self.leader_contact_at = float("-inf")
-        self.first_append: tuple[int, int] | None = None  # term and commit index of the first append since startup
         self.outbox = Outbox()
         self.node_id, self.incarnation, self.configurations = node_id, incarnation, configurations
         self.links: dict[str, str] = {}
@@ -286,17 +285,6 @@ class Core(SyncObj):  # type: ignore[misc]
         """Term of the last entry."""
         return self._entries[-1][2]
 
-    @property
-    def caught_up(self) -> bool:
-        """Whether everything that was committed before this process started is applied.
-
-        A new leader's commit index may be stale (Raft section 8), so an entry of its term must be applied too.
-        """
-        if self.first_append is None:
-            return self.ready
-        term, commit = self.first_append
-        return self.applied >= commit and self.term_at(self.applied) >= term
-
     def term_at(self, index: int) -> int:
         """Return the term of an entry that is in the log."""
         return self._entries[index - self._entries[0][1]][2]
@@ -416,7 +404,6 @@ class Core(SyncObj):  # type: ignore[misc]
             self.send_next_index(peer, message.round, self.commit + 1, success=False)
             return
         self.follow(peer)
-        self.first_append = self.first_append or (message.term, message.commit)
         matches, index = self._match_log(message)
         if not matches:
             self.send_next_index(peer, message.round, index, success=False, reset=True)
@@ -445,9 +432,9 @@ class Core(SyncObj):  # type: ignore[misc]
         previous = message.prev_index
         if previous > self.last_index:
             return False, self.last_index + 1
-        # Up to the commit index every possible leader's log matches (Leader Completeness), so nothing is compared
-        # there. Those entries may already be compacted.
-        if previous > self.commit and self.term_at(previous) != message.prev_term:
+        # A compacted entry is committed, so it matches (Leader Completeness). If one that is committed but still in the
+        # log differs, a majority has lost it, and `truncate` stops this node before its state forks.
+        if previous >= self.first_index and self.term_at(previous) != message.prev_term:
             start = self._start_of_term(previous)
             self.truncate(previous)
             return False, start
@@ -489,8 +476,8 @@ class Core(SyncObj):  # type: ignore[misc]
         """Record an append response, and return whether it belongs to the current leadership.
 
         A response from another term says nothing about this term's entries (hazard 10). A follower keeps what it has
-        acknowledged in this term, so a reset at or below its match index is stale or wrong (hazard 18). A removed
-        member no longer counts (hazard 22).
+        acknowledged on this connection, so a reset at or below its match index is stale or wrong (hazard 18). A
+        removed member no longer counts (hazard 22).
         """
         if self.state != LEADER or message.term != self.term or not self.is_member(peer):
             return False

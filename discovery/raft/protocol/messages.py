@@ -159,6 +159,13 @@ class Campaign(msgspec.Struct, frozen=True, array_like=True, tag="campaign"):
     term: Number
 
 
+class Reminder(msgspec.Struct, frozen=True, array_like=True, tag="reminder"):
+    """The first message on a connection: the sender has seen the receiver hold the committed log up to ``index``."""
+
+    term: Number
+    index: Number
+
+
 class AppRequest(msgspec.Struct, frozen=True, array_like=True, tag="ask"):
     """An application request between nodes, such as a batch of heartbeats."""
 
@@ -192,6 +199,7 @@ RaftMessage = (
     | ReadIndex
     | ReadIndexReply
     | Campaign
+    | Reminder
 )
 """The messages that the engine sends and receives."""
 

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Final, Literal
 
 import msgspec
 
-from discovery import feature_levels
+from discovery import feature_levels, limits
 from discovery.raft.protocol.configuration import MemberRole
 
 Role = Literal["leader", "candidate", "follower"]
+_SILENCE_S_MAX: Final = 10.0  # over a slow link, one large message takes seconds to arrive
+
+
+def is_lagging(current_at: float, received_at: float, now: float) -> bool:
+    """Return whether a copy is stale although changes arrive, given when it was last current and last got any."""
+    return received_at - current_at >= limits.STALE_AFTER_S and now - received_at < _SILENCE_S_MAX
 
 
 class PeerStatus(msgspec.Struct, frozen=True):
@@ -34,8 +40,11 @@ class EngineStatus(msgspec.Struct, frozen=True):
         leaderless_s: seconds since a leader was last known; 0 if one is known.
         full: the disk-full error that blocks this node; empty if there is none.
         member_role: this node's role in its active configuration.
-        caught_up: whether it leads, or has applied everything that was committed when it first heard from a leader.
-            ``commit`` does not show this, because it never passes the end of the local log.
+        caught_up: whether it has held everything committed at any time since it started. ``commit`` does not show
+            this, because it never passes the end of the local log.
+        stale_s: seconds since it was last known to hold everything committed.
+        lagging: whether it is stale although it hears from a leader.
+        reverted_by: the peer that proved that this node had lost entries. ``caught_up`` is false until the repair.
     """
 
     node: str
@@ -55,6 +64,9 @@ class EngineStatus(msgspec.Struct, frozen=True):
     full: str = ""
     member_role: MemberRole = "voter"
     caught_up: bool = True
+    stale_s: float = 0.0
+    lagging: bool = False
+    reverted_by: str = ""
 
 
 class MemberStatus(msgspec.Struct, frozen=True):
@@ -141,3 +153,6 @@ class RaftStatus(msgspec.Struct, frozen=True):
     certificate: CertificateStatus | None = None
     level: int = feature_levels.LEVEL
     caught_up: bool = True
+    stale_s: float = 0.0
+    lagging: bool = False
+    reverted_by: str = ""

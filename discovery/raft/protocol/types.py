@@ -297,6 +297,7 @@ class RaftSettings(msgspec.Struct, frozen=True):
     Args:
         append_period_s: the leader's heartbeat interval.
         announce_period_s: in a steady stream of writes, how often a leader sends followers its commit index.
+        currency_period_s: the least time between a follower's questions whether it is current.
         fallback_s: a leader steps down after this long without responses from a majority.
         hint_min_s, hint_max_s: the delay before a pre-vote when a closed connection hints that the leader is dead.
         retry_min_s, retry_max_s: the delay between pre-vote attempts.
@@ -315,6 +316,7 @@ class RaftSettings(msgspec.Struct, frozen=True):
     election_max_s: float = 1.0
     append_period_s: float = 0.1
     announce_period_s: float = 0.01
+    currency_period_s: float = 0.15
     fallback_s: float = 1.0
     hint_min_s: float = 0.010
     hint_max_s: float = 0.160

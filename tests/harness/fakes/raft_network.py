@@ -98,6 +98,8 @@ class FakeNode:
             level=network.level_of(self.name),
         )
         self.core = self.engine._core
+        if not network.waits_for_reminders:
+            self.engine._guard._wait_until = network.now
 
     @property
     def status(self) -> EngineStatus:
@@ -200,6 +202,7 @@ class FakeNetwork:
         self.links: set[tuple[str, str]] = set()
         self.stopped: set[str] = set()
         self.hold_jobs = False
+        self.waits_for_reminders = False  # otherwise a node that starts takes no part in a scripted election at first
         self.nodes = {name: FakeNode(self, name) for name in self.names}
         for name in self.names:
             self.join(name)

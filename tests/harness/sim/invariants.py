@@ -12,6 +12,7 @@ They follow from ``docs/guarantees.md``:
 - A strong read sees every write acknowledged before it, and revisions never decrease.
 - No lease expires sooner than its TTL after its last acknowledged heartbeat was sent.
 - No lease outlives its TTL by much while a leader has a quorum.
+- No node understates its staleness, and none is taken for one with a reverted disk.
 - The feed has no gaps.
 - A majority that was connected for five seconds had a leader during that time. A leader whose sync hangs does not
   count as one.
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
 __all__ = ["LIVENESS_S", "Invariants", "Violation", "is_working_leader"]
 
 LIVENESS_S: Final = 5.0
+_STALENESS_ERROR_S: Final = 0.002
 _HUNG_SYNC_S: Final = 0.5
 """No sync of a slow disk takes longer than this."""
 
@@ -72,6 +74,7 @@ class Invariants:
         self.deferred_error: Exception | None = None
         """An exception that the engine would have swallowed. It is raised after the current pass."""
         self._leader_seen_at = world.now
+        self._committed_at: list[float] = []  # by log index
 
     # Raft
 
@@ -198,6 +201,19 @@ class Invariants:
         core = node.engine._core
         if core.commit > core.last_index:
             raise Violation(f"{node.name} committed {core.commit}, but its log ends at {core.last_index}")
+        if accuser := node.engine._guard.reported_by:
+            raise Violation(f"{accuser} says that {node.name} has lost entries, but no disk was reverted")
+        self._check_staleness(node)
+
+    def _check_staleness(self, node: SimNode) -> None:
+        """Check that a node has applied every entry that was committed when it claims to have been current."""
+        core, currency = node.engine._core, node.engine._currency
+        self._committed_at += [self.world.now] * (core.commit + 1 - len(self._committed_at))
+        missing = core.applied + 1
+        if currency.is_known and missing < len(self._committed_at):
+            age_s = self.world.now - self._committed_at[missing]
+            if age_s > currency.stale_s(node.engine._clock()) + _STALENESS_ERROR_S:
+                raise Violation(f"{node.name} understates its staleness: it has missed an entry for {age_s:.3f} s")
 
     def check_periodically(self, nodes: list[SimNode], network: Network) -> None:
         """Check that leases expire in time, and that a majority connected for five seconds had a leader."""

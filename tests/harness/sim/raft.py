@@ -95,7 +95,8 @@ class SimRaft:
         role = (status.node, status.role, status.term, status.leader, status.ready)
         indexes = (status.commit, status.applied, status.last_index)
         level = engine.members()[1].level
-        return RaftStatus(*role, *indexes, (), status.leaderless_s, level=level, caught_up=status.caught_up)
+        currency = {name: getattr(status, name) for name in ("caught_up", "stale_s", "lagging", "reverted_by")}
+        return RaftStatus(*role, *indexes, (), status.leaderless_s, level=level, **currency)
 
     def _send(self, peer: str, message: AppRequest | AppResponse) -> bool:
         if isinstance(message, AppResponse) and message.error == InvalidInput.code:  # how Rpc reports a handler's crash

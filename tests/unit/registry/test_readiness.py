@@ -4,26 +4,16 @@ from __future__ import annotations
 
 import asyncio
 
-import msgspec
 import pytest
 
 from discovery.lease.leadership import BackgroundTasks
-from discovery.raft.protocol.types import DiskStatus, MemberStatus, RaftStatus
-from discovery.registry.readiness import CACHE_S, Freshness, problems
+from discovery.raft.protocol.types import DiskStatus, RaftStatus
+from discovery.registry.readiness import CACHE_S, Freshness, conditions, problems
 
 
-def member(id: str, contact_ms: int | None) -> MemberStatus:
-    return MemberStatus(id, "", "", "follower", contact_ms is not None, contact_ms, None)
-
-
-def status(
-    leader="n1", *, ready=False, commit=5, applied=5, contacts=(10, 30), leaderless_s=0.0, full="", stalled=""
-) -> RaftStatus:
-    others = tuple(member(f"n{number}", contact) for number, contact in enumerate(contacts, 2))
-    members = (member("n1", 0), *others)
-    return RaftStatus(
-        "n1", "follower", 3, leader, ready, commit, applied, 9, members, leaderless_s, DiskStatus(full, stalled=stalled)
-    )
+def status(leader="n1", *, ready=False, applied=5, full="", stalled="", **fields) -> RaftStatus:
+    disk = DiskStatus(full, stalled=stalled)
+    return RaftStatus("n1", "follower", 3, leader, ready, 5, applied, 9, (), 0.0, disk, **fields)
 
 
 @pytest.mark.parametrize(
@@ -36,7 +26,9 @@ def status(
         (status("n2"), False, [], ["history"], {"dns", "reads", "writes"}),
         (status("n2", full="the disk is full"), True, [], ["disk"], {"writes"}),
         (status(None, stalled="the disk is not responding"), True, [], ["disk"], {"reads", "writes"}),
-        (status("n2", applied=4), True, [], ["applied"], {"dns", "reads", "writes"}),
+        (status("n2", applied=4, caught_up=False), True, [], ["applied"], {"dns", "reads", "writes"}),
+        (status("n2", applied=4, stale_s=0.5), True, [], [], set()),
+        (status("n2", stale_s=2.0), True, [], ["lag"], {"reads", "writes"}),
         (status("n2"), True, ["DNS worker 0 is not connected"], ["dns_workers"], {"dns"}),
     ],
     ids=[
@@ -47,7 +39,9 @@ def status(
         "not bootstrapped",
         "disk full",
         "disk hangs",
-        "not applied",
+        "replaying its log",
+        "applying a burst",
+        "lagging",
         "worker behind",
     ],
 )
@@ -57,25 +51,36 @@ def test_problems_report_name_and_affected_areas(raft_status, bootstrapped, behi
     assert set().union(*(problem.areas for problem in reasons)) == areas
 
 
+def test_lagging_node_counts_as_one_without_a_leader():
+    assert Freshness(lambda: status("n2", stale_s=1.9), lambda: 100.0).has_leader()
+    assert not Freshness(lambda: status("n2", stale_s=2.0), lambda: 100.0).has_leader()
+
+
+def test_node_that_has_caught_up_says_so_at_once():
+    statuses = [status("n2", stale_s=0.1), status("n2", stale_s=5.0)]
+    fresh = Freshness(statuses.pop, lambda: 100.0)
+    assert fresh.staleness_ms() == 5_000
+    assert fresh.staleness_ms() == 100
+
+
 @pytest.mark.parametrize(
-    ("raft_status", "stale_ms", "leaderless_ms"),
+    ("raft_status", "names"),
     [
-        (status("n2", contacts=(40, 7)), 40, 0),
-        (status("n1", ready=True, contacts=(40, 7)), 7, 0),
-        (status("n1", ready=True, contacts=(40, 7, 90, None)), 40, 0),
-        (status("n1", ready=True, contacts=()), 0, 0),
-        (status(None, leaderless_s=3.0), 3_000, 3_000),
+        (status("n2"), []),
+        (status(None, stale_s=9.0), []),
+        (status("n2", stale_s=9.0, lagging=True), ["lag"]),
+        (status(None, reverted_by="n2", caught_up=False), ["reverted"]),
+        (status("n2", reverted_by="n2"), []),
     ],
-    ids=["follower: its leader", "leader of 3: one other", "leader of 5: two others", "alone", "no leader"],
+    ids=["current", "cut off", "lagging", "reverted", "repaired"],
 )
-def test_staleness_is_time_since_last_leader_or_quorum_contact(raft_status, stale_ms, leaderless_ms):
-    fresh = Freshness(lambda: raft_status, lambda: 100.0)
-    assert (fresh.staleness_ms(), fresh.leaderless_ms()) == (stale_ms, leaderless_ms)
+def test_conditions_name_lag_and_a_reverted_disk(raft_status, names):
+    assert [condition.name for condition in conditions(raft_status)] == names
 
 
 def test_staleness_advances_between_refreshes():
     now, refreshes = [100.0], []
-    fresh = Freshness(lambda: refreshes.append(now[0]) or status("n2", contacts=(40, 7)), lambda: now[0])
+    fresh = Freshness(lambda: refreshes.append(now[0]) or status("n2", stale_s=0.04), lambda: now[0])
     assert fresh.staleness_ms() == 40
     now[0] += CACHE_S / 2
     assert fresh.staleness_ms() == 40 + round(CACHE_S * 500)
@@ -102,5 +107,5 @@ async def test_background_task_failure_is_fatal_but_cancellation_is_not():
 
 @pytest.mark.parametrize(("leader", "name", "dns"), [("n2", "applied", False), (None, "leader", True)])
 def test_node_that_is_catching_up_is_ready_for_dns_only_without_leader(leader, name, dns):
-    [problem] = problems(msgspec.structs.replace(status(leader), caught_up=False), True, [])
+    [problem] = problems(status(leader, caught_up=False), True, [])
     assert (problem.name, "dns" not in problem.areas) == (name, dns)

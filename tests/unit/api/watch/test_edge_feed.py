@@ -353,3 +353,21 @@ async def test_edge_with_a_token_learns_whether_reads_need_one(registry, tmp_pat
     async with serving(registry, anonymous) as client, following(client, token_file=str(file)) as edge:
         await until(lambda: edge.follower.following)
         assert edge.replica.token_required is is_required
+
+
+async def test_stale_node_does_not_bring_back_a_revoked_token(registry) -> None:
+    leaked = Token("leaked", b"d" * 32, ("read",))
+    replica = Replica("e1", FeedHub())
+    replica.install(copy(registry), 0.0)
+    replica.update_node_state(edge_frames.State("n1", 1, 0, 13, (), ()))
+    replica.update_node_state(edge_frames.State("n1", 1, 9_000, 13, (), (leaked,)))
+    assert "leaked" not in replica.store.token_table
+
+
+async def test_tokens_of_a_stale_node_count_once_it_is_current(registry) -> None:
+    token = Token("web", b"d" * 32, ("read",))
+    replica = Replica("e1", FeedHub())
+    replica.install(copy(registry), 0.0)
+    replica.update_node_state(edge_frames.State("n1", 1, 9_000, 13, (), (token,)))
+    replica.update_node_state(edge_frames.State("n1", 1, 0, 13))
+    assert "web" in replica.store.token_table

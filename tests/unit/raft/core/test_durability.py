@@ -119,7 +119,7 @@ def test_idle_cluster_runs_few_passes():
 
         node.engine.step = counted
     net.run(10)
-    assert passes < 10 * 45
+    assert passes < 10 * 50
 
 
 def test_log_time_advances_at_three_quarters_when_the_new_leaders_clock_is_behind():

@@ -213,15 +213,16 @@ def test_excess_and_oversized_writes_are_rejected_at_once():
 
 def test_confirm_waits_for_a_round_that_starts_after_the_call():
     net = led_by_a()
+    before = net["a"].engine._rounds.number
     net["a"].engine.confirm("first")
     net["a"].step()
     net["a"].engine.confirm("second")  # joins the next round, not the one in flight
     net["a"].step()
     rounds = {message.round for _, _, message in net.queue if isinstance(message, messages.AppendEntries)}
-    assert rounds == {1}
+    assert rounds == {before + 1}
     net.settle()
     assert net["a"].results == {"first": 1, "second": 1}
-    assert net["a"].engine._rounds.number == 2
+    assert net["a"].engine._rounds.number == before + 2
 
 
 def test_confirm_fails_on_a_follower_or_deposed_leader():

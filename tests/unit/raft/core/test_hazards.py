@@ -205,10 +205,11 @@ def write_survives_wipe(simulation: Simulation) -> bool:
     other.start()
     third.start()
     world.run_until(world.now + 5)
-    erased = third.engine.status().ready or other.engine.status().ready
+    if third.engine.status().ready or other.engine.status().ready:
+        return False
     leader.start()
     world.run_until(world.now + 5)
-    return not erased and leader.has("kept")
+    return leader.has("kept")
 
 
 def test_hazard_20_wiped_node_does_not_vote():
