@@ -1,4 +1,4 @@
-"""Random operations and faults on a fleet of hosts, checked against a model (guarantees 12 and 13).
+"""Random operations and faults on a fleet of hosts, checked against a model and the guarantees.
 
 ``docs/internals/testing.md`` describes the test and its environment variables.
 """
@@ -18,9 +18,10 @@ from harness.fleet.plan import Fault, FaultKind, Operation, Plan, generate
 from harness.fleet.runner import running_fleet
 from harness.waiting import eventually
 
-CI_SEED = 490  # cuts a node and both edges, one of them one way, reboots a node and an edge, and restores a backup
+CI_SEED = 18193  # cuts two nodes and an edge, reboots an edge, sets a clock back, and restores a backup
 CUT_S = float(os.environ.get("FLEET_CUT_S", "600"))
 RETURN_S_MAX = 5.0
+KINDS = [FaultKind(name) for name in os.environ.get("FLEET_FAULTS", ",".join(FaultKind)).split(",")]
 
 
 def long_seeds() -> list[int]:
@@ -29,25 +30,25 @@ def long_seeds() -> list[int]:
     return [seed for bounds in ranges for seed in range(int(bounds[0]), int(bounds[-1]) + 1)]
 
 
-def run_seed(folder: Path, seed: int, rounds: int) -> None:
-    plan = generate(seed, rounds)
+def run_seed(folder: Path, seed: int, plan: Plan) -> None:
     with running_fleet(folder, plan, f"seed {seed} (repeat it with FLEET_SEEDS={seed})") as fleet:
         for step in plan.rounds:
             fleet.play(step)
         fleet.finish()
         assert fleet.watcher.answers
+        assert fleet.ledger.claims
 
 
 @pytest.mark.timeout(600)
 def test_hosts_agree_with_the_model_after_faults(tmp_path: Path) -> None:
-    run_seed(tmp_path, CI_SEED, rounds=2)
+    run_seed(tmp_path, CI_SEED, generate(CI_SEED, rounds=2))
 
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("seed", long_seeds())
 def test_hosts_agree_with_the_model_for_many_seeds(tmp_path: Path, seed: int) -> None:
-    run_seed(tmp_path, seed, rounds=3)
+    run_seed(tmp_path, seed, generate(seed, rounds=3, kinds=KINDS))
 
 
 @pytest.mark.long
@@ -62,7 +63,7 @@ def test_live_services_resolve_everywhere_soon_after_a_long_cut(
     with running_fleet(tmp_path, plan, f"a cut of {CUT_S:g} s") as fleet:
         began = time.monotonic()
         fleet.inject(faults)
-        fleet.await_failure(faults)
+        fleet.await_failure(faults, began)
         fleet.perform(Operation(Action.DEREGISTER if e.kind is Kind.PLAIN else Action.STOP, e.id) for e in dying)
         fleet.await_local_dns(faults)
         time.sleep(max(began + CUT_S - time.monotonic(), TTL_S + 3 * NOTICE_S))

@@ -19,6 +19,8 @@ PROBES_S: Final = 3.0
 """The time until a check of a closed port has reached its failure threshold."""
 SHORT_OUTAGE_S: Final = 6.0
 """An agent that is back within this time has not failed."""
+COPY_AGE_S: Final = 10.0
+"""The least age of a copy to which a disk is reverted. An agent takes a newer one for a quick restart."""
 
 
 class Kind(enum.StrEnum):
@@ -82,6 +84,7 @@ class Entry:
     held: bool = False  # by an operator's drain or maintenance
     paused: bool = False
     removed: bool = False  # by an operator at another host
+    adopted: bool = False  # its agent has lost its record, and so does not know its client's token
     unknown: bool = False  # a fault may or may not have removed it
     report_unknown: bool = False  # a fault may or may not have voided its last report
     pending: Action | None = None  # sent and not yet acknowledged
@@ -141,6 +144,7 @@ class Entry:
             case Action.REGISTER:
                 self.registered = self.up = True
                 self.held = self.paused = self.removed = self.unknown = self.report_unknown = False
+                self.adopted = False
                 self.registrations += 1
             case Action.DEREGISTER:
                 self.registered = self.up = self.removed = False
@@ -153,6 +157,11 @@ class Entry:
             case Action.DRAIN | Action.MAINTAIN | Action.RELEASE:
                 self.held = action is not Action.RELEASE
         self._date_death(now + (self._lingers_s if action is Action.STOP else 0))
+
+    def adopt(self) -> None:
+        """Record that its agent knows it only from the registry, and cannot bring it back if it expires meanwhile."""
+        self.adopted = True
+        self.unknown |= self.kind in EXPIRING
 
     def lose(self, now: float) -> None:
         """Record that its application, its lease or its last report is lost."""
@@ -218,18 +227,19 @@ class Model:
                 entry.lose(now)
 
     def forget(self, host: str) -> None:
-        """Record that an agent has lost its data directory. It cannot bring back what expires in its absence."""
+        """Record that an agent has lost its data directory."""
         for entry in self.on(host):
-            entry.unknown |= entry.kind in EXPIRING
+            entry.adopt()
 
     def copy_disk(self, host: str) -> None:
         """Record a copy of a host's data directory."""
         self._copied |= {entry.id: entry.registrations for entry in self.on(host)}
 
     def revert_disk(self, host: str) -> None:
-        """Record that an agent has gone back to the copy. It cannot bring back a newer entry that expires meanwhile."""
+        """Record that an agent has gone back to the copy, which lacks the later registrations."""
         for entry in self.on(host):
-            entry.unknown |= entry.kind in EXPIRING and entry.registrations != self._copied.get(entry.id)
+            if entry.registrations != self._copied.get(entry.id):
+                entry.adopt()
 
     def replace(self, host: str, now: float) -> None:
         """Record that another host has taken the name and address of one that was powered off."""

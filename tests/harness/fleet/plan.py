@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 import random
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -39,11 +39,30 @@ class FaultKind(enum.StrEnum):
     RECREATE = "recreate"  # the agent is killed, and starts with an empty data directory
     REBOOT = "reboot"
     REPLACE = "replace"  # another host takes its name and address
+    SLOW = "slow"  # its link carries less than the cluster writes
+    FULL = "full"  # its disk is full
+    FULL_OFFLINE = "full_offline"  # the same during a cut, at whose end the agent is killed
+    CLOCK = "clock"  # its wall clock is wrong
+    COPY = "copy"  # a second host starts from a copy of its directories
+    REVERT = "revert"  # the agent is killed, and starts at once from an earlier copy of its data directory
 
 
 ISOLATING: Final = frozenset({FaultKind.CUT, FaultKind.DEAF, FaultKind.MUTE})
 POWER_OFF: Final = frozenset({FaultKind.REBOOT, FaultKind.REPLACE})
 WIPING: Final = frozenset({FaultKind.RECREATE, FaultKind.REPLACE})
+OFFLINE: Final = ISOLATING | {FaultKind.FULL_OFFLINE}
+"""The agent runs, and reaches no node."""
+RESTARTING: Final = POWER_OFF | WIPING | {FaultKind.KILL, FaultKind.FULL_OFFLINE, FaultKind.REVERT}
+FAILING: Final = OFFLINE | POWER_OFF | WIPING | {FaultKind.FREEZE, FaultKind.KILL}
+"""If one of these lasts, the lease of the agent expires. During any other fault, it may or may not."""
+UNINTERRUPTED: Final = frozenset(FaultKind) - RESTARTING - {FaultKind.FREEZE}
+"""The host's own DNS must keep resolving its live entries."""
+CLOCK_OFFSETS_S: Final = (-1800, 7200, 30 * 86_400)
+"""At each of these times, the certificates of a new cluster are valid."""
+_ONLY_AT_EDGES: Final = WIPING | {FaultKind.FULL_OFFLINE, FaultKind.COPY}
+_ONLY_LASTING: Final = frozenset({FaultKind.SLOW, FaultKind.FULL_OFFLINE, FaultKind.COPY, FaultKind.REVERT})
+_NOT_WITH_RESTORE: Final = _ONLY_AT_EDGES | {FaultKind.REVERT}
+_TWICE_AS_LIKELY: Final = (FaultKind.CUT, FaultKind.REBOOT, FaultKind.SLOW, FaultKind.COPY, FaultKind.REVERT)
 
 
 @dataclass(frozen=True)
@@ -61,15 +80,31 @@ class Operation:
 
 @dataclass(frozen=True)
 class Fault:
-    """A fault of a host. ``peer`` is the other end of a link, and ``restarted`` lists what starts after a reboot."""
+    """A fault of a host.
+
+    Args:
+        peer: the other end of a link.
+        restarted: the entries that start after a reboot.
+        offset_s: how far a wrong clock is ahead.
+    """
 
     kind: FaultKind
     host: str
     peer: str = ""
     restarted: Sequence[str] = ()
+    offset_s: int = 0
 
     def __str__(self) -> str:
-        return f"{self.kind} {self.host} {self.peer}".strip()
+        return f"{self.kind} {self.host} {self.peer or self.offset_s or ''}".strip()
+
+
+def dropped(fault: Fault) -> list[tuple[str, str]]:
+    """Return the directions in which a fault drops the packets of a running host."""
+    if fault.kind not in OFFLINE | {FaultKind.LINK}:
+        return []
+    others = [fault.peer] if fault.peer else [name for name in NAMES if name != fault.host]
+    outbound = [(fault.host, other) for other in others if fault.kind is not FaultKind.DEAF]
+    return outbound + [(other, fault.host) for other in others if fault.kind is not FaultKind.MUTE]
 
 
 @dataclass(frozen=True)
@@ -84,6 +119,8 @@ class Contest:
 @dataclass
 class Round:
     """Operations on a healthy fleet, then simultaneous faults with more operations, then the heal.
+
+    A disk is reverted to its state before ``quiet``.
 
     Args:
         brief_s: how long the faults last. If 0, they last until their agents have failed.
@@ -117,9 +154,9 @@ class Plan:
         return self.entries[-1]
 
 
-def generate(seed: int, rounds: int) -> Plan:
-    """Return the plan of a seed. Its first rounds do not depend on ``rounds``."""
-    planner = _Planner(random.Random(seed))  # noqa: S311 -- no secret
+def generate(seed: int, rounds: int, kinds: Collection[FaultKind] = frozenset(FaultKind)) -> Plan:
+    """Return the plan of a seed, with faults of the given kinds. Its first rounds do not depend on ``rounds``."""
+    planner = _Planner(random.Random(seed), kinds)  # noqa: S311 -- no secret
     for number in range(rounds):
         planner.add_round(first=number == 0)
     return planner.plan
@@ -148,8 +185,9 @@ def possible(entry: Entry) -> list[Action]:
 class _Planner:
     """A generator that follows its own plan in a model, so that it chooses operations that make sense."""
 
-    def __init__(self, rng: random.Random) -> None:
+    def __init__(self, rng: random.Random, kinds: Collection[FaultKind]) -> None:
         self._rng = rng
+        self._kinds = [kind for kind in (*FaultKind, *_TWICE_AS_LIKELY) if kind in kinds]
         self._model = Model()
         self.plan = Plan()
         for host in NAMES:
@@ -165,11 +203,17 @@ class _Planner:
         healthy = [host for host in NAMES if host not in faulty]
         if step.restore:
             self._model.back_up()
-        if not first:
-            step.quiet = [self._register_new(rng.choice(list(Kind)), rng.choice(NAMES)) for _ in range(6)]
+        reverted = [fault.host for fault in faults if fault.kind is FaultKind.REVERT]
+        for host in reverted:
+            self._model.copy_disk(host)
+        if not first or reverted:
+            step.quiet = [self._register_new(rng.choice(list(Kind)), rng.choice(reverted or NAMES)) for _ in range(6)]
+            step.quiet += self._operations(6 * len(reverted), reverted, NAMES)
             step.quiet += self._operations(12, NAMES, NAMES)
         if step.restore:
-            self._model.restore()
+            self._model.restore(faulty)
+        for host in reverted:
+            self._model.revert_disk(host)
         off = [fault.host for fault in faults if fault.kind in POWER_OFF]
         for host in off:
             self._model.power_off(host, 0)
@@ -178,6 +222,7 @@ class _Planner:
         step.early = self._operations(3 * len(faulty), faulty, operators, off)
         step.early += self._operations(3, healthy, operators)
         step.late = self._operations(2 * len(faulty), faulty, operators, off)
+        step.late += [each for f in faults if f.kind is FaultKind.FULL_OFFLINE for each in self._deregister_one(f.host)]
         step.faults = [self._end(fault, failed=not step.brief_s) for fault in faults]
         step.contests = [] if step.restore else self._contests(faults, healthy)
         self.plan.rounds.append(step)
@@ -190,16 +235,28 @@ class _Planner:
         hosts += rng.sample(EDGES, rng.choice((0, 1) if step.restore else (1, 2, 2)))
         faults = []
         for host in hosts:
-            kinds = [kind for kind in FaultKind if kind not in WIPING or (host in EDGES and not step.restore)]
-            kind = rng.choice([*kinds, FaultKind.CUT, FaultKind.REBOOT])
-            peer = rng.choice([node for node in NODES if node != host]) if kind is FaultKind.LINK else ""
-            faults.append(Fault(kind, host, peer))
+            excluded = set() if host in EDGES else set(_ONLY_AT_EDGES)
+            excluded |= _ONLY_LASTING if step.brief_s else set()
+            excluded |= _NOT_WITH_RESTORE if step.restore else set()
+            if kinds := [kind for kind in self._kinds if kind not in excluded]:
+                faults.append(self._fault(rng.choice(kinds), host))
         return faults
+
+    def _fault(self, kind: FaultKind, host: str) -> Fault:
+        peer = self._rng.choice([node for node in NODES if node != host]) if kind is FaultKind.LINK else ""
+        return Fault(kind, host, peer, offset_s=self._rng.choice(CLOCK_OFFSETS_S) if kind is FaultKind.CLOCK else 0)
+
+    def _deregister_one(self, host: str) -> list[Operation]:
+        """Choose a change that an agent accepts without a leader, if it can save it."""
+        entries = [entry for entry in self._model.on(host) if entry.kind in CONSUL and entry.alive][:1]
+        for entry in entries:
+            entry.complete(Action.DEREGISTER, 0)
+        return [Operation(Action.DEREGISTER, entry.id) for entry in entries]
 
     def _end(self, fault: Fault, *, failed: bool) -> Fault:
         """Apply the outcome of a fault to the model, and choose the applications that start after a reboot."""
-        if failed and fault.kind is not FaultKind.LINK:
-            self._model.agent_failed(fault.host, 0, running=fault.kind in ISOLATING)
+        if failed and fault.kind in FAILING:
+            self._model.agent_failed(fault.host, 0, running=fault.kind in OFFLINE)
         if fault.kind is FaultKind.RECREATE:
             self._model.forget(fault.host)
         if fault.kind is FaultKind.REPLACE:

@@ -1,4 +1,4 @@
-"""Carry out a plan on three nodes and two edges with default settings, and check them against the model."""
+"""Carry out a plan on three nodes and two edges from ``init`` and ``join``, and check them against the model."""
 
 from __future__ import annotations
 
@@ -6,25 +6,31 @@ import contextlib
 import http.client
 import itertools
 import os
-import signal
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 from harness.cluster.nodes import HttpResponse
-from harness.fleet import views
+from harness.fleet import freshness, symptoms, views
 from harness.fleet.clients import Client, attempt
+from harness.fleet.faults import BALLAST, Ballast, Injector
 from harness.fleet.locks import Contender
-from harness.fleet.model import BEATING, CONSUL, TTL_S, Action, Model
+from harness.fleet.model import BEATING, CONSUL, COPY_AGE_S, TTL_S, Action, Model
 from harness.fleet.plan import (
+    EDGES,
+    FAILING,
     ISOLATING,
     NAMES,
     NODES,
+    OFFLINE,
     POWER_OFF,
+    RESTARTING,
+    UNINTERRUPTED,
     Contest,
     Fault,
     FaultKind,
@@ -38,8 +44,9 @@ from harness.waiting import eventually
 TIMEOUT_S: Final = float(os.environ.get("FLEET_TIMEOUT_S", "90"))
 POLL_S: Final = 0.5
 OPERATION_GAP_S: Final = 0.05
-LINK_FAULT_S: Final = 15.0  # longer than the lease of an agent
-_NETWORK_FAULTS: Final = ISOLATING | {FaultKind.LINK}
+LASTING_S: Final = 15.0  # longer than the lease of an agent
+SLOW_WAIT_S: Final = 10.0
+OFFLINE_ANSWER_S: Final = 2.0
 
 
 class Fleet:
@@ -54,6 +61,9 @@ class Fleet:
         self._guard = threading.RLock()
         self._started = time.monotonic()
         self.watcher = views.Watcher(self.model, self._guard, self._violate)
+        self.ledger = freshness.Ledger(self._violate)
+        self._injector = Injector(site)
+        self._ballast: Ballast | None = None
         self._clients = {entry.id: Client(entry, self.hosts, self._guard, self.log) for entry in self.model}
         self._contenders: list[Contender] = []
         self._history = ""
@@ -70,6 +80,8 @@ class Fleet:
         """Kill the hosts and end all clients."""
         for contender in self._contenders:
             contender.stop()
+        if self._ballast:
+            self._ballast.stop()
         self.site.close()
         for client in self._clients.values():
             client.close()
@@ -86,20 +98,35 @@ class Fleet:
 
     def play(self, step: Round) -> None:
         """Play one round. Raises :class:`AssertionError` if the hosts break a guarantee."""
+        leaked = self._leak_token()
         backup = self._back_up() if step.restore else b""
+        reverted = _hosts_with(step.faults, {FaultKind.REVERT})
+        for name in reverted:
+            self._copy_disk(name)
+        copied = time.monotonic()
         if step.quiet:
             self.perform(step.quiet)
             self.converge()
-        pairs = self._start_contests(step.contests)
+        if reverted:
+            time.sleep(max(0.0, copied + COPY_AGE_S - time.monotonic()))
+        self._move_leader_from(_hosts_with(step.faults, {FaultKind.SLOW, FaultKind.REVERT}))
+        pairs, observer = self._start_contests(step.contests), self._healthy(step.faults)[0]
+        if step.brief_s:  # the faults may cost the quorum
+            self._revoke(*leaked, observer)
         began = time.monotonic()
         self.inject(step.faults)
         if step.restore:
-            self._restore(backup, self._healthy(step.faults)[0])
+            if not step.brief_s:
+                self._revoke(*leaked, observer)
+            self._restore(backup, observer, step.faults)
         self.perform(step.early)
         if step.brief_s:
             time.sleep(max(0.0, began + step.brief_s - time.monotonic()))
         else:
-            self.await_failure(step.faults)
+            if not step.restore:
+                self._revoke(*leaked, observer)
+            self.await_failure(step.faults, began)
+            self.await_symptoms(step.faults)
         self.perform(step.late)
         if not step.brief_s:
             self.await_local_dns(step.faults)
@@ -107,18 +134,23 @@ class Fleet:
         self.heal(step.faults, began)
         self.converge()
         self._end_contests(pairs)
+        self._wait("`discovery status` to be healthy", lambda: symptoms.problems(observer.status()))
 
     def finish(self) -> None:
-        """Check that the agreement outlasts a TTL, and that everything that has expired is gone."""
+        """Check that the agreement outlasts a TTL, that what has expired is gone, and that revoked tokens stay so."""
         time.sleep(TTL_S + 1)
         self.converge(expired=True)
+        for each in self.ledger.revocations:
+            self._await_token(each.name, each.secret, 401)
+        keys = self._insist(self.site[NODES[0]], "GET", f"{freshness.FORBIDDEN_KEYS}?prefix=true&consistency=strong")
+        assert not keys.json()["items"], f"a write with a revoked token took effect: {keys.json()}"
 
     def converge(self, *, expired: bool = False) -> None:
         """Wait until every interface of every host equals the model."""
         self._wait("the hosts to agree with the model", lambda: self._differences(expired=expired))
         with self._guard:
             self.model.settle(time.monotonic())
-            self.watcher.cut = self.watcher.restarting = ()
+            self.watcher.cut = self.watcher.restarting = self.watcher.copied = ()
             for client in self._clients.values():
                 client.healing = False
         self.log("all hosts agree with the model")
@@ -141,52 +173,73 @@ class Fleet:
         lagging = [f"{name} has not reached revision {revision} of history {history}" for name in behind]
         return lagging + views.differences(self.model, shown, leases, expired=expired)
 
-    def _wait(self, what: str, problems: Callable[[], Sequence[str]]) -> None:
+    def _wait(self, what: str, problems: Callable[[], Iterable[str]]) -> None:
         """Wait until there are no ``problems``. Fail at once after a violation."""
-        deadline = time.monotonic() + TIMEOUT_S
+        started, logged = time.monotonic(), 0
         while True:
             try:
-                found = problems()
+                found = list(problems())
             except (OSError, http.client.HTTPException) as error:
                 found = [repr(error)]
             if self.violations:
                 raise AssertionError("\n".join(self.violations))
             if not found:
                 return
-            if time.monotonic() > deadline:
+            waited_s = time.monotonic() - started
+            if waited_s > TIMEOUT_S:
                 raise AssertionError("\n".join([f"timed out after {TIMEOUT_S:g} s waiting for {what}:", *found]))
+            if waited_s > (logged + 1) * SLOW_WAIT_S:
+                logged += 1
+                self.log(f"still waiting for {what}: {'; '.join(found)[:1000]}")
             time.sleep(POLL_S)
 
     # Faults
 
     def inject(self, faults: Sequence[Fault]) -> None:
         """Start faults."""
-        self.watcher.cut = [fault.host for fault in faults if fault.kind in _NETWORK_FAULTS]
-        self.watcher.restarting = [f.host for f in faults if f.kind not in {*_NETWORK_FAULTS, FaultKind.FREEZE}]
+        self.watcher.cut = _hosts_with(faults, ISOLATING | {FaultKind.LINK})
+        self.watcher.restarting = _hosts_with(faults, RESTARTING)
+        self.watcher.copied = _hosts_with(faults, {FaultKind.COPY})
         with self._guard:
-            for name in self.watcher.cut:
+            for name in _hosts_with(faults, UNINTERRUPTED):
                 self.model.pin(name)
-        self.site.network.cut([pair for fault in faults for pair in _dropped(fault)])
+            for name in _hosts_with(faults, {FaultKind.REVERT}):
+                self.model.revert_disk(name)
+        self._injector.cut(faults)
         for fault in faults:
             self.log(f"FAULT: {fault}")
-            host = self.hosts[fault.host]
-            if fault.kind is FaultKind.FREEZE:
-                host.agent.signal_processes(signal.SIGSTOP)
-            elif fault.kind in POWER_OFF:
-                self._power_off(host)
-            elif fault.kind not in _NETWORK_FAULTS:
-                host.agent.kill()
+            self._injector.start(fault)
+            if fault.kind in POWER_OFF:
+                self._stop_applications(fault.host)
+        if _hosts_with(faults, {FaultKind.SLOW}):
+            self._ballast = Ballast(self._healthy(faults))
 
-    def _power_off(self, host: Host) -> None:
-        host.kill()
-        for entry in self.model.on(host.name):
+    def _stop_applications(self, name: str) -> None:
+        for entry in self.model.on(name):
             self._clients[entry.id].stop_application()
         with self._guard:
-            self.model.power_off(host.name, time.monotonic())
+            self.model.power_off(name, time.monotonic())
 
-    def await_failure(self, faults: Sequence[Fault]) -> None:
+    def _copy_disk(self, name: str) -> None:
+        self._injector.copy_disk(name)
+        self.model.copy_disk(name)
+        self.log(f"copied the disk of {name}")
+
+    def _move_leader_from(self, names: Collection[str]) -> None:
+        """Make these hosts followers. A leader does not lag, and its successor knows nothing of its former disk."""
+        target = self.site[next(name for name in NODES if name not in names)]
+
+        def still_leading() -> list[str]:
+            leader = views.read(target, "/api/v1/cluster")[0]["leader"]
+            if leader in names:
+                attempt(target, "POST", "/api/v1/cluster/leader", {"to": target.name}, token=target.operator_token)
+            return [f"the leader is {leader}"] if not leader or leader in names else []
+
+        self._wait("another leader", still_leading)
+
+    def await_failure(self, faults: Sequence[Fault], began: float) -> None:
         """Wait until the cluster has noticed the faults, and the TTLs of the hosts' silent clients have passed."""
-        failing = {fault.host: fault.kind for fault in faults if fault.kind is not FaultKind.LINK}
+        failing = {fault.host: fault.kind for fault in faults if fault.kind in FAILING}
         observers = self._healthy(faults)
 
         def alive() -> list[str]:
@@ -195,11 +248,41 @@ class Fleet:
         self._wait("these agents to fail", alive)
         with self._guard:
             for name, kind in failing.items():
-                self.model.agent_failed(name, time.monotonic(), running=kind in ISOLATING)
+                self.model.agent_failed(name, time.monotonic(), running=kind in OFFLINE)
         self.log(f"failed agents: {sorted(failing)}")
         silent = [e for fault in faults for e in self.model.on(fault.host) if e.kind in BEATING and e.alive is False]
         dead_from = min(max((entry.dead_from for entry in silent), default=0), time.monotonic() + TTL_S)
-        time.sleep(max(0.0 if failing or not faults else LINK_FAULT_S, dead_from - time.monotonic()))
+        until = max(dead_from, began + LASTING_S if len(failing) < len(faults) else 0)
+        time.sleep(max(0.0, until - time.monotonic()))
+
+    def await_symptoms(self, faults: Sequence[Fault]) -> None:
+        """Wait until a lagging host acts like one without a leader, and ``discovery status`` has reported each fault.
+
+        A single broken link leaves every host connected, and a host with a reverted disk may have repaired itself.
+        """
+        edges = [self.site[name] for name in EDGES if all(fault.host != name for fault in faults)]
+
+        def await_lag(name: str) -> None:
+            self._wait(f"{name} to act like a host without a leader", partial(symptoms.of_lag, self.site[name], edges))
+
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(await_lag, _hosts_with(faults, {FaultKind.SLOW})))
+        missing = [fault for fault in faults if fault.kind is not FaultKind.LINK]
+        observer = self._healthy(faults)[0]
+
+        def is_repaired(fault: Fault) -> bool:
+            return fault.kind is FaultKind.REVERT and self.site[fault.host].request("GET", "/readyz").status == 200
+
+        def unreported() -> list[str]:
+            missing[:] = [fault for fault in missing if not is_repaired(fault)]
+            if not missing:
+                return []
+            status = observer.status()
+            missing[:] = [fault for fault in missing if not symptoms.is_reported_at(status, fault, self.site)]
+            return [*map(str, missing), f"it reports {symptoms.problems(status)}"] if missing else []
+
+        self._wait("`discovery status` to report these faults", unreported)
+        self.log("`discovery status` has reported the faults")
 
     def await_local_dns(self, faults: Sequence[Fault]) -> None:
         """Wait until each isolated host has answered its clients' reports, and its DNS follows its own checks."""
@@ -207,13 +290,13 @@ class Fleet:
         def problems(name: str) -> Iterator[str]:
             zones = views.resolve_all(self.hosts[name], self.services)
             for entry in self.model.on(name):
-                recorded = entry.kind in CONSUL and entry.listed(expired=False)
+                recorded = entry.kind in CONSUL and entry.listed(expired=False) and not entry.adopted
                 if recorded and entry.pending in (Action.START, Action.FAIL, Action.DEREGISTER):
                     yield f"no answer to {entry.pending} {entry.id}"
                 elif (alive := entry.alive_on_cut_host) is not None:
                     yield from views.compare(entry, f"in the DNS of {name}", alive, zones)
 
-        isolated = [fault.host for fault in faults if fault.kind in ISOLATING]
+        isolated = _hosts_with(faults, ISOLATING)
         self._wait("the cut hosts to follow their checks", lambda: [line for n in isolated for line in problems(n)])
         with self._guard:
             for name in isolated:
@@ -221,39 +304,36 @@ class Fleet:
 
     def heal(self, faults: Sequence[Fault], began: float) -> None:
         """End the faults that started at ``began``, and wait until the agents serve."""
+        for name in _hosts_with(faults, {FaultKind.FULL_OFFLINE}):
+            time.sleep(OFFLINE_ANSWER_S)
+            self.site[name].agent.kill()
+            self.log(f"killed {name}")
         self.log("HEAL")
         for client in self._clients.values():
             client.healing = True
-        self.site.network.heal()
-        stopped = [fault for fault in faults if fault.kind not in _NETWORK_FAULTS]
-        for fault in sorted(stopped, key=lambda fault: fault.kind is FaultKind.REPLACE):  # a join needs a quorum
-            self._start_agent(fault)
-        for fault in stopped:
-            self.hosts[fault.host].agent.wait_ready(TIMEOUT_S)
-            self.log(f"{fault.host} is ready")
+        if self._ballast:
+            self._ballast.stop()
+            self.log(f"{self._ballast.written} writes of ballast")
+        self._injector.cut(())
+        for fault in sorted(faults, key=lambda fault: fault.kind is FaultKind.REPLACE):  # a join needs a quorum
+            self._end(fault)
+        for name in _hosts_with(faults, RESTARTING | {FaultKind.FREEZE}):
+            self.site[name].agent.wait_ready(TIMEOUT_S)
+            self.log(f"{name} is ready")
             with self._guard:
-                self.model.agent_returned(fault.host, time.monotonic() - began)
+                self.model.agent_returned(name, time.monotonic() - began)
+        if self._ballast:
+            self._insist(self._healthy(faults)[0], "DELETE", f"{BALLAST}?prefix=true")
+        self._ballast = None
 
-    def _start_agent(self, fault: Fault) -> None:
-        host = self.hosts[fault.host]
-        if fault.kind is FaultKind.FREEZE:
-            host.agent.signal_processes(signal.SIGCONT)
-            return
-        if fault.kind in POWER_OFF:
-            host.new_boot_id()
-            self.site.network.plug(host.number)
-            self.perform(Operation(Action.START, entry) for entry in fault.restarted)
-        if fault.kind is FaultKind.REPLACE:
-            host.reinstall()
-            with self._guard:
-                self.model.replace(host.name, time.monotonic())
-            self.site.join(host)
-            return
-        if fault.kind is FaultKind.RECREATE:
-            host.erase_disk()
-            with self._guard:
-                self.model.forget(host.name)
-        host.agent.start()
+    def _end(self, fault: Fault) -> None:
+        with self._guard:
+            if fault.kind is FaultKind.REPLACE:
+                self.model.replace(fault.host, time.monotonic())
+            elif fault.kind is FaultKind.RECREATE:
+                self.model.forget(fault.host)
+        self.perform(Operation(Action.START, entry) for entry in fault.restarted)
+        self._injector.end(fault)
 
     def _healthy(self, faults: Sequence[Fault]) -> list[Host]:
         """Return the nodes without a fault, first those that have all their links."""
@@ -266,18 +346,43 @@ class Fleet:
         self.log("BACKUP")
         return backup.body
 
-    def _restore(self, backup: bytes, host: Host) -> None:
+    def _restore(self, backup: bytes, host: Host, faults: Sequence[Fault]) -> None:
         with self._guard:
-            self.model.restore()
+            self.model.restore([fault.host for fault in faults])
+        self.ledger.restoring()
         self.log(f"RESTORE at {host}")
         self._history = self._insist(host, "PUT", "/api/v1/snapshot?force=true", backup).json()["history"]
 
-    def _insist(self, host: Host, method: str, path: str, body: object = None) -> HttpResponse:
+    def _insist(
+        self, host: Host, method: str, path: str, body: object = None, expected: Collection[int] = (200,)
+    ) -> HttpResponse:
+        """Repeat an operator's request until it is answered."""
         send = partial(attempt, host, method, path, body, TIMEOUT_S, host.operator_token)
         response = eventually(send, TIMEOUT_S, f"{method} {path}")
         assert response is not None
-        assert response.status == 200, f"{method} {path}: {response}"
+        assert response.status in expected, f"{method} {path}: {response}"
         return response
+
+    # Tokens
+
+    def _leak_token(self) -> tuple[str, str]:
+        """Create a token that works at every host. Return its name and its secret."""
+        name = f"leaked-{len(self.ledger.revocations) + 1}"
+        secret = self.site.create_token(name, freshness.LEAKED_RULES)
+        self._await_token(name, secret, 200)
+        return name, secret
+
+    def _revoke(self, name: str, secret: str, host: Host) -> None:
+        self._insist(host, "DELETE", f"/api/v1/tokens/{name}", expected=(200, 204, 404))  # 404 answers a repetition
+        self.ledger.revocations.append(freshness.Revocation(name, secret, time.monotonic()))
+        self.log(f"REVOKED {name} at {host}")
+
+    def _await_token(self, name: str, secret: str, expected: int) -> None:
+        def others() -> list[str]:
+            statuses = {host: host.request("GET", freshness.BEACON, token=secret).status for host in self.site}
+            return [f"{host} answers {status}" for host, status in statuses.items() if status != expected]
+
+        self._wait(f"all hosts to answer {expected} to the token {name}", others)
 
     # Locks
 
@@ -297,7 +402,7 @@ class Fleet:
         return pairs
 
     def _await_rivals(self, pairs: Sequence[tuple[Contender, Contender]], faults: Sequence[Fault]) -> None:
-        failed = {fault.host for fault in faults if fault.kind is not FaultKind.LINK}
+        failed = _hosts_with(faults, FAILING)
         peers = {fault.peer for fault in faults}  # a node cannot write if its broken link leads to the leader
         rivals = [rival for holder, rival in pairs if holder.host.name in failed and rival.host.name not in peers]
         self._wait("these locks to change hands", lambda: [rival.key for rival in rivals if not rival.acquired])
@@ -319,13 +424,8 @@ class Fleet:
             raise AssertionError("\n".join(["a lock had two holders:", *overlaps]))
 
 
-def _dropped(fault: Fault) -> list[tuple[int, int]]:
-    """Return the directions in which a fault drops packets, as pairs of host numbers."""
-    host = NAMES.index(fault.host)
-    others = [NAMES.index(fault.peer)] if fault.peer else [other for other in range(len(NAMES)) if other != host]
-    outbound = [(host, other) for other in others] * (fault.kind in _NETWORK_FAULTS - {FaultKind.DEAF})
-    inbound = [(other, host) for other in others] * (fault.kind in _NETWORK_FAULTS - {FaultKind.MUTE})
-    return outbound + inbound
+def _hosts_with(faults: Sequence[Fault], kinds: Collection[FaultKind]) -> list[str]:
+    return [fault.host for fault in faults if fault.kind in kinds]
 
 
 @contextlib.contextmanager
@@ -335,7 +435,7 @@ def running_fleet(folder: Path, plan: Plan, title: str) -> Iterator[Fleet]:
         try:
             site.start()
             fleet.log("the cluster is set up")
-            with fleet.watcher.watching(fleet.site.hosts, fleet.services):
+            with fleet.watcher.watching(fleet.site.hosts, fleet.services), freshness.probing(site, fleet.ledger):
                 fleet.perform(plan.setup)
                 fleet.converge()
                 yield fleet

@@ -7,6 +7,7 @@ wrote, so they use TLS and require tokens.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
 import shutil
@@ -84,20 +85,20 @@ class Host(consul_host.Host):
         super().__init__(network, number, agent)
         self.clock = clock
         self.operator_token = ""
-        self._boot_id, self._machine_id = self.folder / "boot_id", self.folder / "machine-id"
+        self._boot_id, self.machine_id = self.folder / "boot_id", self.folder / "machine-id"
         self.new_boot_id()
-        self._machine_id.write_text(f"{uuid.uuid4().hex}\n")
+        self.machine_id.write_text(f"{uuid.uuid4().hex}\n")
 
     def isolate(self, name: str, etc: Path, *mounts: tuple[Path, Path]) -> None:
         """Give its programs a host name, its own IDs and clock, and each directory of ``mounts`` at a second path."""
         prefix = [*consul_host.named_prefix(self.network, self.number, name, etc)]
-        for source, target in ((self._boot_id, _BOOT_ID), (self._machine_id, _MACHINE_ID), *mounts):
+        for source, target in ((self._boot_id, _BOOT_ID), (self.machine_id, _MACHINE_ID), *mounts):
             if target.exists():
                 script = 'mount --bind "$1" "$2" && shift 2 && exec "$@"'
                 prefix += ["sh", "-c", script, "sh", str(source), str(target)]
         self.agent.prefix = (*prefix, *self.clock.prefix)
 
-    def request(self, method: str, path: str, body: object = None, **options: Any) -> HttpResponse:  # type: ignore[override]
+    def request(self, method: str, path: str, body: object = None, **options: Any) -> HttpResponse:
         """Send an HTTP request to the host's agent. The options are ``token`` and ``timeout_s``."""
         with self.inside():
             return self.agent.request(method, path, body, **{"timeout_s": 12, **options})
@@ -122,7 +123,7 @@ class Host(consul_host.Host):
         """Make it a new machine, with neither data nor a configuration."""
         self.erase_disk()
         shutil.rmtree(self.agent.home)
-        self._machine_id.write_text(f"{uuid.uuid4().hex}\n")
+        self.machine_id.write_text(f"{uuid.uuid4().hex}\n")
 
     def copy_disk(self, target: Path) -> None:
         """Copy the data directory as it is at one moment, as a snapshot of a virtual machine does."""
@@ -142,8 +143,9 @@ class Site:
         self._etc.mkdir()
         (self._etc / "hosts").write_text(f"{HOST} localhost\n")
         (self._etc / "resolv.conf").write_text(f"nameserver {HOST}\n")
-        self._clock_library = clocks.build(require_tool("gcc", "gcc"), folder)
+        self._clocks = clocks.HostClocks(require_tool("gcc", "gcc"), folder)
         self._join: dict[bool, list[str]] = {}  # the arguments, by whether they are for an edge
+        self._clones = itertools.count(1)
         self.hosts = [self._add(number, name) for number, name in enumerate(NAMES)]
         for host in self:
             host.isolate(host.name, self._etc)
@@ -157,8 +159,7 @@ class Site:
     def _add(self, number: int, name: str) -> Host:
         agent = (_Node if name in NODES else _Edge)(name, self.folder, HTTP_PORT, DNS_PORT, RAFT_PORT, program=PROGRAM)
         self._stack.enter_context(ram_disk(agent.data, DISK_MEGABYTES, "mode=700"))
-        clock = clocks.ClockOffset(self.folder / f"{name}.clock", self._clock_library)
-        host = Host(self.network, number, agent, clock)
+        host = Host(self.network, number, agent, self._clocks[name])
         self._stack.callback(host.kill)
         return host
 
@@ -176,9 +177,21 @@ class Site:
         with ThreadPoolExecutor() as pool:
             list(pool.map(self.join, (self[name] for name in EDGES)))
 
-    def join(self, host: Host) -> None:
+    def join(self, host: Host) -> str:
         """Run the ``discovery join`` command that ``init`` printed. It returns when the daemon is ready."""
-        host.agent.set_up(*self._join[host.name in EDGES])
+        return host.agent.set_up(*self._join[host.name in EDGES])
+
+    def clone(self, edge: Host) -> Host:
+        """Return a host with another address that is made from an image of an edge. Its agent is not running."""
+        number = len(NAMES) + EDGES.index(edge.name)
+        copy = self._add(number, f"{edge}-clone-{next(self._clones)}")
+        edge.copy_disk(copy.agent.data)
+        run("cp", "-aT", str(edge.agent.home), str(copy.agent.home))
+        shutil.copy(edge.machine_id, copy.machine_id)
+        copy.isolate(edge.name, self._etc, (copy.agent.data, edge.agent.data), (copy.agent.home, edge.agent.home))
+        copy.agent.start_command = edge.agent.start_command
+        self.network.plug(number)
+        return copy
 
     def create_token(self, name: str, rules: Sequence[str]) -> str:
         """Create a token, and return its secret."""
@@ -196,7 +209,7 @@ class Site:
 def empty_site(folder: Path) -> Iterator[Site]:
     """Provide the hosts during the block, without starting them."""
     require_root()
-    for tool, package in (("ip", "iproute2"), ("nft", "nftables"), ("unshare", "util-linux")):
+    for tool, package in (("ip", "iproute2"), ("nft", "nftables"), ("unshare", "util-linux"), ("tc", "iproute2")):
         require_tool(tool, package)
-    with hosts(len(NAMES)) as network, contextlib.ExitStack() as stack:
+    with hosts(len(NAMES) + len(EDGES)) as network, contextlib.ExitStack() as stack:
         yield Site(network, folder, stack)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from harness.fleet.model import CONSUL, Entry, Model
+from harness.fleet.model import BEATING, CONSUL, Entry, Model
 from harness.fleet.site import Host
 
 ZONES: Final = ("default.svc.cluster.local.", "service.consul.")
@@ -129,6 +129,8 @@ class Watcher:
         self.cut: Collection[str] = ()
         self.restarting: Collection[str] = ()
         """Hosts that may serve an older state from their disk."""
+        self.copied: Collection[str] = ()
+        """Hosts that have a clone. No host may stop resolving their live entries that need no heartbeats."""
         self._model, self._guard, self._report = model, guard, report
         self._absent: dict[tuple[str, str], int] = {}  # by host and entry, the epoch in which it was seen dead
 
@@ -139,15 +141,22 @@ class Watcher:
             if entry.service != service:
                 continue
             key, present = (host, entry.id), entry.address in addresses
-            if not present and entry.host == host and entry.pinned and entry.id in pinned:
-                entry.pinned = False
-                self._report(f"{host} stopped resolving its live entry {entry.id} during or after its cut")
+            if not present and entry.pinned and entry.id in pinned:
+                self._check_loss(host, entry)
             if host in self.restarting:
                 self._absent.pop(key, None)
             elif present and self._absent.pop(key, None) == entry.epoch:
                 self._report(f"the dead entry {entry.id} reappeared in the DNS of {host}")
             elif not present and entry.must_stay_dead(sent):
                 self._absent[key] = entry.epoch
+
+    def _check_loss(self, host: str, entry: Entry) -> None:
+        if entry.host == host:
+            entry.pinned = False
+            self._report(f"{host} stopped resolving its live entry {entry.id} during or after its fault")
+        elif entry.host in self.copied and entry.kind not in BEATING and host not in self.restarting:
+            entry.pinned = False
+            self._report(f"{host} stopped resolving the live entry {entry.id}, whose host has a clone")
 
     @contextlib.contextmanager
     def watching(self, hosts: Sequence[Host], services: Collection[str]) -> Iterator[None]:

@@ -34,12 +34,14 @@ import msgspec
 from discovery.catalog import agent_membership
 from discovery.model import lease_text
 from harness.fleet import views
-from harness.fleet.model import BEATING, CONSUL, TTL_S, Action, Model
+from harness.fleet.model import BEATING, CONSUL, COPY_AGE_S, TTL_S, Action, Model
 from harness.fleet.plan import (
     EDGES,
+    FAILING,
     ISOLATING,
     NODES,
     POWER_OFF,
+    RESTARTING,
     WIPING,
     Fault,
     FaultKind,
@@ -59,6 +61,10 @@ ROUNDS: Final = 3
 TIMEOUT_S: Final = 40.0
 POLL_S: Final = 0.25
 LINK_FAULT_S: Final = 15.0  # longer than the lease of an agent
+KINDS: Final = frozenset(FaultKind) - {
+    FaultKind.SLOW, FaultKind.FULL, FaultKind.FULL_OFFLINE, FaultKind.CLOCK, FaultKind.COPY
+}  # fmt: skip
+"""The faults that the simulated hosts can have. Of a reverted disk, only the agent's record goes back."""
 _OPERATION_GAP_S: Final = (0.0, 0.1)
 _HEAL_DELAY_S: Final = (0.0, 3.0)
 _RETRANSMISSION_S: Final = 0.2  # after this time without acknowledgments, TCP also stalls in the other direction
@@ -97,6 +103,7 @@ class AgentSimulation:
         self._watcher = views.Watcher(self.model, threading.RLock(), self.violate)
         self._observed: dict[str, tuple[object, set[str]]] = {}  # by host: the version of its DNS, and its addresses
         self._thawed: dict[str, tuple[int, set[str]]] = {}  # see _not_yet_told
+        self._records: dict[str, tuple[bytes | None, float]] = {}  # the copies to which disks are reverted
         self._violations: list[str] = []
         self._history = ""
         self._heal_s = 0.0
@@ -148,14 +155,17 @@ class AgentSimulation:
 
     async def _play(self, step: Round) -> None:
         backup = await self._back_up() if step.restore else b""
+        for machine in (self._machines[fault.host] for fault in step.faults if fault.kind is FaultKind.REVERT):
+            self._records[machine.name] = machine.record, machine.record_touched_s
+            self.model.copy_disk(machine.name)
         if step.quiet:
             await self._perform(step.quiet)
             await self._converge()
-        await asyncio.sleep(self.world.between(0, 1))
+        await asyncio.sleep(self.world.between(0, 1) + (COPY_AGE_S if self._records else 0))
         began = self.world.now
         self._inject(step.faults)
         if step.restore:
-            await self._restore(backup, self._healthy(step.faults)[0])
+            await self._restore(backup, step.faults)
         await self._perform(step.early)
         await (asyncio.sleep(began + step.brief_s - self.world.now) if step.brief_s else self._fail(step.faults))
         await self._perform(step.late)
@@ -241,7 +251,7 @@ class AgentSimulation:
             published = {"DNS": self._machines[name].published()}
             for entry in self.model.on(name):
                 may_be_gone = not entry.listed(expired=False)  # only the registry answers for an unknown entry
-                if entry.kind in CONSUL and entry.pending in _LOCAL_ACTIONS and not may_be_gone:
+                if entry.kind in CONSUL and entry.pending in _LOCAL_ACTIONS and not (may_be_gone or entry.adopted):
                     yield f"no answer to {entry.pending} {entry.id}"
                 elif (alive := entry.alive_on_cut_host) is not None:
                     yield from views.compare(entry, f"in the DNS of {name}", alive, published)
@@ -254,7 +264,7 @@ class AgentSimulation:
     # Faults
 
     def _inject(self, faults: Sequence[Fault]) -> None:
-        self._watcher.restarting = [f.host for f in faults if f.kind not in {*_NETWORK_FAULTS, FaultKind.FREEZE}]
+        self._watcher.restarting = [fault.host for fault in faults if fault.kind in RESTARTING]
         for fault in faults:
             self.log(f"FAULT: {fault}")
             for source, target in self._dropped(fault):
@@ -271,6 +281,11 @@ class AgentSimulation:
                 for entry in self.model.on(fault.host):
                     self._clients[entry.id].stop_application()
                 self.model.power_off(fault.host, self.world.now)
+            if fault.kind is FaultKind.REVERT:
+                machine = self._machines[fault.host]
+                machine.record, machine.record_touched_s = self._records.pop(fault.host)
+                self.model.revert_disk(fault.host)
+                self.agents[fault.host].start()
 
     def _dropped(self, fault: Fault) -> list[tuple[str, str]]:
         """Return the directions in which a fault drops packets."""
@@ -285,7 +300,7 @@ class AgentSimulation:
 
     async def _fail(self, faults: Sequence[Fault]) -> None:
         """Wait until the cluster has noticed the faults, and the TTLs of the hosts' silent clients have passed."""
-        failing = {fault.host: fault.kind for fault in faults if fault.kind is not FaultKind.LINK}
+        failing = {fault.host: fault.kind for fault in faults if fault.kind in FAILING}
         observers = self._healthy(faults)
 
         def alive() -> list[str]:
@@ -314,6 +329,8 @@ class AgentSimulation:
 
     async def _start_agent(self, fault: Fault) -> None:
         agent = self.agents[fault.host]
+        if fault.kind is FaultKind.REVERT:  # it has started already
+            return
         if fault.kind is FaultKind.FREEZE:
             published = agent.machine.published()
             outdated = {entry.address for entry in self.model if entry.operated or entry.host != fault.host}
@@ -345,8 +362,9 @@ class AgentSimulation:
         self.log("BACKUP")
         return answer.body
 
-    async def _restore(self, backup: bytes, host: str) -> None:
-        self.model.restore()
+    async def _restore(self, backup: bytes, faults: Sequence[Fault]) -> None:
+        host = self._healthy(faults)[0]
+        self.model.restore([fault.host for fault in faults])
         self.log(f"RESTORE at {host}")
         answer = await insist(self.sockets, host, "PUT", "/api/v1/snapshot?force=true", backup)
         assert answer.status == 200, answer
@@ -417,7 +435,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _run_seed(seed: int, rounds: int, verbose: bool) -> bool:
-    simulation = AgentSimulation(seed, generate(seed, rounds))
+    simulation = AgentSimulation(seed, generate(seed, rounds, KINDS))
     try:
         report = simulation.run()
     except Violation as error:

@@ -6,8 +6,10 @@ import threading
 
 import pytest
 
+from harness.fleet.freshness import GRACE_S, Ledger, Revocation
 from harness.fleet.model import Action, Entry, Kind, Model
-from harness.fleet.plan import FaultKind, generate
+from harness.fleet.plan import NODES, Fault, FaultKind, generate
+from harness.fleet.symptoms import is_reported
 from harness.fleet.views import View, Watcher, differences
 
 ADDRESS = "10.9.0.1"
@@ -26,10 +28,11 @@ def act(entry, action, now=0):
     entry.complete(action, now)
 
 
-def violations(model, host, answers, start=100):
+def violations(model, host, answers, start=100, copied=()):
     """Show a watcher one answer a second: ``+`` with the entry, and ``-`` without it."""
     found = []
     watcher = Watcher(model, threading.RLock(), found.append)
+    watcher.copied = copied
     for second, answer in enumerate(answers, start):
         watcher.observe(host, "web", [ADDRESS] * (answer == "+"), second, {"a"})
     return found
@@ -45,6 +48,17 @@ def test_default_seeds_cover_every_fault_and_action():
     assert {fault.kind for step in rounds for fault in step.faults} == set(FaultKind)
     assert {operation.action for step in rounds for operation in [*step.early, *step.late]} == set(Action)
     assert {(step.restore, bool(step.brief_s)) for step in rounds} == {(a, b) for a in (0, 1) for b in (0, 1)}
+
+
+def test_plan_has_only_the_chosen_faults():
+    rounds = [step for seed in range(10) for step in generate(seed, 3, [FaultKind.CLOCK]).rounds]
+    assert {fault.kind for step in rounds for fault in step.faults} == {FaultKind.CLOCK}
+
+
+def test_node_with_a_reverted_disk_is_the_only_faulty_node():
+    for step in (step for seed in range(100) for step in generate(seed, 3).rounds):
+        kinds = [fault.kind for fault in step.faults if fault.host in NODES]
+        assert FaultKind.REVERT not in kinds or len(kinds) == 1
 
 
 @pytest.mark.parametrize(("answers", "count"), [("++--", 0), ("+-+-", 1)])
@@ -77,6 +91,12 @@ def test_only_the_cut_host_must_keep_resolving_its_entry():
     assert violations(model, "n4", "+-+")
 
 
+def test_every_host_must_keep_resolving_the_entry_of_a_host_with_a_clone():
+    model, _ = registered(Kind.TCP)
+    model.pin("n4")
+    assert violations(model, "n1", "+-+", copied=["n4"])
+
+
 @pytest.mark.parametrize(("kind", "alive"), [(Kind.PLAIN, False), (Kind.PERMANENT, True)])
 def test_restore_rolls_back_only_what_no_agent_records(kind, alive):
     model, entry = registered(kind)
@@ -84,6 +104,17 @@ def test_restore_rolls_back_only_what_no_agent_records(kind, alive):
     act(entry, Action.DEREGISTER)
     model.restore()
     assert entry.alive is alive
+
+
+@pytest.mark.parametrize("is_in_backup", [False, True])
+def test_restore_undoes_an_operators_removal_only_if_the_backup_has_the_entry(is_in_backup):
+    model, entry = registered(Kind.PLAIN)
+    model.back_up()
+    act(entry, Action.REMOVE)
+    if not is_in_backup:
+        model.back_up()
+    model.restore()
+    assert entry.alive is is_in_backup
 
 
 @pytest.mark.parametrize("unknown", [False, True])
@@ -101,3 +132,50 @@ def test_another_lease_is_a_difference():
     assert differences(model, {"n1": view}, {"a": "old"}, expired=False) == [
         "a must have the lease 'old', but has ['new']"
     ]
+
+
+def ledger_with_two_writes(found):
+    ledger = Ledger(found.append)
+    ledger.acknowledged("10.8.0.1", revision=5, now=10)
+    ledger.acknowledged("10.8.0.2", revision=9, now=20)
+    return ledger
+
+
+@pytest.mark.parametrize(("revision", "as_of", "count"), [(9, 100, 0), (8, 20 + GRACE_S, 0), (8, 21 + GRACE_S, 1)])
+def test_current_copy_may_lack_only_recent_writes(revision, as_of, count):
+    ledger_with_two_writes(found := []).check_revision("n1 passed /readyz", revision, as_of)
+    assert len(found) == count
+
+
+def test_old_beacon_is_a_violation_unless_a_restore_brought_it_back():
+    ledger = ledger_with_two_writes(found := [])
+    ledger.check_beacon("n1 answered DNS", "10.8.0.1", as_of=100)
+    assert len(found) == 1
+    ledger.restoring()
+    ledger.check_beacon("n1 answered DNS", "10.8.0.1", as_of=100)
+    assert len(found) == 1
+
+
+@pytest.mark.parametrize(("as_of", "count"), [(10 + GRACE_S, 0), (11 + GRACE_S, 1)])
+def test_revoked_token_may_work_only_in_a_copy_from_about_its_revocation(as_of, count):
+    found = []
+    Ledger(found.append).check_acceptance("n1 answered a read", Revocation("leaked", "secret", at=10), as_of)
+    assert len(found) == count
+
+
+@pytest.mark.parametrize(
+    ("kind", "node", "condition", "expected"),
+    [
+        ("problem", "n4", "lag", True),
+        ("advice", "n4", "lag", False),
+        ("problem", "n5", "lag", False),
+        ("problem", "n4", "disk", False),
+    ],
+)
+def test_status_must_report_the_condition_as_a_problem_of_its_host(kind, node, condition, expected):
+    status = {
+        "healthy": False,
+        "findings": [{"kind": kind, "node": node, "what": "is 9 s behind"}],
+        "agents": [{"name": "n4", "conditions": [{"name": condition, "what": "is 12 s behind"}]}],
+    }
+    assert is_reported(status, Fault(FaultKind.SLOW, "n4")) is expected
