@@ -490,7 +490,7 @@ class HostRecord:
                     due += self._restoration(name, item, stored, now)
                 elif reports := self._reports(name, item, now):
                     due.append(Correction("report", name, self._history, stored.created, Entry(checks=reports)))
-                elif name in self._doubts and not self._awaits_renewal(name, item.entry, now):
+                elif name in self._doubts and not self._may_still_fail(name, item.entry, now):
                     self._settle(name, item, node_checks, now)
         return sorted(due, key=lambda correction: correction.action)
 
@@ -523,11 +523,16 @@ class HostRecord:
             return True
         return name in self._doubts and now - self._doubts[name].renewed_s < entry.ttl_ms / 1000
 
-    def _awaits_renewal(self, name: Name, entry: Entry, now: float) -> bool:
-        """Return whether a lease may still expire because of the heartbeats that failed before contact returned."""
-        if self._contact_s is None or not _is_renewed_by_client(entry):
+    def _may_still_fail(self, name: Name, entry: Entry, now: float) -> bool:
+        """Return whether the registry may still take out an entry because of the time without contact.
+
+        Its lease may expire for the heartbeats that failed, and a node that took over its checks may report late.
+        """
+        if self._contact_s is None:
             return False
         clear_s = self._contact_s + IN_FLIGHT_S
+        if not _is_renewed_by_client(entry):
+            return NATIVE in self.items[name].results and now < clear_s
         return self._doubts[name].renewed_s < clear_s and now < clear_s + entry.ttl_ms / 1000
 
     def _reports(self, name: Name, item: Item, now: float) -> tuple[CheckRecord, ...]:

@@ -14,7 +14,7 @@ from discovery.catalog import agent_membership
 from discovery.catalog.writer import CatalogWriter
 from discovery.checks.allowlist import Allowlist
 from discovery.checks.scripts import Scripts
-from discovery.command import Deregister, Evict
+from discovery.command import Deregister, Evict, ReportChecks
 from discovery.definitions import host as host_module
 from discovery.definitions.host import Host
 from discovery.definitions.reconciler import Reconciler
@@ -22,6 +22,7 @@ from discovery.definitions.record_file import FILE, RecordFile
 from discovery.errors import NotApplied
 from discovery.keys import consul_records
 from discovery.keys.agents import AgentInfo, liveness_key
+from discovery.model import Verdict
 from discovery.node.local_services import NodeTransport
 from harness.api.server import serving
 from harness.waiting import until
@@ -89,6 +90,11 @@ async def register_lease(agent: Agent) -> int:
     return agent.registry.store.instance("default", "db", "db").lease
 
 
+async def report_check(agent: Agent, status: str) -> None:
+    revision = agent.registry.store.instance("default", "db", "db").mod_revision
+    await agent.registry.write(ReportChecks((Verdict("default", "db", "db", revision, status),)))
+
+
 @pytest.mark.parametrize(("silent_s", "status"), [(9, "ready"), (11, None)])
 async def test_lease_returns_only_if_its_client_tried_within_the_ttl(agent: Agent, silent_s: int, status: Any) -> None:
     lease = await register_lease(agent)
@@ -118,6 +124,18 @@ async def test_lease_that_expires_just_after_the_cut_returns(agent: Agent) -> No
     await agent.expire(lease)
     await agent.run_for(1)
     assert agent.status("db") == "ready"
+
+
+async def test_late_failure_from_a_substitute_node_does_not_reach_the_hosts_dns(agent: Agent) -> None:
+    assert await agent.put(DB, {"address": "10.0.0.1", "ttl": None, "checks": [{"type": "tcp", "port": 80}]}) == 201
+    await report_check(agent, "ready")
+    agent.cut()
+    agent.heal()
+    await agent.run_for(1)
+    await report_check(agent, "not_ready")
+    await agent.run_for(1)
+    assert agent.status("db") == "not_ready"
+    assert agent.overrides["db"] == "ready"
 
 
 async def test_lease_returns_if_its_expiry_is_the_first_thing_that_a_paused_agent_sees(agent: Agent) -> None:
