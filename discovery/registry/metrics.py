@@ -137,7 +137,7 @@ class NodeStats(Protocol):
         """The lease clocks of this node as leader."""
 
     def staleness_ms(self) -> int:
-        """Return the milliseconds since this node's last contact with a leader."""
+        """Return the milliseconds since the state was last known to be current."""
 
     def has_leader(self) -> bool:
         """Return whether a leader is known. This is much cheaper than :meth:`status`."""
@@ -339,7 +339,7 @@ class _NodeCollector(Collector):
         )
         yield _gauge("discovery_dns_zone_serial", "SOA serial before truncation to 32 bits.", store.serial)
         seconds = self._node.staleness_ms() / 1000
-        yield _gauge("discovery_registry_staleness_seconds", "Time since the last contact with a leader.", seconds)
+        yield _gauge("discovery_registry_staleness_seconds", "Time since the state was last current.", seconds)
         yield from self._sites()
 
     def _sites(self) -> Iterator[Metric]:

@@ -256,11 +256,14 @@ def _check_readiness(view: ClusterView) -> Iterator[Finding]:
         for name, detail in node.readiness_failures:
             if name == "member":
                 yield Finding("problem", node.id, "was removed from the cluster, or fenced off", REMEDIES[name])
+            elif name in _STALE and any(condition.name in ("lag", "reverted") for condition in _conditions_of(node)):
+                continue  # the condition names the cause
             elif name != "leader" or view.has_leader:  # without a leader, one finding covers the entire cluster
                 what = f"cannot write: {detail}" if name == "disk" else f"is not ready ({name}): {detail}"
                 yield Finding("problem", node.id, what, REMEDIES.get(name, REMEDIES[""]))
 
 
+_STALE: Final = frozenset({"leader", "lag", "applied"})  # the reasons for not being ready that a stale host gives
 REMEDIES: Final = {
     "": "check its log for details",
     "leader": "start any members that are down; if none is, check the network and the peer certificates",
@@ -327,7 +330,7 @@ def _check_replication_lag(view: ClusterView) -> Iterator[Finding]:
 
 def _check_stale_dns(view: ClusterView) -> Iterator[Finding]:
     for node in view.reachable:
-        if any(node.values("dns_stale")) and not any(name == "leader" for name, _ in node.readiness_failures):
+        if any(node.values("dns_stale")) and _STALE.isdisjoint(dict(node.readiness_failures)):
             yield Finding(
                 "problem", node.id, "marks its DNS answers as stale", "check its log and its connection to the leader"
             )
@@ -572,7 +575,7 @@ def _edge_failure(edge: Mapping[str, Any]) -> tuple[str, str]:
     if edge.get("contacted_nodes") != [] or edge["earlier_nodes"]:
         return (
             "has stopped contacting the cluster",
-            "start the edge. If it is running, its log names the cause, such as a blocked port or a revoked token",
+            "start the edge. If it is running, its log names the cause, such as a bad link or a revoked token",
         )
     if learns_members(edge["version"]):
         return "follows only nodes that are gone (all were replaced while it was away)", _REPAIR_EDGE

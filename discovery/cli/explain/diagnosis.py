@@ -191,8 +191,9 @@ def _about_server(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             "warning",
             "stale",
-            f"{facts.server} has no contact with a leader. Its data may be {facts.staleness_ms / 1000:.0f} s old.",
-            "Run discovery status. Until there is a leader, registrations fail and dead instances stay in DNS.",
+            f"{facts.server} has no contact with a leader, or lags behind it. "
+            f"Its data may be {facts.staleness_ms / 1000:.0f} s old.",
+            "Run discovery status. Until it is current, registrations there may fail and dead instances stay in DNS.",
         )
 
 

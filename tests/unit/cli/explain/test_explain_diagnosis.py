@@ -143,7 +143,7 @@ def test_stale_data_is_reported():
 
 def test_verdict_from_stale_data_says_so():
     explanation = diagnose(facts_of(staleness_ms=60_000))
-    assert explanation.verdict.endswith("has no contact with a leader. Its data may be 60 s old.")
+    assert explanation.verdict.endswith("or lags behind it. Its data may be 60 s old.")
 
 
 def test_verdict_is_open_without_permission_to_resolve():
