@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import time
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -24,6 +23,7 @@ from discovery.command import DropToken, PutToken, ReplaceToken, Written
 from discovery.errors import Conflict, InvalidInput, NotApplied, NotFound, PreconditionFailed
 from discovery.lease.leadership import require_level
 from discovery.model import Token
+from discovery.registry.clocks import cluster_time
 from discovery.security import tokens
 
 ATTEMPTS_MAX: Final = 8
@@ -82,8 +82,8 @@ EXTEND: Final = Body(
 )
 
 
-def _now_ms() -> int:
-    return round(time.time() * 1000)
+def _now_ms(call: Call) -> int:
+    return round(cluster_time(call.registry) * 1000)
 
 
 def _read(call: Call, body: Body) -> Mapping[str, Any]:
@@ -111,7 +111,8 @@ async def create(call: Call) -> web.StreamResponse:
     fields = _read(call, CREATE)
     if await _owner(call, fields["name"]):
         codec.reject("name", "must not be the secret of a token")
-    expires_ms = 0 if fields.get("ttl") is None else _now_ms() + fields["ttl"]
+    now_ms = _now_ms(call)
+    expires_ms = 0 if fields.get("ttl") is None else now_ms + fields["ttl"]
     text, token = tokens.generate(codec.ascii_lower(fields["name"]), tuple(fields["allow"]), expires_ms)
     codec.reject_all(codec.field_error(error.field, error.rule, error.value) for error in validation.token(token))
     if validation.has_container_rule(token) and join_token.RULES["edge"] not in token.rules:
@@ -122,6 +123,7 @@ async def create(call: Call) -> web.StreamResponse:
         await _check_importable(call, token)
     if call.registry.level >= feature_levels.CONVERGENCE:  # so that every backup of the token has the key
         token = replace(token, voucher_key=tokens.new_key())
+        token = replace(token, renewed_ms=expires_ms and now_ms)  # the leader dates its creation by its own clock
     result = await call.write(PutToken(token))
     body: NewToken = {"token": text, "name": token.name, "allow": list(token.rules), "expires": _expires(token)}
     return await call.write_response(result, 201, body)
@@ -132,7 +134,7 @@ async def _check_importable(call: Call, token: Token) -> None:
     require_level(call.registry.status(), feature_levels.SITES)
     await call.registry.tokens()
     for other in token_lifecycle.secrets_of(call.store.tokens()):
-        if other.digest == token.digest and not token_lifecycle.is_expired(other, _now_ms()):
+        if other.digest == token.digest and not token_lifecycle.is_expired(other, _now_ms(call)):
             name = token_lifecycle.name_of(other.name)
             raise Conflict(f"this secret is already imported as the token {name}; revoke that first")
 
@@ -184,7 +186,7 @@ async def change(call: Call, name: str, changed: Callable[[Token, int], Token]) 
         require_level(call.registry.status(), feature_levels.CONVERGENCE)
         if (old := call.store.token(name)) is None:
             raise _not_found(name)
-        new = changed(old, _now_ms())
+        new = changed(old, _now_ms(call))
         try:  # without the idempotency key, because a stored result would outlive a failed attempt
             result = await call.registry.write(ReplaceToken(old, new), actor=call.actor)
         except PreconditionFailed:
@@ -254,7 +256,7 @@ async def list_tokens(call: Call) -> web.StreamResponse:
 
 
 def _token_view(call: Call, token: Token) -> TokenView:
-    now_ms = _now_ms()
+    now_ms = _now_ms(call)
     old_secrets: list[OldSecretView] = [
         {
             "expires": views.timestamp(token_lifecycle.overlap_end_ms(token, old) or None),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import time
+from collections.abc import Callable
 from typing import Final, Protocol
 
 import msgspec
@@ -51,11 +52,16 @@ class Rotations(Protocol):
 
 
 class Authority:
-    """The CA of a node that has its key. ``https_cert`` is the path of the node's HTTPS certificate."""
+    """The CA of a node that has its key. ``https_cert`` is the path of the node's HTTPS certificate.
+
+    Attributes:
+        clock: returns the Unix time for identities.
+    """
 
     def __init__(self, renewer: Renewer, https_cert: str, rotations: Rotations) -> None:
         self._renewer, self._https_cert, self._rotations = renewer, https_cert, rotations
         self.lifetime_s: Final = renewer.request.lifetime_s
+        self.clock: Callable[[], float] = time.time
 
     @property
     def digest(self) -> str:
@@ -97,13 +103,15 @@ class Authority:
             raise Unavailable("this node cannot use its CA key; see its log, or try another node")
         chain = next((managed.chain for managed in report.managed.values()), "")
         former = identity.read_former(self._rotations.former_authorities())
-        trusted = [*trust.certificates(report.trusted), *(ca.pem for ca in former if time.time() < ca.trusted_until)]
-        return identity.Issuer(report.ca, "".join(trust.certificates(chain)[1:]), "".join(dict.fromkeys(trusted)))
+        trusted = [*trust.certificates(report.trusted), *(ca.pem for ca in former if self.clock() < ca.trusted_until)]
+        distrusted = next((trust.digest(ca.pem)[:16] for ca in former if not ca.trusted_until), "")
+        links = "".join(trust.certificates(chain)[1:])
+        return identity.Issuer(report.ca, links, "".join(dict.fromkeys(trusted)), distrusted)
 
     def sign(self, issuer: identity.Issuer, csr: str, id: str, host: str, valid_s: float) -> tuple[str, float]:
         """Call :func:`discovery.security.identity.sign` with the CA key. Blocks. Raises InvalidInput, Unavailable."""
         try:
-            return identity.sign(issuer, self.read_key(), csr, id, host, valid_s, time.time())
+            return identity.sign(issuer, self.read_key(), csr, id, host, valid_s, self.clock())
         except Unavailable:
             self._renewer.request_check()  # the files may have been replaced since the last report
             raise

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final
 
 from discovery.access import trust
@@ -61,13 +61,19 @@ class Certificates:
         self._leadership = leadership
         self._is_pausing = False  # whether this node leads and its lease clock is stopped
 
+    def use_clock(self, clock: Callable[[], float]) -> None:
+        """Date identities and dropped CAs by another source of the Unix time."""
+        self._ca.clock = clock
+        if self.authority is not None:
+            self.authority.clock = clock
+
     def former_authorities(self) -> str:
         """Return the certificates of the CAs that were dropped last."""
         return self._ca.former
 
     def are_services_renewing(self) -> bool:
         """Return whether running services may still have identities of a CA that was just dropped."""
-        return any(ca.is_being_replaced(time.time()) for ca in read_former(self._ca.former))
+        return any(ca.is_being_replaced(self._ca.clock()) for ca in read_former(self._ca.former))
 
     def unfinished_command(self) -> str:
         """Return the command that finishes a rotation in progress, or an empty string."""

@@ -11,7 +11,7 @@ import contextlib
 import os
 import secrets
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import ClassVar, Final
 
@@ -154,6 +154,7 @@ class CaKeyring(Keyring):
     Attributes:
         renewer: ``None`` without the CA key. Set it after construction, because it needs completed files.
         former: the certificates of the CAs that were dropped last, as PEM.
+        clock: returns the Unix time for the end of their trust.
     """
 
     credential = "ca"
@@ -161,6 +162,7 @@ class CaKeyring(Keyring):
     def __init__(self, config: Config) -> None:
         self.renewer: Renewer | None = None
         self.former = ""
+        self.clock: Callable[[], float] = time.time
         self._former_path = Path(config.data_dir, "tls", "former-ca.pem")
         super().__init__(config)
 
@@ -221,7 +223,7 @@ class CaKeyring(Keyring):
         if journal.rotation.phase == "use":
             writes = [write for pair in self._pairs().items() for write in self._reissue(*pair, journal.material)]
             return replace(journal, pending=(*writes, (tls.ca_key, key)))
-        former = [FormerCa.dropped(pem.decode(), time.time()) for pem in dict.fromkeys(bundle) if pem != cert]
+        former = [FormerCa.dropped(pem.decode(), self.clock()) for pem in dict.fromkeys(bundle) if pem != cert]
         former += [ca for ca in read_former(self.former) if ca.pem.encode() not in bundle]
         content = "".join(map(str, former[:FORMER_MAX])).encode()
         return replace(journal, pending=((str(self._former_path), content), (tls.ca, cert)))

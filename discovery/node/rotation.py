@@ -30,6 +30,7 @@ from discovery.node.certificates import Certificates
 from discovery.node.keyrings import LINKS_MAX, CaKeyring, Keyring, Material, compute
 from discovery.raft.node import Raft
 from discovery.registry import audit
+from discovery.registry.clocks import cluster_time
 from discovery.registry.service import Registry
 from discovery.security import client_tls, rotation_plan
 from discovery.security.cert_reloader import CertReloader
@@ -74,6 +75,7 @@ class Rotator:
     ) -> None:
         self._raft, self._registry, self._certificates, self._reloaders = raft, registry, certificates, reloaders
         self._keyrings = certificates.keyrings
+        certificates.use_clock(lambda: cluster_time(registry))
         raft.transport.set_secrets(*certificates.secrets)
         registry.samples.append(self.samples)
         self._private_key = os.urandom(32)

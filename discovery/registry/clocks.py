@@ -93,11 +93,25 @@ class NodeClock:
         """Yield a condition unless most hosts agree with this one. Of two that disagree, both report it."""
         return _conditions(max(self._ahead_s(), key=abs))
 
+    def now(self) -> float:
+        """Return the Unix time on this node's clock, or on its peers' if they outvote it. Edges have no say."""
+        ahead_s: float = min(self._offsets_s(self._peers), key=abs)
+        return self._wall() - (ahead_s if abs(ahead_s) > SKEW_S_MAX else 0.0)
+
     def _ahead_s(self) -> tuple[float, float]:
         """Return the offsets from the two middle clocks. Edges count only if too few nodes are left to outvote one."""
-        others = self._peers if len(self._peers) > 1 else self._peers + [clock for clock, _ in self._edges.values()]
+        edges = [] if len(self._peers) > 1 else [clock for clock, _ in self._edges.values()]
+        return self._offsets_s(self._peers + edges)
+
+    def _offsets_s(self, others: list[float]) -> tuple[float, float]:
         own = self._wall() - self._monotonic()
         return own - median_low([own, *others]), own - median_high([own, *others])
+
+
+def cluster_time(registry: object) -> float:
+    """Return the Unix time for a date that outlasts a correction of this host's clock, such as an expiry."""
+    agents = getattr(registry, "agents", None)  # only a node has them
+    return time.time() if agents is None else float(agents.wall_clock.now())
 
 
 class EdgeClock:

@@ -23,11 +23,12 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from discovery import model
 from discovery.errors import InvalidInput
-from discovery.security.identity import SKEW
 
 DAYS_MAX: Final = 36_500
 DAY_S: Final = 86_400
 CA_DAYS: Final = 3650
+_CA_START: Final = datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)
+_BACKDATE_MIN: Final = datetime.timedelta(hours=1)
 _CURVE: Final = ec.SECP256R1  # signing takes 0.03 ms; RSA would block a node's event loop for milliseconds
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
@@ -321,17 +322,24 @@ def _builder(
     now: float,
     latest: datetime.datetime | None = None,
 ) -> x509.CertificateBuilder:
+    """Begin a certificate, backdated by a tenth of its lifetime because its issuer's clock may be ahead.
+
+    One that lasts as long as the cluster's CA starts on a fixed day, because no renewal would correct its start.
+    """
     if not 0 < days <= DAYS_MAX:
         raise InvalidInput(f"days must be 1..{DAYS_MAX} (got {days})")
     start = datetime.datetime.fromtimestamp(int(now), datetime.UTC)
+    if start < _CA_START:
+        raise InvalidInput(f"cannot date a certificate, because this host's clock shows {start:%Y-%m-%d}: correct it")
     end = start + datetime.timedelta(seconds=round(days * DAY_S))
+    begins = _CA_START if days >= CA_DAYS else start - max(_BACKDATE_MIN, (end - start) / 10)
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
         .issuer_name(issuer)
         .public_key(public)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(start - SKEW)
+        .not_valid_before(begins)
         .not_valid_after(end if latest is None else min(end, latest))
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public), critical=False)
     )

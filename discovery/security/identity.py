@@ -26,8 +26,6 @@ CUT_OFF_LIFETIME_S: Final = 3600.0
 """The lifetime at a node without a leader, which cannot know whether the token was revoked."""
 CHECK_INTERVAL_S: Final = 10.0
 """How often the holder of a certificate asks whether the CAs have changed."""
-SKEW: Final = datetime.timedelta(hours=1)
-"""Certificates are backdated by this much to allow for clock skew."""
 _VARIABLE: Final = "DISCOVERY_TESTING_IDENTITY_S"
 _GRACE_LINE: Final = "Services trust the next certificate until the Unix time {}\n"
 _CERTIFICATE: Final = "-----BEGIN CERTIFICATE-----[^-]*-----END CERTIFICATE-----"
@@ -42,16 +40,18 @@ class Issuer(msgspec.Struct, frozen=True):
         ca: the CA that signs.
         links: follow a service's certificate, so that a peer which has missed a rotation accepts it.
         trusted: the CAs that services must trust.
+        distrusted: identifies the last CA that ``discovery certs distrust`` has covered; empty if there is none.
     """
 
     ca: str
     links: str
     trusted: str
+    distrusted: str = ""
 
     @property
     def version(self) -> str:
         """A text that changes whenever services must renew at once."""
-        return trust.digest(self.ca)[:16] + trust.digest(self.trusted)[:16]
+        return trust.digest(self.ca)[:16] + trust.digest(self.trusted)[:16] + self.distrusted
 
 
 class FormerCa(msgspec.Struct, frozen=True):
@@ -70,7 +70,7 @@ class FormerCa(msgspec.Struct, frozen=True):
 
     def is_being_replaced(self, now: float) -> bool:
         """Return whether running services may not have noticed yet that the CA was dropped."""
-        return now < self.trusted_until - lifetime_s() + 3 * check_interval_s()
+        return abs(self.trusted_until - lifetime_s() - now) < 3 * check_interval_s()  # the clock may have been ahead
 
     def __str__(self) -> str:
         return (_GRACE_LINE.format(self.trusted_until) if self.trusted_until else "") + self.pem
@@ -100,7 +100,7 @@ def sign(issuer: Issuer, ca_key: str, csr: str, id: str, host: str, valid_s: flo
 
     Raises:
         InvalidInput: the request is invalid.
-        Unavailable: the key is not that of the CA, or the CA has expired.
+        Unavailable: the key is not that of the CA, or the CA is not valid now.
     """
     from cryptography import x509
     from cryptography.exceptions import UnsupportedAlgorithm
@@ -117,13 +117,13 @@ def sign(issuer: Issuer, ca_key: str, csr: str, id: str, host: str, valid_s: flo
         raise Unavailable("this node's CA key is being replaced or is damaged; retry, or try another node")
     start = datetime.datetime.fromtimestamp(int(now), datetime.UTC)
     end = min(start + datetime.timedelta(seconds=valid_s), root.not_valid_after_utc)
-    if end <= start:
-        raise Unavailable("the CA has expired; check this node's clock, or replace the CA (docs/security.md)")
+    if not root.not_valid_before_utc <= start < end:
+        raise Unavailable("the CA is not valid now; check this node's clock, or replace the CA (docs/security.md)")
     subject = x509.Name([x509.NameAttribute(x509.NameOID.ORGANIZATION_NAME, "discovery")])  # a CN could be a host
     purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     builder = (
         x509.CertificateBuilder(root.subject, subject, public, x509.random_serial_number())
-        .not_valid_before(start - SKEW)
+        .not_valid_before(root.not_valid_before_utc)  # so that a clock that is ahead does no harm
         .not_valid_after(end)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(x509.KeyUsage(True, False, False, False, False, False, False, False, False), critical=True)

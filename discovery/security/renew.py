@@ -34,7 +34,7 @@ def renew(request: Request, now: float) -> Report:
         return Report(error=f"the CA is not valid before {format_time(root.begins)}; check this host's clock")
     if now >= root.expires:
         return Report(error=f"the CA expired on {format_time(root.expires)}; replace it (docs/security.md)")
-    if now >= (root.begins + root.expires) / 2:
+    if root.expires - now <= min(root.expires - root.begins, ca.CA_DAYS * ca.DAY_S) / 2:
         with contextlib.suppress(OSError):  # the warnings before its expiry ask the operator to replace it
             authority, bundle = _renew_authority(request.ca, bundle, authority, now)
         root = ca.describe(authority.cert)[0]

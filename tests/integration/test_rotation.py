@@ -369,8 +369,8 @@ async def test_services_of_any_phase_of_two_rotations_can_call_each_other(tmp_pa
         versions = [holder.version for holder in holders]
         assert [versions.index(version) for version in versions] == [0, 1, 2, 2, 2, 5, 5]
         later = time.time() + identity.LIFETIME_S + 1
-        with mock.patch("time.time", return_value=later):
-            issuer = nodes.certificates["n1"].authority.issuer()
+        nodes.certificates["n1"].use_clock(lambda: later)
+        issuer = nodes.certificates["n1"].authority.issuer()
         assert issuer.trusted == issuer.ca, "every certificate of the old CAs has expired"
 
 

@@ -56,7 +56,7 @@ def fetch_pinned_ca(token: JoinToken) -> tuple[str, str]:
         reasons.append(f"  {printable(server)}: {printable(reason)}")
     raise SetupError(
         "\n".join([f"cannot verify any server in the {token.noun}", *reasons]),
-        "check that the nodes run and that this host reaches their HTTP port; "
+        "check that the nodes run, that this host reaches their HTTP port, and that its clock is right; "
         f"`{token.source}` on a node prints a token with the current addresses and CA",
     )
 

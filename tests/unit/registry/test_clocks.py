@@ -80,6 +80,15 @@ async def test_edges_cannot_outvote_three_nodes() -> None:
     assert hosts.wrong().keys() == {"e1", "e2", "e3", "e4"}
 
 
+async def test_only_a_majority_of_nodes_changes_the_time_for_dates() -> None:
+    three, two = Hosts(n1=7200, n2=0, n3=0), Hosts(n1=7200, n2=0)
+    await three.compare_nodes()
+    await two.compare_nodes()
+    two.follow("e1", "n2", 7200)
+    assert three.nodes["n1"].now() == EPOCH
+    assert two.nodes["n2"].now() == EPOCH
+
+
 def test_edges_outvote_a_single_node() -> None:
     hosts = Hosts(n1=-600)
     for name in ("e1", "e2", "e1"):

@@ -8,8 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from discovery.errors import InvalidInput
 from discovery.security import ca, client_tls, server_tls
 from discovery.security.cert_reloader import CertReloader
+from discovery.security.identity import FormerCa
 from discovery.security.renew import renew
 from discovery.security.renewal_plan import Request
 from discovery.security.renewal_scheduler import Renewer
@@ -119,6 +121,23 @@ def test_ca_renews_itself_identically_on_every_node(tmp_path: Path) -> None:
         assert server_tls.load(host.files, "n1").expires == host.now + LIFETIME_S
 
 
+def test_cluster_ca_is_valid_on_any_earlier_clock_and_is_extended_after_five_years(tmp_path: Path) -> None:
+    host = Host(tmp_path, ca.CA_DAYS)
+    successor, link = ca.new_successor(host.root, host.now + 3000 * ca.DAY_S)
+    assert (
+        max(ca.describe(pem)[0].begins for pem in (host.root.cert, successor.cert, link)) < host.now - 1000 * ca.DAY_S
+    )
+    host.now += ca.CA_DAYS * ca.DAY_S / 2 - 1
+    assert host.renewer().report.trusted == host.root.cert.decode()
+    host.now += 1
+    assert len(ca.describe(host.renewer().report.trusted.encode())) == 2
+
+
+def test_ca_is_not_created_by_a_clock_that_was_never_set() -> None:
+    with pytest.raises(InvalidInput, match="clock shows 1970-01-01"):
+        ca.new_authority("test", ca.CA_DAYS, 0)
+
+
 def test_renewal_stops_at_the_expiry_of_a_ca_that_cannot_be_replaced(tmp_path: Path) -> None:
     host = Host(tmp_path, ca_days=1)
     (tmp_path / ".ca.new").mkdir()
@@ -152,3 +171,8 @@ def test_pem_files_may_have_a_byte_order_mark_crlf_and_indentation(tmp_path: Pat
     assert len(client_tls.context(host.ca).current().get_ca_certs()) == 1
     host.now += LIFETIME_S
     assert host.renewer().report.managed[str(host.cert)].renewed
+
+
+def test_ca_that_was_dropped_by_a_clock_that_was_ahead_does_not_hold_up_distrust() -> None:
+    assert FormerCa.dropped("", 1000).is_being_replaced(1000)
+    assert not FormerCa.dropped("", 1000 + ca.DAY_S).is_being_replaced(1000)
