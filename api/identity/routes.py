@@ -43,13 +43,17 @@ class IdentityVersion(msgspec.Struct):
 
 
 class ServiceIdentity(IdentityVersion):
-    """A SPIFFE ID, its certificate chain and the CAs to trust, as PEM. Times are in seconds from now."""
+    """A SPIFFE ID, its certificate chain and the CAs to trust, as PEM. Times are in seconds from now.
+
+    ``distrusted`` gets a new value when an operator has distrusted a CA. The service should then close its connections.
+    """
 
     id: str
     certificate: str
     ca: str
     renew_after: float
     expires_after: float
+    distrusted: str
 
 
 class Signing:
@@ -120,7 +124,9 @@ async def _issue(call: Call, namespace: str, service: str) -> ServiceIdentity:
         issuer = authority.issuer()
         lifetime_s = identity.lifetime_s(is_cut_off=call.registry.staleness_ms() >= limits.STALE_AFTER_S * 1000)
         chain, valid_s = await asyncio.to_thread(authority.sign, issuer, csr, id, host, lifetime_s)
-    return ServiceIdentity(issuer.version, identity.check_interval_s(), id, chain, issuer.trusted, valid_s / 3, valid_s)
+    return ServiceIdentity(
+        issuer.version, identity.check_interval_s(), id, chain, issuer.trusted, valid_s / 3, valid_s, issuer.distrusted
+    )
 
 
 async def _authorize(call: Call, namespace: str, service: str) -> Authority:

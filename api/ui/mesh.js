@@ -37,7 +37,7 @@ export function meshOf(service, registry, scope) {
   if (!service || service.site) return { callers: [], problems: [] };
   const [allowed, { meshed, reachable, bare, mixed }] = [service.settings?.allow_from ?? [], portsOf(service)];
   if (!allowed.length && !meshed) return { callers: [], problems: [] };
-  const callers = allowed.length ? [] : [`Nobody: its sidecars refuse every caller. Run: discovery service set ${service.key} --allow-from CALLER`];
+  const callers = allowed.length ? [] : [`Nobody: its sidecars refuse every caller once they have contact with a leader. Run: discovery service set ${service.key} --allow-from CALLER`];
   for (let start = 0; start < allowed.length; start += LINE_ENTRIES) callers.push(allowed.slice(start, start + LINE_ENTRIES).join(", "));
   const absent = registry.synced ? absentOf(allowed, registry, scope) : [];
   const problems = [

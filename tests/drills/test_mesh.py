@@ -188,7 +188,8 @@ def test_sidecar_whose_token_is_revoked_denies_everyone(mesh):
     with open_echo(web.host, 9192) as sock:
         mesh.nodes[0].output(f"discovery tokens revoke {api.token_file.stem}")
         eventually(lambda: is_closed(sock), 20)
-    assert direct_greeting(web.host, api, web.identity_file) == b""
+    with pytest.raises(ConnectionRefusedError):
+        direct_greeting(web.host, api, web.identity_file)
     assert api.log.count("denying all callers") == 1
     os.replace(mesh.token("register:default/api"), api.token_file)
     eventually(lambda: greeting(web.host, 9192))

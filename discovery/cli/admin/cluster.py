@@ -28,11 +28,12 @@ REMAINS: Final = {
 Its disk still holds the CA key, its certificate, the cluster secret if there is one, and a copy of all data.
 Stop it and erase the disk. To shut out anyone who may have read it, run this on another node:
   discovery certs rotate
+  discovery certs distrust   # otherwise it can impersonate services for 72 hours
   discovery secret rotate    # if the cluster has a secret""",
     ("node", False): """\
 Its disk still holds a copy of all data, and any certificate, cluster secret and token that it was given.
 Stop it and erase the disk. To shut out anyone who may have read it, replace these: see `discovery certs rotate`,
-`discovery secret rotate` and `discovery tokens list`.""",
+`discovery certs distrust`, `discovery secret rotate` and `discovery tokens list`.""",
     ("edge", True): """\
 Its disk still holds a copy of the services and keys, but no credential of its own. Stop it and erase the disk.
 To bring it back, run `discovery join` on it with a new token.""",

@@ -53,7 +53,9 @@ def rotate_ca(**arguments: Any) -> None:
     _rotate("ca", **arguments)
 
 
-@click.command(cls=Command, epilog="All nodes must be running. Sidecars follow within 10 s.")
+@click.command(
+    cls=Command, epilog="All nodes must be running. Sidecars follow within 10 s, and close their connections."
+)
 @click.option("--force", is_flag=True, help="Do not give running services 30 s after a rotation to renew")
 @_rotation_options
 def distrust(wait_s: float, as_json: bool, force: bool, **connection: Any) -> None:

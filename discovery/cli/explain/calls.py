@@ -14,6 +14,7 @@ from discovery.cli.explain.facts import Facts, Finding, Json
 from discovery.cli.explain.host_diagnosis import brief
 
 _COMMAND_CHARS_MAX: Final = 500  # a longer one would be cut off in the output
+_CUT_OFF: Final = "A sidecar that has no contact with a leader keeps the callers that it last knew."
 
 
 @dataclass(frozen=True)
@@ -100,10 +101,10 @@ def _about_list(facts: Facts, service: Json) -> Iterator[Finding]:
         message = f"{facts.server} is too old to know allow_from. Sidecars that use it refuse every caller."
         yield Finding("warning", "mesh_unknown", message, "Upgrade that server, or pass a node with --server.")
     elif not allow_from:
-        message = "Its allow_from is empty, so its sidecars refuse every caller."
+        message = f"Its allow_from is empty, so no caller is allowed. {_CUT_OFF}"
         yield Finding("error", "no_callers", message, _allow_remedy(facts, allow_from))
     elif facts.caller and mesh.admitting_entry(allow_from, facts.caller) is None:
-        message = f"{facts.caller} is not in its allow_from, which has {brief(allow_from)}."
+        message = f"{facts.caller} is not in its allow_from, which has {brief(allow_from)}. {_CUT_OFF}"
         yield Finding("error", "not_allowed", message, _allow_remedy(facts, allow_from))
 
 

@@ -8,6 +8,9 @@ A caller finds lost hosts with probes that only open a TCP connection. Outlier d
 that denies the caller. Envoy closes the TCP connections to a lost host, but not its HTTP connections. Only those get
 ``TCP_USER_TIMEOUT``, because it also ends a connection whose server stops reading.
 
+The filter chains and the clusters of calls carry the name of the last distrusted CA. A new name makes Envoy replace
+them and close their connections, because it cannot tell which of those the CA has authenticated.
+
 Paths are relative to the sidecar's folder, in which Envoy runs. The absolute path of a socket could be too long.
 """
 
@@ -23,6 +26,7 @@ from discovery.cli.mesh.plan import Plan, Upstream
 LOOPBACK: Final = "127.0.0.1"
 BOOTSTRAP_FILE: Final = "envoy/bootstrap.json"
 LISTENERS_FILE: Final = "envoy/listeners.json"
+CLUSTERS_FILE: Final = "envoy/clusters.json"
 ADMIN_SOCKET: Final = "envoy/admin.sock"
 INBOUND_STATS: Final = rf"^listener\.{mesh.PORT_PREFIX}[^.]*\.downstream_cx_active$"
 """Matches the gauges of the connections from callers."""
@@ -69,8 +73,7 @@ _PROBE_SOCKET: Final = {  # without a handshake, a probe reaches neither the com
 def bootstrap(plan: Plan, any_address: str) -> Document:
     """Return the part of the configuration that never changes. ``any_address`` is ``::`` or ``0.0.0.0``."""
     clusters = [_local_cluster(name, socket_address((LOOPBACK, port))) for name, port in plan.plain.items()]
-    clusters += [_upstream_cluster(plan, upstream) for upstream in dict.fromkeys(plan.upstreams.values())]
-    listeners = [_outbound_listener(local, upstream) for local, upstream in plan.upstreams.items()]
+    listeners = []
     if plan.metrics:
         clusters.append(_local_cluster(_ADMIN_CLUSTER, _ADMIN))
         listeners.append(_metrics_listener(any_address, plan.metrics))
@@ -83,15 +86,32 @@ def bootstrap(plan: Plan, any_address: str) -> Document:
         "node": {"id": str(plan.service), "cluster": str(plan.service)},
         "admin": {"address": _ADMIN},
         "overload_manager": {"resource_monitors": [limit]},  # Envoy warns if there is none
-        "dynamic_resources": {"lds_config": _file(LISTENERS_FILE)},
+        "dynamic_resources": {"lds_config": _file(LISTENERS_FILE), "cds_config": _file(CLUSTERS_FILE)},
         "static_resources": {"listeners": listeners, "clusters": clusters},
     }
 
 
-def listeners(ports: Mapping[str, int], allowed: Iterable[str], any_address: str) -> Document:
-    """Return the listeners on the mesh ports. ``allowed`` has ``NAMESPACE/SERVICE`` or ``NAMESPACE/*``."""
+def listeners(
+    plan: Plan, ports: Mapping[str, int], allowed: Iterable[str], any_address: str, distrusted: str
+) -> Document:
+    """Return the listeners for callers and upstreams. ``allowed`` has ``NAMESPACE/SERVICE`` or ``NAMESPACE/*``."""
     callers = sorted(set(allowed))
-    return {"resources": [_inbound_listener(name, any_address, port, callers) for name, port in ports.items()]}
+    resources = [_inbound_listener(name, any_address, port, callers) for name, port in ports.items()]
+    chains = [listener["default_filter_chain"] for listener in resources]
+    resources += [_outbound_listener(local, upstream) for local, upstream in plan.upstreams.items()]
+    for chain in chains + [chain for listener in resources for chain in listener["filter_chains"]]:
+        chain.update(_marked(distrusted))
+    return {"resources": [{"@type": f"{_CONFIG}.listener.v3.Listener", **listener} for listener in resources]}
+
+
+def clusters(plan: Plan, distrusted: str) -> Document:
+    """Return the clusters of the upstreams."""
+    shared = {"@type": f"{_CONFIG}.cluster.v3.Cluster", **_marked(distrusted)}
+    return {"resources": [shared | _upstream_cluster(plan, each) for each in dict.fromkeys(plan.upstreams.values())]}
+
+
+def _marked(distrusted: str) -> Document:
+    return {"metadata": {"filter_metadata": {"discovery": {"distrusted": distrusted}}}}
 
 
 def secrets(*, admits_callers: bool) -> dict[str, Document]:
@@ -197,7 +217,7 @@ def _inbound_listener(name: str, host: str, port: int, callers: Sequence[str]) -
         {"filter_chain_match": {"server_names": [_server_name(caller)]}, **_inbound_chain(name, caller, [caller])}
         for caller in callers
     ]
-    listener = _listener(
+    return _listener(
         mesh.PORT_PREFIX + name,
         host,
         port,
@@ -207,7 +227,6 @@ def _inbound_listener(name: str, host: str, port: int, callers: Sequence[str]) -
         filter_chains=chains,
         default_filter_chain=_inbound_chain(name, "direct", callers),  # for callers without a sidecar
     )
-    return {"@type": f"{_CONFIG}.listener.v3.Listener", **listener}
 
 
 def _server_name(caller: str) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import os
 import stat
@@ -21,6 +22,7 @@ from discovery.system import atomic_file
 
 _NAME: Final = "discovery-mesh"
 _STATE_FILE: Final = "sidecar.json"
+_ROOM_BYTES: Final = 32 * 1024  # by which a JSON file can grow on a full disk: about 200 endpoints
 _REMEDY: Final = "choose another folder with --mesh-dir"
 
 
@@ -31,12 +33,14 @@ class Saved(msgspec.Struct, frozen=True):
         ports: the mesh ports, by name without the prefix.
         allowed: the service's ``allow_from``, or ``None`` if no server has reported it.
         version: that of the certificate, as the server named it.
+        distrusted: the last CA that was distrusted, as the server named it.
     """
 
     service: str
     ports: dict[str, int] = {}
     allowed: tuple[str, ...] | None = None
     version: str = ""
+    distrusted: str = ""
 
 
 def default_path(service: targets.Service, instance: str, environ: Mapping[str, str]) -> Path:
@@ -59,6 +63,19 @@ def _require_own(path: Path, status: os.stat_result) -> None:
     """Refuse a folder in which another user could replace the CA or Envoy's configuration."""
     if status.st_uid not in (0, os.geteuid()) or status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
         raise click.ClickException(f"another user can change {path}: make it your own with mode 0700, or {_REMEDY}")
+
+
+def _overwrite(path: Path, content: bytes) -> None:
+    """Reuse a file's blocks, because other processes would take any that are freed. Readers never get a part of it."""
+    aside = path.with_name(f".{path.name}")
+    with path.open("r+b") as file:
+        os.posix_fallocate(file.fileno(), 0, len(content))
+        path.rename(aside)
+        try:
+            file.write(content)
+            file.flush()
+        finally:
+            aside.rename(path)
 
 
 class Folder:
@@ -118,12 +135,18 @@ class Folder:
     def write(self, name: str, content: bytes, mode: int = atomic_file.PRIVATE) -> None:
         """Replace a file if it differs. The rename is the event that Envoy waits for. Raises OSError."""
         with self._mutex:
-            if self.read(name) != content:
+            if (old := self.read(name)).rstrip() == content.rstrip():
+                return
+            try:
                 atomic_file.write(self.path / name, content, mode)
+            except OSError as error:
+                if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not old:
+                    raise
+                _overwrite(self.path / name, (content.rstrip() + b"\n").ljust(len(old), b"\n"))
 
     def write_json(self, name: str, document: object) -> None:
-        """Like :meth:`write`, for a JSON document."""
-        self.write(name, msgspec.json.encode(document))
+        """Like :meth:`write`, for a JSON document. Trailing spaces reserve room for a full disk."""
+        self.write(name, msgspec.json.encode(document) + b" " * _ROOM_BYTES)
 
     def save(self, **changes: Any) -> None:
         """Change fields of :attr:`saved`, and store them. Raises OSError."""

@@ -17,10 +17,11 @@ from typing import Final
 import click
 
 from discovery.access import mesh
+from discovery.api.envoy.documents import Document
 from discovery.cli.common import targets
 from discovery.cli.mesh import envoy_config, folder, ports, proxy, updates
 from discovery.cli.mesh.envoy_config import LOOPBACK
-from discovery.cli.mesh.plan import Plan
+from discovery.cli.mesh.plan import Plan, Upstream
 from discovery.client import errors, http
 from discovery.client.cache_state import CacheState
 from discovery.client.operations import Operations
@@ -57,6 +58,7 @@ class Sidecar:
         self._plan, self._connect, self._log = plan, connect, log
         self._renewed: Final = threading.Event()
         self._mutex: Final = threading.Lock()  # for the admission
+        self._writing: Final = threading.Lock()  # for its files
         self._written: updates.Decision | None = None  # what Envoy's files have
         self._at_close: updates.Decision | None = None  # what they had when the mesh ports were closed
         self._served: frozenset[str] = frozenset()  # the ports on which the command has begun to listen
@@ -64,10 +66,11 @@ class Sidecar:
         self._wake_callers: Callable[[], object] = lambda: None
         self._is_held = False  # Envoy must not run
         program = proxy.find() if plan.needs_envoy else None
+        avoid = connect().server_list.failed
         try:
             self._folder = folder.Folder(path or folder.default_path(plan.service, instance, os.environ), plan.service)
             self._ports = ports.Ports(plan, self._folder.saved.ports)
-            self._certificate = updates.Certificate(plan.service, self._folder, time.time, self._on_renewal)
+            self._certificate = updates.Certificate(plan.service, self._folder, time.time, self._on_renewal, avoid)
             self._admission = updates.Admission(self._folder.saved.allowed)
             self._write_first_files()
         except OSError as error:
@@ -78,6 +81,7 @@ class Sidecar:
         self._proxy = None if program is None else proxy.Proxy(program, self._folder, log)
         self._tasks: list[updates.Task] = []
         self._presences = {upstream: updates.Presence(upstream, log) for upstream in plan.upstreams.values()}
+        self._endpoints: dict[Upstream, list[Document]] = {upstream: [] for upstream in self._presences}
         self._unchecked = dict(plan.plain)  # the ports that may yet turn out to be exposed
         self._drain_until = float("inf")
         self.registered_ports: Final = plan.registered(self._ports.inbound)
@@ -121,7 +125,7 @@ class Sidecar:
 
     def _start_threads(self) -> None:
         own = self._plan.service
-        self._start_task(f"get a certificate for {own}", self._certificate.step, Runner(self._connect()))
+        self._start_task(f"get a certificate for {own}", self._update_certificate, Runner(self._connect()))
         if self._plan.plain:
             runner = self._follow(own, f"follow the callers of {own}", self._update_callers, self._on_settings)
             self._wake_callers = runner.wake
@@ -190,6 +194,12 @@ class Sidecar:
 
     # The steps, each in its own thread
 
+    def _update_certificate(self) -> Operation[float]:
+        delay_s = yield from self._certificate.step()
+        if self._plan.needs_envoy:
+            self._write_admission()
+        return delay_s
+
     def _on_renewal(self) -> None:
         self._renewed.set()
         _wake_main_loop()
@@ -211,25 +221,28 @@ class Sidecar:
 
     def _write_admission(self) -> None:
         """Write the current decision for Envoy. If a denial cannot be written, have Envoy stopped. Raises OSError."""
-        with self._mutex:
-            decision = self._admission.decide(self._certificate.expires, time.time())
-        served = self._served
-        if (decision, served) == (self._written, self._opened) and not self._is_held:
-            return
-        try:
-            self._write_decision(decision, served)
-        except OSError:
-            self._hold(self._written is not None and not decision.includes(self._written))
-            raise
-        self._written, self._opened = decision, served
-        self._hold(False)
+        with self._writing:
+            with self._mutex:
+                decision = self._admission.decide(self._certificate.expires, time.time())
+            decision, served = decision._replace(distrusted=self._folder.saved.distrusted), self._served
+            if (decision, served) == (self._written, self._opened) and not self._is_held:
+                return
+            try:
+                self._write_decision(decision, served)
+            except OSError:
+                self._hold(self._written is not None and not decision.includes(self._written))
+                raise
+            self._written, self._opened = decision, served
+            self._hold(False)
 
     def _write_decision(self, decision: updates.Decision, served: frozenset[str]) -> None:
         # Envoy does not update a listener that it has closed, but it still removes one.
-        is_removed = self._at_close is not None and not decision.includes(self._at_close)
+        is_removed = decision.is_refused or (self._at_close is not None and not decision.includes(self._at_close))
         # A caller without a leader still has the endpoint of the last run. It tries another only if it is refused.
         inbound = {name: port for name, port in self._ports.inbound.items() if name in served and not is_removed}
-        listeners = envoy_config.listeners(inbound, decision.entries, self._ports.any_address)
+        plan, distrusted = self._plan, decision.distrusted
+        listeners = envoy_config.listeners(plan, inbound, decision.entries, self._ports.any_address, distrusted)
+        self._folder.write_json(envoy_config.CLUSTERS_FILE, envoy_config.clusters(plan, distrusted))
         self._folder.write_json(envoy_config.LISTENERS_FILE, listeners)
         for name, document in envoy_config.secrets(admits_callers=decision.is_open).items():
             self._folder.write_json(name, document)
@@ -248,8 +261,8 @@ class Sidecar:
         is_stored = True
         for upstream, presence in self._presences.items():
             if upstream.service == service:
-                since_outage_s = time.monotonic() - watch.failed_at
-                is_stored &= yield from updates.fetch_endpoints(upstream, self._folder, since_outage_s)
+                since_outage_s, last = time.monotonic() - watch.failed_at, self._endpoints[upstream]
+                is_stored &= yield from updates.fetch_endpoints(upstream, self._folder, since_outage_s, last)
                 presence.report(watch.current.instances)
         updates.require_watch(watch)
         return 3 * updates.CHECK_S if is_stored else EXPIRY_CHECK_S
@@ -260,6 +273,11 @@ class Sidecar:
             return "there is no certificate yet"
         if expires <= time.time():
             return "the certificate has expired"
+        if self._certificate.begins > time.time():
+            return "the certificate is not yet valid; check this host's clock"
+        for task in self._tasks[1:]:  # a certificate that cannot be renewed still works
+            if isinstance(error := task.error, OSError):
+                return f"cannot {task.what}: {error}"
         if self._plan.plain and not (self._written and self._written.is_open and self._written.allowed is not None):
             return "the allowed callers are not known yet"
         if self._proxy is not None and not self._proxy.is_ready(timeout_s):

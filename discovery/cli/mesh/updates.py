@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 
 from discovery.access import mesh
+from discovery.api.envoy.documents import Document
 from discovery.cli.common import targets
 from discovery.cli.mesh import envoy_config
 from discovery.cli.mesh.folder import Folder
@@ -22,7 +23,7 @@ from discovery.client.operations import SERVER_TIMEOUT_S
 from discovery.client.protocol import Clock, Operation, Request, Response, Sleep, Unreachable
 from discovery.errors import InvalidInput
 from discovery.retry.backoff import retry_delay_s
-from discovery.security import ca
+from discovery.security import ca, identity
 from discovery.system import atomic_file
 
 CHECK_S: Final = 10.0  # the longest pause. Pauses do not count the time for which the host is suspended
@@ -95,17 +96,23 @@ class Certificate:
     Args:
         clock: returns Unix time, which goes on while the host is suspended.
         on_change: called after the files were replaced.
+        avoid: called with a server that has signed a useless certificate.
 
     Attributes:
+        begins: the Unix time from which the certificate is valid.
         expires: the Unix time at which the certificate expires, or ``None`` if there is none.
     """
 
-    def __init__(self, service: targets.Service, folder: Folder, clock: Clock, on_change: Callable[[], None]) -> None:
-        self._on_change = on_change
+    def __init__(
+        self, service: targets.Service, folder: Folder, clock: Clock, on_change: Callable[[], None],
+        avoid: Callable[[str], None],
+    ) -> None:  # fmt: skip
+        self._on_change, self._avoid = on_change, avoid
         self._path, self._folder, self._clock = service.path("identity"), folder, clock
         self._signed_at = self._renew_at = -math.inf
         self._check_s = CHECK_S
         held = self._held()
+        self.begins = 0.0 if held is None else held.begins
         self.expires = None if held is None else held.expires
 
     def _held(self) -> ca.Description | None:
@@ -137,17 +144,22 @@ class Certificate:
             renew_s, check_s = float(fields["renew_after"]), float(fields["check_after"])
             if (signed := _describe(chain)) is None:
                 raise ValueError("no certificate")
+        if not signed.begins <= (now := self._clock()) < signed.expires:
+            self._avoid(response.server)
+            raise errors.Unavailable(
+                f"the certificate from {response.server} is not valid now: compare `date -u` here and on the nodes"
+            )
         # A node without a leader signs for a short time only. That must not replace a certificate that lasts longer.
         held = self._held() if version == self._folder.saved.version else None
-        if held is None or held.begins > self._clock() or held.expires <= signed.expires:
+        if held is None or held.begins > now or not signed.expires < held.expires <= now + identity.LIFETIME_S:
             self._folder.write(mesh.CA_FILE, authorities, atomic_file.PUBLIC)
             self._folder.write(mesh.IDENTITY_FILE, chain + key.encode())
             self._folder.write(mesh.CHAIN_FILE, chain, atomic_file.PUBLIC)
-            self._folder.save(version=version)
-            self.expires = signed.expires
+            self._folder.save(version=version, distrusted=fields.get("distrusted") or self._folder.saved.distrusted)
+            self.begins, self.expires = signed.begins, signed.expires
             self._on_change()
-        self._signed_at = self._clock()
-        self._renew_at, self._check_s = self._signed_at + renew_s, min(check_s, CHECK_S)
+        self._signed_at, self._check_s = now, min(check_s, CHECK_S)
+        self._renew_at = now + min(renew_s, (signed.expires - now) / 2)  # the node's clock may be behind
 
 
 class Decision(NamedTuple):
@@ -155,11 +167,15 @@ class Decision(NamedTuple):
 
     Attributes:
         kept: former entries that a wildcard now covers. Removing their filter chains would close their connections.
+        is_refused: the token is refused. The mesh ports are then closed, so that callers retry at other instances.
+        distrusted: the last CA that was distrusted. A change closes all connections.
     """
 
     allowed: tuple[str, ...] | None
     is_open: bool
     kept: tuple[str, ...] = ()
+    is_refused: bool = False
+    distrusted: str = ""
 
     @property
     def entries(self) -> tuple[str, ...]:
@@ -169,7 +185,7 @@ class Decision(NamedTuple):
     def includes(self, other: Decision) -> bool:
         """Return whether this admits every caller of ``other``, and is open if that is."""
         admits_all = all(mesh.admitting_entry(self.allowed or (), entry) for entry in other.entries)
-        return admits_all and self.is_open >= other.is_open
+        return admits_all and self.is_open >= other.is_open and self.distrusted == other.distrusted
 
 
 class Admission:
@@ -188,6 +204,7 @@ class Admission:
         self._kept: tuple[str, ...] = ()
         self._confirmed_at = self._lapsed_at = -math.inf
         self._refused_at: float | None = None
+        self._is_refused = False
 
     def report(self, allowed: tuple[str, ...], now: float, *, is_current: bool) -> None:
         """Note the list of a server. One without a leader may be behind the list that is already known."""
@@ -196,21 +213,21 @@ class Admission:
             self._kept = tuple(sorted(entry for entry in former if mesh.admitting_entry(allowed, entry)))
             self.allowed = allowed
         if is_current:
-            self._confirmed_at, self._refused_at = max(now, self._lapsed_at), None
+            self._confirmed_at, self._refused_at, self._is_refused = max(now, self._lapsed_at), None, False
 
     def refuse(self, at: float) -> bool:
         """Note when a server last refused the token, on a monotonic clock. Return whether that empties the list."""
         self._refused_at = at if self._refused_at is None else self._refused_at
-        if is_denial := bool(self.allowed) and at - self._refused_at >= REFUSAL_S:
-            self.allowed, self._kept = (), ()
+        if is_denial := not self._is_refused and at - self._refused_at >= REFUSAL_S:
+            self.allowed, self._kept, self._is_refused = (), (), True
         return is_denial
 
     def decide(self, expires: float | None, now: float) -> Decision:
         """Return the decision. After an expiry, new connections need a new certificate and a current list."""
         if expires is not None and now >= expires:
             self._lapsed_at = expires
-            return Decision(self.allowed, is_open=False, kept=self._kept)
-        return Decision(self.allowed, self._confirmed_at >= self._lapsed_at, self._kept)
+            return Decision(self.allowed, is_open=False, kept=self._kept, is_refused=self._is_refused)
+        return Decision(self.allowed, self._confirmed_at >= self._lapsed_at, self._kept, self._is_refused)
 
 
 class Presence:
@@ -244,16 +261,29 @@ def require_watch(watch: CacheState) -> None:
         raise error.with_traceback(None)
 
 
-def fetch_endpoints(upstream: Upstream, folder: Folder, since_outage_s: float) -> Operation[bool]:
+def fetch_endpoints(upstream: Upstream, folder: Folder, since_outage_s: float, last: list[Document]) -> Operation[bool]:
     """Store the endpoints of an upstream. The server has applied its split and the locality of this host.
 
-    Return false if the last ones were kept, because there are none just after an outage. Its instances have then
-    probably only expired, and are about to register again.
+    Return false if the last ones were kept, because all are missing just after an outage or a restore. Their instances
+    are then probably about to register again. Envoy's probes tell whether they or the new ones work.
+
+    Args:
+        last: the endpoints of the last call that returned true, which replaces them.
     """
     response = yield from _call("POST", "/v3/discovery:endpoints", {"resource_names": [upstream.resource]})
     with errors.parsing(response):
         document = envoy_config.endpoints(response.json()["resources"])
-    groups = (group for resource in document["resources"] for group in resource["endpoints"])
-    if is_stored := since_outage_s >= RETURN_S or any(group["lb_endpoints"] for group in groups):
-        folder.write_json(envoy_config.endpoints_file(upstream), document)
-    return is_stored
+        groups = [group["lb_endpoints"] for resource in document["resources"] for group in resource["endpoints"]]
+        new = [each for group in groups for each in group]
+    if is_current := since_outage_s >= RETURN_S or not set(map(_address, new)).isdisjoint(map(_address, last)):
+        last[:] = new
+    elif new:
+        next(filter(None, groups)).extend(last)
+    else:
+        return False
+    folder.write_json(envoy_config.endpoints_file(upstream), document)
+    return is_current
+
+
+def _address(endpoint: Document) -> str:
+    return str(endpoint["endpoint"]["address"])

@@ -72,6 +72,13 @@ def test_call_is_judged(fields, may_call, expected):
     assert explanation.verdict.startswith(start)
 
 
+@pytest.mark.parametrize("allow_from", [[], ["shop/web"]])
+def test_denial_is_not_claimed_for_a_sidecar_without_a_leader(allow_from):
+    verdict = diagnose(facts_of(caller=WEB, allow_from=allow_from)).verdict
+    assert "refuse every caller" not in verdict
+    assert "no contact with a leader keeps the callers that it last knew" in verdict
+
+
 @pytest.mark.parametrize(
     ("fields", "expected"),
     [

@@ -61,7 +61,7 @@ def test_upstreams_select_the_mesh_ports_of_instances():
         "_instances._mesh-http._tcp.api.default",
         *["_instances._mesh-pg._tcp.db.ops"] * 2,
     ]
-    clusters = envoy_config.bootstrap(parsed, "::")["static_resources"]["clusters"]
+    clusters = envoy_config.clusters(parsed, "")["resources"]
     assert [peers(cluster) for cluster in clusters] == [
         [{"exact": "spiffe://discovery/ns/default/sa/api"}],
         [{"exact": "spiffe://discovery/ns/ops/sa/db"}],
@@ -74,13 +74,13 @@ def peers(holder):
 
 
 def test_no_filter_chain_has_an_empty_list_of_names():
-    (listener,) = envoy_config.listeners({"http": 1}, [], "::")["resources"]
+    (listener,) = envoy_config.listeners(plan_of(), {"http": 1}, [], "::", "")["resources"]
     assert (listener["filter_chains"], peers(listener["default_filter_chain"])) == ([], [{"exact": "nobody:"}])
 
 
 def test_chain_of_a_caller_does_not_depend_on_the_others():
     def chains(*allowed):
-        return envoy_config.listeners({"http": 1}, allowed, "::")["resources"][0]["filter_chains"]
+        return envoy_config.listeners(plan_of(), {"http": 1}, allowed, "::", "")["resources"][0]["filter_chains"]
 
     wildcard, own = chains("ops/web", "default/*")
     assert [own] == chains("ops/web")

@@ -27,12 +27,12 @@ class Host:
 
     def __init__(self, folder):
         self.folder, self.now, self.version, self.lifetime_s, self.changes = folder, 1_800_000_000, "a", 72 * HOUR_S, 0
-        self.is_down = False
+        self.is_down, self.server_ahead_s, self.avoided = False, 0, []
         self._authority = ca.new_authority("test", 365, self.now)
         self.restart()
 
     def restart(self):
-        self.certificate = updates.Certificate(WEB, self.folder, lambda: self.now, self._count)
+        self.certificate = updates.Certificate(WEB, self.folder, lambda: self.now, self._count, self.avoided.append)
 
     def _count(self):
         self.changes += 1
@@ -48,7 +48,8 @@ class Host:
             pem, key = self._authority.cert.decode(), self._authority.key.decode()
             names = mesh.identity(*WEB), "web.default.svc.test"
             csr = json.loads(request.body)["csr"]
-            chain, _ = identity.sign(identity.Issuer(pem, "", pem), key, csr, *names, self.lifetime_s, self.now)
+            now = self.now + self.server_ahead_s
+            chain, _ = identity.sign(identity.Issuer(pem, "", pem), key, csr, *names, self.lifetime_s, now)
             body |= {"certificate": chain, "ca": pem, "renew_after": self.lifetime_s / 3}
         return Response(200, {}, json.dumps(body).encode(), "server")
 
@@ -72,6 +73,31 @@ def test_certificate_from_the_future_is_replaced(host):
     host.now -= 2 * HOUR_S
     host.step()
     assert host.changes == 2
+
+
+def test_expired_certificate_is_rejected_and_its_server_avoided(host):
+    before = host.folder.read(mesh.IDENTITY_FILE)
+    host.version, host.server_ahead_s = "b", -100 * HOUR_S
+    with pytest.raises(errors.Unavailable, match="is not valid now"):
+        host.step()
+    assert host.folder.read(mesh.IDENTITY_FILE) == before
+    assert host.avoided == ["server"]
+
+
+def test_certificate_of_a_server_whose_clock_is_behind_is_renewed_before_it_expires(host):
+    host.version, host.server_ahead_s = "b", -70 * HOUR_S
+    host.step()
+    host.now, host.server_ahead_s = host.now + 1.5 * HOUR_S, 0
+    host.step()
+    assert host.certificate.expires == host.now + 72 * HOUR_S
+
+
+def test_certificate_of_a_server_whose_clock_was_ahead_is_replaced_at_the_next_renewal(host):
+    host.version, host.server_ahead_s = "b", 2400 * HOUR_S
+    host.step()
+    host.now, host.server_ahead_s = host.now + 24 * HOUR_S, 0
+    host.step()
+    assert host.certificate.expires == host.now + 72 * HOUR_S
 
 
 def test_change_of_the_cas_causes_a_renewal(host):
@@ -140,8 +166,32 @@ def test_only_a_lasting_refusal_of_the_token_denies_everyone_until_a_leader_conf
     assert [admission.refuse(at) for at in (10, 11, 12, 13)] == [False, False, True, False]
     admission.report(("a/*",), 14, is_current=False)
     assert admission.decide(100, 14).entries == ()
+    assert admission.decide(100, 14).is_refused
     admission.report(("a/*",), 15, is_current=True)
     assert admission.decide(100, 15).entries == ("a/*",)
+    assert not admission.decide(100, 15).is_refused
+
+
+def endpoint(address, health="HEALTHY"):
+    return {"endpoint": {"address": address}, "health_status": health}
+
+
+def test_last_endpoints_stay_beside_those_of_a_backup_until_one_returns_or_the_time_is_over(host):
+    upstream, last = Upstream(WEB, "http"), []
+
+    def stored(addresses, since_outage_s):
+        body = {"resources": [{"endpoints": [{"lb_endpoints": [*map(endpoint, addresses)]}]}]}
+        response = Response(200, {}, json.dumps(body).encode(), "server")
+        drive(updates.fetch_endpoints(upstream, host.folder, since_outage_s, last), lambda _: response)
+        [resource] = json.loads(host.folder.read(envoy_config.endpoints_file(upstream)))["resources"]
+        return "".join(each["endpoint"]["address"] for each in resource["endpoints"][0]["lb_endpoints"])
+
+    assert stored("ab", 100) == "ab"
+    assert stored("x", 0) == "xab"
+    assert stored("x", 1) == "xab"
+    assert stored("a", 2) == "a"
+    assert stored("x", 3) == "xa"
+    assert stored("x", updates.RETURN_S) == "x"
 
 
 @pytest.mark.parametrize(
@@ -149,9 +199,9 @@ def test_only_a_lasting_refusal_of_the_token_denies_everyone_until_a_leader_conf
 )
 def test_only_ready_endpoints_are_stored_and_the_last_outlast_an_outage(host, health, since_outage_s, stored):
     upstream = Upstream(WEB, "http")
-    body = {"resources": [{"endpoints": [{"lb_endpoints": [{"health_status": health, "metadata": {}}]}]}]}
+    body = {"resources": [{"endpoints": [{"lb_endpoints": [{**endpoint("a", health), "metadata": {}}]}]}]}
     response = Response(200, {}, json.dumps(body).encode(), "server")
-    drive(updates.fetch_endpoints(upstream, host.folder, since_outage_s), lambda _: response)
+    drive(updates.fetch_endpoints(upstream, host.folder, since_outage_s, []), lambda _: response)
     text = host.folder.read(envoy_config.endpoints_file(upstream))
     assert (text.count(b"health_status") if text else None, b"metadata" in text) == (stored, False)
 
