@@ -299,7 +299,7 @@ class Upstream:
         self.requests += 1
         history = request.history()
         try:
-            session, tls = self._open(), client_tls.context() if url.startswith("https:") else True
+            session, tls = self._open(), client_tls.context().recent() if url.startswith("https:") else True
             target = URL(url, encoded=True)
         except (OSError, ValueError) as error:
             raise _Failure(str(error), sent=False) from None

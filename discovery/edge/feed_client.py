@@ -176,7 +176,7 @@ class FeedClient:
             params=query,
             allow_redirects=False,
             headers=level | ({"Authorization": f"Bearer {token}"} if token else {}),
-            ssl=client_tls.context() if url.startswith("https:") else True,
+            ssl=client_tls.context().recent() if url.startswith("https:") else True,
             timeout=aiohttp.ClientTimeout(total=None, sock_connect=connect_s, sock_read=read_timeout_s),
         )
 
@@ -205,6 +205,8 @@ class FeedClient:
             self._following_timeout = None
 
     async def _read_changes(self) -> bool:
+        context = client_tls.context() if self.url.startswith("https:") else None
+        tls = context and context.recent()
         store, clock = self._replica.store, asyncio.get_running_loop().time
         async with self._get({"history": store.history, "since": str(store.revision)}, READ_TIMEOUT_S) as response:
             headers_at = clock()
@@ -217,6 +219,8 @@ class FeedClient:
             if (started_ms := response.headers.get(edge_frames.CLOCK_HEADER)) is not None:
                 transit.delay_s(int(started_ms), headers_at)
             async for data in response.content.iter_any():
+                if context and context.recent() is not tls:  # the node's CA may have been dropped
+                    return True
                 for body in splitter.push(data):
                     self._handle_frame(edge_frames.decode(body), transit)
         raise FollowError("the connection was closed")

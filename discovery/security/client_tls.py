@@ -11,6 +11,7 @@ import functools
 import os
 import socket
 import ssl
+import time
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self
 
@@ -22,6 +23,7 @@ CA_VARIABLE: Final = "DISCOVERY_CA_FILE"
 CERT_VARIABLE: Final = "DISCOVERY_CERT_FILE"
 KEY_VARIABLE: Final = "DISCOVERY_KEY_FILE"
 _CONTEXTS_MAX: Final = 32
+_RECHECK_S: Final = 1.0
 _NOT_YET_VALID: Final = 9  # X509_V_ERR_CERT_NOT_YET_VALID
 _EXPIRED: Final = 10  # X509_V_ERR_CERT_HAS_EXPIRED
 _UNTRUSTED: Final = frozenset({2, 7, 18, 19, 20, 21})  # X509_V_ERR_*: the issuer is unknown or did not sign it
@@ -132,6 +134,7 @@ class ReloadingContext(ssl.SSLContext):
     def __init__(self, files: PemFiles) -> None:
         self._files = files
         self._loaded = files.contents(), files.load()
+        self._checked_at = time.monotonic()
 
     def refresh(self) -> None:
         """Load the files if they have changed. Raises OSError."""
@@ -142,6 +145,16 @@ class ReloadingContext(ssl.SSLContext):
         """Return the context for a new connection."""
         with contextlib.suppress(OSError):
             self.refresh()
+        return self._loaded[1]
+
+    def recent(self) -> ssl.SSLContext:
+        """Like :meth:`current`, but read the files at most once a second.
+
+        aiohttp pools connections by context. With this one, it reuses none that a dropped CA has authenticated.
+        """
+        if (now := time.monotonic()) - self._checked_at >= _RECHECK_S:
+            self._checked_at = now
+            return self.current()
         return self._loaded[1]
 
     def wrap_socket(self, *args: Any, **kwargs: Any) -> ssl.SSLSocket:
