@@ -11,7 +11,6 @@ import re
 import time
 from collections.abc import Callable, Iterator, Mapping
 from email.utils import parsedate_to_datetime
-from statistics import median_high, median_low
 from typing import Final
 
 import msgspec
@@ -105,7 +104,8 @@ class NodeClock:
 
     def _offsets_s(self, others: list[float]) -> tuple[float, float]:
         own = self._wall() - self._monotonic()
-        return own - median_low([own, *others]), own - median_high([own, *others])
+        clocks = sorted([own, *others])
+        return own - clocks[len(others) // 2], own - clocks[len(clocks) // 2]
 
 
 def cluster_time(registry: object) -> float:
