@@ -87,7 +87,7 @@ class Registration(Protocol):
 
     @property
     def is_contested(self) -> bool:
-        """Whether it is no agent, and another one with its name is or may be alive."""
+        """Whether it is no agent, and is or may be a copy of a live one."""
 
 
 class _NoAgent:

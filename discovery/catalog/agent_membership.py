@@ -19,6 +19,7 @@ from discovery.keys.agents import (
     DUPLICATE_REMEDY,
     LIVENESS_CHECK,
     NAME_TAKEN,
+    SAME_ID,
     TTL_MS,
     AgentInfo,
     is_loopback,
@@ -99,12 +100,13 @@ def refusal(node: NodeRecord, holder: NodeRecord | None, *, alive: bool, members
         )
     is_neighbor = holder.id != "" and holder.url != node.url  # a recreated container has the URL of its predecessor
     if node.role == "edge" and alive and (is_neighbor or not _is_same_host(node, holder)):
-        return _taken(holder)
+        return _taken(node, holder)
     return ""
 
 
-def _taken(holder: NodeRecord) -> str:
-    return f"{NAME_TAKEN} {holder.name} is alive at {holder.address}: {DUPLICATE_REMEDY}"
+def _taken(node: NodeRecord, holder: NodeRecord) -> str:
+    likeness = SAME_ID if node.id == holder.id else ""
+    return f"{NAME_TAKEN} {holder.name} is alive at {holder.address}{likeness}: {DUPLICATE_REMEDY}"
 
 
 def may_be_copy(node: NodeRecord, holder: NodeRecord) -> bool:
@@ -143,7 +145,7 @@ def plan_registration(
     if text := refusal(node, holder, alive=alive, members=members):
         raise Conflict(text)
     if alive and holder is not None and holder != gone and may_be_copy(node, holder):
-        raise Conflict(_taken(holder))
+        raise Conflict(_taken(node, holder))
     if holder is None and node.role == "edge" and _is_at_limit(catalog.plan.store):
         raise Conflict(
             f"the cluster has {limits.AGENTS_MAX} agents: remove failed ones with DELETE /api/v1/agents/NAME"
@@ -188,7 +190,7 @@ async def register(
     holder, gone = find(registry.store, node.name), None
     if is_gone and holder and may_be_copy(node, holder) and not refusal(node, holder, alive=True, members=members):
         if not await is_gone(holder):
-            raise Conflict(_taken(holder))
+            raise Conflict(_taken(node, holder))
         gone = holder
     while not await CatalogWriter(registry, actor).run(lambda catalog: plan_registration(catalog, node, members, gone)):
         pass

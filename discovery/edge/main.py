@@ -287,7 +287,7 @@ class Edge:
         self._host.is_duplicate = lambda: self._agent_loop.is_duplicate
         self._checks = check_runner(
             self._replica, config, self._address, self._post_results, self._on_fatal,
-            lambda: self._agent_loop.is_contested,
+            lambda: self._agent_loop.is_contested or self._agent_loop.is_duplicate,
         )  # fmt: skip
         self._replica.samples += [self._samples, self._checks.samples]
         transport = EdgeTransport(

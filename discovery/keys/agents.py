@@ -29,6 +29,8 @@ FILE_CLIENT: Final = "0.0.0.0"  # noqa: S104
 LOCALITY_RULE: Final = "must be REGION or REGION/ZONE, each a DNS label, such as eu-west/a"
 NAME_TAKEN: Final = "another agent named"
 """Begins the detail of a refusal for that reason. Earlier releases would take a new type of error for an outage."""
+SAME_ID: Final = " and has the same ID"
+"""Is part of that detail if the refused edge is a copy."""
 DUPLICATE_REMEDY: Final = (
     "stop the second one, or start it with another --id. If it is a copy of a disk, empty its configuration and data "
     "directories and run `discovery join` there (docs/deploy/hosts.md#vm-images)"

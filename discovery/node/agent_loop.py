@@ -25,7 +25,7 @@ from discovery.errors import (
     RegistryError,
     Unauthorized,
 )
-from discovery.keys.agents import DUPLICATE_REMEDY, HEARTBEAT_S, NAME_TAKEN, PERMISSION_TARGET, AgentInfo
+from discovery.keys.agents import DUPLICATE_REMEDY, HEARTBEAT_S, NAME_TAKEN, PERMISSION_TARGET, SAME_ID, AgentInfo
 from discovery.retry.backoff import retry_delay_s
 
 logger: Final = logging.getLogger(__name__)
@@ -68,7 +68,7 @@ class AgentLoop:
     Attributes:
         host: decides whether the agent may register and renew; ``None`` if it always may.
         refusal: why the cluster refuses this agent, with the remedy; empty if it does not.
-        is_contested: this agent is not registered, and another one with its name is or may be alive.
+        is_contested: this agent is not registered, and is or may be a copy of a live one.
         on_removal: called with true when the cluster reports the removal of this host, and with false when it accepts
             a registration.
     """
@@ -127,7 +127,7 @@ class AgentLoop:
                 if isinstance(error, Overloaded) and error.errors:  # only a quota names a field
                     self._on_refusal(error)
                 logger.debug("cannot renew this agent's lease, will retry: %s", error.detail)
-                self.is_contested = self.is_duplicate  # a rebooted host needs its checks during a cut
+                self.is_contested = SAME_ID in self.refusal  # a rebooted host needs its checks during a cut
                 failures += 1
                 pause_s = retry_delay_s(failures, RETRY_S_MAX, min_s=RETRY_S)
             with contextlib.suppress(TimeoutError):
@@ -208,6 +208,6 @@ class AgentLoop:
         if refusal != self.refusal:
             logger.warning("cannot register as an agent: %s", refusal)
         self._registration, self.refusal = "", refusal
-        self.is_contested = self.is_duplicate
+        self.is_contested = SAME_ID in refusal
         self._decided.set()
         return pause_s

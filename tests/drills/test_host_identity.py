@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -82,13 +83,18 @@ def serve_web(host: Machine) -> None:
     eventually(lambda: lookup(host, "web") == host.address, 60, "web in DNS")
 
 
-def assert_keeps_its_services(original: Machine, *resolvers: Machine) -> None:
-    deadline = time.monotonic() + LONGER_THAN_A_LEASE_S
+def polls(seconds: float) -> Iterator[None]:
+    deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
+        yield
+        time.sleep(0.1)
+
+
+def assert_keeps_its_services(original: Machine, *resolvers: Machine) -> None:
+    for _ in polls(LONGER_THAN_A_LEASE_S):
         for host in resolvers:
             assert lookup(host, "web") == original.address
             assert lookup(host, "plain") == original.address
-        time.sleep(0.1)
 
 
 # Copies
@@ -118,7 +124,8 @@ def test_clone_of_an_edge_is_refused_and_reported(tmp_path: Path) -> None:
         clone.network.heal()
         w1.network.unplug(w1.number)
         eventually(lambda: lookup(n1, "plain") == "", 60, "the failure of the original")
-        time.sleep(2 * HEARTBEAT_S)  # the copy asks for the name meanwhile
+        for _ in polls(2 * HEARTBEAT_S):  # the copy asks for the name meanwhile
+            assert lookup(n1, "plain") == ""
         w1.network.plug(w1.number)
         eventually(lambda: lookup(n1, "plain") == w1.address, 60, "the return of the original")
         assert "registered as agent" not in log(clone).rpartition("cannot register")[2]

@@ -98,7 +98,7 @@ async def test_only_a_refused_name_stays_contested_during_an_outage(
     kind: type[errors.RegistryError], lasts: bool
 ) -> None:
     cluster = Cluster()
-    cluster.errors = [kind("another agent named h4 is alive"), errors.NotApplied("no leader")]
+    cluster.errors = [kind("another agent named h4 is alive and has the same ID"), errors.NotApplied("no leader")]
     await cluster.run(1)
     assert cluster.loop.is_contested
     await cluster.run(1)
