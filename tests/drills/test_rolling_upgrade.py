@@ -603,7 +603,7 @@ class Upgrade:
         fresh = self.site.add(Host("fresh", folder), ROOT).start()
         older = self.site.add(Host("older", folder), self.old).start()
         edge = self.site.add(EdgeHost("e3", folder, follow=[fresh.wait_ready().url]), ROOT).start().wait_ready()
-        fresh.run("snapshot", "restore", str(self.backup), "--server", fresh.url)
+        fresh.run("snapshot", "restore", str(self.backup), "--server", fresh.url, warns=True)  # of its tokens
         older.wait_ready()
         if not self.has_agents:
             assert older.request("PUT", "snapshot", latest).status == 400
@@ -623,7 +623,8 @@ class Upgrade:
         resolves([fresh, edge], "best.query.consul.", "10.2.0.8")
         expected = {query: answer for query, answer in self.answers["n1"].items() if query not in self.data.hosted}
         if "tokens" in expected:  # the leader revokes those of the backup's nodes, which are not members here
-            kept = [token for token in expected["tokens"]["tokens"] if not token["name"].startswith("operator-n")]
+            dropped = ("operator-n", "join-node-", "join-edge-")  # and a restore adds no join token
+            kept = [token for token in expected["tokens"]["tokens"] if not token["name"].startswith(dropped)]
             expected["tokens"] = {"tokens": kept}
             eventually(lambda: len(call(fresh, "GET", "tokens")["tokens"]) <= len(kept), WAIT_S, "the revocations")
         assert self.data.changes(expected, fresh) == []

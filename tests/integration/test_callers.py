@@ -126,6 +126,6 @@ def test_list_survives_older_clients_an_upgrade_an_outage_and_a_rebuild(tmp_path
         for host in site.hosts:
             host.close()
         rebuilt = site.add(Host("r1", tmp_path), ROOT)
-        rebuilt.set_up("init", "--restore", backup, "--ca", identity)
+        rebuilt.set_up("init", "--restore", backup, "--ca", identity, warns=True)  # of its tokens
         rebuilt.token = (rebuilt.home / "operator.token").read_text().strip()
         assert callers(rebuilt) == ["default/web"]

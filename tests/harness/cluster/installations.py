@@ -57,11 +57,15 @@ class Host(Node):
         install(source, self.home)
         return self
 
-    def run(self, *arguments: str, profile: Path | str = "") -> str:
-        """Run a ``discovery`` command, and return its stdout. Raises :class:`OSError` if it fails or warns."""
+    def run(self, *arguments: str, profile: Path | str = "", warns: bool = False) -> str:
+        """Run a ``discovery`` command, and return its stdout. Raises :class:`OSError` if it fails.
+
+        Args:
+            warns: whether the command must print a warning. Otherwise it must not.
+        """
         command = [*self.prefix, f"DISCOVERY_PROFILE={profile}", str(self.program), *arguments]
         result = subprocess.run(command, capture_output=True, text=True, timeout=200, check=False)  # noqa: S603
-        if result.returncode or "warning" in result.stderr:
+        if result.returncode or ("warning" in result.stderr) != warns:
             raise OSError(
                 f"{self.id}: discovery {arguments[0]}: exit code {result.returncode}\n{result.stdout}{result.stderr}"
             )
@@ -98,9 +102,9 @@ class Host(Node):
         flags += ["--http-port", str(self.http_port), "--dns-port", str(self.dns_port)]
         return flags if isinstance(self, Edge) else [*flags, "--raft-port", str(self.raft_port)]
 
-    def set_up(self, *arguments: str) -> str:
+    def set_up(self, *arguments: str, warns: bool = False) -> str:
         """Run ``discovery init`` or ``discovery join``, and return its output. The daemon runs until :meth:`close`."""
-        output = self.run(*arguments, *self.set_up_flags(), profile=self.profile)
+        output = self.run(*arguments, *self.set_up_flags(), profile=self.profile, warns=warns)
         [line] = re.findall(r"^start +setsid (.+) </dev/null", output, re.M)
         self.start_command = [*shlex.split(line), "--dns-workers", str(self.workers)]
         if not isinstance(self, Edge):
