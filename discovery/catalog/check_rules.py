@@ -30,7 +30,7 @@ def authorize_alias(store: Store, access: Access, check: CheckRecord) -> None:
 
     An ID that no service has yet counts as a service name, which is the default ID.
     """
-    if check.kind == "alias" and check.agent and (id := alias_of(check)[1]):
+    if check.agent and (id := alias_of(check)[1]):
         entry = aliased_service(store, CatalogReader(store, ()), check)
         label = consul_names.label(id) if entry is None else entry.instance.spec.service
         if not access.allows("read", AccessTarget(consul_names.NAMESPACE, label)):

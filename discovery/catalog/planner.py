@@ -590,7 +590,8 @@ class CatalogPlan:
     def _put_check(self, check: CheckRecord, *, keep_status: bool) -> None:
         self._authorize_check(check)
         self._authorize_target(check)
-        check_rules.authorize_alias(self.plan.store, self._access, check)
+        if check.kind == "alias":  # reading the store costs a barrier
+            check_rules.authorize_alias(self.plan.store, self._access, check)
         self._displace(check)
         old = self._view.check_at(key_of(check))
         if old is not None and old.origin != check.origin:
