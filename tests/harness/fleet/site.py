@@ -99,7 +99,7 @@ class Host(consul_host.Host):
         self.agent.prefix = (*prefix, *self.clock.prefix)
 
     def request(self, method: str, path: str, body: object = None, **options: Any) -> HttpResponse:
-        """Send an HTTP request to the host's agent. The options are ``token`` and ``timeout_s``."""
+        """Send an HTTP request to the host's agent. The options are ``token``, ``timeout_s`` and a ``connection``."""
         with self.inside():
             return self.agent.request(method, path, body, **{"timeout_s": 12, **options})
 

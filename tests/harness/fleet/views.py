@@ -8,12 +8,14 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from http.client import HTTPConnection
 from typing import Any, Final
 
 from harness.fleet.model import BEATING, CONSUL, Entry, Model
 from harness.fleet.site import Host
 
 ZONES: Final = ("default.svc.cluster.local.", "service.consul.")
+READ_TIMEOUT_S: Final = 12.0
 WATCH_S: Final = 0.1
 WATCH_CUT_S: Final = 0.02
 WATCH_TIMEOUT_S: Final = 1.0
@@ -41,9 +43,9 @@ def resolve_all(host: Host, services: Collection[str]) -> dict[str, set[str]]:
     }
 
 
-def read(host: Host, path: str) -> tuple[Any, Mapping[str, str]]:
+def read(host: Host, path: str, connection: HTTPConnection | None = None) -> tuple[Any, Mapping[str, str]]:
     """Return the body and headers of a read. Raises :class:`OSError` unless it succeeds."""
-    response = host.request("GET", path, token=host.operator_token)
+    response = host.request("GET", path, token=host.operator_token, connection=connection)
     if response.status != 200:
         raise Unavailable(f"{host}: GET {path}: {response.status} {response.body[:200]!r}")
     return response.json(), response.headers
@@ -82,10 +84,13 @@ def full_view(host: Host, services: Collection[str]) -> View:
     """Return what a host shows through all interfaces."""
     view = native_view(host)
     view.alive |= resolve_all(host, services)
-    passing = [item for name in services for item in read(host, f"/v1/health/service/{name}?passing&stale")[0]]
-    view.alive["Consul health"] = {item["Service"]["Address"] for item in passing}
-    catalog = [item for name in services for item in read(host, f"/v1/catalog/service/{name}?stale")[0]]
-    view.listed["Consul catalog"] = {item["ServiceAddress"] for item in catalog}
+    with host.agent.connect(READ_TIMEOUT_S) as connection:  # a TLS handshake costs more than a read
+
+        def items(path: str) -> list[Any]:
+            return [item for name in services for item in read(host, path.format(name), connection)[0]]
+
+        view.alive["Consul health"] = {i["Service"]["Address"] for i in items("/v1/health/service/{}?passing&stale")}
+        view.listed["Consul catalog"] = {i["ServiceAddress"] for i in items("/v1/catalog/service/{}?stale")}
     view.own["agent/services"] = {item["Address"] for item in read(host, "/v1/agent/services")[0].values()}
     return view
 
