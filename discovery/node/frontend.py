@@ -137,6 +137,7 @@ class Frontend:
     def set_agent(self, agent: AgentInfo) -> None:
         """Replace the description of this agent, also while serving."""
         self.agent = agent
+        self.addresses.note(agent.address)
         if self._server is not None:
             assert isinstance(self._server.app, app.App)
             self._server.app.agent = agent

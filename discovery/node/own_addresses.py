@@ -63,12 +63,16 @@ class AddressWatch:
         """Yield a condition if a lost address is still in use."""
         return filter(None, [self._condition])
 
+    def note(self, address: str) -> None:
+        """Remember an advertised address if the host has it."""
+        if address not in self._had and host.has_address(address):
+            self._had = [*self._had, address][-ADDRESSES_MAX:]
+
     async def run(self) -> None:
         """Compare the addresses with the host's interfaces until canceled."""
         while True:
             agent = self._describe()
-            if agent.address not in self._had and host.has_address(agent.address):
-                self._had = [*self._had, agent.address][-ADDRESSES_MAX:]
+            self.note(agent.address)
             condition = diagnose(agent, [each for each in self._had if not host.has_address(each)], self._store())
             if condition is not None and condition != self._condition:
                 logger.warning("a lost address is still in use: this host %s; %s", condition.what, condition.remedy)
