@@ -23,6 +23,7 @@ from discovery.definitions.record_file import RecordFile
 from discovery.errors import NotApplied, OutcomeUnknown, RegistryError
 from discovery.keys.agents import AgentInfo
 from discovery.model import Group, InstanceRecord, Lease
+from discovery.raft.protocol.status import RaftStatus
 from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
 from discovery.traffic.health import CheckStatus
@@ -51,7 +52,10 @@ class State(Protocol):
         """The feature level in force."""
 
     def staleness_ms(self) -> int:
-        """Return the time since the last contact with a leader."""
+        """Return the time since the copy was last known to be current."""
+
+    def status(self) -> RaftStatus:
+        """Return the cluster status as this agent sees it."""
 
     async def renew_lease(self, id: int) -> Lease:
         """Renew a lease. Raises RegistryError."""
@@ -191,16 +195,25 @@ class Host:
     # Background tasks
 
     @property
-    def is_cut_off(self) -> bool:
-        """Whether the agent has had no contact with a leader for a while."""
+    def _is_stale(self) -> bool:
         return self._state.staleness_ms() >= limits.STALE_AFTER_S * 1000
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether the agent cannot write to the registry."""
+        return self._is_stale and not self._is_lagging_edge
+
+    @property
+    def _is_lagging_edge(self) -> bool:
+        """Whether its copy is stale, so that it sends no corrections, while it still forwards its clients' writes."""
+        return self._own_token is not None and self._is_stale and self._state.status().lagging
 
     async def watch(self) -> None:
         """Notice cuts and pauses, and let TTL checks run out in the host's DNS, until canceled."""
         while True:
             self._notice_pause()
             record = self.record
-            if record.in_contact and self.is_cut_off:
+            if record.in_contact and self._is_stale:
                 record.lose_contact(self.clock())
                 self.wake()
             if not record.is_settled or self._has_overrides:
@@ -290,15 +303,17 @@ class Host:
     def may_regain_contact(self) -> bool:
         """Whether the agent is out of contact, and nothing shows that it must stay so."""
         record = self.record
-        return not (record.in_contact or self.is_cut_off) and self.is_enabled and record.is_alive_in(self._state.store)
+        return not (record.in_contact or self._is_stale) and self.is_enabled and record.is_alive_in(self._state.store)
 
     def may_stay_alive(self) -> bool:
-        """Return false while the agent is cut off and knows of a dead service that the registry still serves.
+        """Return false while the agent knows of a dead service that the registry still serves, and cannot tell it.
 
         It may still be able to renew its lease. Letting that expire is then its only way to take the service out.
         """
-        if not (self.is_cut_off and self._has_overrides):
+        if not (self._is_stale and self._has_overrides):
             return True
+        if self._is_lagging_edge and not self.record.owes_failures:
+            return True  # the registry knows, although this copy does not show it yet
         store = self._state.store
         dead = (
             store.instance(*location)
@@ -386,7 +401,8 @@ class Host:
 
     def must_queue(self, name: Name) -> bool:
         """Return whether a report for an entry cannot go to the registry directly."""
-        return self.is_cut_off or name in self._corrections or self.record.is_behind(name)
+        is_behind = self.record.is_behind(name) and not self._is_lagging_edge  # its queue would not move
+        return self.is_cut_off or name in self._corrections or is_behind
 
     def requesting(self, name: Name) -> _Request:
         """Keep corrections of an entry out of the block, in which a client's request changes it."""

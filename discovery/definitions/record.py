@@ -471,6 +471,13 @@ class HostRecord:
         """Return whether the registry still has an entry that the host has removed."""
         return name in self._removed and self._removed[name].pending
 
+    @property
+    def owes_failures(self) -> bool:
+        """Whether the agent has accepted a deregistration or a failing report that the registry lacks."""
+        results = (result for item in self.items.values() for result in item.results.values())
+        pending = (result for result in results if result.source == "pending")
+        return bool(self.removals()) or any(result.status == "critical" for result in pending)
+
     def removals(self) -> list[Correction]:
         """Return the corrections that remove entries. They need no current store."""
         pending = ((name, removal) for name, removal in self._removed.items() if removal.pending)

@@ -7,6 +7,7 @@ import itertools
 import os
 import signal
 import threading
+import time
 
 import pytest
 
@@ -135,6 +136,23 @@ def test_lagging_host_acts_like_one_without_a_leader(site, role):
     eventually(lambda: readiness(host) == 200, WAIT_S, "the host to catch up")
     eventually(lambda: host.request("GET", INSTANCES, token=token).status == 401, WAIT_S, "the revocation")
     eventually(lambda: not has_stale_dns(host), WAIT_S, "the end of the stale marks")
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_lagging_edge_keeps_its_live_services_in_the_cluster(site):
+    edge, live, dead = site["n5"], next(_names), next(_names)
+    for name in (live, dead):
+        edge.call("PUT", "/v1/agent/service/register", {"Name": name, "Check": {"TTL": "15s", "Status": "passing"}})
+
+    with lagging(site, edge) as leader:
+        eventually(lambda: reports_lag(site, edge), WAIT_S, "the lag")
+        edge.call("PUT", f"/v1/agent/check/fail/service:{dead}")
+        assert leader.call("GET", f"/v1/health/service/{dead}?passing&consistent") == []
+        deadline = time.monotonic() + 30  # longer than the TTL, and than the lease of the edge
+        while time.monotonic() < deadline:
+            edge.call("PUT", f"/v1/agent/check/pass/service:{live}")
+            assert leader.query(f"{live}.service.consul").addresses == [edge.address]
 
 
 @pytest.mark.timeout(600)
