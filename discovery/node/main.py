@@ -98,6 +98,7 @@ class Node:
         self._bootstrap = Bootstrap(self._registry, self._raft, Path(settings.config.data_dir), settings.config.restore)
         self._member_reaper = MemberReaper(self._registry)
         self._raft.admin.after_removal = self._member_reaper.clean_up
+        self._raft.on_copy(self._registry.agents.claims.refused)
         self._raft.admin.before_change = self._registry.prepare_write
         self._self_registration = _create_self_registration(settings, self._registry)
         self._frontend = Frontend(settings, self._registry, self._certificates.renewer)

@@ -9,6 +9,7 @@ recover`` has replaced its cluster.
 from __future__ import annotations
 
 import logging
+import secrets
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
@@ -79,6 +80,7 @@ class Membership:
         self._newer_members: tuple[tuple[str, str, str], ...] = ()  # from a peer whose log is ahead of this node's
         self._newer_index = 0
         self.has_backup = self.starts_empty = False
+        self._process = secrets.token_hex(4)
         """Whether this node has a backup to restore, and whether it is known that no member has one."""
         self.replaced = False
         """Whether another data directory now has this node's id. Two nodes with one id must not dial the same peers."""
@@ -165,6 +167,7 @@ class Membership:
             identity.supersedes,
             self.has_backup,
             self.starts_empty,
+            self._process,
         )
 
     def check_size(self) -> None:
@@ -319,6 +322,11 @@ class Membership:
             return ""
         if is_foreign(identity, newcomer) and not is_foreign(identity, connected):
             return f"is a second node with the id {newcomer.node}: {classify_peer(identity, newcomer)[1]}"
+        if self.is_second_process(newcomer):
+            return (
+                f"has the data directory of {newcomer.node}, which is still connected. If it is a copy, stop it. If "
+                "that node has just rebooted, it is accepted once its old connection has ended"
+            )
         if connected.incarnation == newcomer.incarnation:
             return ""
         if newcomer.cluster == identity.cluster and newcomer.index > identity.index:
@@ -330,6 +338,13 @@ class Membership:
             f"is a second node with the id {newcomer.node}; the one at {connected.raft}, which has a different data "
             f"directory, is already connected. Stop it, or give it a different --id"
         )
+
+    def is_second_process(self, newcomer: Announcement) -> bool:
+        """Return whether another process with the newcomer's data directory, or a copy of it, is connected."""
+        first = self.announcements.get(newcomer.node)
+        if first is None or (first.cluster, first.incarnation) != (newcomer.cluster, newcomer.incarnation):
+            return False
+        return first.process not in ("", newcomer.process)
 
     def is_new_copy(self, newcomer: Announcement) -> bool:
         """Return whether the peer was recovered from a connected member's data directory and is not ignored yet."""

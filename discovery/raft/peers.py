@@ -70,6 +70,7 @@ class PeerManager:
         self.running: tuple[Engine, Driver] | None = None
         self.accepted: set[str] = set()
         """The connected nodes of this cluster. Only their messages reach the engine and the RPC handlers."""
+        self.on_copy: Callable[[str, str], None] = lambda node, host: None
         self._empty_peers: set[str] = set()  # connected nodes whose data directory belongs to no cluster yet
         self._last_configurations: tuple[Configuration, Configuration] | None = None
         self._stored_identity = members.identity
@@ -117,19 +118,21 @@ class PeerManager:
 
     # -- transport events ---------------------------------------------------------------------------------------------
 
-    def duplicate_reason(self, announcement: Announcement) -> str:
+    def duplicate_reason(self, announcement: Announcement, host: str) -> str:
         """Return why a second node with the id of a connected peer is rejected, or "" to accept it."""
-        # The peer may be a recovered copy of a running member, or the recovered member itself, whose old connection
-        # has not timed out yet. Only in the first case does the old connection respond to a ping.
-        if self._members.is_new_copy(announcement):
+        # The peer may be a copy of a running member, or the member itself after a reboot or a recovery, whose old
+        # connection has not timed out yet. Only in the first case does the old connection respond to a ping.
+        if self._members.is_new_copy(announcement) or self._members.is_second_process(announcement):
             ping = self.rpc.request(announcement.node, _PING_RPC, b"", _PING_TIMEOUT_S)
-            ping.add_done_callback(lambda _: self._on_original_pinged(announcement, ping))
+            ping.add_done_callback(lambda _: self._on_original_pinged(announcement, host, ping))
         return self._members.duplicate_reason(announcement)
 
-    def _on_original_pinged(self, copy: Announcement, ping: asyncio.Future[bytes]) -> None:
-        """Ignore a recovered copy if its original still runs in a cluster with a leader."""
+    def _on_original_pinged(self, copy: Announcement, host: str, ping: asyncio.Future[bytes]) -> None:
+        """Report a copy whose original still runs. Ignore a recovered one for good, if this cluster has a leader."""
         responded = isinstance(ping.exception(), NotFound | None)  # version 0.1.0 responds with NotFound
-        if responded and self.running is not None and self.running[0].status().leader:
+        if responded and copy.cluster == self._members.identity.cluster:
+            self.on_copy(copy.node, host)
+        elif responded and self.running is not None and self.running[0].status().leader:
             self._members.ignore_copy(copy)
             self._reevaluate()
 

@@ -47,7 +47,7 @@ class NameClaims:
         return "refuse" if claim.is_copy else "wait"
 
     def refused(self, name: str, address: str) -> None:
-        """Note that an edge at an address was refused, because another one has its name."""
+        """Note that an edge or a node at an address was refused, because another one has its name."""
         self._prune()
         self._refused.pop(name, None)
         self._refused[name] = (self._clock(), address)
@@ -58,7 +58,7 @@ class NameClaims:
             del self._refused[name]
 
     def conditions(self) -> dict[str, Condition]:
-        """Return the condition of each name that a second edge has recently claimed."""
+        """Return the condition of each name that a second host has recently claimed."""
         self._prune()
         return {
             name: Condition("duplicate_id", f"has a duplicate at {address}, which is refused", DUPLICATE_REMEDY)

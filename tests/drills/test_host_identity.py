@@ -274,3 +274,22 @@ def test_node_reports_its_lost_address_until_set_address(tmp_path: Path) -> None
         assert "web" not in n1.shell(f"discovery set-address {new}").stderr
         assert lookup(n1, "web") == new
         assert "no longer has the address" not in status(n1)
+
+
+def test_copy_of_a_node_with_its_address_is_refused_and_reported(tmp_path: Path) -> None:
+    with machines(tmp_path, ["n1", "n2", "n3", "w1", "clone"]) as (n1, n2, n3, w1, clone):
+        set_up([n1, n2, n3], w1)
+        n1.output("discovery leader --to n3")
+        copy_disk(n1, clone)
+        clone.output("cd /proc/sys/net/ipv4/conf/all; echo 1 > arp_ignore; echo 2 > arp_announce")
+        clone.output(f"ip address add {n1.address}/32 dev lo")  # as behind NAT
+        connections = log(n3).count("peer n1 connected")
+        start(clone, "serve")
+
+        eventually(lambda: conditions(n3, "n1") == ["duplicate_id"], 60, "the condition")
+        assert f"has a duplicate at {clone.address}" in status(n2)
+        assert log(n3).count("peer n1 connected") == connections
+        n1.output("discovery kv put key value")
+
+        clone.output(STOP)
+        eventually(lambda: conditions(n3, "n1") == [], 60, "the end of the condition")

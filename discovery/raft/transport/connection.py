@@ -47,7 +47,7 @@ class ConnectionOwner(Protocol):
     def handshake_started(self, connection: Connection) -> None:
         """Handle a new connection."""
 
-    def check_duplicate(self, announcement: Announcement) -> None:
+    def check_duplicate(self, announcement: Announcement, host: str) -> None:
         """Raise :class:`Refused` if another connection of this peer takes precedence."""
 
     def opened(self, connection: Connection, announcement: Announcement) -> None:
@@ -247,7 +247,7 @@ class Connection(asyncio.Protocol):
         response = self._handshake.feed(bytes(payload))
         announcement = self._handshake.peer if self._handshake.done else None
         if announcement is not None:
-            self._owner.check_duplicate(announcement)
+            self._owner.check_duplicate(announcement, self.host)
         if response is not None:
             self._write(response)
         if announcement is not None:

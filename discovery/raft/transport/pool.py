@@ -44,7 +44,7 @@ _WARNING_INTERVAL_S: Final = 10.0
 class TransportEvents(Protocol):
     """The callbacks of a transport's owner. They run in the event loop and must not block."""
 
-    def duplicate_reason(self, announcement: Announcement) -> str:
+    def duplicate_reason(self, announcement: Announcement, host: str) -> str:
         """Return why an authenticated peer must not replace the existing connection with its id, or "" if it may."""
 
     def rejected_by_peer(self, announcement: Announcement) -> None:
@@ -264,13 +264,13 @@ class Transport:
             del self._handshakes[victim]
             victim.close()
 
-    def check_duplicate(self, announcement: Announcement) -> None:
-        """Check a peer before its handshake is accepted.
+    def check_duplicate(self, announcement: Announcement, host: str) -> None:
+        """Check a peer at an IP address before its handshake is accepted.
 
         Raises:
             Refused: an existing connection with this id takes precedence.
         """
-        reason = self._events.duplicate_reason(announcement) if announcement.node in self._connections else ""
+        reason = self._events.duplicate_reason(announcement, host) if announcement.node in self._connections else ""
         if reason:
             raise Refused(reason)
 

@@ -39,7 +39,7 @@ class Peer:
         """Start listening and dialing."""
         await self.transport.start([self.sockets[self.node].dup()])
 
-    def duplicate_reason(self, announcement: Announcement) -> str:
+    def duplicate_reason(self, announcement: Announcement, host: str) -> str:
         return self.refusal
 
     def rejected_by_peer(self, announcement: Announcement) -> None:

@@ -108,7 +108,7 @@ def test_duplicate_node_does_not_replace_a_connected_member(n3):
         n1_announcement("other", cluster="d", index=99),
     ):
         assert "a second node with the id n1" in node.duplicate_reason(second)
-    assert not node.duplicate_reason(n1_announcement("n1")), "it was restarted"
+    assert not node.duplicate_reason(n1_announcement("n1")), "it has reconnected"
     assert not node.duplicate_reason(n1_announcement("replaced it", index=ADDED_AT + 1)), "this node is behind"
 
 
