@@ -148,12 +148,17 @@ class Engine:
         self._log_changed_at = frozen.now
         self._changes, self._transfer = ConfChanges(core, settings, self._stamped), LeadershipTransfer(core, settings)
         self._step_again = True
+        self._handlers = self._message_handlers()
+        self._log_end = core.wal.entries[-1][1:]
+        self._start_core()
+
+    def _start_core(self) -> None:
+        """Set the core's callbacks. A sole voter campaigns in the first pass."""
+        core = self._core
         core.on_elected, core.on_deposed, core.on_members = self._on_elected, self._on_deposed, self._on_members
         core.on_pack, core.on_apply = self._on_pack, self._on_apply
         if not core.voters:
             core.election_deadline = frozen.now
-        self._handlers = self._message_handlers()
-        self._log_end = core.wal.entries[-1][1:]
 
     def _restore(self, snapshot: SnapshotFile | None) -> None:
         """Load the snapshot, if there is one, and rebuild the configuration from it and the log."""
