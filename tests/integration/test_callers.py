@@ -23,6 +23,7 @@ WAIT_S = 60
 def explain(*arguments):
     """Return whether the call is possible, and the findings by code."""
     result = run_cli("explain", *arguments, "--json", code=None)
+    assert result.stdout, result.stderr
     document = json.loads(result.stdout)
     assert result.exit_code == (0 if document["mesh"]["may_call"] else 1)
     return document["mesh"]["may_call"], {finding["code"]: finding for finding in document["findings"]}
@@ -84,7 +85,8 @@ def test_list_survives_older_clients_an_upgrade_an_outage_and_a_rebuild(tmp_path
         assert edge.request("PUT", "/v1/agent/service/deregister/api").status == 200
         assert (callers(first), callers(edge)) == (["default/web"], None)
         assert edge.query("api.default").addresses == ["10.0.0.7"]
-        assert explain("api", "--from", "web", *at_edge)[0] is None
+        may_call, findings = explain("api", "--from", "web", *at_edge)
+        assert may_call is None, findings
 
         # Neither the edge's saved state nor a client's cache has the list, and it does not change again.
         client = stack.enter_context(Client([edge.url], token=edge.token))

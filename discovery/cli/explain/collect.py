@@ -24,6 +24,7 @@ from discovery.cli.explain import instances, mirrors, policy, target
 from discovery.cli.explain.facts import Facts, Gap, Host, Json, Lookup
 from discovery.cli.explain.target import Target
 from discovery.client import http
+from discovery.client.protocol import Unreachable
 from discovery.keys import consul_names
 from discovery.model import OWN_SERVICE, STATUSES, is_instance_id, is_name
 from discovery.naming import sites
@@ -110,7 +111,10 @@ class Collector:
     def _conditions(self) -> None:
         """Read the hosts' conditions. A server without a leader knows only its own."""
         cluster = self._facts.cluster or {}
-        agents = self._list(http.path("agents"), "agents") if "conditions" in cluster and cluster["leader"] else []
+        agents = []
+        if "conditions" in cluster and cluster["leader"]:
+            with contextlib.suppress(Unreachable):  # an edge forwards this request, and may just have been cut off
+                agents = self._list(http.path("agents"), "agents")
         hosts = [*agents, {**cluster, "name": cluster.get("node")}]
         self._facts.conditions = {host["name"]: host["conditions"] for host in hosts if host.get("conditions")}
 
