@@ -21,6 +21,7 @@ from discovery.conditions import DISK_REMEDY, RENEW_REMEDY, Condition
 from discovery.keys.agents import learns_members
 from discovery.security import rotation_plan
 
+SILENCE_MS_MAX: Final = 5_000
 LAG_ENTRIES_MAX: Final = 1_000  # a smaller lag is normal under load
 SYNC_S_MAX: Final = 0.1  # the mean fsync time above which a disk is reported as slow
 SYNCS_MIN: Final = 50  # one slow fsync among the first few does not indicate a slow disk
@@ -222,8 +223,15 @@ def _check_leader(view: ClusterView) -> Iterator[Finding]:
             yield Finding("problem", "", "has no leader as seen from this host", remedy)
 
 
+def _silent_members(view: ClusterView) -> set[str]:
+    """Return the members that do not answer the leader. A frozen one stays connected to the other followers."""
+    leaders = (node.cluster for node in view.reachable if node.cluster.get("leader") == node.id)
+    members = (member for cluster in leaders for member in cluster.get("members", ()))
+    return {member["id"] for member in members if (member.get("last_contact_ms") or 0) > SILENCE_MS_MAX}
+
+
 def _check_reachability(view: ClusterView) -> Iterator[Finding]:
-    alive = {str(member["id"]): bool(member["alive"]) for member in view.members}
+    alive = {member["id"] for member in view.members if member["alive"]} - _silent_members(view)
     for node in view.nodes:
         if not node.error:
             continue
@@ -237,7 +245,7 @@ def _check_reachability(view: ClusterView) -> Iterator[Finding]:
                 "a node that has the CA key then renews its certificate by itself"
             )
             yield Finding("problem", node.id, what, remedy)
-        elif alive.get(node.id):
+        elif node.id in alive:
             what = f"is connected to the cluster, but its HTTP API is not reachable from this host: {node.error}"
             remedy = "run `discovery status` on its host, or make its API reachable with --http and --http-advertise"
             if "address mismatch" in node.error.lower():

@@ -77,6 +77,11 @@ CASES: list[tuple[ClusterView, dict[str, str], dict[str, str]]] = [
         {},
     ),
     (view_with(n3=GONE), {}, {"n3": "its HTTP API is not reachable from this host"}),
+    (  # frozen: the kernel keeps its connections open
+        view_with(n3=GONE, n1=node("n1", {"members": [member("n3", last_contact_ms=60_000)]})),
+        {"n3": "is down"},
+        {},
+    ),
     (
         view_with(n2=node("n2", readiness_failures=(("dns_workers", "worker 1 is behind"),))),
         {"n2": "worker 1 is behind"},
