@@ -15,7 +15,8 @@ import asyncio
 import contextlib
 import logging
 import random
-from collections.abc import Sequence
+import re
+from collections.abc import Iterator, Sequence
 from typing import Final, NoReturn
 
 import aiohttp
@@ -23,6 +24,7 @@ import aiohttp
 from discovery import feature_levels, limits
 from discovery.api.edge.upstream import new_socket
 from discovery.client.async_http import describe_error
+from discovery.conditions import Condition
 from discovery.edge.replica import Replica
 from discovery.edge.transit import Transit
 from discovery.errors import ConfigError, CorruptData, NotApplied, Unavailable
@@ -46,6 +48,7 @@ SNAPSHOT_READ_TIMEOUT_S: Final = 30.0
 AVOID_S: Final = 3.0  # after the followed node has failed a write, the others get the writes first for this long
 RETRY_S_MAX: Final = 1.0
 WARNING_INTERVAL_S: Final = 10.0
+_CERTIFICATE_DATES: Final = re.compile("certificate (is not yet valid|has expired)")
 _FAILURES: Final = (aiohttp.ClientError, OSError, TimeoutError, frames.FeedError, CorruptData, ValueError)
 
 
@@ -85,6 +88,7 @@ class FeedClient:
         self._made_contact = False
         self._following_timeout: asyncio.Timeout | None = None
         self._successor = ""
+        self._reasons: Sequence[str] = ()  # why the last attempts ended
         self._next_read: asyncio.Task[int] | None = None
         self._reading_done = asyncio.Event()
         self._reading_done.set()
@@ -133,6 +137,7 @@ class FeedClient:
 
     def _log_failures(self, reasons: Sequence[str]) -> None:
         """Log why the feed ended. While no node can be followed, warn at intervals."""
+        self._reasons = reasons
         now = asyncio.get_running_loop().time()
         if self._made_contact:
             logger.info("stopped receiving changes from the node, reconnecting: %s", "; ".join(reasons))
@@ -140,6 +145,12 @@ class FeedClient:
         elif now - self._warned_at >= WARNING_INTERVAL_S:
             logger.warning("cannot follow any node, serving the last known state: %s", "; ".join(reasons))
             self._warned_at = now
+
+    def conditions(self) -> Iterator[Condition]:
+        """Yield a condition if this host's clock seems so far off that it rejects the certificates of all nodes."""
+        if self._reasons and not self.following and all(map(_CERTIFICATE_DATES.search, self._reasons)):
+            remedy = "compare `date -u` here and on the nodes. If both are right, run `discovery status` on a node"
+            yield Condition("clock", "rejects the dates of the nodes' certificates, so its clock may be wrong", remedy)
 
     def related(self, urls: Sequence[str]) -> list[str]:
         """Return the nodes that are not known to belong to an unrelated cluster. Raises NotApplied if there is none."""

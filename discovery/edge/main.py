@@ -301,7 +301,8 @@ class Edge:
         self._frontend.definition_errors = self._services.reconciler.error_count
         parts = (control, self._agent_loop, self._state_file, self._client_files, self._host, self._services.reconciler)
         self._replica.conditions += [part.conditions for part in parts]
-        self._replica.conditions.append(self._cluster.wall_clock.conditions)
+        self._replica.conditions += [self._cluster.wall_clock.conditions, self._feed_client.conditions]
+        self._frontend.addresses.is_copy = lambda: self._agent_loop.is_duplicate
         self._cluster.conditions = self._reported_conditions
         self._xds = self._xds_server() if settings.xds_fds else None
 

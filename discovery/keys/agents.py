@@ -32,8 +32,8 @@ NAME_TAKEN: Final = "another agent named"
 SAME_ID: Final = " and has the same ID"
 """Is part of that detail if the refused edge is a copy."""
 DUPLICATE_REMEDY: Final = (
-    "stop the second one, or start it with another --id. If it is a copy of a disk, empty its configuration and data "
-    "directories and run `discovery join` there (docs/deploy/hosts.md#vm-images)"
+    "stop the second one. If it is a copy of a disk, empty its configuration and data directories and run `discovery "
+    "join` there (docs/deploy/hosts.md#vm-images). A host that has not joined only needs another --id"
 )
 
 Role = Literal["node", "edge"]

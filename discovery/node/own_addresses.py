@@ -50,7 +50,11 @@ def diagnose(agent: AgentInfo, lost: Sequence[str], store: Store) -> Condition |
 
 
 class AddressWatch:
-    """The addresses of an agent's host. Run :meth:`run` as a task."""
+    """The addresses of an agent's host. Run :meth:`run` as a task.
+
+    Attributes:
+        is_copy: returns whether the agent's name is another host's, whose addresses this one has then not lost.
+    """
 
     def __init__(self, data_dir: Path, describe: Callable[[], AgentInfo], store: Callable[[], Store]) -> None:
         self._path = data_dir / FILE
@@ -58,10 +62,11 @@ class AddressWatch:
         self._store = store
         self._had = self._saved = read(data_dir)
         self._condition: Condition | None = None
+        self.is_copy: Callable[[], bool] = bool
 
     def conditions(self) -> Iterator[Condition]:
         """Yield a condition if a lost address is still in use."""
-        return filter(None, [self._condition])
+        return filter(None, [] if self.is_copy() else [self._condition])
 
     def note(self, address: str) -> None:
         """Remember an advertised address if the host has it."""

@@ -24,8 +24,8 @@ LAG_REMEDY: Final = (
     "faster than they are written"
 )
 _REVERTED_REMEDY: Final = (
-    "start the other nodes; it catches up by itself once they have elected a leader. If too few of them are intact, "
-    "run `discovery recover` on the one with the newest data (docs/recovery.md, A disk was reverted)"
+    "it catches up by itself once the other nodes have elected a leader, so start any that are down "
+    "(docs/recovery.md, A disk was reverted)"
 )
 
 

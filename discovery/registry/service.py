@@ -126,7 +126,7 @@ class Registry:
         self.current = asyncio.Event()
         self._feeding = False  # whether changes are being sent to the DNS workers
         self._catch_up_check: asyncio.Handle | None = None
-        self._was_reverted = False
+        self._was_reverted = self._was_lagging = False
         self._freshness_timer: asyncio.Handle | None = None
         self.waiting = ChangeNotifier(lambda: self.store)
         self.samples: list[Callable[[], Iterable[Sample]]] = []
@@ -332,12 +332,18 @@ class Registry:
             self._disk_health.broadcast()
             self._check_removal()
             self._publish_freshness()
-            self._log_reverted_disk()
+            self._log_conditions()
             await asyncio.sleep(STATE_INTERVAL_S)
 
-    def _log_reverted_disk(self) -> None:
-        """Log it once, also if the node has already repaired itself."""
-        if not self._was_reverted and (peer := self.consensus().status().reverted_by):
+    def _log_conditions(self) -> None:
+        """Log the start and the end of lag, and a reverted disk even if the node has already repaired itself."""
+        status = self.consensus().status()
+        if status.lagging and not self._was_lagging:
+            logger.warning("this node lags behind the leader; it refuses writes and marks its answers as stale")
+        elif self._was_lagging and not status.lagging:
+            logger.info("this node no longer lags behind the leader")
+        self._was_lagging = status.lagging
+        if not self._was_reverted and (peer := status.reverted_by):
             self._was_reverted = True
             logger.warning(
                 "this node started from an older copy of its data directory: it lacked entries that %s has seen it "

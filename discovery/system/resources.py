@@ -93,7 +93,7 @@ def report(what: str) -> None:
 def report_low_limit() -> None:
     """Report a limit of open files that is too low for ordinary use."""
     if _file_limit() < limits.OPEN_FILES_MIN:
-        report(f"may open fewer than {limits.OPEN_FILES_MIN} files")
+        report(f"may open only {_file_limit()} files, and needs at least {limits.OPEN_FILES_MIN}")
 
 
 def conditions() -> Iterator[Condition]:

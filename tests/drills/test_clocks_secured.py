@@ -92,6 +92,23 @@ def test_wrong_clock_during_join(clocks: HostClocks, tmp_path: Path, ahead_s: in
 
 
 @pytest.mark.long
+@pytest.mark.timeout(240)
+def test_edge_whose_clock_keeps_it_from_connecting_says_so(clocks: HostClocks, tmp_path: Path) -> None:
+    with secured_cluster(tmp_path, clocks=clocks) as secured:
+        edge = secured.edge
+        edge.terminate()
+        clocks[edge.id].set(-30 * DAY_S)
+        edge.start()
+
+        def conditions() -> list[str]:
+            return [condition["name"] for condition in edge.request("GET", "cluster").json()["conditions"]]
+
+        eventually(lambda: conditions() == ["clock"], 60, "the condition")
+        clocks[edge.id].set(0)
+        eventually(lambda: conditions() == [], 60, "the end of the condition")
+
+
+@pytest.mark.long
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("ahead_s", [5 * DAY_S, -5 * DAY_S])
 def test_wrong_clock_of_the_leader_during_rotations(clocks: HostClocks, tmp_path: Path, ahead_s: int) -> None:

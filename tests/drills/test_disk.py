@@ -249,7 +249,8 @@ def test_hanging_disk_is_reported_by_readiness_status_and_metrics(
         with contextlib.suppress(TimeoutError):
             assert put(leader, "hangs", timeout_s=1) in (503, 504)
         eventually(lambda: write_succeeds(other, "during-hang"), 30, "a write elsewhere")
-        eventually(lambda: ready(leader, "writes") == 503, what="the node to report not ready")
+        eventually(lambda: b"disk" in leader.request("GET", "/readyz").body, what="the node to report its disk")
+        assert ready(leader, "writes") == 503
         _assert_reports_hanging_disk(leader)
         problem = eventually(lambda: problems(other).get(leader.id), 30, "another node to report the problem")
         assert "the disk is not responding" in problem

@@ -112,6 +112,7 @@ def test_clone_of_an_edge_is_refused_and_reported(tmp_path: Path) -> None:
         eventually(lambda: conditions(n1, "w1") == ["duplicate_id"], 60, "the condition")
         for host in (n1, n2, n3, w1, clone):
             assert "docs/deploy/hosts.md#vm-images" in status(host), host.name
+        assert "set-address" not in status(clone)
         assert f"another agent named w1 is alive at {w1.address}" in log(clone)
         assert put(clone, "/v1/agent/service/deregister/plain") == 409
         assert put(clone, "/v1/agent/service/register", {"Name": "job"}) == 409

@@ -122,7 +122,7 @@ def test_lagging_host_acts_like_one_without_a_leader(site, role):
 
         assert as_operator(leader, "DELETE", f"/api/v1/tokens/{name}").status == 204
         assert host.request("PUT", f"/api/v1/kv/{name}", b"", token=token).status in (401, 503)
-        assert host.request("PUT", f"/v1/kv/{name}", b"", token=token).status in (403, 500)
+        assert host.request("PUT", f"/v1/kv/{name}", b"", token=token).status in (403, 500, 503)
         transfer = {"to": next(node for node in NODES if node not in (leader.name, host.name))}
         assert host.request("POST", "/api/v1/cluster/leader", transfer, token=token).status in (401, 503)
         assert as_operator(leader, "GET", f"/api/v1/kv/{name}").status == 404
@@ -165,7 +165,7 @@ def test_write_that_waits_for_the_end_of_a_cut_is_refused_if_its_token_was_revok
     eventually(lambda: has_stale_dns(host), WAIT_S, "a stale node")
 
     threading.Timer(0.5, site.network.heal).start()
-    assert host.request("PUT", f"/v1/kv/{name}", b"", token=token).status in (403, 500)
+    assert host.request("PUT", f"/v1/kv/{name}", b"", token=token).status in (403, 500, 503)
     eventually(lambda: readiness(host) == 200, WAIT_S, "the node to catch up")
     assert as_operator(leader, "GET", f"/v1/kv/{name}").status == 404
 

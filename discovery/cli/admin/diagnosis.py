@@ -212,6 +212,10 @@ def _check_leader(view: ClusterView) -> Iterator[Finding]:
         if any(node.removed for node in view.reachable):  # a recovery on this side could bring back an old state
             remedy = "see the removed or fenced nodes below; the cluster may be running on other nodes"
             yield Finding("problem", "", "has no leader as seen from this host", remedy)
+        elif not down and (reverted := _reverted_majority(view)):
+            intact = ", ".join(node.id for node in view.nodes if node.id not in reverted)
+            what = f"has no leader, because the disks of {', '.join(reverted)} were reverted"
+            yield Finding("problem", "", what, f"recover from a node that was not ({intact}). {RECOVER_REMEDY}")
         elif view.half_reachable:
             may_be_lost = down or any(dict(node.readiness_failures).keys() & {"history", "disk"} for node in view.nodes)
             yield Finding("problem", "", "has no leader", f"{action}. {RECOVER_REMEDY}" if may_be_lost else action)
@@ -221,6 +225,12 @@ def _check_leader(view: ClusterView) -> Iterator[Finding]:
                 f"If they are down, {action}. {RECOVER_REMEDY}"
             )
             yield Finding("problem", "", "has no leader as seen from this host", remedy)
+
+
+def _reverted_majority(view: ClusterView) -> list[str]:
+    """Return the nodes with a reverted disk, if the others are too few to elect a leader."""
+    reverted = [node.id for node in view.reachable if any(each.name == "reverted" for each in _conditions_of(node))]
+    return reverted if 2 * len(reverted) >= len(view.nodes) else []
 
 
 def _silent_members(view: ClusterView) -> set[str]:
@@ -255,7 +265,10 @@ def _check_reachability(view: ClusterView) -> Iterator[Finding]:
                 )
             yield Finding("advice", node.id, what, remedy)
         else:
-            remedy = f"start it with its data directory. If its disk is lost, {REPLACE_REMEDY.format(id=node.id)}"
+            remedy = (
+                "start it with its data directory. If it runs but its address has changed, run `discovery set-address "
+                f"IP` on its host. If its disk is lost, {REPLACE_REMEDY.format(id=node.id)}"
+            )
             yield Finding("problem", node.id, f"is down: {node.error}", remedy)
 
 
@@ -439,7 +452,7 @@ def _check_versions(view: ClusterView) -> Iterator[Finding]:
 def _check_cluster_size(view: ClusterView) -> Iterator[Finding]:
     voters = [member for member in view.members if member["role"] != "learner"]
     alive, majority = sum(bool(member["alive"]) for member in voters), len(voters) // 2 + 1
-    if len(voters) > 2 and alive == majority:
+    if len(voters) > 2 and alive == majority and view.has_leader:
         yield Finding(
             "problem", "", "will lose its quorum if one more node fails", "start or replace the members that are down"
         )
@@ -583,7 +596,7 @@ def _edge_failure(edge: Mapping[str, Any]) -> tuple[str, str]:
     if edge.get("contacted_nodes") != [] or edge["earlier_nodes"]:
         return (
             "has stopped contacting the cluster",
-            "start the edge. If it is running, its log names the cause, such as a bad link or a revoked token",
+            "start the edge. If it runs, its log names the cause, such as a bad link, a wrong clock or a revoked token",
         )
     if learns_members(edge["version"]):
         return "follows only nodes that are gone (all were replaced while it was away)", _REPAIR_EDGE

@@ -36,7 +36,9 @@ UNFENCE_WARNING: Final = """\
 This node returns to the cluster it belonged to before the recovery, without the writes made in the recovered cluster.
 Stop every node of the recovered cluster first. Otherwise both clusters accept writes until this one is fenced again."""
 NEXT_STEPS: Final = """\
-Start it with its usual options. Then start each other node on an empty data directory and run:
+Start it with its usual options. Then reset each other node, and run there the command that this prints:
+  discovery tokens join
+If the cluster is not from `discovery init`, start each other node on an empty data directory instead, and run:
   discovery members add ID --raft HOST:PORT"""
 
 

@@ -387,6 +387,7 @@ def revoke(name: str, as_json: bool, **connection: Any) -> None:
         else:
             response = options.send(node, "POST", f"{API}revocations", {"token": name})
             name = output.require_success(response).json()["name"]
+            output.note(f"revoked the token {name}" if name else "the token is revoked")
     if as_json:
         output.print_json({"revoked": name})
 

@@ -92,7 +92,7 @@ def require_success(response: Response, hint: str = "") -> Response:
             problem = response.json()
         fail(format_problem(response), hint=hint, problem=problem)
     if response.headers.get("x-registry-visible") == "false":
-        warn("the write succeeded, but a DNS worker has not applied it yet")
+        warn("the write succeeded, but the server that took it does not show it everywhere yet; see `discovery status`")
     if nodes := response.headers.get("x-registry-missing"):
         warn(f"the write succeeded, but is not yet visible on {nodes}")
     return response

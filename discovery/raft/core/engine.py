@@ -70,7 +70,7 @@ _APPLY_MAX: Final = 10_000
 """Limit on commands applied per pass, so that a node that is far behind still responds to its peers."""
 _STOP_SNAPSHOT_FRACTION: Final = 1 / 8
 """The part of the snapshot interval from which a stopping node saves more replay time than a snapshot takes."""
-_NOT_CONFIRMED: Final = "no leader confirmed the read in time"
+_NOT_CONFIRMED: Final = "no leader confirmed in time that this node is current"
 _MEMBER_ONLY_MESSAGES: Final = (
     messages.NextIndex,
     messages.ResponseVote,
@@ -449,6 +449,8 @@ class Engine:
         core = self._core
         if self._currency.is_lagging(frozen.now):
             return f"this node is {self._currency.stale_s(frozen.now):.0f} s behind the leader: use another node"
+        if self._guard.reported_by and not self._currency.is_known:
+            return "this node started from an older copy of its data, and has no leader: see `discovery status`"
         voters = len(core.configurations.active.voters())
         reachable = core.connected_voters() - (core.member_role != "voter")
         if 2 * reachable > voters:

@@ -298,7 +298,7 @@ def test_write_not_yet_visible_in_dns_prints_a_warning(cli, server) -> None:
     server.respond_with((204, {}, {"X-Registry-Visible": "false", "X-Registry-Missing": "n3"}))
     result = cli("deregister", "web", "web-0")
     assert result.exit_code == 0
-    assert "a DNS worker has not applied it yet" in result.stderr
+    assert "does not show it everywhere yet" in result.stderr
     assert "not yet visible on n3" in result.stderr
 
 

@@ -61,6 +61,14 @@ def with_quota(used: int, token_used: int = 0) -> ClusterView:
     return view_with(n1=node("n1", quotas=[quota]), n2=node("n2", quotas=[quota]))
 
 
+def test_reverted_majority_names_the_node_to_recover_from():
+    reverted = {"leader": None, "conditions": [{"name": "reverted", "what": "has an older copy", "remedy": "wait"}]}
+    nodes = {"n1": node("n1", reverted), "n2": node("n2", {"leader": None}), "n3": node("n3", reverted)}
+    finding = diagnose(view_with(cluster={"leader": None}, **nodes))[0]
+    assert finding.what == "has no leader, because the disks of n1, n3 were reverted"
+    assert finding.remedy.startswith("recover from a node that was not (n2)")
+
+
 GONE = node("n3", error="Connection refused")
 ONE = {"members": [member("n1")]}
 EXPIRY = "tls_certificate_expiry_timestamp_seconds"
