@@ -19,9 +19,9 @@ from harness.waiting import eventually
 
 SLOW_RATE: Final = "2mbit"
 BALLAST: Final = "/api/v1/kv/ballast/"
-BALLAST_KEYS: Final = 160
-BALLAST_KEY_BYTES: Final = 64 * 1024
-BALLAST_GAP_S: Final = 0.2  # still more than the slow link carries
+BALLAST_KEYS: Final = 26
+BALLAST_KEY_BYTES: Final = 400_000  # large, so that even a loaded machine writes faster than the link carries
+BALLAST_GAP_S: Final = 0.5  # still more than the slow link carries
 
 
 class Ballast:
