@@ -27,8 +27,8 @@ from discovery.catalog.fields import ConsulError
 from discovery.catalog.parsing import ServiceRegistration
 from discovery.catalog.planner import CatalogPlan
 from discovery.catalog.writer import CatalogBackend, CatalogWriter
-from discovery.command import Deregister, Register
-from discovery.errors import Conflict, Overloaded, PreconditionFailed
+from discovery.command import Deregister, Register, SetStatus
+from discovery.errors import Conflict, Forbidden, Overloaded, PreconditionFailed
 from discovery.keys import consul_names, consul_records
 from discovery.keys.agents import Caller
 from discovery.keys.consul_records import MAINTENANCE, CheckRecord, ServiceRecord
@@ -60,10 +60,13 @@ async def post(call: Call) -> web.StreamResponse:
     if holder and lock and holder.lock not in ("", lock) and agent_membership.is_alive(call.store, holder.name):
         return call.app.respond(200, codec.encode(Receipt("changed")), JSON)  # the sender may be a copy of that edge
     async with admitted(call, "correction"):
-        if correction.voucher:
-            call.access = await vouchers.redeem(call, correction.voucher, caller.agent)
         try:
+            if correction.voucher:
+                call.access = await vouchers.redeem(call, correction.voucher, caller.agent)
             outcome = await apply(call.registry, correction, caller, call.access, call.actor)
+        except Forbidden:
+            await keep_hold(call.registry, correction, caller.agent, call.actor)
+            raise
         except ConsulError as error:
             raise Conflict(error.text) from None
     return call.app.respond(200, codec.encode(Receipt(outcome)), JSON, {VISIBLE: "true"})
@@ -93,6 +96,18 @@ async def apply(
         if not error.errors:  # only a quota names a field
             raise
         return "full"
+
+
+async def keep_hold(registry: CatalogBackend, correction: Correction, agent: str, actor: str) -> None:
+    """Put back an operator's hold that a restore has undone. It adds nothing to DNS, so it needs no token."""
+    stored, record = entries.read(registry.store, agent, correction.name), correction.entry.instance
+    if not (correction.is_inherited and record and stored and stored.instance and stored.is_on(agent)):
+        return
+    if (service := stored.service) is None:
+        if (hold := hold_of(record.spec.status)) and not hold_of(stored.instance.spec.status):
+            await registry.write(SetStatus(*entries.location_of(stored.instance.spec), hold), actor=actor)
+    elif (hold := _operator_hold(correction.entry)) and not _operator_hold(stored):
+        await CatalogWriter(registry, actor).run(lambda catalog: catalog.set_hold(service, hold))
 
 
 def _needs_permission(correction: Correction) -> bool:

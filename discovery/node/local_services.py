@@ -23,7 +23,7 @@ from discovery.config.addresses import is_loopback
 from discovery.config.schema import Config
 from discovery.definitions.model import Definition
 from discovery.definitions.plan import View
-from discovery.errors import NotApplied
+from discovery.errors import Forbidden, NotApplied, Unauthorized
 from discovery.keys.agents import AgentInfo, Caller
 from discovery.keys.consul_records import CheckRecord
 from discovery.node.frontend import LOOPBACK
@@ -102,10 +102,14 @@ class NodeTransport:
         """Apply a correction. Raises Forbidden or Unauthorized if the token that registered its entry has ended."""
         if self._authorizer is not None and (correction.voucher or token):
             await self._registry.barrier()
-            if correction.voucher:
-                vouchers.token_of(self.store, correction.voucher)
-            else:
-                await self._authorizer.authenticate(token)
+            try:
+                if correction.voucher:
+                    vouchers.token_of(self.store, correction.voucher)
+                else:
+                    await self._authorizer.authenticate(token)
+            except (Forbidden, Unauthorized):
+                await corrections.keep_hold(self._registry, correction, self._agent.name, self._agent.address)
+                raise
         return await corrections.apply(self._registry, correction, self._caller, acl.FULL, self._agent.address)
 
     def _admit(self, check: CheckRecord) -> CheckRecord:

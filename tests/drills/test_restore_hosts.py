@@ -145,3 +145,21 @@ def test_agent_does_not_restore_an_entry_of_a_revoked_token(secured: SecuredClus
     eventually(lambda: ports(node, valid) == [80])
     eventually(lambda: f"cannot restore service '{revoked}'" in agent.log(), what="the refusal")
     assert ports(node, revoked) == []
+
+
+def test_drain_outlasts_a_restore_even_without_the_token_of_the_entry(secured: SecuredCluster, agent: Host) -> None:
+    node, consul, native = secured.node, f"drained-{agent.id}", f"held-{agent.id}"
+    token = node.create_token(consul, "register:default")
+    paths = [f"namespaces/default/services/{name}/instances/{name}" for name in (consul, native)]
+    register(agent, consul, token)
+    assert agent.request("PUT", paths[1], {"ttl": 600}, headers=bearer(token)).status == 201
+    backup = node.request("GET", "snapshot").body
+    for path in paths:
+        assert agent.request("PUT", f"{path}/status", {"status": "draining"}).status == 200
+    eventually(lambda: (agent.data / "host.json").read_text().count(f"{consul}.") == 2, what="both vouchers")
+    assert node.request("DELETE", f"tokens/{consul}").status == 204
+
+    restore(node, backup)
+
+    for path in paths:
+        eventually(lambda path=path: node.request("GET", path).json()["status"] == "draining", 20, f"{path} to drain")
