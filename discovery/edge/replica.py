@@ -217,6 +217,8 @@ class Replica:
 
     async def caught_up(self, history: str, revision: int) -> bool:
         """Wait briefly until this edge and its DNS workers serve a revision, and return whether they do."""
+        if self._is_lagging and (self.store.history != history or self.store.revision < revision):
+            return False  # waiting in vain would delay a client's next TTL report
         try:
             async with asyncio.timeout(CATCH_UP_S_MAX):
                 while self.store.history != history:

@@ -371,3 +371,13 @@ async def test_tokens_of_a_stale_node_count_once_it_is_current(registry) -> None
     replica.update_node_state(edge_frames.State("n1", 1, 9_000, 13, (), (token,)))
     replica.update_node_state(edge_frames.State("n1", 1, 0, 13))
     assert "web" in replica.store.token_table
+
+
+async def test_lagging_edge_does_not_wait_to_show_a_write(registry) -> None:
+    replica = Replica("e1", FeedHub())
+    replica.install(copy(registry), 10.0)
+    replica.note_receiving()
+    waiting = asyncio.create_task(replica.caught_up(registry.store.history, registry.store.revision + 1))
+    await asyncio.sleep(0)
+    assert waiting.done()
+    assert waiting.result() is False
