@@ -57,11 +57,11 @@ class _Node(installations.Host):
     def command(self) -> list[str]:
         return [*self.prefix, *self.start_command[:-2]]  # without --dns-workers
 
-    def set_up(self, *arguments: str) -> str:
+    def set_up(self, *arguments: str, warns: bool = False) -> str:
         (log := self.data / "discovery.log").unlink(missing_ok=True)
         self.starts += 1
         log.symlink_to(self._file("err"))  # it must outlast the disk
-        output = super().set_up(*arguments)
+        output = super().set_up(*arguments, warns=warns)
         self.process = cast(Any, _Detached(upgrade_status.find(self.data).supervisor))
         return output
 
