@@ -9,7 +9,6 @@ recover`` has replaced its cluster.
 from __future__ import annotations
 
 import logging
-import secrets
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
@@ -80,7 +79,7 @@ class Membership:
         self._newer_members: tuple[tuple[str, str, str], ...] = ()  # from a peer whose log is ahead of this node's
         self._newer_index = 0
         self.has_backup = self.starts_empty = False
-        self._process = secrets.token_hex(4)
+        self.process = ""  # see Announcement
         """Whether this node has a backup to restore, and whether it is known that no member has one."""
         self.replaced = False
         """Whether another data directory now has this node's id. Two nodes with one id must not dial the same peers."""
@@ -167,7 +166,7 @@ class Membership:
             identity.supersedes,
             self.has_backup,
             self.starts_empty,
-            self._process,
+            self.process,
         )
 
     def check_size(self) -> None:

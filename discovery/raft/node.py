@@ -14,6 +14,7 @@ import contextlib
 import ipaddress
 import logging
 import random
+import secrets
 import socket
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -112,6 +113,7 @@ class Raft:
         self._members = Membership(
             self._directory, identity, configured, http=config.http, version=config.version, level=config.level
         )
+        self._members.process = secrets.token_hex(4)
         self._members.check_size()
         self._members.warn_about_peer_options()
         self._peers = PeerManager(
