@@ -35,8 +35,11 @@ def ports(node: Node, service: str) -> list[int]:
     return [entry["ServicePort"] for entry in node.request("GET", f"/v1/catalog/service/{service}").json()]
 
 
-def restore(node: Node, backup: bytes) -> None:
-    assert node.request("PUT", "snapshot?force=true", backup).status == 200
+def restore(secured: SecuredCluster, backup: bytes) -> None:
+    """Restore a backup, and wait until the edge has loaded it, if it runs."""
+    assert secured.node.request("PUT", "snapshot?force=true", backup).status == 200
+    if secured.edge.process is not None:
+        eventually(lambda: secured.edge.request("GET", "cluster?consistency=strong").status == 200)
 
 
 def test_restore_undoes_only_a_deregistration_from_another_host(
@@ -64,7 +67,7 @@ def test_restore_undoes_only_a_deregistration_from_another_host(
     agent.start()
     agent.wait_ready()
 
-    restore(node, backup)
+    restore(secured, backup)
 
     eventually(lambda: ports(node, own) == ports(node, stopped) == [], what="the agent's corrections")
     eventually(lambda: ports(node, moved) == [81], what="the latest definition")
@@ -86,7 +89,7 @@ def test_deregistration_by_a_local_client_is_final_on_every_route(
     else:
         assert agent.request("DELETE", path.format(service)).status == 204
 
-    restore(node, backup)
+    restore(secured, backup)
 
     eventually(lambda: ports(node, service) == [], what="the agent's correction")
 
@@ -100,7 +103,7 @@ def test_restore_brings_back_an_instance_under_its_lease(secured: SecuredCluster
     assert other.request("DELETE", mistaken).status == 204
     assert agent.request("DELETE", own).status == 204
 
-    restore(node, backup)
+    restore(secured, backup)
 
     eventually(lambda: node.request("GET", own).status == 404, what="the agent's correction")
     assert agent.request("PUT", f"{mistaken}/heartbeat?lease={lease}").status == 200
@@ -117,14 +120,14 @@ def test_restore_keeps_a_deregistration_that_the_host_missed_before_the_backup(s
     assert edge.terminate() == 0
     deregister_from_another_host(secured, edge, "missed")
 
-    restore(node, node.request("GET", "snapshot").body)
+    restore(secured, node.request("GET", "snapshot").body)
     edge.start()
     edge.wait_ready()
 
     eventually(lambda: edge.request("PUT", REGISTER, {"Name": "later"}).status == 200)
     eventually(lambda: not edge.query("missed.default").answers)
     assert ports(node, "missed") == []
-    restore(node, early_backup)
+    restore(secured, early_backup)
     eventually(lambda: ports(node, "returned") == [81], what="the registration that followed the deregistration")
 
 
@@ -140,7 +143,7 @@ def test_agent_does_not_restore_an_entry_of_a_revoked_token(secured: SecuredClus
     assert node.request("DELETE", f"tokens/{revoked}").status == 204
     node.create_token(revoked, "register")
 
-    restore(node, backup)
+    restore(secured, backup)
 
     eventually(lambda: ports(node, valid) == [80])
     eventually(lambda: f"cannot restore service '{revoked}'" in agent.log(), what="the refusal")
@@ -159,7 +162,7 @@ def test_drain_outlasts_a_restore_even_without_the_token_of_the_entry(secured: S
     eventually(lambda: (agent.data / "host.json").read_text().count(f"{consul}.") == 2, what="both vouchers")
     assert node.request("DELETE", f"tokens/{consul}").status == 204
 
-    restore(node, backup)
+    restore(secured, backup)
 
     for path in paths:
         eventually(lambda path=path: node.request("GET", path).json()["status"] == "draining", 20, f"{path} to drain")
