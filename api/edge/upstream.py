@@ -15,7 +15,9 @@ from typing import Final
 
 import aiohttp
 import msgspec
-from aiohttp import hdrs
+from aiohttp import ClientTimeout, hdrs
+from aiohttp.connector import Connection
+from aiohttp.tracing import Trace
 from yarl import URL
 
 from discovery import limits
@@ -172,6 +174,31 @@ class _Lane:
             raise Overloaded("timed out waiting for a free connection to a node; retry later") from None
 
 
+class ResettingConnector(aiohttp.TCPConnector):
+    """A pool that resets a connection in place of closing it, so that an abandoned request cannot arrive later.
+
+    TLS would wait 30 s for the peer's ``close_notify``, and the kernel would retransmit the request meanwhile.
+    """
+
+    def __init__(self) -> None:
+        super().__init__(limit=0, keepalive_timeout=IDLE_S_MAX, socket_factory=_new_socket)
+
+    async def connect(self, req: aiohttp.ClientRequest, traces: list[Trace], timeout: ClientTimeout) -> Connection:  # noqa: ASYNC109
+        """Return a connection that is reset unless it returns to the pool."""
+        connection = await super().connect(req, traces, timeout)
+        transport, loop = connection.transport, asyncio.get_running_loop()
+
+        def reset_if_closed() -> None:
+            if transport is not None and transport.is_closing():
+                transport.abort()
+
+        def on_release() -> None:
+            loop.call_soon(reset_if_closed)  # the pool has not decided yet
+
+        connection.add_callback(on_release)
+        return connection
+
+
 class Upstream:
     """A connection pool to the followed nodes.
 
@@ -321,9 +348,9 @@ class Upstream:
             raise OSError("this edge is shutting down")
         if self._session is None:
             self._session = aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=IDLE_S_MAX, socket_factory=new_socket),
+                connector=ResettingConnector(),
                 cookie_jar=aiohttp.DummyCookieJar(),
-                timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_TIMEOUT_S),
+                timeout=ClientTimeout(total=None, connect=CONNECT_TIMEOUT_S),
                 auto_decompress=False,
                 skip_auto_headers=_AUTO_HEADERS,
                 middlewares=(_never_repeat,),
@@ -408,7 +435,7 @@ def _failure_of(error: Exception) -> _Failure:
     return _Failure(f"the connection failed ({type(error).__name__})", sent=True)
 
 
-def new_socket(address: aiohttp.AddrInfoType) -> socket.socket:
+def _new_socket(address: aiohttp.AddrInfoType) -> socket.socket:
     """Return a socket that notices within seconds if the node's host vanishes.
 
     Closing it discards unsent data, so that an abandoned request does not arrive when a partition heals.

@@ -22,7 +22,7 @@ from typing import Final, NoReturn
 import aiohttp
 
 from discovery import feature_levels, limits
-from discovery.api.edge.upstream import new_socket
+from discovery.api.edge.upstream import ResettingConnector
 from discovery.client.async_http import describe_error
 from discovery.conditions import Condition
 from discovery.edge.replica import Replica
@@ -108,7 +108,7 @@ class FeedClient:
         Raises ConfigError if the cluster serves another zone and no state is known.
         """
         failures, clock = 0, asyncio.get_running_loop().time
-        connector = aiohttp.TCPConnector(limit=0, socket_factory=new_socket)
+        connector = ResettingConnector()
         async with aiohttp.ClientSession(connector=connector, cookie_jar=aiohttp.DummyCookieJar()) as self._session:
             try:
                 while True:
