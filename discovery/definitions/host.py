@@ -451,6 +451,12 @@ class Host:
             if self.record.version != self._saved_version:
                 await self.save()
 
+    def reporting(self, id: str, status: CheckStatus, output: str, at_s: float) -> None:
+        """Note a report that a lagging edge is about to forward, so that its DNS does not wait for the slow link."""
+        if self._is_lagging_edge:
+            self.record.report(id, status, output, at_s, is_acknowledged=False)
+            self._publish()
+
     def reported(self, id: str, status: CheckStatus, output: str, token: str, at_s: float) -> None:
         """Note a report that the registry has acknowledged."""
         if (name := self.record.ttl_check(id)) is not None:

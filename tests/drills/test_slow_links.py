@@ -13,6 +13,7 @@ import pytest
 
 from harness.cluster.hosts import DNS_PORT
 from harness.cluster.requirements import require_client, require_tool
+from harness.fleet.clients import attempt
 from harness.fleet.plan import NODES
 from harness.fleet.site import empty_site
 from harness.waiting import eventually
@@ -153,6 +154,49 @@ def test_lagging_edge_keeps_its_live_services_in_the_cluster(site):
         while time.monotonic() < deadline:
             edge.call("PUT", f"/v1/agent/check/pass/service:{live}")
             assert leader.query(f"{live}.service.consul").addresses == [edge.address]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_lagging_edge_resolves_its_live_service_while_it_loads_a_restored_state(site):
+    edge, name, leader = site["n5"], next(_names), leader_of(site)
+    for number in range(25):  # the link needs 40 s for them
+        assert as_operator(leader, "PUT", f"/api/v1/kv/large/{number}", os.urandom(400_000)).status == 200
+    backup = as_operator(leader, "GET", "/api/v1/snapshot").body
+    edge.call("PUT", "/v1/agent/service/register", {"Name": name, "Check": {"TTL": "8s", "Status": "passing"}})
+
+    site.network.limit_bandwidth(edge.number, SLOW)
+    try:
+        assert as_operator(leader, "PUT", "/api/v1/snapshot?force=true", backup).status == 200
+        deadline = time.monotonic() + 20
+        while time.monotonic() < deadline:
+            attempt(edge, "PUT", f"/v1/agent/check/pass/service:{name}", timeout_s=1)
+            assert edge.query(f"{name}.service.consul").addresses == [edge.address]
+    finally:
+        site.network.limit_bandwidth(edge.number, "")
+
+    eventually(lambda: leader.query(f"{name}.service.consul").addresses, WAIT_S, "the agent's correction")
+    assert as_operator(leader, "DELETE", "/v1/kv/large/?recurse").status == 200
+
+
+def has_unsent_data(host):
+    connections = host.run(require_tool("ss", "iproute2"), "--tcp", "--numeric", "--no-header").stdout.splitlines()
+    return any(int(connection.split()[2]) for connection in connections)
+
+
+@pytest.mark.timeout(600)
+def test_write_that_an_edge_gave_up_does_not_arrive_after_the_cut(site):
+    edge, leader, path = site["n4"], leader_of(site), f"/api/v1/kv/{next(_names)}"
+    assert as_operator(edge, "PUT", path, b"first").status == 200  # it leaves a connection open
+    site.network.isolate(edge.number)
+    assert as_operator(edge, "PUT", path, b"abandoned").status == 504
+    assert as_operator(leader, "PUT", path, b"latest").status == 200
+
+    site.network.heal()
+    eventually(lambda: readiness(edge) == 200, WAIT_S, "the edge to catch up")
+    eventually(lambda: not has_unsent_data(edge), WAIT_S, "the retransmissions")
+
+    assert as_operator(leader, "GET", f"{path}?consistency=strong").body == b"latest"
 
 
 @pytest.mark.timeout(600)
