@@ -264,14 +264,16 @@ class FeedClient:
             self.servers.learn(self._replica.store.history, random.sample(urls, len(urls)))
             if not self.following:
                 self.servers.served(self.url)
+        must_leave = state.stale_ms >= READ_TIMEOUT_S * 1000 and len(self.servers.urls) > 1
         if not self.following:
             self.following = self._made_contact = True
             self._refused_histories.pop(self.url, None)
             self.synced.set()
-            logger.info("following %s from revision %d", self.url, self._replica.store.revision)
+            if not must_leave:
+                logger.info("following %s from revision %d", self.url, self._replica.store.revision)
         if preferred := self.servers.claim_return(self.url):
             self._returning = asyncio.create_task(self._return_to(preferred), name="return")
-        if state.stale_ms >= READ_TIMEOUT_S * 1000 and len(self.servers.urls) > 1:
+        if must_leave:
             self._made_contact = False
             raise FollowError(f"the node has had no leader, or has lagged, for {state.stale_ms / 1000:.0f} s")
 

@@ -211,6 +211,15 @@ async def test_edge_leaves_a_leaderless_node_and_reports_its_staleness(registry)
             assert {"reads", "writes"} in [problem.areas for problem in edge.replica.readiness()]
 
 
+async def test_edge_does_not_log_each_turn_among_leaderless_nodes(registry, caplog) -> None:
+    caplog.set_level("INFO")
+    registry.stale_ms = 60_000
+    async with serving(registry) as first, serving(registry) as second, following(first, second) as edge:
+        await until(lambda: edge.follower.switches >= 3)
+    assert "following http" not in caplog.text
+    assert caplog.text.count("cannot follow any node") == 1
+
+
 async def test_edge_rejects_a_cluster_with_another_zone(client) -> None:
     async with following(client, zone="corp.example") as edge:
         with pytest.raises(ConfigError, match=r"use --zone cluster\.local"):
