@@ -79,6 +79,7 @@ def test_wrong_clock_during_init(clocks: HostClocks, tmp_path: Path, ahead_s: in
     with closing(Host("n1", tmp_path)) as host, patch.dict(os.environ, DISCOVERY_PROFILE=str(host.profile)):
         set_up_with_wrong_clock(host, clocks["n1"], ahead_s, "init")
         wait_until_healthy()
+        assert ("2 tokens dated in the future" in run_cli("status").stdout) == (ahead_s > 0)
 
 
 @pytest.mark.long

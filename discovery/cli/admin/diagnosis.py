@@ -47,6 +47,7 @@ REPLACE_REMEDY: Final = (
     "and run `discovery members add {id} --raft HOST:PORT`"
 )
 TOKEN_URGENT_S: Final = 24 * 3600.0
+TOKEN_EARLY_S_MAX: Final = 3600.0
 OVERLAP_URGENT_S: Final = 15 * 60.0
 TOKENS_SHOWN_MAX: Final = 10
 _REPAIR_EDGE: Final = (
@@ -556,6 +557,14 @@ def _time_left(seconds: float) -> str:
     return "less than 2 minutes"
 
 
+def _check_token_dates(view: ClusterView) -> Iterator[Finding]:
+    now = max((node.now for node in view.nodes), default=0.0)
+    tokens = (token for token in view.tokens if token["expires"] and token["expires"] > token["created"])
+    if names := [token["name"] for token in tokens if _left_s(token["created"], now) > TOKEN_EARLY_S_MAX]:
+        what = f"has {_plural(len(names), 'token')} dated in the future, which may last too long: {', '.join(names)}"
+        yield Finding("advice", "", what, "a clock was or is wrong; run `discovery tokens revoke NAME` for each")
+
+
 def _check_host_tokens(view: ClusterView) -> Iterator[Finding]:
     tokens = {token["name"]: token["allow"] for token in view.tokens if not token["expires"]}
     edges = [agent["name"] for agent in view.agents if agent["role"] == "edge"]
@@ -634,6 +643,7 @@ RULES: Final[tuple[Callable[[ClusterView], Iterator[Finding]], ...]] = (
     _check_certificates,
     _check_rotations,
     _check_tokens,
+    _check_token_dates,
     _check_host_tokens,
     _check_conditions,
     _check_cluster_size,
