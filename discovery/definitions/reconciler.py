@@ -40,6 +40,7 @@ PASS_INTERVAL_S: Final = 0.02
 REFUSAL_RETRY_S: Final = 10.0
 SCAN_INTERVAL_S: Final = 300.0
 """A scan of the store also finds a registration that timed out, and was applied after its file had been removed."""
+_NO_PROOF: Final = "this edge has saved no proof of its client's token; it saves none for an `operate` token"
 OUTAGE_WARNING_S: Final = 30.0
 RELOAD_WAIT_S: Final = 10.0
 CONCURRENT_REGISTRATIONS_MAX: Final = 16
@@ -244,6 +245,8 @@ class Reconciler:
                 outcome = await self._send_correction(correction)
             except (ConsulError, ClientError) as error:
                 reason = error.text if isinstance(error, ConsulError) else error.detail
+                if isinstance(error, Forbidden) and correction.action == "restore" and name not in host.tokens:
+                    reason = f"{_NO_PROOF}. With the edge's own token: {reason}"
                 log.warning(
                     "correction refused, leaving it to the client: cannot %s %s: %s", correction.action, name, reason
                 )

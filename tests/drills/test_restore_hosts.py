@@ -150,6 +150,17 @@ def test_agent_does_not_restore_an_entry_of_a_revoked_token(secured: SecuredClus
     assert ports(node, revoked) == []
 
 
+def test_restarted_edge_says_why_it_cannot_restore_the_entry_of_an_operator(secured: SecuredCluster) -> None:
+    edge, backup = secured.edge, secured.node.request("GET", "snapshot").body
+    register(edge, "of-operator")
+    assert edge.terminate() == 0
+    edge.restart()
+
+    restore(secured, backup)
+
+    eventually(lambda: "cannot restore service 'of-operator': this edge has saved no proof" in edge.log())
+
+
 def test_drain_outlasts_a_restore_even_without_the_token_of_the_entry(secured: SecuredCluster, agent: Host) -> None:
     node, consul, native = secured.node, f"drained-{agent.id}", f"held-{agent.id}"
     token = node.create_token(consul, "register:default")
