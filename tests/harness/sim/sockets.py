@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import aiohttp
 
+from discovery.api.edge.upstream import IDLE_S_MAX
 from harness.sim.event_loop import SimLoop
 from harness.sim.network import Network
 
@@ -75,9 +76,9 @@ class Sockets:
         client.start(protocol)
         return client
 
-    def connector(self, **options: Any) -> aiohttp.BaseConnector:
-        """Return a replacement for an :class:`aiohttp.TCPConnector` of the running process."""
-        options.pop("socket_factory", None)
+    def connector(self) -> aiohttp.BaseConnector:
+        """Return a replacement for a :class:`discovery.api.edge.upstream.ResettingConnector` of the running process."""
+        options: dict[str, Any] = {"limit": 0, "keepalive_timeout": IDLE_S_MAX}
         source = self.current_host()
         return _Connector(lambda protocol, address: self.connect(protocol, source, self._hosts[address]), **options)
 
