@@ -18,16 +18,22 @@ from msgspec import structs
 
 from discovery import limits
 from discovery.access.acl import AccessTarget
-from discovery.api.agents.entries import Location, Name
+from discovery.api.agents.entries import Location, Name, name_of
 from discovery.api.auth import request_token
-from discovery.api.consul.protocol.request import ConsulRequest, decode_object, report_of, with_plain_errors
+from discovery.api.consul.protocol.request import (
+    ConsulRequest,
+    decode_folded,
+    decode_object,
+    report_of,
+    with_plain_errors,
+)
 from discovery.api.handlers import instances, registrations
 from discovery.api.http.body import read_body
 from discovery.api.http.server import Connection
 from discovery.api.request.context import CLIENT, Call
 from discovery.api.request.router import Route
 from discovery.api.schema import codec
-from discovery.catalog.fields import ConsulError, string_field
+from discovery.catalog.fields import ConsulError, object_field, string_field
 from discovery.errors import InvalidInput, NotApplied, NotFound, RegistryError, ServerError
 from discovery.keys import consul_names
 from discovery.traffic.health import CheckStatus
@@ -62,7 +68,6 @@ class Host(Protocol):
     def reported(self, id: str, status: CheckStatus, output: str, token: str, at_s: float) -> None: ...
     async def accept_report(self, id: str, status: CheckStatus, output: str, at_s: float) -> bool: ...
     async def withdraw(self, name: Name) -> None: ...
-    def undoable(self) -> set[Name]: ...
     def deregistered(self, names: Iterable[Name]) -> None: ...
     def renewing(self, name: Name, lease: int, token: str, *, is_active: bool = True, sent_s: float = ...) -> bool: ...
     def died(self, name: Name, lease: int) -> None: ...
@@ -123,7 +128,12 @@ async def _note_deregistration(
     """Keep a restore from undoing what a local client has removed, or would have if the registry still had it."""
     if not _is_local(call):
         return await handler(call)
-    earlier, status = host.undoable(), 500
+    if call.request.method != "DELETE":
+        await _read_body(call)
+    try:
+        names, status = named(call), 500
+    except ConsulError:
+        return await handler(call)  # it reports the error
     try:
         response = await handler(call)
         status = response.status
@@ -133,7 +143,33 @@ async def _note_deregistration(
         raise
     finally:
         if status < 300 or status == 404 or status >= 500:
-            host.deregistered(named(call) | (host.undoable() - earlier))
+            host.deregistered(names)
+
+
+def _named_in_path(call: Call) -> set[Name]:
+    stored = call.store.instance(*_location(call))  # it may be a Consul service
+    return {Name.of_instance(*_location(call)) if stored is None else name_of(call.store, stored.spec)}
+
+
+def _own_service(call: Call, node: str, id: str) -> set[Name]:
+    return {Name("service", id)} if node in (call.caller.agent, consul_names.CLUSTER_NODE) else set()
+
+
+def _named_in_catalog_request(call: Call) -> set[Name]:
+    fields = decode_object(call.body)
+    return _own_service(call, string_field(fields, "Node"), string_field(fields, "ServiceID"))
+
+
+def _named_in_transaction(call: Call) -> set[Name]:
+    names: set[Name] = set()
+    operations = decode_folded(call.body)
+    for operation in operations if isinstance(operations, list) else ():
+        fields = object_field(operation, "Service") if isinstance(operation, dict) else {}
+        if string_field(fields, "Verb").lower().startswith("delete"):
+            service = object_field(fields, "Service")
+            id = string_field(service, "ID") or string_field(service, "Service")
+            names |= _own_service(call, string_field(fields, "Node"), id)
+    return names
 
 
 # Registrations
@@ -313,13 +349,13 @@ _WRAPPERS: Final[dict[tuple[str, str], Wrapper]] = {
     ("DELETE", "instance"): _deregister_instance,
 }
 _DEREGISTRATIONS: Final[dict[tuple[str, str], Callable[[Call], set[Name]]]] = {
-    ("DELETE", "instance"): lambda call: {Name.of_instance(*_location(call))},
+    ("DELETE", "instance"): _named_in_path,
     ("PUT", "consul_agent_service_deregister"): lambda call: {Name("service", call.parameters["id"])},
-    ("PUT", "consul_catalog_deregister"): lambda _: set(),
-    ("POST", "consul_catalog_deregister"): lambda _: set(),
-    ("PUT", "consul_txn"): lambda _: set(),
+    ("PUT", "consul_catalog_deregister"): _named_in_catalog_request,
+    ("POST", "consul_catalog_deregister"): _named_in_catalog_request,
+    ("PUT", "consul_txn"): _named_in_transaction,
 }
-"""The requests that can deregister a service, each with the entries that its path names."""
+"""The requests that can deregister a service, each with the entries that it names."""
 _WITHDRAWALS: Final = frozenset(
     {
         *_DEREGISTRATIONS,

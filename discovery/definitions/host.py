@@ -496,10 +496,6 @@ class Host:
         await self.save()
         self._require_saved(version)
 
-    def undoable(self) -> set[Name]:
-        """Return the removed entries that a restore can bring back."""
-        return set(self.record.undoable())
-
     def deregistered(self, names: Iterable[Name]) -> None:
         """Note that a local client has asked for the removal of these entries."""
         for name in names:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import http.client
 import socket
 from collections.abc import Iterator
 
@@ -77,14 +79,17 @@ def test_restore_undoes_only_a_deregistration_from_another_host(
     assert f"removed service '{mistaken}'" not in agent.log()
 
 
-@pytest.mark.parametrize("path", ["namespaces/default/services/{0}/instances/{0}", "/v1/catalog/deregister"])
+@pytest.mark.parametrize("path", ["namespaces/default/services/{0}/instances/{0}", "/v1/catalog/deregister", "/v1/txn"])
 def test_deregistration_by_a_local_client_is_final_on_every_route(
     secured: SecuredCluster, agent: Host, path: str
 ) -> None:
     node, service = secured.node, f"final-{agent.id}-{len(path)}"
     register(agent, service, Port=80)
     backup = node.request("GET", "snapshot").body
-    if path.startswith("/v1/"):
+    if path == "/v1/txn":
+        deletion = {"Verb": "delete", "Node": agent.id, "Service": {"ID": service}}
+        assert agent.request("PUT", path, [{"Service": deletion}]).status == 200
+    elif path.startswith("/v1/"):
         assert agent.request("PUT", path, {"Node": agent.id, "ServiceID": service}).status == 200
     else:
         assert agent.request("DELETE", path.format(service)).status == 204
@@ -92,6 +97,25 @@ def test_deregistration_by_a_local_client_is_final_on_every_route(
     restore(secured, backup)
 
     eventually(lambda: ports(node, service) == [], what="the agent's correction")
+
+
+def test_local_request_does_not_make_a_concurrent_deregistration_final(secured: SecuredCluster) -> None:
+    node, edge = secured.node, secured.edge
+    register(edge, "bystander", node.create_token("bystander", "register:default"), Port=80)
+    backup = node.request("GET", "snapshot").body
+    body = b'{"Node": "e1", "ServiceID": "unrelated"}'
+    with contextlib.closing(http.client.HTTPConnection(HOST, edge.http_port)) as slow:
+        slow.request("PUT", "/v1/catalog/deregister", headers={**bearer(edge.token), "Content-Length": len(body)})
+        deregister_from_another_host(secured, edge, "bystander")
+        eventually(lambda: ports(edge, "bystander") == [])
+        slow.send(body)
+        assert slow.getresponse().status == 200
+
+    restore(secured, backup)
+
+    register(edge, "after-the-corrections")
+    eventually(lambda: edge.query("bystander.default").answers)
+    assert ports(node, "bystander") == [80]
 
 
 def test_restore_brings_back_an_instance_under_its_lease(secured: SecuredCluster, agent: Host) -> None:
