@@ -61,6 +61,7 @@ class Host(Protocol):
     def must_queue(self, name: Name) -> bool: ...
     def requesting(self, name: Name) -> AbstractAsyncContextManager[None]: ...
     async def finish_removal(self, name: Name) -> None: ...
+    def adopt_token(self, name: Name, token: str) -> None: ...
     def registered(self, name: Name, token: str, at_s: float) -> None: ...
     def saving(self) -> AbstractAsyncContextManager[None]: ...
     async def save_registrations(self) -> None: ...
@@ -247,6 +248,13 @@ async def _report(verb: str, host: Host, handler: Handler, call: Call) -> web.St
     return await with_plain_errors(accept)(call)
 
 
+async def _set_maintenance(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
+    response = await handler(call)
+    if response.status < 300 and _is_local(call):
+        host.adopt_token(Name("service", call.parameters["id"]), request_token(call))
+    return response
+
+
 async def _deregister_service(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
     name = Name("service", call.parameters["id"])
     if "mirror" in call.raw_query or not _is_local(call) or host.is_from_file(name):
@@ -341,6 +349,7 @@ _WRAPPERS: Final[dict[tuple[str, str], Wrapper]] = {
     ("PUT", "consul_agent_service_register"): partial(_register_consul, False),
     ("PUT", "consul_agent_check_register"): partial(_register_consul, True),
     ("PUT", "consul_agent_service_deregister"): _deregister_service,
+    ("PUT", "consul_agent_service_maintenance"): _set_maintenance,
     **{("PUT", f"consul_agent_check_{verb}"): partial(_report, verb) for verb in ("pass", "warn", "fail", "update")},
     ("PUT", "instance"): _register_instance,
     ("POST", "registrations"): _register_instances,

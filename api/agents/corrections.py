@@ -32,7 +32,7 @@ from discovery.errors import Conflict, Forbidden, Overloaded, PreconditionFailed
 from discovery.keys import consul_names, consul_records
 from discovery.keys.agents import Caller
 from discovery.keys.consul_records import MAINTENANCE, CheckRecord, ServiceRecord
-from discovery.keys.mirrored import NODE_MAINTENANCE
+from discovery.keys.mirrored import NODE_MAINTENANCE, SERVICE_MAINTENANCE
 from discovery.lease.leadership import require_level
 from discovery.model import Instance, InstanceRecord
 from discovery.traffic.health import Hold, hold_of
@@ -99,15 +99,23 @@ async def apply(
 
 
 async def keep_hold(registry: CatalogBackend, correction: Correction, agent: str, actor: str) -> None:
-    """Put back an operator's hold that a restore has undone. It adds nothing to DNS, so it needs no token."""
+    """Put back a drain or maintenance that a restore has undone. It adds nothing to DNS, so it needs no token."""
     stored, record = entries.read(registry.store, agent, correction.name), correction.entry.instance
     if not (correction.is_inherited and record and stored and stored.instance and stored.is_on(agent)):
         return
     if (service := stored.service) is None:
         if (hold := hold_of(record.spec.status)) and not hold_of(stored.instance.spec.status):
             await registry.write(SetStatus(*entries.location_of(stored.instance.spec), hold), actor=actor)
-    elif (hold := _operator_hold(correction.entry)) and not _operator_hold(stored):
-        await CatalogWriter(registry, actor).run(lambda catalog: catalog.set_hold(service, hold))
+        return
+
+    def plan(catalog: CatalogPlan) -> None:
+        if (hold := _operator_hold(correction.entry)) and not _operator_hold(stored):
+            catalog.set_hold(service, hold)
+        for check in correction.entry.checks:
+            if check.id == SERVICE_MAINTENANCE + service.id:
+                catalog.put_check(consul_records.maintenance_check(service, SERVICE_MAINTENANCE, check.notes))
+
+    await CatalogWriter(registry, actor).run(plan)
 
 
 def _needs_permission(correction: Correction) -> bool:

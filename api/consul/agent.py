@@ -41,8 +41,8 @@ from discovery.keys.consul_records import (
     NodeRecord,
     ServiceRecord,
     encode,
-    instance_of,
     key_of,
+    maintenance_check,
 )
 from discovery.keys.mirrored import NODE_MAINTENANCE, SERVICE_MAINTENANCE
 from discovery.lease.ids import new_lease_id
@@ -210,10 +210,7 @@ async def service_maintenance(request: ConsulRequest) -> web.StreamResponse:
     def operation(catalog: CatalogPlan) -> None:
         record = _service(request, catalog, id, "disrupt" if enable else "keep_alive")
         catalog.authorize_service(record)
-        check = CheckRecord(
-            record.node, SERVICE_MAINTENANCE + id, record.label, instance_of(record), "Service Maintenance Mode",
-            notes=reason, service_id=id, service_name=record.name, kind=MAINTENANCE,
-        )  # fmt: skip
+        check = maintenance_check(record, SERVICE_MAINTENANCE, reason)
         if enable:
             catalog.put_check(check)
         else:

@@ -427,6 +427,11 @@ class Host:
             self.record.version += 1
             self._is_unsaved.set()
 
+    def adopt_token(self, name: Name, token: str) -> None:
+        """Note a token that the registry has accepted for an entry, unless that of its registration is known."""
+        if name in self.record.items and name not in self.tokens:
+            self._accept_token(name, token)
+
     def registered(self, name: Name, token: str, at_s: float) -> None:
         """Note a registration that the registry has acknowledged."""
         self.record.registered(self._state.store, name, at_s)

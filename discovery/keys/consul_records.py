@@ -351,16 +351,21 @@ def liveness_check(node: str, *, alive: bool, kind: str = LIVENESS) -> CheckReco
     return CheckRecord(node, LIVENESS_CHECK, "", node, "Serf Health Status", status, output=output, kind=kind)
 
 
+def maintenance_check(record: ServiceRecord, id_prefix: str, notes: str) -> CheckRecord:
+    """Return a check that keeps a service in maintenance."""
+    return CheckRecord(
+        record.node, id_prefix + record.id, record.label, instance_of(record), "Service Maintenance Mode",
+        notes=notes, service_id=record.id, service_name=record.name, kind=MAINTENANCE,
+    )  # fmt: skip
+
+
 def operator_check(record: ServiceRecord) -> CheckRecord:
     """Return the check that keeps a service in an operator's maintenance.
 
     It has an ID of its own, so that it and the maintenance that a Consul client sets end independently.
     """
-    return CheckRecord(
-        record.node, _OPERATOR + record.id, record.label, instance_of(record), "Service Maintenance Mode",
-        notes="An operator has started this maintenance. End it with `discovery maintenance off`.",
-        service_id=record.id, service_name=record.name, kind=MAINTENANCE,
-    )  # fmt: skip
+    notes = "An operator has started this maintenance. End it with `discovery maintenance off`."
+    return maintenance_check(record, _OPERATOR, notes)
 
 
 def is_operator_check(check: CheckRecord) -> bool:

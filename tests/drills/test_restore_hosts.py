@@ -201,3 +201,37 @@ def test_drain_outlasts_a_restore_even_without_the_token_of_the_entry(secured: S
 
     for path in paths:
         eventually(lambda path=path: node.request("GET", path).json()["status"] == "draining", 20, f"{path} to drain")
+
+
+def set_maintenance(agent: Node, service: str, token: str, enable: str) -> None:
+    path = f"/v1/agent/service/maintenance/{service}?enable={enable}"
+    assert agent.request("PUT", path, headers=bearer(token)).status == 200
+
+
+def test_maintenance_of_a_client_outlasts_a_restore_without_its_token(secured: SecuredCluster, agent: Host) -> None:
+    node, service = secured.node, f"paused-{agent.id}"
+    token = node.create_token(service, "register:default")
+    register(agent, service, token, Port=80)
+    backup = node.request("GET", "snapshot").body
+    set_maintenance(agent, service, token, "true")
+    assert node.request("DELETE", f"tokens/{service}").status == 204
+
+    restore(secured, backup)
+
+    eventually(lambda: not node.query(f"{service}.default").answers, 20, "the maintenance")
+
+
+def test_edge_without_its_record_takes_the_token_of_a_maintenance_request(secured: SecuredCluster) -> None:
+    node, edge, token = secured.node, secured.edge, secured.node.create_token("resumed", "register:default")
+    register(edge, "resumed", token, Port=80)
+    set_maintenance(edge, "resumed", token, "true")
+    backup = node.request("GET", "snapshot").body
+    assert edge.terminate() == 0
+    (edge.data / "host.json").unlink()
+    edge.restart()
+    eventually(lambda: (edge.data / "host.json").exists() and "resumed" in (edge.data / "host.json").read_text())
+    set_maintenance(edge, "resumed", token, "false")
+
+    restore(secured, backup)
+
+    eventually(lambda: node.query("resumed.default").answers, 20, "the end of the maintenance")
