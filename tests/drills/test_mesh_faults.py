@@ -158,6 +158,7 @@ def test_distrust_closes_the_connections_of_both_sides_and_a_rotation_closes_non
             with absent.frozen():
                 mesh.nodes[0].output("discovery certs distrust --force")
                 eventually(lambda: is_closed(held), 20, f"{present.service} to close the connection")
+                eventually(lambda: greeting(web.host, 9192), what="the new listeners and clusters")
                 probe = open_echo(web.host, 9192)
         with probe:
             eventually(lambda: is_closed(probe), TIMEOUT_S, f"{absent.service} to follow")  # noqa: B023

@@ -20,6 +20,8 @@ from harness.waiting import eventually
 
 WAIT_S = 120
 SLOW = "2mbit"
+BULK_BYTES = 300_000  # large, so that even a loaded machine writes faster than the link carries
+BULK_INTERVAL_S = 0.4
 LOCK_RUNS = int(os.environ.get("LOCK_RUNS", "10"))
 WORK = "while :; do echo working $(date +%s.%N); sleep 0.1; done"
 INSTANCES = "/api/v1/namespaces/default/services/web/instances"
@@ -69,8 +71,9 @@ def lagging(site, *hosts):
 
     def write():
         for number in itertools.count():
-            as_operator(leader, "PUT", f"/api/v1/kv/bulk/{number % 100}", os.urandom(50_000))
-            if stop.wait(0.05):
+            started = time.monotonic()
+            as_operator(leader, "PUT", f"/api/v1/kv/bulk/{number % 20}", os.urandom(BULK_BYTES))
+            if stop.wait(started + BULK_INTERVAL_S - time.monotonic()):
                 return
 
     writer = threading.Thread(target=write)
