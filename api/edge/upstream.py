@@ -11,13 +11,11 @@ import contextlib
 import socket
 import struct
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterator, Mapping, Sequence
-from typing import Final
+from typing import Any, Final
 
 import aiohttp
 import msgspec
-from aiohttp import ClientTimeout, hdrs
-from aiohttp.connector import Connection
-from aiohttp.tracing import Trace
+from aiohttp import hdrs
 from yarl import URL
 
 from discovery import limits
@@ -183,9 +181,9 @@ class ResettingConnector(aiohttp.TCPConnector):
     def __init__(self) -> None:
         super().__init__(limit=0, keepalive_timeout=IDLE_S_MAX, socket_factory=_new_socket)
 
-    async def connect(self, req: aiohttp.ClientRequest, traces: list[Trace], timeout: ClientTimeout) -> Connection:  # noqa: ASYNC109
+    async def connect(self, *arguments: Any, **options: Any) -> Any:
         """Return a connection that is reset unless it returns to the pool."""
-        connection = await super().connect(req, traces, timeout)
+        connection = await super().connect(*arguments, **options)
         transport, loop = connection.transport, asyncio.get_running_loop()
 
         def reset_if_closed() -> None:
@@ -350,7 +348,7 @@ class Upstream:
             self._session = aiohttp.ClientSession(
                 connector=ResettingConnector(),
                 cookie_jar=aiohttp.DummyCookieJar(),
-                timeout=ClientTimeout(total=None, connect=CONNECT_TIMEOUT_S),
+                timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_TIMEOUT_S),
                 auto_decompress=False,
                 skip_auto_headers=_AUTO_HEADERS,
                 middlewares=(_never_repeat,),
