@@ -12,7 +12,7 @@ SLOW_FILES := $(call files,drills,rolling_upgrade containers_secured containers 
 ORDERED_FILES := $(SLOW_FILES) $(filter-out $(SLOW_FILES),$(PROCESS_FILES))
 
 # Split a part that takes more than 30 minutes on two cores. A file that no part names belongs to `features`.
-LONG_PARTS := properties fleet hosts maintenance faults load containers engines systemd kubernetes kubelets consul migration grpc mesh guides features
+LONG_PARTS := properties fleet hosts maintenance faults load containers engines systemd kubernetes kubelets consul migration grpc mesh calls guides features
 LONG_fleet := $(call files,drills,fleet)
 LONG_hosts := $(call files,drills,agents checks edge_hosts partitioned_hosts restore sites drill*)
 LONG_maintenance := $(call files,drills,client_files host_changes host_identity identities join_renewal rejoin rotation stranded_edges year)
@@ -27,6 +27,7 @@ LONG_kubelets := $(call files,drills,kubelets)
 LONG_consul := $(call files,drills,consul* patroni) $(call files,integration,consul*)
 LONG_grpc := $(call files,integration,grpc_clients)
 LONG_mesh := $(call files,drills,mesh*)
+LONG_calls := $(call files,drills,failed_calls)
 LONG_guides := $(call files,drills,guides_* etcd_zookeeper_guides)
 LONG_migration := $(call files,drills,migration_guide nomad)
 LONG_features := $(filter-out $(foreach part,$(LONG_PARTS),$(LONG_$(part))),$(PROCESS_FILES))

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from discovery.client.async_client import (
         AsyncClient,
         AsyncInstanceCache,
+        AsyncKeyCache,
         AsyncKV,
         AsyncLock,
         AsyncRegistrationGroup,
@@ -40,7 +41,15 @@ if TYPE_CHECKING:
     from discovery.client.instance import Instance, Mirror, Status
     from discovery.client.operations import KeyValue
     from discovery.client.service_state import Selection, SelectionGroup
-    from discovery.client.sync_client import KV, Client, InstanceCache, Lock, RegistrationGroup, ServiceRegistration
+    from discovery.client.sync_client import (
+        KV,
+        Client,
+        InstanceCache,
+        KeyCache,
+        Lock,
+        RegistrationGroup,
+        ServiceRegistration,
+    )
 else:
     # Each module is searched before those that import it.
     _MODULES = ("errors", "instance", "operations", "service_state", "base", "sync_client")
@@ -58,10 +67,10 @@ else:
 
 
 __all__ = [
-    "KV", "AsyncClient", "AsyncInstanceCache", "AsyncKV", "AsyncLock", "AsyncRegistrationGroup",
+    "KV", "AsyncClient", "AsyncInstanceCache", "AsyncKV", "AsyncKeyCache", "AsyncLock", "AsyncRegistrationGroup",
     "AsyncServiceRegistration", "Client", "ClientClosed", "Conflict", "DiscoveryError", "Forbidden", "Instance",
-    "InstanceCache", "InstanceSpec", "InvalidArgument", "InvalidRequest", "KeyValue", "Lock", "LockLost", "LockTimeout",
-    "Mirror", "NoInstances", "NotFound", "OutcomeUnknown", "RegisterOptions", "RegistrationGroup", "RequestRejected",
-    "RevisionMismatch", "Selection", "SelectionGroup", "ServiceRegistration", "Status", "Unauthorized", "Unavailable",
-    "UnexpectedResponse",
+    "InstanceCache", "InstanceSpec", "InvalidArgument", "InvalidRequest", "KeyCache", "KeyValue", "Lock", "LockLost",
+    "LockTimeout", "Mirror", "NoInstances", "NotFound", "OutcomeUnknown", "RegisterOptions", "RegistrationGroup",
+    "RequestRejected", "RevisionMismatch", "Selection", "SelectionGroup", "ServiceRegistration", "Status",
+    "Unauthorized", "Unavailable", "UnexpectedResponse",
 ]  # fmt: skip

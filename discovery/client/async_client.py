@@ -6,10 +6,12 @@ import abc
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
-from typing import Any, Self, Unpack
+from typing import TYPE_CHECKING, Any, Self, Unpack
 
 from discovery.client import async_http, base
+from discovery.client.adapters import for_aiohttp
 from discovery.client.async_runner import AsyncRunner
+from discovery.client.balancer import ZONE, Call, Services
 from discovery.client.base import Duration, InstanceSpec, RegisterOptions
 from discovery.client.cache_state import CacheState
 from discovery.client.forks import Owned, PerProcess
@@ -18,7 +20,11 @@ from discovery.client.instance import Instance, Status, tag_set
 from discovery.client.lock_state import LockState
 from discovery.client.operations import Fence, KeyValue, Operations
 from discovery.client.protocol import Operation, T
-from discovery.client.service_state import Selection
+from discovery.client.service_state import Selection, excluded
+from discovery.client.watch_state import KeyState
+
+if TYPE_CHECKING:
+    import httpx
 
 
 class _Requests:
@@ -35,7 +41,8 @@ class _Requests:
 class AsyncClient(base.BaseClient):
     """A client for one event loop. Leaving its ``async with`` block deregisters its instances and releases its locks.
 
-    It has the arguments and methods of :class:`discovery.client.Client`.
+    It has the arguments and methods of :class:`discovery.client.Client`, with an adapter for aiohttp in place of
+    the one for requests.
 
     Attributes:
         kv: the key-value store.
@@ -45,6 +52,8 @@ class AsyncClient(base.BaseClient):
         self._requests = _Requests(self._runner)
         self._closers: PerProcess[list[Callable[[], Awaitable[None]]]] = PerProcess(list)
         self.kv = AsyncKV(self._operations, self._requests)
+        self.kv._client = self
+        self._called: PerProcess[dict[tuple[str, str], AsyncInstanceCache]] = PerProcess(dict)
 
     def register(self, service: str, **options: Unpack[RegisterOptions]) -> AsyncServiceRegistration:
         """Return a registration, which starts with ``async with`` or ``await``."""
@@ -66,12 +75,12 @@ class AsyncClient(base.BaseClient):
 
     async def pick(
         self, service: str, *, namespace: str | None = None, tags: str | Iterable[str] = (),
-        meta: Mapping[str, str] | None = None,
+        meta: Mapping[str, str] | None = None, exclude: Instance | Iterable[Instance] = (),
     ) -> Instance:  # fmt: skip
         """Choose a ready instance by the service's policy, priority and weight. Raises :class:`NoInstances`."""
-        name, tags = base.valid_name("service", service), tag_set(tags)
-        operation = self._operations.service_with_failover(namespace or self.namespace, name, tags, meta)
-        return base.pick(await self._requests.run(operation), tags, meta)
+        name, tags, keys = base.valid_name("service", service), tag_set(tags), excluded(exclude)
+        operation = self._operations.service_with_failover(namespace or self.namespace, name, tags, meta, exclude=keys)
+        return base.pick(await self._requests.run(operation), tags, meta, keys)
 
     async def select(
         self, service: str, *, namespace: str | None = None, tags: str | Iterable[str] = (),
@@ -82,9 +91,31 @@ class AsyncClient(base.BaseClient):
         operation = self._operations.service_with_failover(namespace or self.namespace, name, tags, meta, strong)
         return (await self._requests.run(operation)).select(tags, meta)
 
-    def watch(self, service: str, *, namespace: str | None = None, wait: bool = True) -> AsyncInstanceCache:
-        """Return a cache of the instances of a service, which starts with ``async with`` or ``await``."""
-        return AsyncInstanceCache(self, namespace or self.namespace, base.valid_name("service", service), wait)
+    def watch(
+        self, service: str, *, namespace: str | None = None, wait: bool = True,
+        on_change: Callable[[list[Instance]], object] | None = None,
+    ) -> AsyncInstanceCache:  # fmt: skip
+        """Return a cache of the instances of a service, which starts with ``async with`` or ``await``.
+
+        Args:
+            on_change: called with the ready instances, at first and whenever they change. It is not awaited.
+        """
+        return AsyncInstanceCache(
+            self, namespace or self.namespace, base.valid_name("service", service), wait, on_change
+        )
+
+    def aiohttp_middleware(self, services: str | Iterable[str] = (), *, zone: str = ZONE) -> for_aiohttp.Middleware:
+        """Return a middleware for an ``aiohttp.ClientSession``, like :meth:`discovery.client.Client.mount`."""
+        return for_aiohttp.Middleware(Services(services, self.namespace, zone), self._call)
+
+    def httpx_mounts(
+        self, services: str | Iterable[str] = (), *, zone: str = ZONE, **options: Any
+    ) -> dict[str, httpx.AsyncBaseTransport]:
+        """Return ``mounts`` for an ``httpx.AsyncClient``. ``options`` are for ``AsyncHTTPTransport``."""
+        from discovery.client.adapters import for_httpx
+
+        names = Services(services, self.namespace, zone)
+        return dict.fromkeys(for_httpx.patterns(names), for_httpx.AsyncTransport(names, self._call, options))
 
     def lock(
         self, name: str, *, ttl: Duration = base.LOCK_TTL_S, timeout: Duration | None = None,
@@ -106,6 +137,17 @@ class AsyncClient(base.BaseClient):
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
+    async def _call(self, service: tuple[str, str]) -> Call:
+        """Start a call to a namespace's service. The first one starts its cache. Raises DiscoveryError."""
+        self._require_open()
+        called = self._called.get()
+        cache = called.pop(service) if service in called else await AsyncInstanceCache(self, *service, wait=False)
+        called[service] = cache  # the last one is the most recently used
+        if len(called) > base.CALLED_SERVICES_MAX:
+            await called.pop(next(iter(called))).close()
+        await cache._wait_until_loaded()
+        return Call(self._balancer, lambda: cache._followed().current)
+
     def _runner(self) -> AsyncRunner:
         token_file = str(self._token_file or "")
         transport = async_http.AsyncClient(self._servers, self._token, token_file, self._tls_context)
@@ -122,6 +164,8 @@ class AsyncClient(base.BaseClient):
 
 class AsyncKV:
     """The key-value store, as in :class:`discovery.client.KV`."""
+
+    _client: AsyncClient
 
     def __init__(self, operations: Operations, runner: _Requests) -> None:
         self._operations = operations
@@ -144,6 +188,12 @@ class AsyncKV:
     async def delete(self, key: str, *, if_revision: int | None = None) -> bool:
         """Delete a key and return whether it existed. Raises :class:`RevisionMismatch`."""
         return await self._run(self._operations.delete(key, if_revision))
+
+    def watch(
+        self, prefix: str = "", *, wait: bool = True, on_change: Callable[[list[KeyValue]], object] | None = None
+    ) -> AsyncKeyCache:
+        """Return a cache of the keys with a prefix, which starts with ``async with`` or ``await``."""
+        return AsyncKeyCache(self._client, prefix, wait, on_change)
 
 
 class _Background(Owned, abc.ABC):
@@ -238,12 +288,12 @@ class AsyncRegistrationGroup(base.BaseGroup, _Background):
             await self._runner.stop()
 
 
-class AsyncInstanceCache(base.BaseCache, _Background):
-    """The instances of a service, kept current by a task. It keeps the last known ones through an outage."""
+class _Watch(base.BaseWatch[base.W], _Background):
+    """A cache that a task keeps current."""
 
-    def __init__(self, client: AsyncClient, namespace: str, service: str, wait: bool) -> None:
+    def __init__(self, client: AsyncClient, wait: bool, on_change: Callable[[Any], object] | None) -> None:
         self._settled = asyncio.Event()
-        super().__init__(CacheState(client._operations, namespace, service, self._settled.set))
+        self._on_change = on_change
         self._client = client
         self._runner = client._runner()
         self._wait = wait
@@ -251,6 +301,10 @@ class AsyncInstanceCache(base.BaseCache, _Background):
     async def _start(self) -> None:
         self._runner.start("discovery-watch", self._state.follow(), self._settled.set)
         if self._wait:
+            await self._wait_until_loaded()
+
+    async def _wait_until_loaded(self) -> None:
+        if not self._has_contents:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._client._operations.timeout_s):
                     await self._settled.wait()
@@ -260,6 +314,27 @@ class AsyncInstanceCache(base.BaseCache, _Background):
     async def _stop(self) -> None:
         await self._runner.stop()
         self._state.connected = False
+
+
+class AsyncInstanceCache(_Watch[CacheState], base.BaseCache):
+    """The instances of a service, kept current by a task. It keeps the last known ones through an outage."""
+
+    def __init__(
+        self, client: AsyncClient, namespace: str, service: str, wait: bool,
+        on_change: Callable[[list[Instance]], object] | None = None,
+    ) -> None:  # fmt: skip
+        super().__init__(client, wait, on_change)
+        self._state = CacheState(client._operations, namespace, service, self._settled.set, self._changed)
+
+
+class AsyncKeyCache(_Watch[KeyState], base.BaseKeyCache):
+    """The keys with a prefix, kept current by a task. It keeps the last known ones through an outage."""
+
+    def __init__(
+        self, client: AsyncClient, prefix: str, wait: bool, on_change: Callable[[list[KeyValue]], object] | None
+    ) -> None:
+        super().__init__(client, wait, on_change)
+        self._state = KeyState(client._operations, prefix, self._settled.set, self._changed)
 
 
 class AsyncLock(base.BaseLock):

@@ -13,20 +13,22 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Final, Required, TypeAlias, TypedDict, cast, get_args
+from typing import Any, Final, Generic, Required, TypeAlias, TypedDict, TypeVar, cast, get_args
 
 from discovery import limits
 from discovery.client import bulk, errors, follower, profile
+from discovery.client.balancer import Balancer
 from discovery.client.cache_state import CacheState
 from discovery.client.forks import Owned
 from discovery.client.group_state import GroupState
 from discovery.client.instance import Instance, Status, select, unique_id
 from discovery.client.lock_state import LockState
-from discovery.client.operations import SERVER_TIMEOUT_S, Operations
+from discovery.client.operations import SERVER_TIMEOUT_S, KeyValue, Operations
 from discovery.client.protocol import instance_path
 from discovery.client.registration_state import Phase
 from discovery.client.servers import split_servers, to_list
-from discovery.client.service_state import Selection, ServiceState
+from discovery.client.service_state import Excluded, Selection, ServiceState, excluded
+from discovery.client.watch_state import KeyState, WatchState
 from discovery.client.worker_file import WorkerFile
 from discovery.client.worker_state import WorkerState
 from discovery.security import client_tls
@@ -36,8 +38,10 @@ from discovery.system import host, user_files
 logger: Final = logging.getLogger("discovery.client")
 
 Duration: TypeAlias = float | str | timedelta
+W = TypeVar("W", bound=WatchState)
 TIMEOUT_S: Final = 10.0
 TIMEOUT_S_MAX: Final = 300.0  # retries must end well before the servers forget an idempotency key
+CALLED_SERVICES_MAX: Final = 256  # each has a cache, with a connection
 LOCK_TTL_S: Final = 15.0
 GROUP_TTL_S: Final = limits.LEASE_TTL_MS_DEFAULT / 1000
 _BOOT_CLOCK: Final[int | None] = getattr(time, "CLOCK_BOOTTIME", None)
@@ -82,9 +86,9 @@ def matching(
     return select(instances, None if status is None else valid_status(status), tags, meta)
 
 
-def pick(state: ServiceState, tags: str | Iterable[str], meta: Mapping[str, str] | None) -> Instance:
+def pick(state: ServiceState, tags: str | Iterable[str], meta: Mapping[str, str] | None, exclude: Excluded) -> Instance:
     """Choose an instance at random, by the service's policy, priority and weight. Raises :class:`NoInstances`."""
-    return state.pick(tags, meta, random.random())  # noqa: S311 -- not used for security
+    return state.pick(tags, meta, random.random(), exclude)  # noqa: S311 -- not used for security
 
 
 class _InstanceOptions(TypedDict, total=False):
@@ -242,6 +246,7 @@ class BaseClient:
         self._token_file = settings.token_file and settings.token_file.absolute()  # a server may change its directory
         self._servers = to_list(self.servers, learns=True, clock=clock)
         self._operations = Operations(clock, timeout_s, SERVER_TIMEOUT_S, settings.token_note, self._servers)
+        self._balancer = Balancer(clock, random.random)
         self._closed = False
         if settings.login_profile is not None:
             follower.shared(settings.login_profile.absolute()).follow(self)
@@ -324,25 +329,13 @@ class BaseGroup(Owned):
         return str(self._fork_error()) if self._is_inherited else self._state.error or None
 
 
-class BaseCache(Owned):
+class BaseWatch(Owned, Generic[W]):
     """The readable state of a cache. Reading it sends no request."""
 
-    def __init__(self, state: CacheState) -> None:
-        self._state = state
-
-    def instances(
-        self, *, status: Status | None = "ready", tags: str | Iterable[str] = (), meta: Mapping[str, str] | None = None
-    ) -> list[Instance]:
-        """Return the last known instances that have the status (any if ``None``), the tags and the metadata."""
-        return matching(self._followed().current.instances, status, tags, meta)
-
-    def pick(self, *, tags: str | Iterable[str] = (), meta: Mapping[str, str] | None = None) -> Instance:
-        """Choose a ready instance by the service's policy, priority and weight. Raises :class:`NoInstances`."""
-        return pick(self._followed().current, tags, meta)
-
-    def select(self, *, tags: str | Iterable[str] = (), meta: Mapping[str, str] | None = None) -> Selection:
-        """Return the groups that :meth:`pick` chooses from, and the effect of each rule of the policy."""
-        return self._followed().current.select(tags, meta)
+    _state: W
+    _on_change: Callable[[Any], object] | None
+    _reported: object = None
+    _has_contents = False  # unlike ``loaded``, it stays true after a fork
 
     @property
     def connected(self) -> bool:
@@ -364,14 +357,63 @@ class BaseCache(Owned):
         """Return whether the cache works in this process. A subclass may restart one that was inherited."""
         return not self._is_inherited
 
-    def _followed(self) -> CacheState:
+    def _followed(self) -> W:
         if not self._revive():
             raise self._fork_error()
         return self._state
 
     def _require_loaded(self) -> None:
         if not self._state.loaded:
-            raise self._state.error or errors.Unavailable(f"timed out loading the instances of {self._state.service}")
+            raise self._state.error or errors.Unavailable(f"timed out loading {self._state.subject}")
+        self._has_contents = True
+
+    def _report(self, contents: Callable[[], Sequence[object]]) -> None:
+        """Give the contents to the callback, unless it has seen them."""
+        if self._on_change is not None and (current := tuple(contents())) != self._reported:
+            self._reported = current
+            try:
+                self._on_change(list(current))
+            except Exception:
+                logger.exception("the on_change callback for %s failed", self._state.subject)
+
+
+class BaseCache(BaseWatch[CacheState]):
+    """The instances of a service."""
+
+    def instances(
+        self, *, status: Status | None = "ready", tags: str | Iterable[str] = (), meta: Mapping[str, str] | None = None
+    ) -> list[Instance]:
+        """Return the last known instances that have the status (any if ``None``), the tags and the metadata."""
+        return matching(self._followed().current.instances, status, tags, meta)
+
+    def pick(
+        self, *, tags: str | Iterable[str] = (), meta: Mapping[str, str] | None = None,
+        exclude: Instance | Iterable[Instance] = (),
+    ) -> Instance:  # fmt: skip
+        """Choose a ready instance by the service's policy, priority and weight. Raises :class:`NoInstances`."""
+        return pick(self._followed().current, tags, meta, excluded(exclude))
+
+    def select(self, *, tags: str | Iterable[str] = (), meta: Mapping[str, str] | None = None) -> Selection:
+        """Return the groups that :meth:`pick` chooses from, and the effect of each rule of the policy."""
+        return self._followed().current.select(tags, meta)
+
+    def _changed(self) -> None:
+        self._report(lambda: select(self._state.current.instances, "ready", (), None))
+
+
+class BaseKeyCache(BaseWatch[KeyState]):
+    """The keys with a prefix."""
+
+    def get(self, key: str) -> KeyValue | None:
+        """Return the last known version of a key, given in full, or ``None``."""
+        return self._followed().current.get(key)
+
+    def items(self) -> list[KeyValue]:
+        """Return the last known keys, in order."""
+        return list(self._followed().current.values())
+
+    def _changed(self) -> None:
+        self._report(lambda: list(self._state.current.values()))
 
 
 class BaseLock(Owned):

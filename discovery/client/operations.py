@@ -6,7 +6,7 @@ import base64
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, Generic, NamedTuple, Protocol
+from typing import Any, Final, Generic, NamedTuple, Protocol, Self
 
 from discovery.client import errors
 from discovery.client.instance import Instance
@@ -23,7 +23,7 @@ from discovery.client.protocol import (
     path,
     with_query,
 )
-from discovery.client.service_state import ServiceSettings, ServiceState, Sites, parse_position
+from discovery.client.service_state import Excluded, ServiceSettings, ServiceState, Sites, parse_position
 from discovery.naming import sites
 from discovery.retry.backoff import retry_delay_s
 from discovery.retry.server_list import ServerList
@@ -42,6 +42,12 @@ class KeyValue:
     revision: int
     create_revision: int
     version: int
+
+    @classmethod
+    def from_json(cls, item: Mapping[str, Any]) -> Self:
+        """Convert a key from a list or a watch."""
+        value = base64.b64decode(item["value_base64"])
+        return cls(item["key"], value, item["revision"], item["create_revision"], item["version"])
 
     @property
     def text(self) -> str:
@@ -148,11 +154,12 @@ class Operations:
         return state
 
     def service_with_failover(
-        self, namespace: str, service: str, tags: frozenset[str], meta: Mapping[str, str] | None, strong: bool = False
-    ) -> Operation[ServiceState]:
+        self, namespace: str, service: str, tags: frozenset[str], meta: Mapping[str, str] | None, strong: bool = False,
+        exclude: Excluded = frozenset(),
+    ) -> Operation[ServiceState]:  # fmt: skip
         """List the instances of a service. If none passes the filter, add those of the site that it fails over to."""
         state = yield from self.service(namespace, service, strong)
-        if not state.settings.failover or state.select(tags, meta).groups:
+        if not state.settings.failover or state.select(tags, meta, exclude).groups:
             return state
         target = with_query(path("namespaces", namespace, "services", service, "sites"), _consistency(strong))
         response = yield from self.call("GET", target, allow=(404,))  # the next server may be of an earlier release
@@ -163,7 +170,7 @@ class Operations:
             target = path("namespaces", sites.mirror_namespace(namespace, site), "services", service, "instances")
             listing = yield from self._pages(target, _consistency(strong), "instances", Instance.from_json)
             state = state.with_sites(Sites({site: listing.items}, stale))
-            if state.select(tags, meta).groups:
+            if state.select(tags, meta, exclude).groups:
                 break
         return state
 
@@ -179,7 +186,7 @@ class Operations:
     def items(self, prefix: str, strong: bool) -> Operation[list[KeyValue]]:
         """List the keys with a prefix."""
         query = {"prefix": "true", **_consistency(strong)}
-        return (yield from self._pages(path("kv", prefix), query, "items", _key_value)).items
+        return (yield from self._pages(path("kv", prefix), query, "items", KeyValue.from_json)).items
 
     def put(self, key: str, value: bytes | str, if_revision: int | None, lock: Fence | None = None) -> Operation[int]:
         """Set a key and return its new revision."""
@@ -217,8 +224,3 @@ class Operations:
 
 def _consistency(strong: bool) -> dict[str, object]:
     return {"consistency": "strong"} if strong else {}
-
-
-def _key_value(item: Mapping[str, Any]) -> KeyValue:
-    value = base64.b64decode(item["value_base64"])
-    return KeyValue(item["key"], value, item["revision"], item["create_revision"], item["version"])

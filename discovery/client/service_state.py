@@ -12,14 +12,16 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Self
 
 from discovery import limits
-from discovery.client.errors import NoInstances
+from discovery.client.errors import InvalidArgument, NoInstances
 from discovery.client.instance import Instance, select, tag_set
 from discovery.traffic import selection
 from discovery.traffic.health import is_published
 from discovery.traffic.selection import Position, Step
 
 FILTERS_MAX: Final = 32  # combinations of tags and metadata whose result a state remembers
-_Filter = tuple[frozenset[str], frozenset[tuple[str, str]]]
+Excluded = frozenset[tuple[str, str]]
+"""The namespaces and ids of instances that count as absent, so that the policy turns to others."""
+_Filter = tuple[frozenset[str], frozenset[tuple[str, str]], Excluded]
 
 
 @dataclass(frozen=True)
@@ -96,6 +98,14 @@ class ServiceSettings(NamedTuple):
         return cls(None if policy == Policy() else policy, view.get("publish_not_ready", False), callers)
 
 
+def excluded(instances: Instance | Iterable[Instance]) -> Excluded:
+    """Return the keys of one or several instances. Raises :class:`InvalidArgument`."""
+    listed = [instances] if isinstance(instances, Instance) else list(instances)
+    if not all(isinstance(instance, Instance) for instance in listed):
+        raise InvalidArgument("exclude must be an Instance or several, as pick() returns them")
+    return frozenset((instance.namespace, instance.id) for instance in listed)
+
+
 def parse_position(headers: Mapping[str, str]) -> Position:
     """Return the position of the agent that sent a response. It is empty if the agent does not report one."""
     agent, _, locality = headers.get("x-registry-position", "").partition(" ")
@@ -160,11 +170,19 @@ class ServiceState:
             return [instance for instance in self._sites.instances[site] if instance.status == "ready"]
         return [instance for instance in self.instances if is_published(instance.status, self._is_lenient)]
 
-    def select(self, tags: str | Iterable[str], meta: Mapping[str, str] | None) -> Selection:
+    def select(
+        self, tags: str | Iterable[str], meta: Mapping[str, str] | None, exclude: Excluded = frozenset()
+    ) -> Selection:
         """Apply the policy to the instances that have the tags and the metadata."""
-        return self._result(tags, meta).selection
+        return self._result(tags, meta, exclude).selection
 
-    def pick(self, tags: str | Iterable[str], meta: Mapping[str, str] | None, fraction: float) -> Instance:
+    def pick(
+        self,
+        tags: str | Iterable[str],
+        meta: Mapping[str, str] | None,
+        fraction: float,
+        exclude: Excluded = frozenset(),
+    ) -> Instance:
         """Choose a group by its share, and in it an instance by priority and weight.
 
         Args:
@@ -173,24 +191,25 @@ class ServiceState:
         Raises:
             NoInstances: no instance matches.
         """
-        _, choices, bounds = self._result(tags, meta)
+        _, choices, bounds = self._result(tags, meta, exclude)
         if not choices:
             name = self._name
             raise NoInstances(f"no ready instance of {name} matches; run `discovery explain {name}` to see why")
         return choices[bisect.bisect(bounds, fraction * bounds[-1], hi=len(bounds) - 1)]
 
-    def _result(self, tags: str | Iterable[str], meta: Mapping[str, str] | None) -> _Result:
-        key = tag_set(tags), frozenset((meta or {}).items())
+    def _result(self, tags: str | Iterable[str], meta: Mapping[str, str] | None, exclude: Excluded) -> _Result:
+        key = tag_set(tags), frozenset((meta or {}).items()), exclude
         result = self._results.get(key)
         if result is None:
             if len(self._results) >= FILTERS_MAX:
                 self._results.clear()
-            result = self._results[key] = self._evaluate(key[0], meta)
+            result = self._results[key] = self._evaluate(key[0], meta, exclude)
         return result
 
-    def _evaluate(self, tags: frozenset[str], meta: Mapping[str, str] | None) -> _Result:
+    def _evaluate(self, tags: frozenset[str], meta: Mapping[str, str] | None, exclude: Excluded) -> _Result:
         def matching(site: str) -> list[Instance]:
-            return _without_successors(select(self.candidates(site), None, tags, meta))
+            found = _without_successors(select(self.candidates(site), None, tags, meta))
+            return [instance for instance in found if (instance.namespace, instance.id) not in exclude]
 
         candidates, site, stale = matching(""), "", False
         steps: tuple[Step, ...] = ()

@@ -7,9 +7,10 @@ import contextlib
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Final, Self, Unpack
+from typing import TYPE_CHECKING, Any, Final, Self, Unpack
 
 from discovery.client import base, errors, http
+from discovery.client.balancer import ZONE, Call, Services
 from discovery.client.base import Duration, InstanceSpec, RegisterOptions
 from discovery.client.cache_state import CacheState
 from discovery.client.forks import PerProcess
@@ -19,7 +20,12 @@ from discovery.client.lock_state import LockState
 from discovery.client.operations import SERVER_TIMEOUT_S, Fence, KeyValue, Operations
 from discovery.client.protocol import Operation, T
 from discovery.client.runner import Runner
-from discovery.client.service_state import Selection
+from discovery.client.service_state import Selection, excluded
+from discovery.client.watch_state import KeyState
+
+if TYPE_CHECKING:
+    import httpx
+    import requests
 
 IDLE_RUNNERS_MAX: Final = 8
 
@@ -46,6 +52,7 @@ class Client(base.BaseClient):
     def _setup(self) -> None:
         self.kv = KV(self._operations, self)
         self._work = PerProcess(_Work).get
+        self._called: dict[tuple[str, str], InstanceCache] = {}
 
     def register(self, service: str, **options: Unpack[RegisterOptions]) -> ServiceRegistration:
         """Register an instance and keep it registered until the result or the client is closed.
@@ -81,12 +88,12 @@ class Client(base.BaseClient):
 
     def pick(
         self, service: str, *, namespace: str | None = None, tags: str | Iterable[str] = (),
-        meta: Mapping[str, str] | None = None,
+        meta: Mapping[str, str] | None = None, exclude: Instance | Iterable[Instance] = (),
     ) -> Instance:  # fmt: skip
         """Choose a ready instance by the service's policy, priority and weight. Raises :class:`NoInstances`."""
-        name, tags = base.valid_name("service", service), tag_set(tags)
-        operation = self._operations.service_with_failover(namespace or self.namespace, name, tags, meta)
-        return base.pick(self._run(operation), tags, meta)
+        name, tags, keys = base.valid_name("service", service), tag_set(tags), excluded(exclude)
+        operation = self._operations.service_with_failover(namespace or self.namespace, name, tags, meta, exclude=keys)
+        return base.pick(self._run(operation), tags, meta, keys)
 
     def select(
         self, service: str, *, namespace: str | None = None, tags: str | Iterable[str] = (),
@@ -97,9 +104,36 @@ class Client(base.BaseClient):
         operation = self._operations.service_with_failover(namespace or self.namespace, name, tags, meta, strong)
         return self._run(operation).select(tags, meta)
 
-    def watch(self, service: str, *, namespace: str | None = None, wait: bool = True) -> InstanceCache:
-        """Return a cache that follows the instances of a service. With ``wait``, it is loaded when this returns."""
-        return InstanceCache(self, namespace or self.namespace, base.valid_name("service", service), wait)
+    def watch(
+        self, service: str, *, namespace: str | None = None, wait: bool = True,
+        on_change: Callable[[list[Instance]], object] | None = None,
+    ) -> InstanceCache:  # fmt: skip
+        """Return a cache that follows the instances of a service. With ``wait``, it is loaded when this returns.
+
+        Args:
+            on_change: called in a background thread with the ready instances, at first and whenever they change.
+        """
+        return InstanceCache(self, namespace or self.namespace, base.valid_name("service", service), wait, on_change)
+
+    def mount(self, session: requests.Session, services: str | Iterable[str] = (), *, zone: str = ZONE) -> None:
+        """Make a session of requests send URLs such as ``http://orders/`` to the instances of those services.
+
+        Args:
+            services: the host names that are services, each ``SERVICE`` or ``SERVICE.NAMESPACE``.
+            zone: ``SERVICE.NAMESPACE.svc.ZONE`` is a service too.
+        """
+        from discovery.client.adapters import for_requests
+
+        for_requests.mount(session, Services(services, self.namespace, zone), self._call)
+
+    def httpx_mounts(
+        self, services: str | Iterable[str] = (), *, zone: str = ZONE, **options: Any
+    ) -> dict[str, httpx.BaseTransport]:
+        """Like :meth:`mount`, return ``mounts`` for an ``httpx.Client``. ``options`` are for ``HTTPTransport``."""
+        from discovery.client.adapters import for_httpx
+
+        names = Services(services, self.namespace, zone)
+        return dict.fromkeys(for_httpx.patterns(names), for_httpx.Transport(names, self._call, options))
 
     def lock(
         self, name: str, *, ttl: Duration = base.LOCK_TTL_S, timeout: Duration | None = None,
@@ -132,6 +166,19 @@ class Client(base.BaseClient):
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    def _call(self, service: tuple[str, str]) -> Call:
+        """Start a call to a namespace's service. The first one starts its cache. Raises DiscoveryError."""
+        with self._work().mutex:
+            self._require_open()
+            cache = self._called.pop(service, None) or InstanceCache(self, *service, wait=False)
+            self._called[service] = cache
+            is_full = len(self._called) > base.CALLED_SERVICES_MAX
+            unused = self._called.pop(next(iter(self._called))) if is_full else None
+        if unused is not None:
+            unused.close()
+        cache._wait_until_loaded()
+        return Call(self._balancer, lambda: cache._followed().current)
 
     def _transport(self) -> http.Client:
         return http.Client(self._servers, self._token, token_file=self._token_file, tls_context=self._tls_context)
@@ -178,6 +225,7 @@ class KV:
 
     def __init__(self, operations: Operations, client: Client) -> None:
         self._operations = operations
+        self._client = client
         self._run = client._run
 
     def get(self, key: str, *, strong: bool = True) -> KeyValue | None:
@@ -200,6 +248,12 @@ class KV:
     def delete(self, key: str, *, if_revision: int | None = None) -> bool:
         """Delete a key and return whether it existed. Raises :class:`RevisionMismatch`."""
         return self._run(self._operations.delete(key, if_revision))
+
+    def watch(
+        self, prefix: str = "", *, wait: bool = True, on_change: Callable[[list[KeyValue]], object] | None = None
+    ) -> KeyCache:
+        """Return a cache that follows the keys with a prefix. The options are those of :meth:`Client.watch`."""
+        return KeyCache(self._client, prefix, wait, on_change)
 
 
 class ServiceRegistration(base.BaseRegistration):
@@ -278,24 +332,29 @@ class RegistrationGroup(base.BaseGroup):
         self.close()
 
 
-class InstanceCache(base.BaseCache):
-    """The instances of a service, kept current by a thread. It keeps the last known ones through an outage."""
+class _Watch(base.BaseWatch[base.W]):
+    """A cache that a thread keeps current."""
 
-    def __init__(self, client: Client, namespace: str, service: str, wait: bool) -> None:
-        self._settled = threading.Event()
-        super().__init__(CacheState(client._operations, namespace, service, self._settled.set))
-        self._client = client
+    _settled: threading.Event
+
+    def _open(self, client: Client, state: base.W, wait: bool) -> None:
+        self._client, self._state = client, state
         self._is_closed = False
         self._reload_deadline = 0.0
         self._start()
         try:
             if wait:
-                self._settled.wait(client._operations.timeout_s)
-                client._require_open()
-                self._require_loaded()
+                self._wait_until_loaded()
         except BaseException:
             self.close()
             raise
+
+    def _wait_until_loaded(self) -> None:
+        if not self._has_contents:
+            self._revive()
+            self._settled.wait(self._client._operations.timeout_s)
+            self._client._require_open()
+            self._require_loaded()
 
     def _start(self) -> None:
         runner = self._runner = self._client._runner()
@@ -321,7 +380,7 @@ class InstanceCache(base.BaseCache):
         return True
 
     def close(self) -> None:
-        """Stop following the service."""
+        """Stop the watch."""
         self._is_closed = True
         if not self._is_inherited:
             self._runner.stop()
@@ -333,6 +392,27 @@ class InstanceCache(base.BaseCache):
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+class InstanceCache(_Watch[CacheState], base.BaseCache):
+    """The instances of a service, kept current by a thread. It keeps the last known ones through an outage."""
+
+    def __init__(
+        self, client: Client, namespace: str, service: str, wait: bool,
+        on_change: Callable[[list[Instance]], object] | None = None,
+    ) -> None:  # fmt: skip
+        self._settled, self._on_change = threading.Event(), on_change
+        self._open(client, CacheState(client._operations, namespace, service, self._settled.set, self._changed), wait)
+
+
+class KeyCache(_Watch[KeyState], base.BaseKeyCache):
+    """The keys with a prefix, kept current by a thread. It keeps the last known ones through an outage."""
+
+    def __init__(
+        self, client: Client, prefix: str, wait: bool, on_change: Callable[[list[KeyValue]], object] | None
+    ) -> None:
+        self._settled, self._on_change = threading.Event(), on_change
+        self._open(client, KeyState(client._operations, prefix, self._settled.set, self._changed), wait)
 
 
 class Lock(base.BaseLock):

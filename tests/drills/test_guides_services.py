@@ -11,6 +11,7 @@ from harness.cluster.requirements import require_client
 from harness.cluster.walkthrough import EDGE, Operator, operating
 from harness.dev.tree import ROOT
 from harness.guides import Page
+from harness.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 COMMANDS = Page("guides/commands.md")
@@ -151,10 +152,18 @@ def test_run_guide(operator: Operator) -> None:
 def test_python_guide(operator: Operator) -> None:
     page = Page("guides/python.md")
     operator.run("discovery register db --address 10.9.0.7 --port sql=5432 --tag primary --ttl none")
-    [example] = page.blocks("Example", "python")
-    operator.write("example.py", example.text)
+    for name, program in zip(("provider.py", "caller.py"), page.blocks("Example", "python"), strict=True):
+        operator.write(name, program.text)
+    token, first, second, call = page.steps("Example")
+    operator.step(token)
+    operator.run(f"{first.command} first=$!")
+    operator.run(second.command)
+    eventually(lambda: operator.run("discovery instances orders").count(" ready ") == 2, what="both providers")
+    operator.run("kill -9 $!; wait $!; true")
+    for _ in range(3):
+        assert "hello from port" in operator.run(call.command)
+    operator.run("kill $first; wait $first; true")
     operator.run("discovery tokens create web --allow register:default/web --allow read:default/db > web.token")
-    assert operator.run("DISCOVERY_TOKEN_FILE=web.token python example.py") == "10.9.0.7 5432"
 
     titles = ("Many instances", "Finding instances", "Cache", "Keys", "Locks")
     fragments = [block.text for title in titles for block in page.blocks(title, "python")]
@@ -164,6 +173,7 @@ def test_python_guide(operator: Operator) -> None:
         "from discovery.client import AsyncClient, Client",
         "client, addresses, steps = Client(), ['10.9.1.1'], ['one']",
         "def run(step, fencing_token): print(step)",
+        "def apply_settings(items): pass",
         *fragments,
         "client.close()",
         "async def main():",

@@ -22,7 +22,7 @@ from discovery.client import (
     LockTimeout,
     NoInstances,
     RevisionMismatch,
-    cache_state,
+    watch_state,
 )
 from harness.cluster.nodes import Cluster
 from harness.cluster.secured import SecuredCluster
@@ -284,7 +284,7 @@ async def test_heartbeats_and_locks_outlast_a_hung_leader(nodes: Cluster, client
 def test_cache_serves_through_an_outage_and_reports_it(
     nodes: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cache_state, "QUIET_S", 0.5)
+    monkeypatch.setattr(watch_state, "QUIET_S", 0.5)
     client.register("outage", id="a", port=80, ttl=30)
     cache = client.watch("outage")
     eventually(lambda: cache.connected and cache.instances())

@@ -104,7 +104,7 @@ async def test_client_that_only_sends_heartbeats(nodes, kind):
 
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
 async def test_client_that_only_watches(nodes, kind, monkeypatch):
-    monkeypatch.setattr("discovery.client.cache_state.QUIET_S", 3600)
+    monkeypatch.setattr("discovery.client.watch_state.QUIET_S", 3600)
     client = kind(nodes.first, token=nodes.token)
     try:
         cache = await call(client.watch, "web")

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 import discovery.client as library
-from discovery.client import AsyncClient, Client, InvalidArgument, cache_state, operations, profile
+from discovery.client import AsyncClient, Client, InvalidArgument, cache_state, operations, profile, watch_state
 from discovery.retry import server_list
 from harness.cluster.certificates import Authority
 from harness.cluster.nodes import free_port
@@ -113,7 +113,7 @@ async def test_registration_can_start_during_an_outage(connect: Any, server: Any
 
 async def test_server_that_hangs_is_skipped(connect: Any, server: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("discovery.client.base.SERVER_TIMEOUT_S", 0.2)
-    monkeypatch.setattr(cache_state, "SERVER_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(watch_state, "SERVER_TIMEOUT_S", 0.2)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         servers = [f":{silent.getsockname()[1]}", server.url]
         server.respond_with(EMPTY)
@@ -280,7 +280,7 @@ def test_lists_are_read_to_their_last_page(server: Any) -> None:
 def test_both_clients_have_the_same_parameters() -> None:
     for blocking, other in ((Client, AsyncClient), (library.KV, library.AsyncKV), (library.Lock, library.AsyncLock)):
         for name, method in inspect.getmembers(blocking, inspect.isfunction):
-            if not name.startswith("_"):
+            if not name.startswith("_") and name != "mount":  # requests has no asyncio interface
                 assert inspect.signature(method).parameters == inspect.signature(getattr(other, name)).parameters
 
 

@@ -66,9 +66,8 @@ def violations(tree: ast.Module) -> Iterator[str]:
 def test_product_uses_no_private_name_of_aiohttp() -> None:
     """Checks all of ``api/``, where aiohttp's objects are passed around, and every other module that imports it."""
     paths = {relative(path): path for path in product_files()}
-    checked = {
-        name: syntax_of(path) for name, path in paths.items() if name.startswith("api/") or "aiohttp" in text_of(path)
-    }
+    importers = {name for name, path in paths.items() if re.search(r"(import|from) aiohttp", text_of(path))}
+    checked = {name: syntax_of(path) for name, path in paths.items() if name.startswith("api/") or name in importers}
     assert "api/http/server.py" in checked
     assert [f"{name}: {violation}" for name in sorted(checked) for violation in violations(checked[name])] == []
 

@@ -1,0 +1,176 @@
+"""The logic that keeps a cache current with a watch, and the cache of keys. Free of I/O.
+
+A watch does not report that its node has lost the leader, but the headers of a new watch do. A cache therefore
+resumes a quiet watch every few seconds. That also detects a server that hangs. It also resumes a busy watch in
+order to return to a preferred server.
+"""
+
+from __future__ import annotations
+
+import abc
+import copy
+import math
+from collections.abc import Callable, Mapping
+from typing import Final, Self
+
+from discovery import limits
+from discovery.client import errors
+from discovery.client.operations import SERVER_TIMEOUT_S, KeyValue, Operations
+from discovery.client.protocol import Operation, Response, Sleep, Stream, Unreachable
+from discovery.client.watch_cursor import Group, WatchCursor
+from discovery.retry import server_list
+from discovery.retry.backoff import retry_delay_s
+
+QUIET_S: Final = 10.0
+
+
+class WatchState(abc.ABC):
+    """A copy of what one watch reports. Only :meth:`follow` changes it; any thread may read it.
+
+    Args:
+        subject: names the contents in an error.
+        on_loaded: called when the first state has arrived, or when the first watch is rejected.
+        on_change: called after each change, and whenever a server confirms the copy.
+
+    Attributes:
+        loaded: whether a complete state has arrived.
+        connected: whether the cache follows a node that is in contact with the leader.
+        error: the reason why it does not.
+        failed_at: the time of the last error.
+    """
+
+    _cursor: WatchCursor
+
+    def __init__(
+        self, operations: Operations, subject: str, on_loaded: Callable[[], object], on_change: Callable[[], object]
+    ) -> None:
+        self.subject = subject
+        self.loaded = False
+        self.connected = False
+        self.error: errors.DiscoveryError | None = None
+        self.failed_at = -math.inf
+        self._operations = operations
+        self._on_loaded = on_loaded
+        self._on_change = on_change
+        self._confirmed_at = -math.inf
+        self._node_staleness_s = 0.0
+        self._opened_at = -math.inf
+        self._synced = False  # the current stream has caught up
+        self._restart()
+
+    @abc.abstractmethod
+    def _restart(self) -> None:
+        """Load the state from the start, with a new cursor. The old state is kept until the new one is complete."""
+
+    def _fall_back(self) -> bool:
+        """Switch to a query that a server of an earlier release accepts, and return whether there is one."""
+        return False
+
+    def successor(self, on_loaded: Callable[[], object]) -> Self:
+        """Return a cache that has the contents of this one until it has loaded its own."""
+        state = copy.copy(self)
+        state._on_loaded, state.loaded, state.connected, state.error = on_loaded, False, False, None
+        state._restart()
+        return state
+
+    @property
+    def staleness_s(self) -> float:
+        """Seconds since the instances were last known to be current."""
+        return self._operations.clock() - self._confirmed_at
+
+    @property
+    def _node_is_current(self) -> bool:
+        return self._node_staleness_s <= limits.STALE_AFTER_S
+
+    def follow(self) -> Operation[None]:
+        """Follow the service forever."""
+        failures = 0
+        while True:
+            error = yield from self._watch()
+            if error is None:
+                failures = 0
+            else:
+                failures += 1
+                self.connected, self.error, self.failed_at = False, error, self._operations.clock()
+                if isinstance(error, errors.RequestRejected) and not self.loaded:
+                    self._on_loaded()
+            yield Sleep(retry_delay_s(max(failures, 1)))
+
+    def _watch(self) -> Operation[errors.DiscoveryError | None]:
+        """Read one stream. Return the error if it did not bring the cache up to date."""
+        self._synced = False
+        try:
+            response: Response = yield Stream(
+                self._cursor.path, self._on_headers, self._on_line, SERVER_TIMEOUT_S, QUIET_S
+            )
+        except Unreachable as error:
+            return errors.Unavailable(str(error))
+        if response.ok and not (self._synced and self._node_is_current):
+            self._operations.servers.failed(response.server)
+        if response.ok and not self._node_is_current:
+            return errors.Unavailable(f"{response.server} has no contact with a leader")
+        if response.ok:
+            return None if self._synced else errors.Unavailable(f"the watch at {response.server} ended early")
+        rejection = errors.rejection(response, self._operations.token_note)
+        # 410: the revision was compacted, or a restore has started a new history
+        if response.status == 410 or (response.status == 400 and self._fall_back()):
+            self._restart()
+        elif not errors.is_temporary(response):
+            return rejection
+        return errors.Unavailable(str(rejection))
+
+    def _on_headers(self, headers: Mapping[str, str]) -> bool:
+        self._node_staleness_s = server_list.staleness_s(headers)
+        self._opened_at = self._operations.clock()
+        self._cursor.start(headers.get("x-registry-history"))
+        return self._node_is_current or not self.loaded  # an old state is better than none
+
+    def _on_line(self, line: bytes) -> bool:
+        cursor = self._cursor
+        try:
+            return cursor.feed(line) and cursor is self._cursor and not (self._synced and self._should_resume())
+        except (ValueError, LookupError, TypeError, AttributeError):  # the cursor may have passed a change
+            self._synced = False
+            self._restart()
+            return False
+
+    def _should_resume(self) -> bool:
+        """Return whether to end a stream that has caught up, so that the next one can start at another server."""
+        return not self._node_is_current or self._operations.servers.should_reconnect(self._opened_at)
+
+    def _confirm(self) -> None:
+        """Note that the published state is that of the server."""
+        self._confirmed_at = max(self._confirmed_at, self._operations.clock() - self._node_staleness_s)
+        if self._node_is_current:
+            self.connected, self.error = True, None
+        self._on_change()
+        if not self.loaded:
+            self.loaded = True
+            self._on_loaded()
+
+
+class KeyState(WatchState):
+    """The keys with one prefix. ``current`` is the last complete state, in the order of the keys."""
+
+    def __init__(
+        self, operations: Operations, prefix: str, on_loaded: Callable[[], object], on_change: Callable[[], object]
+    ) -> None:
+        self.current: Mapping[str, KeyValue] = {}
+        self._prefix = prefix
+        super().__init__(operations, f"the keys with the prefix {prefix!r}", on_loaded, on_change)
+
+    def _restart(self) -> None:
+        self._items: dict[str, KeyValue] = {}
+        self._cursor = WatchCursor({"key_prefix": self._prefix}, None, self._on_group)
+
+    def _on_group(self, group: Group) -> None:
+        for _, message in group:
+            if message["kind"] == "synced":
+                self._synced = True
+            elif message["kind"] == "put":
+                self._items[message["key"]] = KeyValue.from_json(message)
+            elif message["kind"] == "delete":
+                self._items.pop(message["key"], None)
+        if self._synced and group[-1][1]["kind"] != "progress":
+            self.current = dict(sorted(self._items.items()))
+            self._confirm()

@@ -1,0 +1,96 @@
+"""One blocking interface to the HTTP libraries that the Python client has adapters for."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ssl
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from typing import Any, Final, NamedTuple
+
+import aiohttp
+import httpx
+import requests
+
+from discovery.client import AsyncClient, Client
+
+LIBRARIES: Final = ("requests", "httpx", "httpx-async", "aiohttp")
+FAILURES: Final = (requests.RequestException, httpx.TransportError, aiohttp.ClientError)
+Body = bytes | Iterable[bytes] | None
+
+
+class Answer(NamedTuple):
+    """The body of a response, and the URL that the library reports for it."""
+
+    text: str
+    url: str
+
+
+Caller = Callable[[str, str, Body], Answer]
+
+
+async def _chunks(body: Iterable[bytes]) -> AsyncIterator[bytes]:
+    for chunk in body:
+        yield chunk
+
+
+def _asynchronous(body: Body) -> bytes | AsyncIterator[bytes] | None:
+    return body if body is None or isinstance(body, bytes) else _chunks(body)
+
+
+@contextlib.contextmanager
+def caller(library: str, names: list[str], timeout_s: float = 30.0, ca_file: str = "") -> Iterator[Caller]:
+    """Yield a function of a method, a URL and a body. The discovery client takes its settings from the environment."""
+    tls = ssl.create_default_context(cafile=ca_file or None)
+    with contextlib.ExitStack() as stack:
+        if library == "requests":
+            client, session = stack.enter_context(Client()), stack.enter_context(requests.Session())
+            client.mount(session, names)
+
+            def call(method: str, url: str, body: Body) -> Answer:
+                response = session.request(method, url, data=body, timeout=timeout_s, verify=ca_file or True)
+                return Answer(response.text, response.url)
+
+        elif library == "httpx":
+            mounts = stack.enter_context(Client()).httpx_mounts(names, verify=tls)
+            http = stack.enter_context(httpx.Client(mounts=mounts, timeout=timeout_s, follow_redirects=True))
+
+            def call(method: str, url: str, body: Body) -> Answer:
+                response = http.request(method, url, content=body)
+                return Answer(response.text, str(response.url))
+
+        else:
+            loop = stack.enter_context(asyncio.Runner())
+            manager = _async_caller(library, names, timeout_s, tls)
+            send = loop.run(manager.__aenter__())
+            stack.callback(lambda: loop.run(manager.__aexit__(None, None, None)))
+
+            def call(method: str, url: str, body: Body) -> Answer:
+                answer: Answer = loop.run(send(method, url, _asynchronous(body)))
+                return answer
+
+        yield call
+
+
+@contextlib.asynccontextmanager
+async def _async_caller(library: str, names: list[str], timeout_s: float, tls: ssl.SSLContext) -> AsyncIterator[Any]:
+    async with AsyncClient() as client:
+        if library == "aiohttp":
+            timeout, middlewares = aiohttp.ClientTimeout(sock_read=timeout_s), [client.aiohttp_middleware(names)]
+            async with aiohttp.ClientSession(middlewares=middlewares, timeout=timeout, trust_env=True) as session:
+
+                async def send(method: str, url: str, body: Any) -> Answer:
+                    await asyncio.sleep(0.001)  # an application's loop also runs between its calls
+                    async with session.request(method, url, data=body, ssl=tls) as response:
+                        return Answer(await response.text(), str(response.url))
+
+                yield send
+        else:
+            mounts = client.httpx_mounts(names, verify=tls)
+            async with httpx.AsyncClient(mounts=mounts, timeout=timeout_s, follow_redirects=True) as http:
+
+                async def send(method: str, url: str, body: Any) -> Answer:
+                    response = await http.request(method, url, content=body)
+                    return Answer(response.text, str(response.url))
+
+                yield send
