@@ -206,8 +206,12 @@ class AsyncClient:
             if isinstance(request, Request) or response.status != HTTPStatus.OK:
                 return protocol.Response(response.status, headers, await response.read(), server)
             timeout.reschedule(None)
-            if request.on_headers(headers):
-                await _read_lines(response, request)
+            try:
+                if request.on_headers(headers):
+                    await _read_lines(response, request)
+            finally:
+                if response.connection is not None and (transport := response.connection.transport):
+                    transport.abort()  # closing would wait for the server's close_notify, beyond the end of the loop
             return protocol.Response(response.status, headers, b"", server)
 
     async def list_instances(self, meta: str) -> list[dict[str, Any]]:
