@@ -15,6 +15,8 @@ from harness.dev.tree import statements, syntax_of
 
 PACKAGE = Path(__file__).parents[3] / "discovery"
 AT_START_UP = {"discovery.api.envoy.xds.server", "discovery.edge.xds"}  # imported by the constructors
+# Only applications load these, when they set up a library that may not be installed otherwise.
+OPTIONAL = {"discovery.client.adapters.for_httpx", "discovery.client.adapters.for_requests"}
 
 
 @pytest.mark.parametrize("name", ["node", "edge", "supervisor", "config", "security", "system", "client"])
@@ -28,4 +30,4 @@ def test_no_function_imports_a_discovery_module(name: str) -> None:
         if isinstance(node, ast.Import | ast.ImportFrom)
         for alias in node.names
     }
-    assert {module for module in late_imports if module.startswith("discovery")} <= AT_START_UP
+    assert {module for module in late_imports if module.startswith("discovery")} <= AT_START_UP | OPTIONAL
