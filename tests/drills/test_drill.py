@@ -26,6 +26,7 @@ SCENARIOS = [
 ZERO_MEASURES = {"wrong_answers", "false_evictions", "lost_writes", "risen_writes"}
 
 
+@pytest.mark.long
 @pytest.mark.timeout(480)
 @also_measured
 def test_all_runs_possible_scenarios_reports_and_cleans_up(

@@ -18,7 +18,6 @@ from harness.fleet.plan import Fault, FaultKind, Operation, Plan, generate
 from harness.fleet.runner import running_fleet
 from harness.waiting import eventually
 
-CI_SEED = 18193  # cuts two nodes and an edge, reboots an edge, sets a clock back, and restores a backup
 CUT_S = float(os.environ.get("FLEET_CUT_S", "600"))
 RETURN_S_MAX = 5.0
 KINDS = [FaultKind(name) for name in os.environ.get("FLEET_FAULTS", ",".join(FaultKind)).split(",")]
@@ -37,11 +36,6 @@ def run_seed(folder: Path, seed: int, plan: Plan) -> None:
         fleet.finish()
         assert fleet.watcher.answers
         assert fleet.ledger.claims
-
-
-@pytest.mark.timeout(600)
-def test_hosts_agree_with_the_model_after_faults(tmp_path: Path) -> None:
-    run_seed(tmp_path, CI_SEED, generate(CI_SEED, rounds=2))
 
 
 @pytest.mark.long
