@@ -61,7 +61,7 @@ def caller(library: str, names: list[str], timeout_s: float = 30.0, ca_file: str
 
         else:
             loop = stack.enter_context(asyncio.Runner())
-            manager = _async_caller(library, names, timeout_s, tls)
+            manager = async_caller(library, names, timeout_s, tls)
             send = loop.run(manager.__aenter__())
             stack.callback(lambda: loop.run(manager.__aexit__(None, None, None)))
 
@@ -73,7 +73,8 @@ def caller(library: str, names: list[str], timeout_s: float = 30.0, ca_file: str
 
 
 @contextlib.asynccontextmanager
-async def _async_caller(library: str, names: list[str], timeout_s: float, tls: ssl.SSLContext) -> AsyncIterator[Any]:
+async def async_caller(library: str, names: list[str], timeout_s: float, tls: ssl.SSLContext) -> AsyncIterator[Any]:
+    """Like :func:`caller`, for ``httpx-async`` and ``aiohttp``. The function is a coroutine."""
     async with AsyncClient() as client:
         if library == "aiohttp":
             timeout, middlewares = aiohttp.ClientTimeout(sock_read=timeout_s), [client.aiohttp_middleware(names)]

@@ -1,0 +1,239 @@
+"""Count the calls that fail when a provider is killed, frozen or deployed, beside Consul. Run by ``make bench``.
+
+docs/internals/benchmarks.md describes the method.
+
+    bench_calls.py                              run everything (about 8 minutes) and print the tables
+    bench_calls.py Killed                       run only the events with these prefixes
+    bench_calls.py --page docs/performance.md   also put the headline rows on that page
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import statistics
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from harness.bench import steady_calls
+from harness.bench.consul_run import DRAIN_S, TTL_S
+from harness.bench.report import Report
+from harness.bench.runner import parse_options, program_version, progress, publishing
+from harness.bench.steady_calls import CONSUL_HTTP_PORT, CONSUL_URL, WAYS, Outcome
+from harness.cluster.mesh import TIMEOUT_S, Mesh, descendants, mesh_cluster
+from harness.cluster.processes import children
+from harness.cluster.requirements import require_client, require_tool
+from harness.cluster.setup_hosts import Machine
+from harness.consul.server import Consul
+
+ROUNDS = 3  # each provider is the victim once
+DNS_TTL_S = 5
+FAULT_S = TTL_S + DNS_TTL_S + 5
+LATE_MAX_S = 1.0
+CONSUL_DNS_PORT = 18600
+APPLICATION = """
+import socket
+
+async def app(scope, receive, send):
+    if scope["type"] == "http":
+        body = f"served by {socket.gethostname()}".encode()
+        await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"%d" % len(body))]})
+        await send({"type": "http.response.body", "body": body})
+"""
+
+
+class Provider:
+    """Four uvicorn servers on one host, one for each way of registering. Every event hits all four at once."""
+
+    def __init__(self, host: Machine, folder: Path, token_file: Path) -> None:
+        self.host, self._processes = host, []
+        ours = f"discovery run --token-file {token_file} --ttl {TTL_S} --drain {DRAIN_S}"
+        theirs = f"{sys.executable} -m harness.bench.consul_run {CONSUL_URL}"
+        uvicorn = f"{require_client('uvicorn')} --app-dir {folder} --log-level error application:app"
+        wrappers = {
+            steady_calls.PLAIN_PORT: f"{ours} orders --port http={{port}} --check-tcp http --",
+            steady_calls.MESH_PORT: f"{ours} meshed --port http={{port}} --mesh --",
+            steady_calls.CONSUL_PLAIN_PORT: f"{theirs} orders {{port}} plain",
+            steady_calls.CONSUL_MESH_PORT: f"{theirs} meshed {{port}} mesh",
+        }
+        self._commands = [
+            f"exec {wrapper.format(port=port)} {uvicorn} --host 0.0.0.0 --port {port}"
+            for port, wrapper in wrappers.items()
+        ]
+
+    def start(self) -> None:
+        """Start the servers. Does not wait."""
+        self._processes = [self.host.start(command, "providers.log") for command in self._commands]
+
+    def signal_all(self, number: int) -> None:
+        """Signal every process, including the sidecars and whatever sends the heartbeats."""
+        for pid in [pid for process in self._processes for pid in descendants(process.pid)]:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, number)
+
+    def kill(self) -> None:
+        """Kill every process."""
+        self.signal_all(signal.SIGKILL)
+        for process in self._processes:
+            process.kill()
+            process.wait()
+
+    def stop(self) -> None:
+        """Stop the servers gracefully."""
+        for process in self._processes:
+            os.kill(children(process.pid)[0], signal.SIGTERM)
+        for process in self._processes:
+            process.wait(TIMEOUT_S)
+
+
+class Traffic:
+    """The providers, and the log of the calls to them."""
+
+    def __init__(self, providers: list[Provider], log: Path) -> None:
+        self.providers, self._log = providers, log
+
+    def since(self, started: float) -> list[Outcome]:
+        """Return the calls that started after this time and have ended."""
+        outcomes = (Outcome(*json.loads(line)) for line in self._log.read_text().split("\n")[:-1])
+        return [outcome for outcome in outcomes if outcome.started >= started]
+
+    def start(self, *providers: Provider) -> None:
+        """Start providers, and wait until each is called in every way."""
+        started = time.monotonic()
+        missing = {(way, provider.host.name) for way in WAYS for provider in providers}
+        for provider in providers:
+            provider.start()
+        while missing and time.monotonic() < started + TIMEOUT_S:
+            time.sleep(1)
+            missing -= {(outcome.way, outcome.provider) for outcome in self.since(started)}
+        if missing:
+            raise RuntimeError(f"these providers were never called: {sorted(missing)}")
+
+
+def kill(traffic: Traffic, victim: Provider) -> None:
+    victim.kill()
+    time.sleep(FAULT_S)
+    traffic.start(victim)
+
+
+def freeze(traffic: Traffic, victim: Provider) -> None:
+    victim.signal_all(signal.SIGSTOP)
+    time.sleep(FAULT_S)
+    victim.kill()
+    traffic.start(victim)
+
+
+def deploy(traffic: Traffic, _victim: Provider) -> None:
+    for provider in traffic.providers:
+        provider.stop()
+        traffic.start(provider)
+
+
+EVENTS: dict[str, Callable[[Traffic, Provider], None]] = {"Killed": kill, "Frozen": freeze, "Deployed": deploy}
+
+
+class Damage(NamedTuple):
+    """What one event did to one way of calling. ``last_s`` is the time until the last failed call started."""
+
+    calls: int
+    failed: int
+    last_s: float
+
+
+def measure(traffic: Traffic, event: str, victim: Provider) -> dict[str, Damage]:
+    """Cause an event, and return its damage to each way of calling."""
+    started = time.monotonic()
+    EVENTS[event](traffic, victim)
+    time.sleep(2 * steady_calls.TIMEOUT_S)
+    outcomes, damages = traffic.since(started), {}
+    if (late_s := max(outcome.late_s for outcome in outcomes)) > LATE_MAX_S:
+        raise SystemExit(f"cannot keep the rate: a call started {late_s:.1f} s late; use a machine that is idle")
+    for way in WAYS:
+        calls = [outcome for outcome in outcomes if outcome.way == way]
+        failed = [outcome.started - started for outcome in calls if not outcome.provider]
+        damages[way] = Damage(len(calls), len(failed), max(failed, default=0.0))
+        progress(f"{event} {victim.host.name}", f"{way}: {damages[way]}")
+    return damages
+
+
+def summary(rounds: list[Damage]) -> str:
+    """Return the mean number of failed calls, and the longest time until the last one."""
+    failed = statistics.mean(damage.failed for damage in rounds)
+    if not failed:
+        return "0"
+    return f"{failed:.{0 if failed >= 10 else 1}f} ({max(damage.last_s for damage in rounds):.1f} s)"
+
+
+@contextlib.contextmanager
+def consul_agents(mesh: Mesh) -> Iterator[None]:
+    """Run a Consul server beside each node, and a client agent beside each edge."""
+    config = {"client_addr": "0.0.0.0", "connect": {"enabled": True}}
+    config["dns_config"] = {"service_ttl": {"*": f"{DNS_TTL_S}s"}}
+    agents: list[Consul] = []
+    with contextlib.ExitStack() as stack:
+        for host in mesh.nodes + mesh.edges:
+            servers = len(mesh.nodes) if host in mesh.nodes else 0
+            agent = Consul(
+                host.name, mesh.folder, host=host.address, prefix=host.network.prefix(host.number),
+                http_port=CONSUL_HTTP_PORT, dns_port=CONSUL_DNS_PORT, servers=servers, join=agents[:1], config=config,
+            )  # fmt: skip
+            stack.callback(agent.start().close)
+            agents.append(agent)
+        with mesh.network.inside():
+            for agent in agents:
+                agent.wait_ready()
+        yield
+
+
+def start_callers(mesh: Mesh) -> Path:
+    """Start the callers with their caching resolver and their sidecars, and return the log of their calls."""
+    host = mesh.nodes[0]
+    zones = f"--server=/cluster.local/{host.address}#8600 --server=/consul/{host.address}#{CONSUL_DNS_PORT}"
+    dnsmasq = f"{require_tool('dnsmasq', 'dnsmasq-base')} --no-daemon --conf-file=/dev/null --no-resolv"
+    host.start(f"exec {dnsmasq} --listen-address=127.0.0.1 --bind-interfaces {zones}", "dnsmasq.log")
+    host.output("echo nameserver 127.0.0.1 > /etc/resolv.conf")
+    mesh.allow("meshed", "web")
+    mesh.run(host, "web", f"--upstream meshed={steady_calls.UPSTREAM_PORT}", reads=["meshed"]).wait_ready()
+    proxy = f"{require_client('consul')} connect proxy -http-addr={CONSUL_URL} -service web"
+    host.start(f"exec {proxy} -upstream meshed:{steady_calls.CONSUL_UPSTREAM_PORT}", "connect.log")
+    (log := mesh.folder / "calls").touch()
+    for way in WAYS:
+        host.start(f"exec {sys.executable} -m harness.bench.steady_calls '{way}' >> {log}", "callers.log")
+    return log
+
+
+def main() -> None:
+    options = parse_options("The benchmark of failed calls.", EVENTS)
+    versions = (("consul", "version"), ("envoy", "--version"))
+    report = Report(program_version(require_client(name), flag) for name, flag in versions)
+    with (
+        publishing("calls", report, options.page),
+        tempfile.TemporaryDirectory() as folder,
+        mesh_cluster(Path(folder), nodes=3, edges=3) as mesh,
+        consul_agents(mesh),
+    ):
+        (mesh.folder / "application.py").write_text(APPLICATION)
+        token_file = mesh.token("register:default/orders", "register:default/meshed")
+        traffic = Traffic([Provider(host, mesh.folder, token_file) for host in mesh.edges], start_callers(mesh))
+        traffic.start(*traffic.providers)
+        cells: dict[str, dict[str, str]] = {way: {"Caller": way} for way in WAYS}
+        for event in filter(options.selects, EVENTS):
+            rounds = [measure(traffic, event, victim) for victim in traffic.providers[:ROUNDS]]
+            report.table(event, "caller", "calls", "failed in each round", "seconds until the last one")
+            for way in WAYS:
+                calls, failed, last_s = zip(*(damages[way] for damages in rounds), strict=True)
+                each = ", ".join(map(str, failed)), ", ".join(f"{seconds:.1f}" for seconds in last_s)
+                report.row(event, way, f"{sum(calls):,}", *each)
+                cells[way][event] = summary([damages[way] for damages in rounds])
+        for row in cells.values():
+            report.headline(row)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,54 @@
+"""Do for a Consul agent what ``discovery run --drain`` does: register a server, send heartbeats, and drain it.
+
+``python -m harness.bench.consul_run AGENT_URL SERVICE PORT plain|mesh COMMAND...``
+"""
+
+from __future__ import annotations
+
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from typing import Final
+
+import requests
+
+from harness.cluster.requirements import require_client
+from harness.waiting import eventually
+
+TTL_S, DRAIN_S = 15, 5
+_TIMEOUT_S: Final = 60
+
+
+def _main(agent_url: str, service: str, port: str, kind: str, *command: str) -> None:
+    def put(path: str, body: object = None) -> None:
+        requests.put(f"{agent_url}/v1/agent/{path}", json=body, timeout=_TIMEOUT_S).raise_for_status()
+
+    def is_listening() -> bool:
+        with socket.socket() as sock:
+            return sock.connect_ex(("127.0.0.1", int(port))) == 0
+
+    stopping = threading.Event()
+    signal.signal(signal.SIGTERM, lambda *_: stopping.set())
+    processes = [subprocess.Popen(command)]  # noqa: S603
+    eventually(is_listening, _TIMEOUT_S, "the server to listen")
+    sidecar = {"Connect": {"SidecarService": {}}} if kind == "mesh" else {}
+    put("service/register", {"Name": service, "Port": int(port), "Check": {"TTL": f"{TTL_S}s"}, **sidecar})
+    if sidecar:
+        proxy = [require_client("consul"), "connect", "proxy", f"-http-addr={agent_url}", f"-sidecar-for={service}"]
+        processes.append(subprocess.Popen(proxy))  # noqa: S603
+    while not stopping.is_set():
+        put(f"check/pass/service:{service}")
+        stopping.wait(TTL_S / 3)
+    put(f"service/maintenance/{service}?enable=true")
+    time.sleep(DRAIN_S)
+    put(f"service/deregister/{service}")
+    for process in processes:
+        process.terminate()
+        process.wait()
+
+
+if __name__ == "__main__":
+    _main(*sys.argv[1:])
