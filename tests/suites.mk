@@ -5,8 +5,8 @@ CPU_BOUND := tests/simulation tests/unit
 PROCESS_FILES := $(sort $(wildcard tests/drills/test_*.py tests/integration/test_*.py))
 
 # The tests of a file share a worker, so a slow file that starts late would run alone at the end.
-SLOW_FILES := $(call files,drills,rolling_upgrade containers_secured containers image) \
-	$(call files,integration,tutorial setup_hosts ui ui_pages kubernetes) \
+SLOW_FILES := $(call files,drills,rolling_upgrade containers_secured containers) \
+	$(call files,integration,tutorial ui ui_pages kubernetes proxies) \
 	$(call files,drills,sync_cluster host_record service_files consul_sync agents failover) \
 	$(call files,integration,cluster mtls join_command edge upgrade enroll)
 ORDERED_FILES := $(SLOW_FILES) $(filter-out $(SLOW_FILES),$(PROCESS_FILES))

@@ -17,7 +17,7 @@ from harness.sources.etcd import Etcd
 from harness.sources.zookeeper import ZooKeeper
 from harness.waiting import eventually
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 WEB = "web.default.svc.cluster.local"
 
 
@@ -32,7 +32,6 @@ def etcd(operator: Operator, tmp_path: Path):
             server.stop()
 
 
-@pytest.mark.long
 def test_sync_guide(operator: Operator, etcd: Etcd) -> None:
     page = Page("guides/sync.md")
     operator.replacements["http://10.0.0.5:2379"] = etcd.url
@@ -56,7 +55,6 @@ def test_sync_guide(operator: Operator, etcd: Etcd) -> None:
     operator.resolves("api.default.svc.cluster.local")
 
 
-@pytest.mark.long
 def test_etcd_and_zookeeper_guide(operator: Operator, etcd: Etcd, tmp_path: Path) -> None:
     require_tool("etcdctl", "etcd-client")
     zookeeper = ZooKeeper(tmp_path)
@@ -70,7 +68,6 @@ def test_etcd_and_zookeeper_guide(operator: Operator, etcd: Etcd, tmp_path: Path
         operator.resolves(WEB, "10.0.0.7", "10.9.0.8")
 
 
-@pytest.mark.long
 def test_consul_sync_guide(operator: Operator, tmp_path: Path) -> None:
     with operator.inside(), running_consul(tmp_path) as consul:
         operator.replacements |= {f"10.0.0.{number}": consul.url for number in (1, 2, 3)}
@@ -83,7 +80,6 @@ def test_consul_sync_guide(operator: Operator, tmp_path: Path) -> None:
         operator.expect("discovery sync status", "…consul/consul  current…")
 
 
-@pytest.mark.long
 def test_kubernetes_guide(operator: Operator, tmp_path: Path) -> None:
     page = Page("guides/kubernetes.md")
     with operator.inside(), running_api_server(tmp_path / "kubernetes") as server:
@@ -101,7 +97,7 @@ def test_kubernetes_guide(operator: Operator, tmp_path: Path) -> None:
         operator.expect("discovery sync status", "…kubernetes/blue…current…")
 
 
-@pytest.mark.parametrize("host", [pytest.param("n1", marks=pytest.mark.long), EDGE], ids=["node", "edge"])
+@pytest.mark.parametrize("host", ["n1", EDGE], ids=["node", "edge"])
 def test_sites_guide(host: str, tmp_path: Path) -> None:
     with operating(tmp_path, host, others=["east"], init="--datacenter west") as operator:
         operator.run("discovery init --datacenter east", "east")

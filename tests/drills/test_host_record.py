@@ -110,6 +110,7 @@ def test_cut_edge_of_a_closed_cluster_speaks_only_for_its_clients(tmp_path: Path
         )
 
 
+@pytest.mark.long
 def test_only_live_services_return_with_a_failed_agent(
     tmp_path: Path, port: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:

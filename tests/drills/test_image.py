@@ -37,7 +37,7 @@ from harness.containers.engines import podman
 from harness.guides import commands
 from harness.waiting import eventually
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 PAGE = image.ROOT / "docs/deploy/docker.md"
 NODES = ("n1", "n2", "n3")
@@ -104,7 +104,6 @@ def wait_until_healthy(host: DockerHost, service: str) -> dict[str, Any]:
     return host.inspect(container["Id"])
 
 
-@pytest.mark.long
 class TestComposeExample:
     @pytest.fixture(scope="class", params=["plugin", "standalone-1.29"])
     @staticmethod
@@ -245,7 +244,6 @@ def test_image_runs_unprivileged_with_read_only_root(deployed: DockerHost) -> No
         assert re.search(r"^NSpid:\s+\d+\s+1$", status, re.M), "the supervisor must be PID 1"
 
 
-@pytest.mark.long
 def test_health_check_suits_edge_sync_and_custom_data_directory(deployed: DockerHost) -> None:
     """The example covers the agent. None of these can reach its peer, which is no reason to restart it."""
     commands = {
@@ -296,7 +294,6 @@ def test_stopped_container_drains_and_keeps_its_data(deployed: DockerHost) -> No
     eventually(lambda: deployed.shell(get).strip() == "value", TIMEOUT_S, "n2 to return the key")
 
 
-@pytest.mark.long
 def test_leader_container_kill_loses_no_write_or_answer(
     deployed: DockerHost, print_result: Callable[[str], None]
 ) -> None:
@@ -313,7 +310,6 @@ def test_leader_container_kill_loses_no_write_or_answer(
     assert report["writes"] > 100
 
 
-@pytest.mark.long
 def test_documented_three_host_command_bootstraps_cluster(deployed: DockerHost) -> None:
     """This machine plays all three hosts of the page by holding all of their addresses."""
     hosts = {node: f"10.0.0.{node[1]}" for node in NODES}
@@ -339,14 +335,12 @@ def test_documented_three_host_command_bootstraps_cluster(deployed: DockerHost) 
     deployed.shell(f"docker rm --force {' '.join(f'host-{node}' for node in NODES)}")
 
 
-@pytest.mark.long
 def test_compose_builds_a_missing_image_once_for_all_nodes(deployed: DockerHost) -> None:
     output = deployed.shell("DISCOVERY_IMAGE=missing docker compose up --detach 2>&1")
     assert output.count("Successfully tagged missing:latest") == 1
     assert {deployed.inspect(f"discovery-{node}")["Config"]["Image"] for node in NODES} == {"missing"}
 
 
-@pytest.mark.long
 def test_podman_builds_and_runs_the_same_image() -> None:
     image.require_wheels()
     with podman() as engine:

@@ -75,6 +75,7 @@ def test_unreachable_raft_port_changes_nothing_and_the_same_command_works_later(
         assert "--systemd needs root" in second.shell(f"{command} --systemd", as_user=True).stderr
 
 
+@pytest.mark.long
 def test_systemd_runs_a_node_and_an_edge_as_the_service_user(tmp_path: Path) -> None:
     discovery = ("env", "-u", "DISCOVERY_PROFILE", f"XDG_CONFIG_HOME={tmp_path}", "PYTHONPATH=/opt/tree:/opt/packages")
     discovery += ("LD_LIBRARY_PATH=/opt/python/lib", "/opt/discovery/bin/discovery")  # type: ignore[assignment]
