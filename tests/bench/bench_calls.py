@@ -35,7 +35,9 @@ from harness.consul.server import Consul
 ROUNDS = 3  # each provider is the victim once
 DNS_TTL_S = 5
 FAULT_S = TTL_S + DNS_TTL_S + 5
+SETTLE_S = 2 * steady_calls.TIMEOUT_S  # for the calls that hang at the end of an event
 LATE_MAX_S = 1.0
+POLL_S = 1.0  # reading the log more often would compete with the callers
 CONSUL_DNS_PORT = 18600
 APPLICATION = """
 import socket
@@ -110,7 +112,7 @@ class Traffic:
         for provider in providers:
             provider.start()
         while missing and time.monotonic() < started + TIMEOUT_S:
-            time.sleep(1)
+            time.sleep(POLL_S)
             missing -= {(outcome.way, outcome.provider) for outcome in self.since(started)}
         if missing:
             raise RuntimeError(f"these providers were never called: {sorted(missing)}")
@@ -150,7 +152,7 @@ def measure(traffic: Traffic, event: str, victim: Provider) -> dict[str, Damage]
     """Cause an event, and return its damage to each way of calling."""
     started = time.monotonic()
     EVENTS[event](traffic, victim)
-    time.sleep(2 * steady_calls.TIMEOUT_S)
+    time.sleep(SETTLE_S)
     outcomes, damages = traffic.since(started), {}
     if (late_s := max(outcome.late_s for outcome in outcomes)) > LATE_MAX_S:
         raise SystemExit(f"cannot keep the rate: a call started {late_s:.1f} s late; use a machine that is idle")
