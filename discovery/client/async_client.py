@@ -8,7 +8,7 @@ import contextlib
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Self, Unpack
 
-from discovery.client import async_http, base
+from discovery.client import async_http, base, stop_signal
 from discovery.client.adapters import for_aiohttp
 from discovery.client.async_runner import AsyncRunner
 from discovery.client.balancer import ZONE, Call, Services
@@ -247,6 +247,8 @@ class AsyncServiceRegistration(base.BaseRegistration, _Background):
         if self._plan.wait:
             await self._runner.run(self._state.register_first(self._client._operations))
         self._task = self._runner.start("discovery-registration", self._state.keep(base.clock, self._plan.drain_s))
+        loop = asyncio.get_running_loop()
+        self._guard_stop(lambda: loop.call_soon_threadsafe(self._runner.wake))
 
     def set_status(self, status: Status) -> None:
         """Report a status in the background. It does not end an operator's drain."""
@@ -255,11 +257,11 @@ class AsyncServiceRegistration(base.BaseRegistration, _Background):
         self._runner.wake()
 
     async def _stop(self) -> None:
-        self._state.leave()
+        self._leave()
         self._runner.wake()
         try:
             self._task = self._task or self._runner.start("discovery-registration", self._state.remove())
-            await asyncio.wait([self._task])
+            await asyncio.wait([self._task], timeout=stop_signal.remaining_s())
         finally:
             with contextlib.closing(self._state.workers):
                 await self._runner.stop()

@@ -28,6 +28,7 @@ from discovery.client.protocol import instance_path
 from discovery.client.registration_state import Phase
 from discovery.client.servers import split_servers, to_list
 from discovery.client.service_state import Excluded, Selection, ServiceState, excluded
+from discovery.client.stop_signal import Guard
 from discovery.client.watch_state import KeyState, WatchState
 from discovery.client.worker_file import WorkerFile
 from discovery.client.worker_state import WorkerState
@@ -287,9 +288,19 @@ class BaseRegistration(Owned):
     def __init__(self, plan: RegistrationPlan, state: WorkerState) -> None:
         self.id = plan.id
         self._plan = plan
+        self._guard: Guard | None = None
         self._state = state
         if plan.status is not None:
             state.set_status(plan.status)
+
+    def _guard_stop(self, wake: Callable[[], object]) -> None:
+        if self._plan.drain_s is not None:
+            self._guard = Guard(self._state, self._plan.drain_s, wake)
+
+    def _leave(self) -> None:
+        if self._guard is not None:
+            self._guard.close()
+        self._state.leave()
 
     @property
     def state(self) -> Phase:

@@ -39,6 +39,7 @@ CHECK_STATUSES: Final = ("ready", "not_ready")  # the statuses that check result
 DRAINING: Final = "draining"
 GONE_STATUSES: Final = (204, 200, 404, 409)  # responses to a DELETE which mean that this lease no longer holds the id
 LEAVE_TIMEOUT_S: Final = 1.0  # per server, for each of the drain and deregister requests
+DEREGISTER_TIMEOUT_S: Final = 3 * LEAVE_TIMEOUT_S  # limits the delay of a signal if no server responds
 
 
 def with_lease(path: str, lease: str | None) -> str:
@@ -286,7 +287,9 @@ class RegistrationState(Renewal):
         """Remove the instance from DNS, but keep it registered while it finishes its requests."""
         self._status = self._reported_status = DRAINING
         self._draining = True
-        yield from self._send_best_effort("PUT", "/status", b'{"status":"draining"}')
+        status = yield from self._send_best_effort("PUT", "/status", b'{"status":"draining"}')
+        if not 0 < status < 500:
+            self._reported_status = None  # the next step reports it again
 
     def remove(self, reason: str = "", detail: str = "") -> Operation[bool]:
         """Deregister the instance if this lease holds it.

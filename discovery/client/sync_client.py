@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Self, Unpack
 
-from discovery.client import base, errors, http
+from discovery.client import base, errors, http, stop_signal
 from discovery.client.balancer import ZONE, Call, Services
 from discovery.client.base import Duration, InstanceSpec, RegisterOptions
 from discovery.client.cache_state import CacheState
@@ -275,6 +275,7 @@ class ServiceRegistration(base.BaseRegistration):
             with contextlib.closing(self._runner), contextlib.closing(state.workers):
                 self._runner.run(state.remove())
             raise
+        self._guard_stop(self._runner.wake)
 
     def set_status(self, status: Status) -> None:
         """Report a status in the background. It does not end an operator's drain."""
@@ -286,9 +287,9 @@ class ServiceRegistration(base.BaseRegistration):
         """Drain if that was requested, and deregister. If no server responds, the instance expires after its TTL."""
         if self._is_inherited:
             return
-        self._state.leave()
+        self._leave()
         self._runner.wake()
-        self._ended.wait()
+        self._ended.wait(stop_signal.remaining_s())
         self._runner.stop()
         self._client._forget(self.close)
 

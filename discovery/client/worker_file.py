@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final
 
 from discovery.client.forks import PerProcess
+from discovery.client.stop_signal import GUNICORN, remaining_s
 from discovery.client.worker_state import Record
 
 try:
@@ -34,7 +35,6 @@ logger: Final = logging.getLogger("discovery.client")
 
 _TURN, _PRESENT, _READY = range(3)  # the bytes: one worker at a time; every worker; every worker that is ready
 _RECORD_BYTES: Final = 256
-_GUNICORN: Final = "gunicorn.arbiter"
 _LISTEN: Final = "0A"  # the state in /proc/net/tcp
 _SPAWN_S: Final = 0.5  # workers that start within this time belong to one generation
 _BOOT_S: Final = 10.0  # an older worker is not expected to register any more
@@ -175,6 +175,10 @@ class WorkerFile:
         """Return whether the server is known to replace this worker."""
         return self._fd is not None and will_replace_worker(self._ports)
 
+    def is_signaled(self) -> bool:
+        """Return whether this worker is leaving because of SIGTERM, and serves until it has left."""
+        return remaining_s() is not None
+
     def admit(self) -> None:
         """Let workers join again."""
         self._unlock(_PRESENT)
@@ -197,7 +201,7 @@ class WorkerFile:
 def server_name() -> str:
     """Return a name for the server that manages this process and replaces its workers, or an empty string."""
     spawner = sys.modules.get("multiprocessing.process")
-    is_worker = _GUNICORN in sys.modules or (spawner is not None and spawner.parent_process() is not None)
+    is_worker = GUNICORN in sys.modules or (spawner is not None and spawner.parent_process() is not None)
     return f"{os.getppid()}/{os.getpgrp()}" if is_worker else ""
 
 
@@ -209,8 +213,8 @@ def will_replace_worker(ports: Collection[int]) -> bool:
     """
     parent = str(os.getppid())
     with contextlib.suppress(OSError):
-        if _GUNICORN in sys.modules and (listeners := _listeners(ports)):
-            if threading.main_thread().is_alive() and listeners & _open_files("self"):
+        if GUNICORN in sys.modules and (listeners := _listeners(ports)):
+            if remaining_s() is None and threading.main_thread().is_alive() and listeners & _open_files("self"):
                 return False
             try:
                 is_master = os.path.samefile(f"/proc/{parent}/exe", "/proc/self/exe")

@@ -50,6 +50,7 @@ class Workers(Protocol):
     def any_ready(self) -> bool: ...
     def leave(self) -> bool: ...
     def expects_successor(self) -> bool: ...
+    def is_signaled(self) -> bool: ...
     def admit(self) -> None: ...
     def close(self, *, remove: bool = False) -> None: ...
 
@@ -165,14 +166,30 @@ class WorkerState(RegistrationState):
         return is_last
 
     def start_drain(self) -> Operation[None]:
-        """Drain the instance if this is the last worker. One that starts meanwhile ends that drain."""
+        """Drain the instance if this is the last worker. One that starts meanwhile ends that drain.
+
+        If the whole server is stopping, the other workers wait too, so that they all serve the remaining calls.
+        """
+        self._draining = True
         if (yield from self._is_last()):
-            self.workers.write(Record(self.lease, DRAINING))
-            yield from super().start_drain()
+            self._status = self._reported_status  # nothing more is reported
+            if not (yield from self._is_drained_by_operator()):  # a successor must not end that drain
+                self.workers.write(Record(self.lease, DRAINING))
+                yield from super().start_drain()
             self.workers.admit()
-        else:
-            self._skip_drain = True
-            self.workers.close()
+            return
+        if self.workers.is_signaled():
+            yield Sleep(0)  # as in leave_as_last
+            yield Sleep(2 * STOP_DELAY_S)
+        self._skip_drain |= not (self.workers.is_signaled() and self.workers.read().is_draining)
+        self.workers.close()
+
+    def _is_drained_by_operator(self) -> Operation[bool]:
+        with contextlib.suppress(Unreachable, ValueError, LookupError, TypeError):
+            if self.workers.server and self.lease is not None:
+                response = yield Request("GET", self.path, timeout_s=LEAVE_TIMEOUT_S)
+                return response.ok and response.json()["status"] not in CHECK_STATUSES
+        return False
 
     def remove(self, reason: str = "", detail: str = "") -> Operation[bool]:
         """Deregister the instance if this is the last worker."""

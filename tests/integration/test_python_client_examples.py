@@ -15,13 +15,13 @@ from pathlib import Path
 
 import pytest
 
-from discovery.client import Client, worker_file
+from discovery.client import Client, stop_signal, worker_file
 from harness.cluster.cli import run_cli
 from harness.cluster.nodes import Node, free_port, querying
 from harness.cluster.nodes import request as http_request
-from harness.cluster.processes import children
+from harness.cluster.processes import alive, children
 from harness.cluster.requirements import require_client, require_root
-from harness.waiting import eventually
+from harness.waiting import eventually, throughout
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "docs/examples/python"
@@ -66,6 +66,13 @@ SERVERS = {
     "gunicorn-uvicorn-preload": [*ASGI, "--preload"],
     "uvicorn": ["uvicorn", "--workers", "2", "--app-dir", str(EXAMPLES), "fastapi_app:app"],
 }
+OTHER_SERVERS = {
+    "gunicorn-alone": ["gunicorn", "--pythonpath", str(EXAMPLES), "--bind", "127.0.0.1:{port}", "wsgi_app:app"],
+    "gunicorn-threads": [*GUNICORN, "--threads", "2", "wsgi_app:app"],
+    "uvicorn-alone": ["uvicorn", "--app-dir", str(EXAMPLES), "fastapi_app:app"],
+    "uvicorn-wsgi": ["uvicorn", "--interface", "wsgi", "--app-dir", str(EXAMPLES), "wsgi_app:app"],
+}
+DRAIN_S = 5  # as in the examples
 # Like `--user`, but the workers can still read an interpreter in root's home, and write to the test's folder.
 AS_NOBODY = """
 import ctypes, os
@@ -93,7 +100,8 @@ class Application:
         if server == "gunicorn-user":
             require_root()
             (folder / "as_nobody.py").write_text(AS_NOBODY)
-        argv = [python, "-B", "-m", *(argument.format(port=port, folder=folder) for argument in SERVERS[server])]
+        arguments = (SERVERS | OTHER_SERVERS)[server]
+        argv = [python, "-B", "-m", *(argument.format(port=port, folder=folder) for argument in arguments)]
         self.url, self.log, self._folder = f"http://127.0.0.1:{port}", folder / "log", folder
         self._is_preloaded = server == "gunicorn-preload"  # only the master registers
         with self.log.open("w") as log:
@@ -114,10 +122,16 @@ class Application:
             os.kill(pid, how)
         eventually(lambda: len(set(workers()) - set(ended)) == 2, 90)
 
+    def wait_until_serving(self) -> None:
+        eventually(lambda: http_request(self.url, "GET", "/").status == 200, 90)
+        if "--workers" in self.process.args and not self._is_preloaded:
+            eventually(lambda: len(self.registered_workers()) == 2, 90)
+
     def close(self) -> None:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait()
+        print(self.log.read_text())
 
 
 @pytest.mark.system
@@ -157,3 +171,46 @@ def test_service_stays_in_dns_while_workers_are_replaced(node: Node, server: str
         application.process.terminate()
         application.process.wait(90)
         assert client.instances("web", status=None, strong=True) == []
+
+
+@pytest.mark.system
+@pytest.mark.long
+@pytest.mark.parametrize("server", [*SERVERS, *OTHER_SERVERS])
+@pytest.mark.parametrize(("role", "kill"), [("node", os.kill), ("edge", os.killpg)], ids=["master", "all-at-edge"])
+def test_server_serves_during_the_drain(node: Node, server: str, role: str, kill, secured, tmp_path) -> None:
+    """Docker signals only the master, and systemd all processes."""
+    agent = getattr(secured, role)
+    with Client(node.url) as client, contextlib.closing(Application(server, agent, tmp_path)) as application:
+        application.wait_until_serving()
+        eventually(lambda: agent.query("web.default").addresses)
+        workers = application.registered_workers()
+        throughout(lambda: http_request(application.url, "GET", "/").status == 200, 4 * stop_signal.CHECK_S)
+
+        signaled = time.monotonic()
+        kill(application.process.pid, signal.SIGTERM)
+        left = None
+        while time.monotonic() < signaled + DRAIN_S - 1:
+            assert http_request(application.url, "GET", "/").status == 200
+            assert all(map(alive, workers))
+            left = left or not agent.query("web.default").addresses
+        assert left
+
+        application.process.wait(90)
+        assert client.instances("web", status=None, strong=True) == []
+        assert "cannot defer" not in application.log.read_text()
+
+
+@pytest.mark.system
+@pytest.mark.long
+@pytest.mark.parametrize("server", ["gunicorn", "uvicorn-alone"])
+def test_server_stops_while_the_cluster_hangs(node: Node, server: str, tmp_path) -> None:
+    with contextlib.closing(Application(server, node, tmp_path)) as application:
+        application.wait_until_serving()
+        eventually(lambda: node.query("web.default").addresses)
+        node.signal_processes(signal.SIGSTOP)
+        try:
+            application.process.terminate()
+            application.process.wait(10)  # Docker's default
+        finally:
+            node.signal_processes(signal.SIGCONT)
+    eventually(lambda: not node.query("web.default").addresses, 60)

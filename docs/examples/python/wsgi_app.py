@@ -15,7 +15,7 @@ try:
     databases = client.watch("db")
 except Unavailable:  # gunicorn stops all workers if one fails to start
     databases = client.watch("db", wait=False)
-client.register("web", port=int(os.environ["PORT"]), ttl=10, wait=False)
+client.register("web", port=int(os.environ["PORT"]), ttl=10, drain=5, wait=False)
 
 
 def app(environ: WSGIEnvironment, start_response: StartResponse) -> list[bytes]:

@@ -139,6 +139,15 @@ def test_drain_and_deregister_name_the_lease() -> None:
     assert client.bodies[1] == b'{"status":"draining"}'
 
 
+def test_drain_that_was_lost_is_reported_again() -> None:
+    client = FakeClient(CREATED, None, READY)
+    state = registration(client)
+    state.step()
+    state.drain()
+    state.step()
+    assert client.bodies[-1] == b'{"status": "draining"}'
+
+
 def test_leaving_sends_nothing_if_never_registered() -> None:
     client = FakeClient(None)
     state = registration(client)

@@ -260,6 +260,34 @@ def test_only_the_last_worker_drains_and_a_new_one_ends_that(host: Server) -> No
     assert (host.status, host.workers, None in host.statuses) == ("ready", [third], False)
 
 
+def test_signaled_worker_waits_only_if_the_instance_drains(host: Server, monkeypatch) -> None:
+    monkeypatch.setattr(WorkerFile, "is_signaled", lambda _: True)
+    first, *others = (host.start(drain_s=1.5) for _ in range(3))
+    host.run(0.1)
+    host.stop(first)
+    host.run(1)
+    assert host.workers == others
+    for worker in others:
+        host.stop(worker)
+    host.run(1.4)
+    assert host.status == "draining"
+    assert host.workers == others
+    host.run(TTL_S)
+    assert host.status is None
+    assert host.workers == []
+
+
+def test_drain_of_the_last_worker_keeps_an_operators_drain(host: Server) -> None:
+    worker = host.start(drain_s=1)
+    host.run(0.1)
+    host.operator_sets("maintenance")
+    host.stop(worker)
+    host.run(2)
+    host.start(drain_s=1)
+    host.run(1)
+    assert host.status == "maintenance"
+
+
 @pytest.mark.parametrize("drain_s", [None, 1])
 def test_last_worker_leaves_the_instance_to_a_known_successor(host: Server, drain_s, monkeypatch) -> None:
     monkeypatch.setattr(worker_file, "will_replace_worker", lambda _: True)

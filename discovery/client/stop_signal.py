@@ -1,0 +1,138 @@
+"""Keep SIGTERM from a server until the instances of its process have drained.
+
+A server such as uvicorn or gunicorn stops serving on that signal, and only then lets the application close its client.
+This module wraps the server's handler, and raises the signal again once the instances are deregistered.
+
+A server may set its handler after the application has registered. Only the main thread can wrap that one, so a guard
+interrupts it with SIGURG, which has no effect by default.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import queue
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from types import FrameType
+from typing import Final
+
+from discovery.client.forks import PerProcess
+from discovery.client.registration_state import DEREGISTER_TIMEOUT_S, RegistrationState
+
+logger: Final = logging.getLogger("discovery.client")
+
+GUNICORN: Final = "gunicorn.arbiter"
+POLL_S: Final = 0.02  # only during the drain
+CHECK_S: Final = 0.25
+WRAP_ATTEMPTS: Final = 12
+_EVENT_LOOPS: Final = ("asyncio", "uvloop")  # they read signals from a pipe, whatever the handler does
+
+
+@dataclass
+class _Stop:
+    """The guards of a process, and the time by which they pass on the SIGTERM that has arrived."""
+
+    guards: set[Guard] = field(default_factory=set)
+    deadline: float | None = None
+
+
+_stop: Final = PerProcess(_Stop).get
+
+
+def remaining_s() -> float | None:
+    """Return the time that is left for draining and deregistering, or ``None`` unless SIGTERM has started that."""
+    deadline = _stop().deadline
+    return None if deadline is None else max(0.0, deadline - time.monotonic())
+
+
+class Guard(threading.Thread):
+    """A thread that makes one registration leave on SIGTERM. It starts at once. ``wake`` must be thread-safe."""
+
+    def __init__(self, state: RegistrationState, drain_s: float, wake: Callable[[], object]) -> None:
+        super().__init__(name="discovery-stop", daemon=True)
+        self.drain_s, self._state, self._wake = drain_s, state, wake
+        self.events: queue.SimpleQueue[None] = queue.SimpleQueue()  # unlike an Event, it is safe in a handler
+        if not (stop := _stop()).guards:
+            stop.deadline = None  # the process has outlived an earlier signal
+        stop.guards.add(self)
+        if threading.current_thread() is threading.main_thread():
+            _wrap()
+            if os.name == "posix" and signal.getsignal(signal.SIGURG) == signal.SIG_DFL:
+                signal.signal(signal.SIGURG, _wrap)
+        self.start()
+
+    def run(self) -> None:
+        stop = _stop()
+        try:
+            self._keep_wrapped()
+            if stop.deadline is not None:
+                self._state.leave()
+                self._wake()
+            while remaining_s() and self._state.phase != "closed":
+                time.sleep(POLL_S)
+        finally:
+            stop.guards.remove(self)
+            if stop.deadline is not None and not stop.guards:
+                os.kill(os.getpid(), signal.SIGTERM)
+
+    def _keep_wrapped(self) -> None:
+        """Have each new handler wrapped, until the signal arrives or the guard is closed."""
+        attempts = 0
+        while _stop().deadline is None:
+            with contextlib.suppress(queue.Empty):
+                return self.events.get(timeout=CHECK_S)
+            attempts = 0 if isinstance(signal.getsignal(signal.SIGTERM), _Handler) else attempts + 1
+            if attempts == WRAP_ATTEMPTS:
+                logger.warning(
+                    "cannot defer SIGTERM in this server, so its port may close before the drain; "
+                    "register in the main thread, or use 'discovery run --drain'"
+                )
+            elif 0 < attempts < WRAP_ATTEMPTS and os.name == "posix" and signal.getsignal(signal.SIGURG) is _wrap:
+                signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGURG)
+
+    def close(self) -> None:
+        """End the thread, and restore the handler after the last one. A deferred signal is still passed on."""
+        self.events.put(None)
+        if _stop().deadline is None:
+            self.join()
+        handler, is_main = signal.getsignal(signal.SIGTERM), threading.current_thread() is threading.main_thread()
+        if is_main and isinstance(handler, _Handler) and not _stop().guards:
+            signal.signal(signal.SIGTERM, handler.previous)
+
+
+@dataclass
+class _Handler:
+    """A handler that defers the previous one. A repeated signal waits too: systemd and a master may each send one."""
+
+    previous: Callable[[int, FrameType | None], object] | int
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        stop = _stop()
+        if (guards := list(stop.guards)) and stop.deadline is None:
+            stop.deadline = time.monotonic() + max(guard.drain_s for guard in guards) + DEREGISTER_TIMEOUT_S
+        for guard in guards:
+            guard.events.put(None)
+        if stop.guards:
+            return
+        if callable(self.previous):
+            self.previous(number, frame)
+        else:
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
+
+
+def _wrap(*_: object) -> None:
+    """Wrap the current handler if that is possible. Runs in the main thread."""
+    previous = signal.getsignal(signal.SIGTERM)
+    if previous is None or previous == signal.SIG_IGN or isinstance(previous, _Handler):
+        return
+    if not str(getattr(previous, "__module__", "")).startswith(_EVENT_LOOPS):
+        signal.signal(signal.SIGTERM, _Handler(previous))
+        if GUNICORN in sys.modules:
+            signal.siginterrupt(signal.SIGTERM, False)  # as gunicorn had set it, to protect the current request
