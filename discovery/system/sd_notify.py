@@ -10,7 +10,7 @@ import contextlib
 import os
 import socket
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 SEND_TIMEOUT_S: Final = 0.2
@@ -35,16 +35,18 @@ class Notifier:
         is_ours = watchdog_pid in ("", str(os.getpid() if pid is None else pid))
         self.watchdog_s = int(usec) / 1e6 if self._address and is_ours and usec.isdecimal() and int(usec) else None
 
-    def _send(self, *lines: str) -> None:
+    def send(self, *lines: str, fds: Sequence[int] = ()) -> None:
+        """Send one notification, with any file descriptors."""
         if not self._address:
             return
         with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
             sock.settimeout(SEND_TIMEOUT_S)
-            sock.sendto("\n".join(lines).encode(), self._address)
+            sock.connect(self._address)
+            socket.send_fds(sock, ["\n".join(lines).encode()], fds)
 
     def starting(self, waits_for: str) -> None:
         """Report that start-up is in progress, and extend its timeout."""
-        self._send(f"STATUS=waiting for {waits_for}", f"EXTEND_TIMEOUT_USEC={EXTEND_TIMEOUT_S * 1_000_000}")
+        self.send(f"STATUS=waiting for {waits_for}", f"EXTEND_TIMEOUT_USEC={EXTEND_TIMEOUT_S * 1_000_000}")
 
     def ready(self, status: str) -> None:
         """Report readiness, at start-up and after an upgrade, which keeps the same process.
@@ -52,19 +54,19 @@ class Notifier:
         PID 1 of a container omits MAINPID, because outside the container that number is another process.
         """
         pid = os.getpid()
-        self._send("READY=1", *([f"MAINPID={pid}"] if pid != 1 else []), f"STATUS={status}")
+        self.send("READY=1", *([f"MAINPID={pid}"] if pid != 1 else []), f"STATUS={status}")
 
     def reloading(self, status: str) -> None:
         """Report that an upgrade has started. :meth:`ready` reports its end."""
-        self._send("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}", f"STATUS={status}")
+        self.send("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}", f"STATUS={status}")
 
     def stopping(self) -> None:
         """Report that shutdown has started."""
-        self._send("STOPPING=1", "STATUS=draining")
+        self.send("STOPPING=1", "STATUS=draining")
 
     def status(self, text: str) -> None:
         """Set the status line shown by ``systemctl status``."""
-        self._send(f"STATUS={text}")
+        self.send(f"STATUS={text}")
 
     def ping_watchdog(self) -> None:
-        self._send("WATCHDOG=1")
+        self.send("WATCHDOG=1")

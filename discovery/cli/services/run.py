@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
 import time
@@ -15,19 +16,20 @@ import click
 from discovery import validation
 from discovery.cli.common import options, targets
 from discovery.cli.common.command import CONNECTION_SECTION, Command
-from discovery.cli.services import defaults, instance, run_check
+from discovery.cli.services import defaults, instance, run_check, run_manager
 from discovery.cli.services.defaults import RegisteringClient
 from discovery.cli.services.run_process import TERMINATION_SIGNALS, Child, StartError
 from discovery.client.http import Client
-from discovery.client.registration import LEAVE_TIMEOUT_S, KeepAlive, Registration
+from discovery.client.registration import KeepAlive, Registration
+from discovery.client.registration_state import DEREGISTER_TIMEOUT_S
 from discovery.client.servers import to_list
 from discovery.model import Instance, Port
+from discovery.system.sd_notify import Notifier
 from discovery.traffic.health import COMMAND_FAILED
 
 if TYPE_CHECKING:
     from discovery.cli.mesh.sidecar import Sidecar
 
-DEREGISTER_TIMEOUT_S: Final = 3 * LEAVE_TIMEOUT_S  # limits the delay of a signal if no server responds
 POLL_S: Final = 0.02  # used only while a signal is deferred
 RELOAD_AFTER_S: Final = 2.0  # --mesh-signal would end a command that has not yet installed its handler
 WAIT_S_MAX: Final = 3600.0
@@ -144,6 +146,9 @@ def run(
     client = RegisteringClient(to_list(servers, learns=True), options.fixed_token(), token_file=token_file)
     checked = {**fields, "addresses": ["127.0.0.1"]} if mesh else fields
     checks = _parse_checks(http_checks, tcp_checks, checked, lambda: client.address)
+    for warning in run_manager.stop_warnings(drain_s + (grace_s or 0)):
+        _log(f"warning: {warning}")
+    notifier = Notifier()
     sidecar = None
     if mesh:
         sidecar = _create_sidecar(target, name, fields, upstreams, mesh_dir, client)
@@ -155,6 +160,30 @@ def run(
     elif upstreams or mesh_dir or mesh_signal:
         option = "--upstream" if upstreams else "--mesh-dir" if mesh_dir else "--mesh-signal"
         raise click.UsageError(f"{option} works only in the mesh: add --mesh")
+    child = _start_command(command, sidecar, notifier)
+    registration = Registration(client, target.path("instances", name), instance.registration_body(**fields), ttl, _log)
+    keep_alive = KeepAlive(registration, drain_s)
+
+    def set_ready(is_ready: bool) -> None:
+        keep_alive.set_ready(is_ready)
+        if is_ready and (http_checks or tcp_checks):  # for a command that does not notify systemd itself
+            notifier.send("READY=1")
+
+    if checks:
+        keep_alive.set_ready(False)
+        run_check.Checker(
+            checks, max(interval_s, 0.05), timeout_s, run_check.Readiness(rise, fall), set_ready, _log
+        ).start()
+    keep_alive.start()
+    leave_s = DEREGISTER_TIMEOUT_S + drain_s + (0 if sidecar is None else sidecar.drain_s_max)
+    shutdown = Shutdown(leave_s, NEVER if grace_s is None else grace_s)
+    reload_signal = signal.Signals[f"SIG{mesh_signal.upper()}"] if mesh_signal else None
+    sys.exit(_supervise(child, keep_alive, shutdown, sidecar, reload_signal))
+
+
+def _start_command(command: Sequence[str], sidecar: Sidecar | None, notifier: Notifier) -> Child:
+    """Start CMD, or exit with the code that a shell would use."""
+    relay = run_manager.NotifyRelay(notifier) if os.environ.get("NOTIFY_SOCKET") else None
     try:
         child = Child(command) if sidecar is None else Child(command, sidecar.on_reaped)
     except StartError as error:
@@ -162,18 +191,9 @@ def run(
         sys.exit(error.code)
     if child.subreaper_error:
         _log(child.subreaper_error)
-    registration = Registration(client, target.path("instances", name), instance.registration_body(**fields), ttl, _log)
-    keep_alive = KeepAlive(registration, drain_s)
-    if checks:
-        keep_alive.set_ready(False)
-        run_check.Checker(
-            checks, max(interval_s, 0.05), timeout_s, run_check.Readiness(rise, fall), keep_alive.set_ready, _log
-        ).start()
-    keep_alive.start()
-    leave_s = DEREGISTER_TIMEOUT_S + drain_s + (0 if sidecar is None else sidecar.drain_s_max)
-    shutdown = Shutdown(leave_s, NEVER if grace_s is None else grace_s)
-    reload_signal = signal.Signals[f"SIG{mesh_signal.upper()}"] if mesh_signal else None
-    sys.exit(_supervise(child, keep_alive, shutdown, sidecar, reload_signal))
+    if relay is not None:
+        relay.start()
+    return child
 
 
 def _create_sidecar(
@@ -272,6 +292,11 @@ class Shutdown:
     def _start_grace(self, now: float) -> None:
         self._is_signaled, self.kill_at = True, min(self.kill_at, now + self._grace_s)
 
+    @property
+    def is_deferring(self) -> bool:
+        """Whether CMD should not have received any termination signal yet, although one has arrived."""
+        return self.is_requested and not self._is_signaled
+
     def is_crash(self, exit_code: int) -> bool:
         """Return whether CMD failed before it was told to stop.
 
@@ -309,6 +334,11 @@ def _supervise(
         if now >= shutdown.kill_at and child.exit_code is None:
             _log("the command did not exit within --grace and was killed")
             child.kill_all()
+    if shutdown.is_deferring and not shutdown.is_crash(child.exit_code):
+        _log(
+            "warning: the command exited before the instance had drained; send the stop signal only to "
+            f"`discovery run` (under systemd, {run_manager.KILL_MODE_REMEDY})"
+        )
     failure = f"{COMMAND_FAILED}: exit status {child.exit_code}" if shutdown.is_crash(child.exit_code) else ""
     keep_alive.leave(skip_drain=True, detail=failure)
     if sidecar is not None:

@@ -39,6 +39,11 @@ _TERMINAL_SIGNALS: Final = (
 )  # sent to the entire foreground process group, whereas SIGHUP goes only to the session leader
 _PR_SET_PDEATHSIG: Final = 1
 _PR_SET_CHILD_SUBREAPER: Final = 36
+_PID_VARIABLES: Final = (
+    "LISTEN_PID",
+    "WATCHDOG_PID",
+)  # systemd names the process that its sockets and watchdog are for
+_FIRST_SOCKET: Final = 3  # sd_listen_fds(3)
 _KILL_TIMEOUT_S: Final = 2.0  # killed processes outlast this only if they are stuck in the kernel
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
@@ -68,15 +73,20 @@ class Child:
         previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, WAITED_SIGNALS)
         parent = os.getpid()
         self.subreaper_error = become_subreaper(parent)
+        inherited = [name for name in _PID_VARIABLES if os.environ.get(name) == str(parent)]
+        count = os.environ.get("LISTEN_FDS", "") if "LISTEN_PID" in inherited else ""
+        sockets = range(_FIRST_SOCKET, _FIRST_SOCKET + int(count)) if count.isdecimal() else ()
 
         def prepare() -> None:
             _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)  # the command must not keep running unregistered
             if os.getppid() != parent:
                 os._exit(1)
             signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
+            os.environ.update(dict.fromkeys(inherited, str(os.getpid())))
+            os.environ.pop("LISTEN_PIDFDID", None)  # it identifies the parent
 
         try:
-            self._popen = subprocess.Popen(list(command), preexec_fn=prepare)  # noqa: S603 -- the user's own command
+            self._popen = subprocess.Popen(list(command), preexec_fn=prepare, pass_fds=sockets)  # noqa: S603
         except FileNotFoundError as error:
             raise StartError(f"{command[0]}: command not found", NOT_FOUND) from error
         except OSError as error:

@@ -172,6 +172,7 @@ def test_crash_during_the_drain_is_reported(run, server, number: signal.Signals,
     os.kill(command, number)
     assert wrapped.exit_code() == 128 + number
     assert requests(server)[-1] == f"DELETE ?{detail}lease=00aa"
+    assert ("KillMode=mixed" in wrapped.output()) == (number == signal.SIGTERM)
 
 
 def test_check_that_fails_during_maintenance_is_reported_at_the_end(run, server, second_server) -> None:
