@@ -21,7 +21,7 @@ from harness.cluster.mirrors import instances
 from harness.cluster.nodes import HOST, Node, free_port, request
 from harness.kubernetes.pki import ClusterCa
 from harness.kubernetes.sync import wait_for_dns
-from harness.sources.etcd import Etcd, running_coredns
+from harness.sources.etcd import Etcd, newer_etcd, running_coredns
 from harness.sources.following import following, run_sync, running_sync, take_over_and_hand_back, wait_for_stale
 from harness.waiting import eventually
 
@@ -328,3 +328,25 @@ def test_only_another_cluster_is_refused(etcd: Etcd, own_etcd: Etcd, node: Node,
     assert list(instances(node, "two")) == ["a"]
     own_etcd.restore(tmp_path / "snapshot")
     assert sync_once(own_etcd).returncode == 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_error_names_the_option_that_moves_the_gateway(node: Node, tmp_path: Path, scheme: str) -> None:
+    etcd, ca = Etcd(tmp_path, program=newer_etcd()), ClusterCa(tmp_path / "pki")
+    cert, key = ca.server(["etcd.test"], [HOST], is_client=True)
+    grpc_url, http_url = (f"{scheme}://{HOST}:{free_port()}" for _ in range(2))
+    listeners = f"--listen-client-urls={grpc_url}", f"--listen-client-http-urls={http_url}"
+    options = "--server", node.url, "--name", f"split-{scheme}", "--once"
+    options += ("--source-ca", str(ca.cert)) if scheme == "https" else ()
+    etcd.launch(*listeners, f"--listen-metrics-urls={etcd.url}", f"--cert-file={cert}", f"--key-file={key}")
+    try:
+        etcd.wait_healthy()
+        failed = run_sync(tmp_path, "etcd", "--source", grpc_url, *options)
+        corrected = run_sync(tmp_path, "etcd", "--source", http_url, *options)
+    finally:
+        etcd.stop()
+
+    assert failed.returncode == 1
+    assert "if etcd has --listen-client-http-urls, give --source those URLs" in failed.stderr
+    assert corrected.returncode == 0, corrected.stderr

@@ -25,6 +25,7 @@ _REMEDIES: Final = {
     "permission denied": "give the user a role that can read the prefix",
     "commonname of client": "with authentication, etcd's gateway needs a client certificate without a common name",
     "not found": "the address must be a client URL of etcd 3.4 or later, with --enable-grpc-gateway",
+    "illegal request line": "if etcd has --listen-client-http-urls, give --source those URLs",
 }
 
 _T = TypeVar("_T")

@@ -13,7 +13,7 @@ import msgspec
 
 from harness.cluster.dns_query import query_dns
 from harness.cluster.nodes import HOST, free_port, request
-from harness.cluster.requirements import require_client, require_tool
+from harness.cluster.requirements import CLIENTS, require, require_client, require_tool
 from harness.waiting import eventually
 
 _OPERATIONS_MAX: Final = 128  # in one transaction
@@ -23,11 +23,18 @@ def _as_bytes(value: object) -> bytes:
     return value if isinstance(value, bytes) else msgspec.json.encode(value)
 
 
+def newer_etcd() -> str:
+    """Return the path of Debian 13's etcd 3.5, from the file systems of the hosts that boot."""
+    path = CLIENTS / "layers/kubernetes/usr/bin/etcd"
+    require(path.exists(), "the layer kubernetes: make layers")
+    return str(path)
+
+
 class Etcd:
     """An etcd process that keeps its data and its log in ``folder``. By default it is the only member."""
 
-    def __init__(self, folder: Path, name: str = "etcd") -> None:
-        self._etcd = require_tool("etcd", "etcd-server")
+    def __init__(self, folder: Path, name: str = "etcd", program: str = "") -> None:
+        self._etcd = program or require_tool("etcd", "etcd-server")
         self._name, self._data, self._log = name, folder / name, folder / f"{name}.log"
         self.port = free_port()
         self.url = f"http://{HOST}:{self.port}"
