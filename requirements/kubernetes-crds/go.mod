@@ -5,5 +5,5 @@ go 1.26
 
 require (
 	github.com/servicemeshinterface/smi-sdk-go v0.5.0
-	sigs.k8s.io/gateway-api v1.4.0
+	sigs.k8s.io/gateway-api v1.5.1
 )

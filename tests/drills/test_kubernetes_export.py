@@ -1,23 +1,30 @@
-"""Traffic to an exported cluster IP, with a real kube-proxy in a network namespace and a cluster of three nodes."""
+"""Traffic to exported Services through a real kube-proxy and a real gateway, in network namespaces."""
 
 from __future__ import annotations
 
 import contextlib
+import http.client
+import http.server
 import socket
 import socketserver
+import ssl
 import statistics
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import grpc
 import pytest
 
 from harness.cluster.hosts import NETWORK, Hosts, hosts, in_namespace
-from harness.cluster.nodes import running_cluster
+from harness.cluster.nodes import HOST, running_cluster
 from harness.cluster.requirements import require_root, require_tool
-from harness.kubernetes.apiserver import running_api_server
-from harness.kubernetes.export import account_kubeconfig, allow_export, running_kube_proxy
+from harness.cluster.secured import secured_cluster
+from harness.kubernetes.apiserver import ApiServer, running_api_server
+from harness.kubernetes.export import account_kubeconfig, allow_export, running_kube_proxy, running_traefik
+from harness.kubernetes.pki import ClusterCa
 from harness.kubernetes.sync import WAIT_S, SyncProcess
 from harness.waiting import eventually
 
@@ -110,3 +117,96 @@ def test_traffic_follows_registrations_drains_and_expiry(tmp_path: Path, print_r
     for event, values in latencies.items():
         print_result(f"{event} to traffic: median {statistics.median(values):.2f} s, maximum {max(values):.2f} s")
     assert max(map(max, latencies.values())) < LATENCY_S_MAX
+
+
+@contextlib.contextmanager
+def web_server(address: str, tls: ssl.SSLContext | None = None) -> Iterator[int]:
+    """Run a server that responds with the Host header, and yield its port."""
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_response(200)
+            self.end_headers()
+            self.wfile.write(self.headers["Host"].encode())
+
+    with socketserver.TCPServer((address, 0), Handler) as server:
+        if tls:
+            server.socket = tls.wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield server.server_address[1]
+        finally:
+            server.shutdown()
+
+
+@contextlib.contextmanager
+def grpc_server(address: str) -> Iterator[int]:
+    """Run a server whose method ``/test.Echo/Say`` returns its request, and yield its port."""
+    methods = {"Say": grpc.unary_unary_rpc_method_handler(lambda request, _: request)}
+    server = grpc.server(ThreadPoolExecutor(1), [grpc.method_handlers_generic_handler("test.Echo", methods)])
+    port = server.add_insecure_port(f"{address}:0")
+    server.start()
+    try:
+        yield port
+    finally:
+        server.stop(None).wait()
+
+
+def add_route(api: ApiServer, resource: str, name: str, port: int) -> None:
+    """Route the host ``NAME.test`` to a port of the Service ``web``."""
+    rules = [{"backendRefs": [{"name": "web", "port": port}]}]
+    spec = {"parentRefs": [{"name": "gateway"}], "hostnames": [f"{name}.test"], "rules": rules}
+    api.put(resource, {"metadata": {"name": name, "namespace": "shop"}, "spec": spec})
+
+
+def route_states(api: ApiServer) -> dict[str, set[str]]:
+    """Return the reasons of the conditions of each route that the gateway has seen."""
+    routes = [*api.items("httproutes", "shop"), *api.items("grpcroutes", "shop")]
+    return {
+        route["metadata"]["name"]: {condition["reason"] for condition in parent["conditions"]}
+        for route in routes
+        for parent in route.get("status", {}).get("parents", ())
+    }
+
+
+def get_through(gateway: int, host: str) -> str:
+    with contextlib.closing(http.client.HTTPConnection(HOST, gateway, timeout=WAIT_S)) as connection:
+        connection.request("GET", "/", headers={"Host": host})
+        return connection.getresponse().read().decode()
+
+
+def test_gateway_routes_to_http_https_grpc_and_unnamed_ports(tmp_path: Path) -> None:
+    require_root()
+    require_tool("ip", "iproute2")
+    address = f"{NETWORK}.254"
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(stack.enter_context(hosts(0)).inside())
+        api = stack.enter_context(running_api_server(tmp_path / "kubernetes"))
+        node = stack.enter_context(secured_cluster(tmp_path / "site")).nodes[0]
+        ca, tls = ClusterCa(tmp_path / "backends"), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        tls.load_cert_chain(*ca.server(["web.test"], [address]))
+        ports = {
+            "http": stack.enter_context(web_server(address)),
+            "https": stack.enter_context(web_server(address, tls)),
+            "default": stack.enter_context(web_server(address)),
+            "grpc": stack.enter_context(grpc_server(address)),
+        }
+        listed = [{"name": None if name == "default" else name, "port": port} for name, port in ports.items()]
+        assert node.register("web", "a", address, "shop", ports=listed, ttl=None).status == 201
+        allow_export(api, api.namespace("shop"))
+        options = ("--kubeconfig", str(account_kubeconfig(api)), "--server", node.url, "--no-import")
+        stack.callback(SyncProcess(tmp_path / "sync.log", *options, "--export", "shop").kill)
+        eventually(lambda: api.items("endpointslices", "shop"), WAIT_S, "the export")
+
+        gateway = stack.enter_context(running_traefik(api, "shop", ca.cert))
+        for name, port in ports.items():
+            add_route(api, "grpcroutes" if name == "grpc" else "httproutes", name, port)
+        eventually(lambda: route_states(api).keys() == ports.keys(), WAIT_S, "the status of the routes")
+        assert route_states(api) == {key: {"Accepted", "ResolvedRefs"} for key in ports}
+
+        for host in ("http.test", "https.test", "default.test"):
+            eventually(lambda host=host: get_through(gateway, host) == host, WAIT_S, f"a response from {host}")
+        channel = grpc.insecure_channel(f"{HOST}:{gateway}", [("grpc.default_authority", "grpc.test")])
+        say = stack.enter_context(channel).unary_unary("/test.Echo/Say")
+        eventually(lambda: say.future(b"hi", WAIT_S).exception() is None, WAIT_S, "a gRPC call")
+        assert say(b"hello", WAIT_S) == b"hello"

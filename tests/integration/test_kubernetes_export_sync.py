@@ -21,6 +21,7 @@ from harness.cluster.nodes import HOST, Node, free_port, request, running_node
 from harness.cluster.releases import source_of
 from harness.cluster.secured import SecuredCluster
 from harness.dev.tree import ROOT
+from harness.guides import Page
 from harness.kubernetes.apiserver import ApiServer, Json, pod, resource_path, running_api_server
 from harness.kubernetes.export import account_kubeconfig, allow_export, install_crd
 from harness.kubernetes.sync import PROGRAM, WAIT_S, SyncProcess, isolated_environment, wait_for_dns
@@ -36,9 +37,9 @@ QUIET_S = 2.0
 class Export:
     """One namespace on both sides, and the syncs that a test starts for it."""
 
-    def __init__(self, api: ApiServer, node: Node, folder: Path) -> None:
+    def __init__(self, api: ApiServer, node: Node, folder: Path, namespace: str = "") -> None:
         self.api, self.node, self.folder = api, node, folder
-        self.ns = api.namespace()
+        self.ns = api.namespace(namespace)
         self.syncs: list[SyncProcess] = []
         self._kubeconfig = account_kubeconfig(api)
         allow_export(api, self.ns)
@@ -48,8 +49,8 @@ class Export:
         missing = [f"{flag}={value}" for flag, value in defaults.items() if flag not in options]
         return [*missing, *options, "--cluster", self.ns, *([] if "--namespace" in options else ["--no-import"])]
 
-    def start(self, *options: str) -> SyncProcess:
-        self.syncs.append(SyncProcess(self.folder / f"{len(self.syncs)}.log", *self._options(options)))
+    def start(self, *options: str, env: dict[str, str] | None = None) -> SyncProcess:
+        self.syncs.append(SyncProcess(self.folder / f"{len(self.syncs)}.log", *self._options(options), env=env))
         return self.syncs[-1]
 
     def once(self, *options: str) -> subprocess.CompletedProcess[str]:
@@ -81,6 +82,15 @@ class Export:
     def wait_for(self, service: str, *addresses: str) -> None:
         eventually(lambda: self.ready(service) == sorted(addresses), WAIT_S, f"{service} at {addresses}")
 
+    def wait_for_families(self, service: str, *families: str) -> Json:
+        """Return the Service once it has cluster IPs of exactly these families."""
+
+        def found() -> Json | None:
+            stored = self.objects("services").get(service)
+            return stored if stored and sorted(stored["spec"]["ipFamilies"]) == sorted(families) else None
+
+        return eventually(found, WAIT_S, f"{service} with {families}")
+
     def assert_quiet(self, *resources: str) -> None:
         before = self.versions(*resources)
         throughout(lambda: self.versions(*resources) == before, QUIET_S, "the steady state")
@@ -107,6 +117,10 @@ def export(api: ApiServer, node: Node, tmp_path: Path) -> Iterator[Export]:
         sync.kill()
         print(log := sync.log.read_text())
         assert "Traceback" not in log
+
+
+def family(address: str) -> str:
+    return "IPv6" if ":" in address else "IPv4"
 
 
 def metrics(address: str, name: str) -> float:
@@ -181,6 +195,110 @@ def test_copied_and_taken_over_services_stay(export: Export) -> None:
     export.call("DELETE", "web/instances/10.1.0.1")
     export.assert_quiet()
     assert (export.objects("services"), export.objects("endpointslices")) == (theirs, {})
+
+
+@pytest.mark.parametrize("addresses", [["10.1.0.1"], ["fd00::1"], ["10.1.0.1", "fd00::1"]], ids="+".join)
+@pytest.mark.parametrize("port", ["http", None])
+def test_guide_replaces_an_exported_service(export: Export, addresses: list[str], port: str | None) -> None:
+    manifest, command = Page("guides/kubernetes.md").blocks("Ownership")
+    file = export.folder / manifest.file
+    file.write_text(manifest.text.replace("shop", export.ns))
+    _, *arguments = command.text.replace("shop", export.ns).replace(manifest.file, str(file)).split()
+    for address in addresses:
+        export.register("web", address, ports=[{"name": port, "port": 8080}])
+    sync = export.start()
+    export.wait_for("web", *addresses)
+    exported = export.objects("services")["web"]
+
+    result = export.api.kubectl(*arguments)
+
+    assert result.returncode == 0, result.stderr
+    sync.wait_for_log("so it is now the user's")
+    export.wait_for("web")
+    own = export.objects("services")["web"]
+    assert own["spec"]["clusterIPs"] == exported["spec"]["clusterIPs"]
+    assert own["spec"]["ports"] == [{"name": "http", "port": 80, "targetPort": 8080, "protocol": "TCP"}]
+    assert "labels" not in own["metadata"]
+    assert "cannot export" not in sync.log.read_text()
+
+
+@pytest.mark.parametrize(("old", "new"), [("10.1.0.1", "fd00::1"), ("fd00::1", "10.1.0.1")])
+@pytest.mark.parametrize("is_rolling", [True, False])
+def test_service_follows_the_families_of_its_instances(export: Export, old: str, new: str, is_rolling: bool) -> None:
+    export.register("web", old)
+    sync = export.start()
+    first = export.wait_for_families("web", family(old))
+    assert export.api.kubectl("annotate", "service", "web", "team=a", "--namespace", export.ns).returncode == 0
+
+    if is_rolling:
+        export.register("web", new)
+        both = export.wait_for_families("web", "IPv4", "IPv6")
+        assert both["spec"]["clusterIP"] == first["spec"]["clusterIP"]
+    export.call("DELETE", f"web/instances/{old}")
+    export.register("web", new)
+    last = export.wait_for_families("web", family(new))
+
+    assert not is_rolling or last["spec"]["clusterIPs"] == both["spec"]["clusterIPs"][1:]
+    assert last["metadata"]["annotations"]["team"] == "a"
+    export.wait_for("web", new)
+    assert export.once().returncode == 0
+    [found] = export.objects("endpointslices").values()
+    assert found["metadata"]["ownerReferences"][0]["uid"] == last["metadata"]["uid"]
+    assert "cannot export" not in sync.log.read_text()
+    assert "reverted" not in sync.log.read_text()
+
+
+@pytest.mark.parametrize(
+    ("cidr", "usable", "foreign"), [("10.96.0.0/16", "10.1.0.1", "fd00::1"), ("fd00:96::/112", "fd00::1", "10.1.0.1")]
+)
+def test_family_that_the_cluster_lacks_is_reported(
+    node: Node, tmp_path: Path, cidr: str, usable: str, foreign: str
+) -> None:
+    options = [f"--service-cluster-ip-range={cidr}", f"--advertise-address={'::1' if ':' in cidr else HOST}"]
+    with running_api_server(tmp_path / "kubernetes", options) as api, contextlib.ExitStack() as stack:
+        export = Export(api, node, tmp_path, f"only-{family(usable).lower()}")
+        export.register("web", foreign)
+        sync = export.start()
+        stack.callback(sync.kill)
+        sync.wait_for_log(f"the cluster has no {family(foreign)}, which instances need; register an address of")
+        export.wait_for_status(lambda view: "make the Kubernetes cluster dual-stack" in view["reason"])
+
+        export.call("PUT", f"web/instances/{foreign}", {"addresses": [foreign, usable], "ports": HTTP, "ttl": None})
+        before = export.wait_for_families("web", family(usable))
+        export.wait_for_status(lambda view: view["connected"] and not view["reason"])
+
+        export.register("web", foreign)
+        export.wait_for_status(lambda view: f"the cluster gave it no {family(foreign)} address" in view["reason"])
+        export.wait_for("web", foreign)
+        export.assert_quiet()
+
+        export.register("web", usable)
+        export.call("DELETE", f"web/instances/{foreign}")
+        export.wait_for_status(lambda view: view["connected"] and not view["reason"])
+        assert export.objects("services")["web"]["spec"]["clusterIPs"] == before["spec"]["clusterIPs"]
+
+
+def test_services_of_release_0_8_are_corrected(export: Export) -> None:
+    ports = [{"name": "grpc", "port": 1}, {"name": "https", "port": 2}, {"port": 3}]
+    export.register("four", "10.1.0.1", ports=ports)
+    export.register("six", "fd00::1", ports=ports)
+    old = export.start(env={"PYTHONPATH": str(source_of("0.8.0"))})
+    export.wait_for("four", "10.1.0.1")
+    export.wait_for("six", "fd00::1")
+    four, six = (export.wait_for_families(name, "IPv4", "IPv6") for name in ("four", "six"))
+    old.kill()
+
+    result = export.once()
+
+    assert result.returncode == 0, result.stderr
+    services = export.objects("services")
+    assert services["four"]["metadata"]["uid"] == four["metadata"]["uid"]
+    assert services["four"]["spec"]["clusterIPs"] == four["spec"]["clusterIPs"][:1]
+    assert services["six"]["spec"]["clusterIPs"] == six["spec"]["clusterIPs"][1:]
+    for holder in (*(service["spec"] for service in services.values()), *export.objects("endpointslices").values()):
+        protocols = {port["name"]: port.get("appProtocol") for port in holder["ports"]}
+        assert protocols == {"grpc": "kubernetes.io/h2c", "https": "https", "default": None}
+    assert "Planned writes: 0." in export.once("--dry-run").stderr
 
 
 def test_status_names_a_service_that_cannot_be_exported(export: Export) -> None:

@@ -43,6 +43,9 @@ _KINDS: Final = {
     "poddisruptionbudgets": ("policy/v1", "PodDisruptionBudget"),
     "endpointslices": ("discovery.k8s.io/v1", "EndpointSlice"),
     "httproutes": ("gateway.networking.k8s.io/v1", "HTTPRoute"),
+    "grpcroutes": ("gateway.networking.k8s.io/v1", "GRPCRoute"),
+    "gateways": ("gateway.networking.k8s.io/v1", "Gateway"),
+    "gatewayclasses": ("gateway.networking.k8s.io/v1", "GatewayClass"),
     "trafficsplits": ("split.smi-spec.io/v1alpha2", "TrafficSplit"),
     "customresourcedefinitions": ("apiextensions.k8s.io/v1", "CustomResourceDefinition"),
     "nodes": ("v1", "Node"),
@@ -56,6 +59,7 @@ _CLUSTER_SCOPED: Final = {
     "namespaces",
     "nodes",
     "customresourcedefinitions",
+    "gatewayclasses",
     "clusterroles",
     "clusterrolebindings",
     "subjectaccessreviews",
@@ -90,6 +94,8 @@ class ApiServer:
         self._tls = ssl.create_default_context(cafile=self.ca.cert)
         self._numbers = itertools.count()
         self._options = [*self._prepare(), *options]
+        if not any(option.startswith("--service-cluster-ip-range=") for option in options):
+            self._options.append("--service-cluster-ip-range=10.96.0.0/16,fd00:96::/112")
 
     def _prepare(self) -> list[str]:
         """Write the server's credentials and return its options."""
@@ -113,7 +119,6 @@ class ApiServer:
             f"--service-account-key-file={signing_key}",
             f"--service-account-signing-key-file={signing_key}",
             "--service-account-issuer=https://test.invalid",
-            "--service-cluster-ip-range=10.96.0.0/16,fd00:96::/112",
             "--disable-admission-plugins=ServiceAccount",  # needs the controller that creates default accounts
         ]
 

@@ -1,4 +1,4 @@
-"""What the tests of the export need in Kubernetes: its role, the CRDs of the routes, and kube-proxy."""
+"""What the tests of the export need in Kubernetes: its role, the CRDs of the routes, kube-proxy and a gateway."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import Final
 import yaml
 
 from harness.cluster.hosts import NETWORK, Hosts, run
+from harness.cluster.nodes import HOST, free_port
 from harness.cluster.requirements import CLIENTS, require, require_client
 from harness.kubernetes.apiserver import ApiServer, Json, account_user, resource_path
 from harness.kubernetes.coredns import MANIFESTS
@@ -74,3 +75,27 @@ def running_kube_proxy(api: ApiServer, network: Hosts, number: int) -> Iterator[
     finally:
         process.kill()
         process.wait()
+
+
+@contextlib.contextmanager
+def running_traefik(api: ApiServer, namespace: str, ca: Path) -> Iterator[int]:
+    """Run Traefik for the Gateway ``gateway`` of a namespace, and yield its port. It trusts backends of ``ca``."""
+    files = sorted((CLIENTS / "kubernetes-crds").glob("gateway.*.yaml"))
+    require(len(files) > 1, "the CRDs of the Gateway API: make slow-programs")
+    create = ("create", *(f"--filename={file}" for file in files))
+    for arguments in (create, ("wait", "--for=condition=Established", "crds", "--all")):
+        result = api.kubectl(*arguments)
+        assert result.returncode == 0, result.stderr
+    port = free_port()
+    controller = {"controllerName": "traefik.io/gateway-controller"}
+    api.put("gatewayclasses", {"metadata": {"name": "traefik"}, "spec": controller})
+    spec = {"gatewayClassName": "traefik", "listeners": [{"name": "web", "protocol": "HTTP", "port": port}]}
+    api.put("gateways", {"metadata": {"name": "gateway", "namespace": namespace}, "spec": spec})
+    options = ["--providers.kubernetesGateway", f"--entryPoints.web.address={HOST}:{port}"]
+    command = [require_client("traefik"), *options, "--global.checkNewVersion=false"]
+    env = {"KUBECONFIG": str(api.kubeconfig()), "SSL_CERT_FILE": str(ca)}
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL, env=env) as process:  # noqa: S603
+        try:
+            yield port
+        finally:
+            process.kill()

@@ -19,10 +19,13 @@ from discovery.keys import consul_names
 from discovery.sync.engine.model import CLUSTER_META_KEY, Body
 from discovery.sync.kubernetes.objects import Resource
 
+DUAL_STACK: Final = "PreferDualStack"
+"""The policy that gives a Service a cluster IP of each family that the cluster has."""
 _NAME_CHARS_MAX: Final = 63
 _DIGEST_CHARS: Final = 8
 _PORT_MAX: Final = 65535
 _HTTP_PROTOCOLS: Final = ("http", "http2", "grpc")
+_APP_PROTOCOLS: Final = {"http": "http", "https": "https", "http2": "kubernetes.io/h2c", "grpc": "kubernetes.io/h2c"}
 _PROTOCOL_META: Final = "protocol"
 _STATUS_ORDER: Final = ("ready", "draining", "not_ready", "maintenance")
 
@@ -36,9 +39,8 @@ class Port(NamedTuple):
 
     @property
     def application(self) -> str:
-        """The protocol that meshes assume. As in Istio, a name such as ``http-admin`` starts with it."""
-        prefix = self.name.partition("-")[0]
-        return prefix if prefix in _HTTP_PROTOCOLS and self.protocol == "TCP" else self.protocol.lower()
+        """The protocol that the name of a TCP port suggests. As in Istio, ``http-admin`` starts with it."""
+        return self.name.partition("-")[0] if self.protocol == "TCP" else ""
 
 
 class Instance(NamedTuple):
@@ -105,6 +107,11 @@ def _with_protocol(ports: Sequence[Mapping[str, Any]], protocol: str) -> Sequenc
         return ports
     first = next((port for port in ports if not port["name"] and port["protocol"] == "tcp"), None)
     return [{**port, "name": protocol} if port is first else port for port in ports]
+
+
+def family(address: str) -> str:
+    """Return the family of an IP address, as Kubernetes spells it."""
+    return "IPv6" if ":" in address else "IPv4"
 
 
 def _rejection(text: str) -> str:
@@ -225,24 +232,27 @@ def _http_route(name: str, port: Port, shares: Mapping[str, int]) -> Wanted:
 
 
 def _service(name: str, instances: Sequence[Instance], ports: Sequence[Port]) -> Iterator[Wanted]:
-    spec = {
+    spec: Body = {
         "type": "ClusterIP",
         "ports": [{**_port(port), "targetPort": port.number} for port in ports],
-        "ipFamilyPolicy": "PreferDualStack",
         "internalTrafficPolicy": "Cluster",
         **dict.fromkeys(("externalName", "externalIPs", "publishNotReadyAddresses")),
     }
+    families = {family(address) for instance in instances for address in instance.addresses}
+    if len(families) == 1:  # kube-proxy rejects connections to a cluster IP of the other family
+        spec |= {"ipFamilyPolicy": "SingleStack", "ipFamilies": list(families)}
+    elif families:
+        spec["ipFamilyPolicy"] = DUAL_STACK
     yield Wanted("services", name, {"spec": spec})
     groups: dict[tuple[str, tuple[Port, ...]], dict[str, str]] = {}
     for instance in sorted(instances, key=lambda instance: _STATUS_ORDER.index(instance.status)):
         for address in instance.addresses:  # of two instances with the same address and ports, the better one counts
-            family = "IPv6" if ":" in address else "IPv4"
-            groups.setdefault((family, instance.ports), {}).setdefault(address, instance.status)
-    for (family, group_ports), statuses in sorted(groups.items()):
+            groups.setdefault((family(address), instance.ports), {}).setdefault(address, instance.status)
+    for (address_type, group_ports), statuses in sorted(groups.items()):
         for part, addresses in _divide(sorted(statuses)):
             endpoints = [_endpoint(address, statuses[address]) for address in addresses]
-            content = {"addressType": family, "ports": list(map(_port, group_ports)), "endpoints": endpoints}
-            digest = _digest(name, family, part, *map(tuple, group_ports))[: 2 * _DIGEST_CHARS]
+            content = {"addressType": address_type, "ports": list(map(_port, group_ports)), "endpoints": endpoints}
+            digest = _digest(name, address_type, part, *map(tuple, group_ports))[: 2 * _DIGEST_CHARS]
             yield Wanted("endpointslices", f"{name}-{digest}", content, (name,))
 
 
@@ -257,7 +267,9 @@ def _divide(addresses: Sequence[str], part: str = "") -> Iterator[tuple[str, Seq
 
 
 def _port(port: Port) -> Body:
-    return {"name": port.name, "protocol": port.protocol, "port": port.number, "appProtocol": port.application}
+    """Return a port. Gateways reject an ``appProtocol`` that they do not know, and meshes detect a missing one."""
+    known = {"appProtocol": _APP_PROTOCOLS[port.application]} if port.application in _APP_PROTOCOLS else {}
+    return {"name": port.name, "protocol": port.protocol, "port": port.number, **known}
 
 
 def _endpoint(address: str, status: str) -> Body:

@@ -37,6 +37,7 @@ PORTS_ANNOTATION: Final = "discovery/ports"
 EMPTY_ANNOTATION: Final = "discovery/empty-since"
 DIGEST_ANNOTATION: Final = "discovery/digest"
 """The annotation with a digest of what the export last wrote. It tells an edit from a change in the registry."""
+FAMILY_REMEDY: Final = "register an address of the other family too, or make the Kubernetes cluster dual-stack"
 
 Ref = tuple[Resource, str]
 """The resource and the name of an object."""
@@ -140,6 +141,7 @@ def plan(
         for spelling in sorted({i.spelling for i in usable if i.spelling.lower() not in ("", name)}):
             result.notices.append(f"the Consul service {spelling} has this name in the registry and in Kubernetes")
         result.warnings += convert.warnings(settings, usable, ports, target.routes)
+        result.problems += _missing_family(main["spec"], usable) if main else ()
         if settings.split and not (target.routes or target.unknown):
             result.warnings.append("its split has no route; install the CRD HTTPRoute of the Gateway API")
         if not usable:
@@ -147,10 +149,23 @@ def plan(
     kept = _write(name, _unobstructed(wanted, owned, find, target.registry, result), annotations, owned, target, result)
     unwanted = (ref for ref in owned if ref not in kept and ref[0] not in target.unknown)
     for ref in sorted(unwanted, key=lambda ref: (ref[0] not in CUSTOM_RESOURCES, ref)):  # routes, slices, Services
-        if not (metadata := owned[ref]["metadata"]).get("deletionTimestamp"):
-            preconditions = {key: metadata[key] for key in ("uid", "resourceVersion")}
-            result.writes.append(Write("delete", *ref, {"preconditions": preconditions}))
+        result.writes += _deletion(ref, owned[ref])
     return result
+
+
+def _deletion(ref: Ref, obj: Body) -> list[Write]:
+    """Return the write that deletes this version of an object, unless it is already being deleted."""
+    preconditions = {key: obj["metadata"][key] for key in ("uid", "resourceVersion")}
+    return [] if obj["metadata"].get("deletionTimestamp") else [Write("delete", *ref, {"preconditions": preconditions})]
+
+
+def _missing_family(spec: Body, instances: Sequence[Instance]) -> list[str]:
+    """Return a problem if a Service has asked for both families, and has not got one that an instance needs."""
+    granted = set(spec.get("ipFamilies", ())) if spec.get("ipFamilyPolicy") == convert.DUAL_STACK else None
+    if not granted or all(granted.intersection(map(convert.family, instance.addresses)) for instance in instances):
+        return []
+    missing = "IPv6" if "IPv4" in granted else "IPv4"
+    return [f"the cluster gave it no {missing} address, which instances need; {FAMILY_REMEDY} and delete the Service"]
 
 
 def _remembered(service: Body | None, now: float) -> tuple[list[Port], int]:
@@ -212,16 +227,40 @@ def _write(
         if item.services and is_ready:  # Kubernetes then deletes it with its Service, even while no export runs
             parent = {"name": item.services[0], "uid": owned["services", item.services[0]]["metadata"]["uid"]}
             metadata["ownerReferences"] = [{"apiVersion": "v1", "kind": "Service", **parent}]
-        patch = {"metadata": metadata, **item.content}
-        digest = marks[DIGEST_ANNOTATION] = hashlib.sha256(msgspec.json.encode(patch)).hexdigest()[:16]
         stored = {**owned.get(ref, {}), "apiVersion": version, "kind": kind}
-        if (body := _merge(stored, patch)) != stored:
+        patch = {"metadata": metadata, **_with_possible_families(item.content, stored)}
+        digest = marks[DIGEST_ANNOTATION] = hashlib.sha256(msgspec.json.encode(patch)).hexdigest()[:16]
+        body = _merge(stored, patch)
+        if replacement := _replacement(stored, body):
+            result.writes += [*_deletion(ref, stored), Write("create", *ref, replacement)]
+        elif body != stored:
             is_revert = ref in owned and stored["metadata"]["annotations"].get(DIGEST_ANNOTATION) == digest
             write = Write("update" if ref in owned else "create", *ref, body, is_revert)
             (result.writes if is_ready else result.deferred).append(write)
     if any(write.resource in CUSTOM_RESOURCES for write in result.deferred):  # the old route may still use them
         kept.update(owned)
     return kept
+
+
+def _with_possible_families(content: Body, stored: Body) -> Body:
+    """Make a Service that lacks the wanted family ask for both, because its first one is immutable.
+
+    The result shows whether the cluster has that family, before the Service gives up its cluster IP.
+    """
+    wanted, current = (obj.get("spec", {}).get("ipFamilies") for obj in (content, stored))
+    if not wanted or not current or wanted[0] in current:
+        return content
+    return _merge(content, {"spec": {"ipFamilyPolicy": convert.DUAL_STACK, "ipFamilies": current}})
+
+
+def _replacement(stored: Body, body: Body) -> Body | None:
+    """Return the successor of a Service that must give up its first family. It keeps the second cluster IP."""
+    current = stored.get("spec", {}).get("ipFamilies")
+    if not current or body["spec"]["ipFamilies"][0] == current[0]:
+        return None
+    address = stored["spec"]["clusterIPs"][1]
+    metadata = {key: body["metadata"][key] for key in ("name", "labels", "annotations")}
+    return {**body, "metadata": metadata, "spec": {**body["spec"], "clusterIP": address, "clusterIPs": [address]}}
 
 
 def _merge(stored: Body, patch: Body) -> Body:

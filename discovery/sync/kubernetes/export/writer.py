@@ -36,7 +36,7 @@ from discovery.sync.engine.tasks import TaskContext, start_loop
 from discovery.sync.engine.work_queue import WorkQueue
 from discovery.sync.kubernetes import client
 from discovery.sync.kubernetes.export.copies import Objects, Services, Stored
-from discovery.sync.kubernetes.export.plan import Plan, Ref, Target, Write, plan
+from discovery.sync.kubernetes.export.plan import FAMILY_REMEDY, Plan, Ref, Target, Write, plan
 from discovery.sync.kubernetes.objects import CUSTOM_RESOURCES, KINDS, Resource
 from discovery.sync.kubernetes.reflector import Reflector
 from discovery.sync.kubernetes.transport import ApiConfig, ApiServerError
@@ -245,6 +245,8 @@ class Exporter:
             self._denials[name] = problem
         elif error.status in (HTTPStatus.CONFLICT, HTTPStatus.NOT_FOUND):
             return  # another writer was faster, and the watch will show what it wrote
+        elif write.resource == "services" and "not configured on this cluster" in str(error):
+            problem = f"the cluster has no {write.body['spec']['ipFamilies'][0]}, which instances need; {FAMILY_REMEDY}"
         else:
             problem = f"cannot {write.verb} the {KINDS[write.resource][1]} {write.name}: {error}"
         if problem not in result.problems:

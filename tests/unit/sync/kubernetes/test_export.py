@@ -19,6 +19,7 @@ Json = dict[str, Any]
 SPLIT = ExportedSettings(split=(("v1", 9000), ("v2", 1000)))
 PLAIN = ExportedSettings()
 GRACE_S = 600
+CLUSTER_IPS = {"IPv4": "10.96.0.1", "IPv6": "fd00:96::1"}
 
 
 def view(*addresses: str, ports: str = "http=8080", **fields: Any) -> Json:
@@ -63,6 +64,7 @@ class Kubernetes:
             assert re.fullmatch("[a-z]([a-z0-9-]{0,61}[a-z0-9])?", write.name)
             assert all(re.fullmatch("[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", port["name"]) for port in ports)
             assert len({p["name"] for p in ports}) == len({(p["port"], p["protocol"]) for p in ports}) == len(ports) > 0
+            write = write._replace(body={**write.body, "spec": self._with_cluster_ips(ref, write.body["spec"])})
         elif write.resource == "endpointslices":
             parent = self.stored["services", write.body["metadata"]["labels"]["kubernetes.io/service-name"]]
             assert owner(parent)[0] == registry
@@ -70,6 +72,14 @@ class Kubernetes:
         else:
             assert all(owner(self.stored["services", name])[0] == registry for name in backends(write.body))
         return self.put(ref, write.body)
+
+    def _with_cluster_ips(self, ref: Ref, spec: Json) -> Json:
+        """Allocate like a dual-stack cluster, in which the first family of a Service is immutable."""
+        families = spec.get("ipFamilies", ["IPv4"])
+        assert ref not in self.stored or self.stored[ref]["spec"]["ipFamilies"][0] == families[0]
+        if spec.get("ipFamilyPolicy") == "PreferDualStack":
+            families = list(dict.fromkeys([*families, *CLUSTER_IPS]))
+        return {**spec, "ipFamilies": families, "clusterIPs": [CLUSTER_IPS[family] for family in families]}
 
     def plan(self, name: str, views: list[Json], settings: ExportedSettings = PLAIN) -> Plan:
         instances = [instance for instance in map(convert.instance, views) if instance]
@@ -79,7 +89,7 @@ class Kubernetes:
     def export(self, name: str, views: list[Json], settings: ExportedSettings = PLAIN) -> Plan:
         """Apply plans until one has no writes, and return that."""
         self.writes = []
-        for _ in range(3):
+        for _ in range(4):
             if not (result := self.plan(name, views, settings)).writes:
                 return result
             for write in result.writes:
@@ -173,6 +183,36 @@ def test_consul_name_that_the_registry_has_changed_has_a_notice(k8s: Kubernetes,
 def test_meta_protocol_names_an_unnamed_port(k8s: Kubernetes, ports: str, protocol: str, expected: Json) -> None:
     k8s.export("web", [view("10.0.0.1", ports=ports, tags=["v1"], meta={"protocol": protocol})], SPLIT)
     assert (k8s.ports(), len(k8s.of("httproutes"))) == (expected, len(expected.keys() & {"http", "grpc"}))
+
+
+@pytest.mark.parametrize(
+    ("port", "expected"),
+    [
+        ("http-admin=1", "http"),
+        ("https=1", "https"),
+        ("grpc=1", "kubernetes.io/h2c"),
+        ("http2=1", "kubernetes.io/h2c"),
+        ("=1", None),
+        ("sql=1", None),
+        ("https=1/udp", None),
+    ],
+)
+def test_app_protocol_is_one_that_gateways_know(k8s: Kubernetes, port: str, expected: str | None) -> None:
+    k8s.export("web", [view("10.0.0.1", ports=port)])
+    assert k8s.of("services")["web"]["spec"]["ports"][0].get("appProtocol") == expected
+
+
+def test_service_has_the_families_of_its_instances_and_keeps_them_while_empty(k8s: Kubernetes) -> None:
+    for addresses, cluster_ips in [
+        (["10.0.0.1"], ["10.96.0.1"]),
+        (["10.0.0.1", "fd00::1"], ["10.96.0.1", "fd00:96::1"]),
+        (["fd00::1"], ["fd00:96::1"]),
+        ([], ["fd00:96::1"]),
+        (["10.0.0.1"], ["10.96.0.1"]),
+    ]:
+        result = k8s.export("web", list(map(view, addresses)))
+        assert k8s.of("services")["web"]["spec"]["clusterIPs"] == cluster_ips
+        assert result.problems == []
 
 
 def test_ports_get_unique_names_and_numbers(k8s: Kubernetes) -> None:
