@@ -10,7 +10,15 @@ from typing import Final, NamedTuple
 
 from discovery import model
 from discovery.access import mesh
-from discovery.api.envoy.documents import Address, Document, extension, http2_options, http_manager, socket_address
+from discovery.api.envoy.documents import (
+    Address,
+    Document,
+    Version,
+    extension,
+    http_manager,
+    protocol_options,
+    socket_address,
+)
 from discovery.syntax import inputs
 
 ROUTES_NAME: Final = "discovery"
@@ -78,7 +86,7 @@ def _file_watcher(mesh_dir: str) -> Document:
     return {"plugin_name": "file_watcher", "config": {**files, "refresh_interval": "1s"}}
 
 
-def envoy(connection: Connection, listen: Address, admin: Address | None) -> Document:
+def envoy(connection: Connection, listen: Address, admin: Address | None, version: Version) -> Document:
     """Return the bootstrap of an Envoy that routes the requests on ``listen`` by their host name."""
     service: Document = {
         "envoy_grpc": {
@@ -93,13 +101,13 @@ def envoy(connection: Connection, listen: Address, admin: Address | None) -> Doc
         "node": {"id": connection.node_id, "cluster": "discovery-proxy", "metadata": {ROUTES_KEY: True}},
         **({"admin": {"address": socket_address(admin)}} if admin else {}),
         "dynamic_resources": {"ads_config": {**ads, "grpc_services": [service]}, "cds_config": _ADS},
-        "static_resources": {"listeners": [_listener(listen)], "clusters": [_cluster(connection)]},
+        "static_resources": {"listeners": [_listener(listen, version)], "clusters": [_cluster(connection)]},
     }
 
 
-def _listener(address: Address) -> Document:
+def _listener(address: Address, version: Version) -> Document:
     routes = {"route_config_name": ROUTES_NAME, "config_source": _ADS}
-    manager = http_manager("services", rds=routes, strip_trailing_host_dot=True)
+    manager = http_manager("services", version, rds=routes, strip_trailing_host_dot=True)
     return {"name": "services", "address": socket_address(address), "filter_chains": [{"filters": [manager]}]}
 
 
@@ -107,7 +115,8 @@ def _cluster(connection: Connection) -> Document:
     """Return the cluster of the xDS servers. Keep-alive pings detect a server that has vanished."""
     has_names = any(model.is_host_name(host) for host, _ in connection.servers)
     endpoints = [{"endpoint": {"address": socket_address(server)}} for server in connection.servers]
-    options = http2_options(connection_keepalive={"interval": "5s", "timeout": "2s"})
+    pings = {"connection_keepalive": {"interval": "5s", "timeout": "2s"}}
+    options = protocol_options(explicit_http_config={"http2_protocol_options": pings})
     return {
         "name": _CLUSTER,
         **({"type": "STRICT_DNS", "dns_lookup_family": "V4_PREFERRED"} if has_names else {"type": "STATIC"}),

@@ -5,16 +5,13 @@ from __future__ import annotations
 from typing import Any, Final, NamedTuple
 
 from discovery.api.envoy.bootstrap import PROVIDER
+from discovery.api.envoy.documents import HTTP1, HTTP2, NO_BREAKERS, service_options
 from discovery.api.envoy.xds.messages import EncodedResource, encode_resource, pack
-from discovery.api.envoy.xds.protos import Cluster, HttpProtocolOptions, UpstreamTlsContext
+from discovery.api.envoy.xds.protos import Cluster, UpstreamTlsContext, from_json
 
-_HTTP2: Final = {
-    HttpProtocolOptions.DESCRIPTOR.full_name: pack(
-        HttpProtocolOptions(explicit_http_config={"http2_protocol_options": {}})
-    )
-}
-# By default, Envoy fails a request instead of retrying it while three others are being retried.
-_RETRY_LIMIT: Final = {"thresholds": [{"max_retries": {"value": 1024}}]}  # Envoy's default limit of requests
+_HTTP1: Final = from_json(Cluster, typed_extension_protocol_options=service_options(HTTP1))
+_HTTP2: Final = from_json(Cluster, typed_extension_protocol_options=service_options(HTTP2))
+_NO_BREAKERS: Final = from_json(Cluster, circuit_breakers=NO_BREAKERS).circuit_breakers
 _PROVIDER: Final = {"instance_name": PROVIDER}
 
 
@@ -49,10 +46,11 @@ def encode_cluster(name: str, options: ClusterOptions, *, http2: bool = False, s
         eds_cluster_config={"eds_config": config_source | {"resource_api_version": "V3"}},
         # 0%: a draining endpoint gets no requests, even if all endpoints are draining
         common_lb_config={"healthy_panic_threshold": {}},
-        circuit_breakers=_RETRY_LIMIT if options.uses_routes else None,
-        typed_extension_protocol_options=_HTTP2 if http2 else None,
+        circuit_breakers=_NO_BREAKERS,
         transport_socket=_mutual_tls(server) if server else None,
     )
+    if "_proxyless" not in name.split("."):  # gRPC has no use for them
+        cluster.MergeFrom(_HTTP2 if http2 else _HTTP1)
     return encode_resource(cluster)
 
 

@@ -16,6 +16,7 @@ from google.protobuf import (
     descriptor_pool,
     duration_pb2,
     empty_pb2,
+    json_format,
     message_factory,
     struct_pb2,
     timestamp_pb2,
@@ -41,6 +42,11 @@ def _message(name: str) -> Any:
     return message_factory.GetMessageClass(_pool.FindMessageTypeByName(name))
 
 
+def from_json(kind: Any, **fields: Any) -> Any:
+    """Return a message of this class, given its fields in their JSON form."""
+    return json_format.ParseDict(fields, kind(), descriptor_pool=_pool)
+
+
 Packed: Final = _message("google.protobuf.Any")
 Cluster: Final = _message("envoy.config.cluster.v3.Cluster")
 ClusterLoadAssignment: Final = _message("envoy.config.endpoint.v3.ClusterLoadAssignment")
@@ -49,14 +55,9 @@ DiscoveryResponse: Final = _message("envoy.service.discovery.v3.DiscoveryRespons
 HttpConnectionManager: Final = _message(
     "envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager"
 )
-HttpProtocolOptions: Final = _message("envoy.extensions.upstreams.http.v3.HttpProtocolOptions")
 LbEndpoint: Final = _message("envoy.config.endpoint.v3.LbEndpoint")
 Listener: Final = _message("envoy.config.listener.v3.Listener")
 LocalityLbEndpoints: Final = _message("envoy.config.endpoint.v3.LocalityLbEndpoints")
-PreviousHostsPredicate: Final = _message("envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate")
-PreviousPrioritiesConfig: Final = _message(
-    "envoy.extensions.retry.priority.previous_priorities.v3.PreviousPrioritiesConfig"
-)
 RetryPolicy: Final = _message("envoy.config.route.v3.RetryPolicy")
 RouteConfiguration: Final = _message("envoy.config.route.v3.RouteConfiguration")
 Router: Final = _message("envoy.extensions.filters.http.router.v3.Router")

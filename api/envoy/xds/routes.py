@@ -13,30 +13,21 @@ from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from discovery.api.envoy.bootstrap import ROUTES_NAME
+from discovery.api.envoy.documents import RETRIES, extension
 from discovery.api.envoy.endpoints.groups import Chunks, digest
 from discovery.api.envoy.xds.host_names import Service, service_names, service_of
-from discovery.api.envoy.xds.messages import ROUTES, EncodedResource, assemble_resource, pack, serialize
-from discovery.api.envoy.xds.protos import (
-    PreviousHostsPredicate,
-    PreviousPrioritiesConfig,
-    RetryPolicy,
-    RouteConfiguration,
-    VirtualHost,
-)
+from discovery.api.envoy.xds.messages import ROUTES, EncodedResource, assemble_resource, serialize
+from discovery.api.envoy.xds.protos import RetryPolicy, RouteConfiguration, VirtualHost, from_json
 from discovery.model import Port
 
 _GRPC_PORT_NAME: Final = "grpc"
 
 # An instance that has died stays registered until its lease expires. Only requests that it cannot have processed are
 # retried: on other instances, and after three attempts on those that the policy would fall back to.
-_RETRY_POLICY: Final = RetryPolicy(
-    retry_on="connect-failure,refused-stream,reset-before-request",
-    num_retries={"value": 10},
-    retry_back_off={"base_interval": {"nanos": 2_000_000}, "max_interval": {"nanos": 20_000_000}},
-    host_selection_retry_max_attempts=5,
-    retry_host_predicate=[{"name": "previous_hosts", "typed_config": pack(PreviousHostsPredicate())}],
-    retry_priority={"name": "previous_priorities", "typed_config": pack(PreviousPrioritiesConfig(update_frequency=3))},
+_FALLBACK: Final = extension(
+    "previous_priorities", "retry.priority.previous_priorities.v3.PreviousPrioritiesConfig", update_frequency=3
 )
+_RETRY_POLICY: Final = from_json(RetryPolicy, **RETRIES, retry_priority=_FALLBACK)
 _HEAD: Final = serialize(RouteConfiguration(name=ROUTES_NAME, ignore_port_in_host_matching=True))
 
 

@@ -20,9 +20,10 @@ from discovery import model
 from discovery.access import mesh
 from discovery.api.envoy import bootstrap as xds_bootstrap
 from discovery.api.envoy.bootstrap import Connection, Tls
-from discovery.api.envoy.documents import Address
+from discovery.api.envoy.documents import VERSION_MIN, Address, Version
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Group
+from discovery.cli.mesh import proxy
 from discovery.client import profile
 from discovery.security import client_tls
 from discovery.syntax import inputs
@@ -127,6 +128,7 @@ def bootstrap(
     With it, Envoy routes each request to the service in its Host header, and gRPC resolves xds:///SERVICE.NAMESPACE.
     Both follow the service's selection policy from the position of the agent that they connect to.
 
+    The output suits the Envoy on the PATH and newer ones, or 1.32 and newer if there is none.
     The command contacts no server. The output contains a token only with --token-file.
     """
     for name in _ENVOY_ONLY if grpc else ():
@@ -158,11 +160,20 @@ def bootstrap(
             "note: gRPC in Java needs the CA in the JVM's trust store. gRPC in Node.js has no TLS for xDS, so give it "
             "an edge on loopback"
         )
-    folder = os.path.abspath(mesh_dir) if mesh_dir else ""
-    document = xds_bootstrap.grpc(connection, folder) if grpc else xds_bootstrap.envoy(connection, listen, admin)
+    if grpc:
+        document = xds_bootstrap.grpc(connection, os.path.abspath(mesh_dir) if mesh_dir else "")
+    else:
+        document = xds_bootstrap.envoy(connection, listen, admin, _envoy_version())
     click.echo(json.dumps(document, indent=2))
     if connection.token:
         output.warn_if_token_is_public()
+
+
+def _envoy_version() -> Version:
+    try:
+        return proxy.find()[1]
+    except click.ClickException:
+        return VERSION_MIN
 
 
 def _tls(

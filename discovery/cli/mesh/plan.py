@@ -13,6 +13,7 @@ import click
 
 from discovery import limits, model, validation
 from discovery.access import mesh
+from discovery.api.envoy.documents import VERSION_MIN, Version
 from discovery.cli.common import targets
 from discovery.naming import sites
 from discovery.traffic import default_port
@@ -43,6 +44,8 @@ class Plan:
         fixed: the mesh ports that the user has chosen, by name without the prefix. If the name is not in ``plain``,
             the command serves the port itself.
         upstreams: by local port.
+        unnamed: the numbers in ``plain`` and ``upstreams`` that were given without a port name, for any protocol.
+        envoy: the version of Envoy.
     """
 
     service: targets.Service
@@ -50,6 +53,8 @@ class Plan:
     fixed: Mapping[str, int]
     upstreams: Mapping[int, Upstream]
     metrics: int | None
+    unnamed: frozenset[int]
+    envoy: Version = VERSION_MIN
 
     @property
     def needs_envoy(self) -> bool:
@@ -87,7 +92,9 @@ def parse(service: targets.Service, ports: Sequence[Mapping[str, Any]], upstream
             raise click.UsageError(f"port {number} is given twice: each --port and --upstream needs its own number")
     for name in plain:
         _require_short(name)
-    return Plan(service, plain, fixed, dict(parsed), metrics)
+    unnamed = [port["port"] for port in ports if "name" not in port]
+    unnamed += [local for text, (local, _) in zip(upstreams, parsed, strict=True) if ":" not in text]
+    return Plan(service, plain, fixed, dict(parsed), metrics, frozenset(unnamed))
 
 
 def _by_name(ports: Sequence[Mapping[str, Any]]) -> dict[str, int]:

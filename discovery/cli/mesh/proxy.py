@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import http.client
 import os
 import re
+import resource
 import shutil
 import signal
 import socket
@@ -15,13 +17,13 @@ from typing import Final
 
 import click
 
+from discovery.api.envoy.documents import VERSION_MIN, Version
 from discovery.cli.mesh import envoy_config
 from discovery.cli.mesh.folder import Folder
 from discovery.client.protocol import with_query
 from discovery.retry.backoff import retry_delay_s
 from discovery.system import process
 
-VERSION_MIN: Final = (1, 32)  # the retry condition reset-before-request
 ADMIN_TIMEOUT_S: Final = 1.0
 STABLE_S: Final = 10.0  # an Envoy that ran for this long is restarted at once
 RESTART_S_MAX: Final = 10.0
@@ -31,13 +33,14 @@ _ARGUMENTS: Final = (
     "--config-path", envoy_config.BOOTSTRAP_FILE, "--disable-hot-restart", "--concurrency", "2",
     "--drain-time-s", "1",  # the time until the connections of a removed caller are closed
     "--log-level", "warn", "--log-format", "discovery run: envoy: %v",
+    "--component-log-level", "misc:error",  # each listener would warn that allow_custom_methods is not final
 )  # fmt: skip
 # systemd signals all processes of a unit, but the command needs its proxy until it has exited.
 _BLOCKED_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGHUP)
 
 
-def find() -> str:
-    """Return the path of a suitable Envoy. Raises :class:`click.ClickException`."""
+def find() -> tuple[str, Version]:
+    """Return the path and the version of a suitable Envoy. Raises :class:`click.ClickException`."""
     needed = "--mesh with a --port or an --upstream needs Envoy {}.{} or newer".format(*VERSION_MIN)
     if (path := shutil.which("envoy")) is None:
         raise click.ClickException(f"{needed}, but there is no `envoy` on the PATH: {_INSTALL}")
@@ -49,7 +52,20 @@ def find() -> str:
     if match is None or (version := (int(match[1]), int(match[2]))) < VERSION_MIN:
         found = "reports no version" if match is None else "is {}.{}".format(*version)
         raise click.ClickException(f"{needed}, but {path} {found}: {_INSTALL}")
-    return os.path.abspath(path)
+    return os.path.abspath(path), version
+
+
+def require_inotify(count: int) -> None:
+    """Raise :class:`click.ClickException` unless this many inotify instances are free. Envoy would abort."""
+    descriptors = [ctypes.CDLL(None).inotify_init1(os.O_CLOEXEC) for _ in range(count)]
+    free = [descriptor for descriptor in descriptors if descriptor >= 0]
+    for descriptor in free:
+        os.close(descriptor)
+    if len(free) < count:
+        raise click.ClickException(
+            f"Envoy needs {count} inotify instances to watch its files, but this user has only {len(free)} left: "
+            "raise the host's limit, as with `sysctl fs.inotify.max_user_instances=1024`"
+        )
 
 
 class Proxy:
@@ -88,10 +104,11 @@ class Proxy:
         self._log(f"{text}; starting it again")
 
     def _start(self) -> subprocess.Popen[bytes]:
-        parent = os.getpid()
+        parent, (_, files_max) = os.getpid(), resource.getrlimit(resource.RLIMIT_NOFILE)
 
         def prepare() -> None:
             process.die_with_parent(parent)
+            resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))  # Envoy does so only from 1.35
             signal.pthread_sigmask(signal.SIG_SETMASK, _BLOCKED_SIGNALS)
 
         environment = {name: value for name, value in os.environ.items() if not name.startswith("DISCOVERY_")}

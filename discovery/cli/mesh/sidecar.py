@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import os
 import signal
@@ -65,7 +66,11 @@ class Sidecar:
         self._opened = self._served  # those that Envoy's files have
         self._wake_callers: Callable[[], object] = lambda: None
         self._is_held = False  # Envoy must not run
-        program = proxy.find() if plan.needs_envoy else None
+        program = None
+        if plan.needs_envoy:
+            program, version = proxy.find()
+            self._plan = dataclasses.replace(plan, envoy=version)
+            proxy.require_inotify(envoy_config.inotify_instances(self._plan))
         avoid = connect().server_list.failed
         try:
             self._folder = folder.Folder(path or folder.default_path(plan.service, instance, os.environ), plan.service)

@@ -234,14 +234,17 @@ class Mesh:
 
     def run(
         self, host: Machine, service: str, options: str = "", command: str = "sleep infinity", *,
-        reads: Sequence[str] = (), id: str = "", token_file: Path | None = None,
+        reads: Sequence[str] = (), id: str = "", token_file: Path | None = None, prefix: str = "",
     ) -> Run:  # fmt: skip
-        """Start ``discovery run --mesh`` with a token for the service that may also read the services in ``reads``."""
+        """Start ``discovery run --mesh`` with a token for the service that may also read the services in ``reads``.
+
+        ``prefix`` is a command that executes it, such as ``env`` or ``prlimit``.
+        """
         rules = [f"register:{_qualified(service)}", *(f"read:{_qualified(other)}" for other in reads)]
         token_file, id = token_file or self.token(*rules), id or host.name
         folder = self.folder / f"{service.replace('/', '-')}-{next(self._numbers)}"
         flags = f"--id {id} --mesh --mesh-dir {folder} --token-file {token_file} {options}"
-        line = f"discovery run {service} {flags} -- {command}"
+        line = f"{prefix} discovery run {service} {flags} -- {command}"
         self.runs.append(Run(self, host, service, id, folder, token_file, line).start())
         return self.runs[-1]
 

@@ -12,6 +12,7 @@ from click.testing import CliRunner, Result
 from envoy.config.bootstrap.v3.bootstrap_pb2 import Bootstrap
 from envoy.extensions.filters.http.router.v3 import router_pb2
 from envoy.extensions.filters.network.http_connection_manager.v3 import http_connection_manager_pb2
+from envoy.extensions.http.header_formatters.preserve_case.v3 import preserve_case_pb2
 from envoy.extensions.transport_sockets.tls.v3.tls_pb2 import UpstreamTlsContext
 from envoy.extensions.upstreams.http.v3 import http_protocol_options_pb2
 from google.protobuf import json_format
@@ -19,7 +20,8 @@ from google.protobuf import json_format
 from discovery.api.envoy.xds import messages
 from discovery.cli.root import group
 
-EXTENSIONS = router_pb2, http_connection_manager_pb2, http_protocol_options_pb2  # the parser needs their types
+# The parser needs their types.
+EXTENSIONS = router_pb2, http_connection_manager_pb2, http_protocol_options_pb2, preserve_case_pb2
 TOKEN = "proxy.secret"
 
 
@@ -51,6 +53,14 @@ def test_envoy_defaults_to_loopback_without_an_admin_interface() -> None:
     assert not bootstrap.HasField("admin")
     assert bootstrap.node.metadata[messages.ROUTES_KEY] is True
     assert run("").stderr == ""
+
+
+@pytest.mark.parametrize(("version", "has_field"), [("", False), ("1.33", False), ("1.34", True)])
+def test_output_suits_the_envoy_on_the_path(tmp_path: Path, version: str, has_field: bool) -> None:
+    if version:
+        (tmp_path / "envoy").write_text(f"#!/bin/sh\necho envoy version: 0a/{version}.0/Clean/RELEASE\n")
+        (tmp_path / "envoy").chmod(0o700)
+    assert ("ignore_http_11_upgrade" in run("", PATH=str(tmp_path)).stdout) == has_field
 
 
 @pytest.mark.parametrize("arguments", ["", "--grpc"])

@@ -74,13 +74,14 @@ def peers(holder):
 
 
 def test_no_filter_chain_has_an_empty_list_of_names():
-    (listener,) = envoy_config.listeners(plan_of(), {"http": 1}, [], "::", "")["resources"]
+    (listener,) = envoy_config.listeners(plan_of(http=80), {"http": 1}, [], "::", "")["resources"]
     assert (listener["filter_chains"], peers(listener["default_filter_chain"])) == ([], [{"exact": "nobody:"}])
 
 
 def test_chain_of_a_caller_does_not_depend_on_the_others():
     def chains(*allowed):
-        return envoy_config.listeners(plan_of(), {"http": 1}, allowed, "::", "")["resources"][0]["filter_chains"]
+        (listener,) = envoy_config.listeners(plan_of(http=80), {"http": 1}, allowed, "::", "")["resources"]
+        return listener["filter_chains"]
 
     wildcard, own = chains("ops/web", "default/*")
     assert [own] == chains("ops/web")

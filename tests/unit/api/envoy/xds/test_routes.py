@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from envoy.config.route.v3.route_pb2 import RouteConfiguration
+from envoy.extensions.upstreams.http.v3.http_protocol_options_pb2 import HttpProtocolOptions
 
 from discovery.api.envoy.xds.messages import CLUSTER, ROUTES
 from discovery.api.envoy.xds.routes import Destination, RouteTable
@@ -88,6 +89,11 @@ async def test_grpc_route_exists_while_an_instance_has_a_grpc_port(xds: Any, ser
     assert (await routes.next())["web.default"][1] == ["_grpc._tcp.web.default", "web.default"]
 
 
+def http_options(cluster: Any) -> Any:
+    [packed] = cluster.typed_extension_protocol_options.values()
+    return HttpProtocolOptions.FromString(packed.value)
+
+
 async def test_grpc_clusters_are_sent_only_on_request(xds: Any, services: Any) -> None:
     await services.put("web", "a")
     plain, routing = await xds.envoy(), await xds.envoy()
@@ -99,8 +105,11 @@ async def test_grpc_clusters_are_sent_only_on_request(xds: Any, services: Any) -
         envoy.accept(response)
     await services.put("web", "b", port="grpc")
     clusters = (await routing.receive()).resources
-    has_options = {name: bool(cluster.typed_extension_protocol_options) for name, cluster in clusters.items()}
-    assert has_options == {"web.default": False, "_grpc._tcp.web.default": True}
+    assert set(clusters) == {"web.default", "_grpc._tcp.web.default"}
+    web, grpc = http_options(clusters["web.default"]), http_options(clusters["_grpc._tcp.web.default"])
+    assert web.explicit_http_config.HasField("http_protocol_options")
+    assert web.common_http_protocol_options.idle_timeout.seconds == 1
+    assert grpc.explicit_http_config.HasField("http2_protocol_options")
     assert await plain.receives_nothing()
 
 
