@@ -159,7 +159,9 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("dns.linger", "integer", DNS, "TIME",
            "Keep answering queries for this long after SIGTERM, while a load balancer notices that HTTP has stopped"),
     Option("dns.ttl", "integer", DNS, "TIME", "Default and maximum TTL of records, such as 5 (seconds) or 1m"),
-    Option("dns.udp_max", "integer", DNS, "BYTES", "Maximum size of a UDP response"),
+    Option("dns.udp_max", "integer", DNS, "BYTES",
+           f"Maximum size of a UDP response; 0 means {limits.DNS_UDP_BYTES_MAX} for loopback clients and "
+           f"{limits.DNS_UDP_BYTES_DEFAULT} for others"),
     Option("dns.max_answers", "integer", DNS, "N",
            f"Maximum records of one type in a response, up to {limits.DNS_ANSWERS_MAX}"),
     Option("dns.rate_limit", "integer", RATE_LIMIT, "N",
@@ -286,7 +288,7 @@ class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     workers: int = 1
     linger: int = 0
     ttl: int = 5
-    udp_max: int = 1232
+    udp_max: int = 0
     max_answers: int = limits.DNS_ANSWERS_DEFAULT
     rate_limit: int = 200
     rate_slip: int = 2

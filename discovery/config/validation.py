@@ -338,7 +338,7 @@ def _check_ranges(config: Config, raw: RawConfig) -> None:
         ("dns.workers", config.dns.workers, 1, limits.DNS_WORKERS_MAX),
         ("dns.linger", config.dns.linger, 0, limits.DNS_LINGER_S_MAX),
         ("dns.ttl", config.dns.ttl, 0, limits.DNS_TTL_S_MAX),
-        ("dns.udp_max", config.dns.udp_max, 512, limits.DNS_UDP_BYTES_MAX),
+        ("dns.udp_max", config.dns.udp_max or limits.DNS_UDP_BYTES_DEFAULT, 512, limits.DNS_UDP_BYTES_MAX),
         ("dns.max_answers", config.dns.max_answers, 1, limits.DNS_ANSWERS_MAX),
         ("dns.rate_limit", config.dns.rate_limit, 0, limits.DNS_RATE_MAX),
         ("dns.rate_slip", config.dns.rate_slip, 0, limits.DNS_RATE_MAX),

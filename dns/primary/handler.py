@@ -229,7 +229,7 @@ class TsigHandler:
         opt = (
             b""
             if request_edns is None
-            else edns.write(self.responder.settings.udp_max, rcode, request_edns.dnssec_ok, None)
+            else edns.write(self.responder.settings.udp_size, rcode, request_edns.dnssec_ok, None)
         )
         return error_response(message, rcode, opt)
 

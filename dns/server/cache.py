@@ -59,6 +59,8 @@ _CYCLE_BYTES: Final = 100
 _POINTER_BYTES: Final = 8
 
 NextReply = Callable[[], bytes]
+# If the response depends on the client's size limit, the key includes that limit. No datagram can imitate such a key.
+Key = bytes | tuple[bytes, int]
 # The index groups the entries by service (its wire name). Those that depend on a host label have a group per label, so
 # that a change in a large service does not visit the entries of its other instances.
 _Group = bytes | tuple[bytes, bytes]
@@ -138,13 +140,13 @@ class ResponseCache:
     """
 
     def __init__(self, bytes_max: int = limits.DNS_CACHE_BYTES_MAX) -> None:
-        self.ready: dict[bytes, NextReply] = {}
+        self.ready: dict[Key, NextReply] = {}
         self.serial: Final = bytearray(4)
         self.size = 0
-        self._incomplete: dict[bytes, list[bytes]] = {}  # entries that still lack rotations
-        self._index: dict[_Group, dict[bytes, _Indexed]] = {}  # the oldest group first
+        self._incomplete: dict[Key, list[bytes]] = {}  # entries that still lack rotations
+        self._index: dict[_Group, dict[Key, _Indexed]] = {}  # the oldest group first
         self._labels: dict[bytes, set[bytes]] = {}  # by service: the host labels that have a group
-        self._seen: set[bytes] = set()  # see admit
+        self._seen: set[Key] = set()  # see admit
         self._bytes_max = bytes_max
         self._on_change = self._invalidate  # one bound method for all views
 
@@ -160,7 +162,7 @@ class ResponseCache:
         self.size = 0
 
     def put(
-        self, key: bytes, view: ServiceView, records: int, reply: bytes, dependency: Dependency = ENTIRE_SERVICE
+        self, key: Key, view: ServiceView, records: int, reply: bytes, dependency: Dependency = ENTIRE_SERVICE
     ) -> None:
         """Store one rotation of a positive response. The entry is served once it has all rotations, at most 8.
 
@@ -181,7 +183,7 @@ class ResponseCache:
         self._add_to_index(key, view, dependency, _POSITIVE_BYTES + _memory(replies))
 
     def put_all(
-        self, key: bytes, view: ServiceView, replies: list[bytes], dependency: Dependency = ENTIRE_SERVICE
+        self, key: Key, view: ServiceView, replies: list[bytes], dependency: Dependency = ENTIRE_SERVICE
     ) -> None:
         """Store all rotations of a positive response, at most :data:`ROTATIONS_MAX`, and serve them at once."""
         self._incomplete.pop(key, None)
@@ -189,7 +191,7 @@ class ResponseCache:
         self._add_to_index(key, view, dependency, _POSITIVE_BYTES + _memory(replies))
 
     def put_plan(
-        self, key: bytes, view: ServiceView, plan: Plan[T], encode: Callable[[Group[T], list[T]], bytes | None],
+        self, key: Key, view: ServiceView, plan: Plan[T], encode: Callable[[Group[T], list[T]], bytes | None],
         dependency: Dependency,
     ) -> NextReply | None:  # fmt: skip
         """Store the responses of a plan: all rotations of each small group, and a sample of each large one.
@@ -232,19 +234,19 @@ class ResponseCache:
         return entry
 
     def put_negative(
-        self, key: bytes, view: ServiceView, reply: bytes, opt_bytes: int, dependency: Dependency = ENTIRE_SERVICE
+        self, key: Key, view: ServiceView, reply: bytes, opt_bytes: int, dependency: Dependency = ENTIRE_SERVICE
     ) -> None:
         """Store a NODATA response. It must end with the zone's SOA, followed by an OPT record of ``opt_bytes``."""
         offset = len(reply) - opt_bytes - SERIAL_FROM_END
         self.ready[key] = _Negative(reply[:offset], self.serial, reply[offset + 4 :]).reply
         self._add_to_index(key, view, dependency, _NEGATIVE_BYTES + 2 * _STRING_BYTES + len(reply))
 
-    def remove(self, key: bytes) -> None:
+    def remove(self, key: Key) -> None:
         """Stop serving an entry, if present. Its size counts until it is replaced, invalidated or evicted."""
         self.ready.pop(key, None)
         self._incomplete.pop(key, None)
 
-    def admit(self, key: bytes, view: ServiceView, entries_max: int) -> bool:
+    def admit(self, key: Key, view: ServiceView, entries_max: int) -> bool:
         """Return whether to store the response for an alias or static name. A wildcard has any number of those.
 
         Only a query that was seen recently is stored. If its service has ``entries_max`` entries, they are removed.
@@ -286,7 +288,7 @@ class ResponseCache:
                 del self._labels[service]
                 self.size -= _LABELS_BYTES
 
-    def _add_to_index(self, key: bytes, view: ServiceView, dependency: Dependency, size: int) -> None:
+    def _add_to_index(self, key: Key, view: ServiceView, dependency: Dependency, size: int) -> None:
         """Record a new or replaced entry that needs ``size`` bytes besides its key, and evict if the cache is full."""
         view.on_change = self._on_change
         group = (view.wire, dependency) if isinstance(dependency, bytes) else view.wire
@@ -306,7 +308,7 @@ class ResponseCache:
         if self.size > self._bytes_max:
             self._evict()
 
-    def _add_group(self, group: _Group) -> dict[bytes, _Indexed]:
+    def _add_group(self, group: _Group) -> dict[Key, _Indexed]:
         self.size += _GROUP_BYTES
         if isinstance(group, tuple):
             service, label = group

@@ -269,7 +269,7 @@ class RateLimitedServer:
         opt = b""
         if query_edns is not None:
             options = responder.options.encode(query, query_edns) if has_cookie else b""
-            opt = edns.write(responder.settings.udp_max, response.rcode, query_edns.dnssec_ok, None, options)
+            opt = edns.write(responder.settings.udp_size, response.rcode, query_edns.dnssec_ok, None, options)
         return message.encode_response(query, response, message.TCP_BYTES_MAX, opt)
 
 

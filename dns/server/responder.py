@@ -9,6 +9,9 @@ It tries these paths, each slower and more general than the previous one:
 
 The first three see a query in lower case and without its cookie. Both are then added to the response.
 
+Loopback clients may get larger UDP responses than others. A cache hit does not look at the client, so a response that
+is too large for the others is never stored under the bytes of its query, but under a pair of them and the size limit.
+
 ``serve`` and ``serve_slots`` take entire batches, so that counters are updated once per batch. A *slot* is the part of
 the ``recvmmsg`` buffer that holds one datagram, and a *body* is a message without its 2-byte ID. See
 ``docs/internals/dns.md``.
@@ -31,7 +34,7 @@ from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.protocol.message import Query
 from discovery.dns.protocol.name import TAG_LABEL, Labels
 from discovery.dns.protocol.sections import Response, RRSet
-from discovery.dns.server.cache import TAGGED, ResponseCache, cache_key, common_form, cookie_reserve, set_size
+from discovery.dns.server.cache import TAGGED, Key, ResponseCache, cache_key, common_form, cookie_reserve, set_size
 from discovery.dns.server.edns_options import EdnsOptions, packed_address
 from discovery.dns.server.fast_path import FastPath
 from discovery.dns.zone.build import Build, IndexIncomplete
@@ -57,6 +60,7 @@ _QUESTION_BEFORE_OPT: Final = slice(_NAME_AT, -11)
 _UDP_SIZE: Final = slice(-8, -6)
 _UDP_SIZE_LOW: Final = -7
 SLOT_BYTES: Final = limits.DNS_UDP_BYTES_MAX
+_IPV6_LOOPBACK: Final = bytes(15) + b"\1"
 
 
 class Slots(Protocol):
@@ -151,6 +155,13 @@ class Responder:
             size.to_bytes(2, "big"): self._udp_bytes_max(size) - 2 - edns.COOKIE_OPTION_BYTES
             for size in edns.COMMON_SIZES
         }
+        # The EDNS sizes, in wire format, with which loopback clients get more than others.
+        self._large_sizes = {
+            size.to_bytes(2, "big")
+            for size in edns.COMMON_SIZES
+            if self._udp_bytes_max(size, _IPV6_LOOPBACK) > self._udp_bytes_max(size)
+        }
+        self._shared_body_max = settings.udp_size - 2  # the longest response, without its ID, that any client may get
         self._cache = ResponseCache()
         self._fast_path = FastPath(self._cache)
         self._nxdomain_cache = self._fast_path.nxdomain_cache
@@ -296,12 +307,12 @@ class Responder:
         """Handle a miss of the response cache. Return the response without its ID, or ``b""`` if there is none."""
         try:
             if body in self._forwarded_queries:
-                reply = self._from_forwarder(body, SLOT_BYTES)
+                reply = self._from_forwarder(body, self._shared_body_max)
             elif len(body) > _ARCOUNT_AT and body[_ARCOUNT_AT] and (cookie := edns.trailing_cookie(body)):
                 reply = self._with_cookie(body, cookie)
             else:
                 reply = self._nxdomain_cache.get(self.catalog, body, self._key_prefix) or self._by_name(
-                    body, SLOT_BYTES
+                    body, self._shared_body_max
                 )
         except IndexIncomplete:
             reply = None
@@ -319,7 +330,7 @@ class Responder:
         bytes_max = self._bytes_before_cookie.get(plain[_UDP_SIZE])
         if bytes_max is None:
             return None
-        reply = self._from_cache(plain)
+        reply = self._from_cache(self._key_prefix + plain)
         if reply:
             self.cache_hits += 1
         elif plain in self._forwarded_queries:
@@ -328,7 +339,7 @@ class Responder:
             reply = self._nxdomain_cache.get(self.catalog, plain, self._key_prefix) or self._by_name(plain, bytes_max)
         if not reply:
             return None
-        if len(reply) <= bytes_max:
+        if len(reply) <= bytes_max or len(reply) + 2 + edns.COOKIE_OPTION_BYTES <= self._sender_bytes_max(plain):
             return self.options.add_cookie(reply, cookie, self._address_of(self._sender))
         self.general_queries -= 1  # the general path omits records to make it fit, and counts the query again
         self.responses[reply[_RCODE_AT] & 0xF] -= 1
@@ -349,7 +360,7 @@ class Responder:
         if lower == name:
             return self._from_fast_path(body, end)
         body = b"".join((body[:_NAME_AT], lower, body[end:]))
-        reply = self._from_cache(body)
+        reply = self._from_cache(self._key_prefix + body)
         if reply:
             self.lowercase_hits += 1
         elif body in self._forwarded_queries:
@@ -358,8 +369,7 @@ class Responder:
             reply = self._from_fast_path(body, end)
         return b"".join((reply[:_NAME_AT], name, reply[end:])) if reply else None
 
-    def _from_cache(self, body: bytes) -> bytes | None:
-        key = self._key_prefix + body
+    def _from_cache(self, key: Key) -> bytes | None:
         next_reply = self._cache.ready.get(key)
         if next_reply is None:
             return None
@@ -379,7 +389,16 @@ class Responder:
     def _from_fast_path(self, body: bytes, end: int) -> bytes | None:
         if not end or self.catalog is None:
             return None
+        if body[_UDP_SIZE] in self._large_sizes:
+            reply = self._from_cache((self._key_prefix + body, self._sender_bytes_max(body)))
+            if reply:
+                self.cache_hits += 1
+                return reply
         return self._fast_path.respond(self.catalog, body, end, self._key_prefix)
+
+    def _sender_bytes_max(self, body: bytes) -> int:
+        """Return the current client's size limit, for a query that ends with an OPT record without options."""
+        return self._udp_bytes_max(int.from_bytes(body[_UDP_SIZE]), self._address_of(self._sender))
 
     def handle_message(self, packet: bytes, client: str = "", idle_s: float | None = 0.0) -> bytes | None:
         """Return the response to a message received over TCP, or ``None``. Never raises.
@@ -438,8 +457,10 @@ class Responder:
     def _remember(self, query: Query, response: Response, reply: bytes | None) -> None:
         """Fill the templates and the cache for a query in its common form. ``reply`` is encoded here if ``None``."""
         body, opt = cache_key(query), self._opt(query, response)
+        bytes_max = self._bytes_max(query)
+        shared_bytes_max = min(bytes_max, self.settings.udp_size)
         if response.ede is None:
-            self._fast_path.add_template(body, query, opt, self._bytes_max(query))
+            self._fast_path.add_template(body, query, opt, shared_bytes_max)
         key, view = self._key_prefix + body, response.view
         if not isinstance(view, ServiceView) or key in self._cache.ready:
             return
@@ -448,10 +469,14 @@ class Responder:
         if response.is_free_name and not self._cache.admit(key, view, limits.DNS_FREE_NAME_RESPONSES_MAX):
             return
         dependency = TAGGED if TAG_LABEL in query.labels else ENTIRE_SERVICE
+        is_large = self._depends_on_client(query, response, opt)
+        positive_key: Key = (key, bytes_max) if is_large else key
+        if positive_key in self._cache.ready:
+            return
         if response.answer and isinstance(planned := response.answer[0].planned, Planned):
-            bytes_max = self._bytes_max(query) - cookie_reserve(planned.plan, opt)
-            encode = partial(_encode_planned, query, planned, bytes_max, opt)
-            self._cache.put_plan(key, view, planned.plan, encode, dependency)
+            room = (bytes_max if is_large else shared_bytes_max) - cookie_reserve(planned.plan, opt)
+            encode = partial(_encode_planned, query, planned, room, opt)
+            self._cache.put_plan(positive_key, view, planned.plan, encode, dependency)
             return
         reply = (reply or self.encode_for_cache(query, response))[2:]
         has_soa = reply[_NSCOUNT_AT : _NSCOUNT_AT + 2] == b"\0\1"  # unless it did not fit in the response
@@ -459,14 +484,20 @@ class Responder:
             if has_soa and self.catalog is not None:
                 self._nxdomain_cache.put_free_name(self.catalog, key, reply, len(opt), response.negative)
         elif not response.negative:
-            self._cache.put(
-                key,
-                view,
-                set_size(len(response.answer[0].data) if response.answer else 0, self.settings.max_answers),
-                reply,
-            )
+            records = set_size(len(response.answer[0].data) if response.answer else 0, self.settings.max_answers)
+            self._cache.put(positive_key, view, records, reply)
         elif has_soa:
             self._cache.put_negative(key, view, reply, len(opt), dependency)
+
+    def _depends_on_client(self, query: Query, response: Response, opt: bytes) -> bool:
+        """Return whether loopback clients get more of a response, or of another answer of its plan, than others do."""
+        if query.edns is None or query.edns.size.to_bytes(2) not in self._large_sizes or not response.answer:
+            return False
+        if not isinstance(planned := response.answer[0].planned, Planned):
+            return len(message.encode_response(query, response, message.TCP_BYTES_MAX, opt)) > self.settings.udp_size
+        encode = partial(_encode_planned, query, planned, message.TCP_BYTES_MAX, opt)
+        longest = max([len(encode(group, group.rotation(0))) for group in planned.plan.groups])
+        return longest + cookie_reserve(planned.plan, opt) > self._shared_body_max
 
     def resolve_locally(self, query: Query) -> Response:
         """Resolve a query from local data, without forwarding."""
@@ -497,13 +528,16 @@ class Responder:
         return reply
 
     def _bytes_max(self, query: Query) -> int:
-        """Return the response size limit. For UDP it is 512 without EDNS, else the client's size up to ``udp_max``."""
+        """Return the response size limit. For UDP it is 512 without EDNS."""
         if query.idle_s is not None:
             return message.TCP_BYTES_MAX
-        return edns.SIZE_MIN if query.edns is None else self._udp_bytes_max(query.edns.size)
+        return edns.SIZE_MIN if query.edns is None else self._udp_bytes_max(query.edns.size, query.client)
 
-    def _udp_bytes_max(self, client_size: int) -> int:
-        return max(edns.SIZE_MIN, min(client_size, self.settings.udp_max, SLOT_BYTES))
+    def _udp_bytes_max(self, client_size: int, client: bytes = b"") -> int:
+        """Return the client's EDNS size up to the server's. Loopback neither fragments nor reaches another host."""
+        is_loopback = client[0] == 127 if len(client) == 4 else client == _IPV6_LOOPBACK
+        own_size = self.settings.udp_max or (SLOT_BYTES if is_loopback else limits.DNS_UDP_BYTES_DEFAULT)
+        return max(edns.SIZE_MIN, min(client_size, own_size, SLOT_BYTES))
 
     def _opt(self, query: Query, response: Response) -> bytes:
         """Return the OPT record for the response, or ``b""`` if the query had none."""
@@ -514,15 +548,15 @@ class Responder:
         if ede is None and self._stale and query.rclass == codes.IN and query.question and response.authoritative:
             ede = codes.EDE_STALE
         options = self.options.encode(query, query_edns) if query_edns.has_options else b""
-        return edns.write(self.settings.udp_max, response.rcode, query_edns.dnssec_ok, ede, options)
+        return edns.write(self.settings.udp_size, response.rcode, query_edns.dnssec_ok, ede, options)
 
     def _annotate(self, query: Query, idle_s: float | None) -> Query:
-        """Store the transport and, if a cookie needs it, the client's address in ``query``.
+        """Store the transport and, if a cookie or the size limit needs it, the client's address in ``query``.
 
         The query must carry them, because its response may be encoded later, while another client is being served.
         """
         query.idle_s, query.ra_flag = idle_s, self.ra_flag
-        if query.edns is not None and query.edns.cookie is not None and self.options.cookies is not None:
+        if query.edns is not None and (query.edns.cookie is not None or query.edns.size > self.settings.udp_size):
             query.client = self._address_of(self._sender)
         return query
 

@@ -22,7 +22,7 @@ class DnsSettings(msgspec.Struct, frozen=True):
 
     Args:
         ttl: the default and maximum TTL, in seconds.
-        udp_max: the maximum UDP response size in bytes, for clients whose EDNS size allows it.
+        udp_max: the maximum UDP response size in bytes, for clients whose EDNS size allows it. 0 if it is not set.
         max_answers: the maximum number of records of one type in a response.
         rate_limit: UDP responses per second to one client network (/24 or /56). 0 disables the limit.
         rate_slip: above the limit, send a truncated response to every Nth query. 0 drops all.
@@ -53,7 +53,7 @@ class DnsSettings(msgspec.Struct, frozen=True):
     """
 
     ttl: int = 5
-    udp_max: int = 1232
+    udp_max: int = 0
     max_answers: int = limits.DNS_ANSWERS_DEFAULT
     rate_limit: int = 200
     rate_slip: int = 2
@@ -83,3 +83,8 @@ class DnsSettings(msgspec.Struct, frozen=True):
     query_log: int = 0
     log_format: str = "text"
     log_level: str = "info"
+
+    @property
+    def udp_size(self) -> int:
+        """The advertised UDP size, which is also the response size limit for clients other than loopback."""
+        return self.udp_max or limits.DNS_UDP_BYTES_DEFAULT

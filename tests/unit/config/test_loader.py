@@ -278,7 +278,7 @@ def test_variable_error_names_the_variable() -> None:
         ({"raft_secret_file": "/nowhere/secret"}, "--raft-secret-file: cannot be read: No such file or directory"),
         ({"dns_workers": 0}, "--dns-workers: must be 1..64 (got 0)"),
         ({"dns_ttl": 2**31}, "--dns-ttl: must be 0..2147483647"),
-        ({"dns_udp_max": 511}, "--dns-udp-max: must be 512..4096"),
+        ({"dns_udp_max": 511}, "--dns-udp-max: must be 512..8192"),
         ({"dns_max_answers": 4097}, "--dns-max-answers: must be 1..4096"),
         ({"dns_reverse_zones": ("10.0.0.1/8",)}, "--dns-reverse-zones: must be networks such as 10.0.0.0/8"),
         ({"network": ("blue",)}, "--network: must be NAME=CIDR"),

@@ -45,7 +45,7 @@ def test_check_config_prints_each_value_with_its_source(tmp_path: Path) -> None:
     assert rows["dns.ttl"] == [str(file), "3"]
     assert rows["dns.workers"] == ["DISCOVERY_DNS_WORKERS", "4"]
     assert rows["networks"] == ["--network", "blue=10.0.0.0/8"]
-    assert rows["dns.udp_max"] == ["default", "1232"]
+    assert rows["dns.udp_max"] == ["default", "0"]
     assert result.stdout.endswith("\nthe configuration is valid\n")
 
 
