@@ -19,12 +19,17 @@ _TRAILER: Final = re.compile(rb"[!-9;-~]+:[^\r\n]*\r\n|\r\n")
 
 
 class ChunkFraming:
-    """The position in one chunked body."""
+    """The position in one chunked body.
+
+    Attributes:
+        end: the offset after the body in its last packet, once that has arrived.
+    """
 
     def __init__(self) -> None:
         self._expected: re.Pattern[bytes] | None = _SIZE  # the next line; None once the check has ended
         self._line = b""
         self._data_left = 0
+        self.end: int | None = None
 
     def feed(self, packet: bytes) -> bool:
         """Advance over the next bytes of the body. Return False if they are invalid."""
@@ -42,6 +47,8 @@ class ChunkFraming:
                 break
             if self._line.endswith(b"\n") and not self._end_line(self._expected):
                 return False
+            if self._expected is None:
+                self.end = position
         self._expected = None
         return True
 

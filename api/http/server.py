@@ -33,6 +33,7 @@ from discovery import limits
 from discovery.api.http import listeners
 from discovery.api.http.arrivals import READ_PREFIXES, Arrivals
 from discovery.api.http.chunk_framing import ChunkFraming
+from discovery.api.http.content_type import ContentTypeFilter
 from discovery.api.http.problem import BadRequest, HeadersTooLarge, RequestTimeout, internal_error
 from discovery.api.http.raw_response import RawResponse
 from discovery.errors import Overloaded, RegistryError
@@ -98,7 +99,7 @@ class Connection(web.RequestHandler):
     """
 
     __slots__ = (
-        "_framing", "_head", "_head_bytes", "_open_body", "_pending_checks", "_phase", "_requests_paused",
+        "_filter", "_framing", "_head", "_head_bytes", "_open_body", "_pending_checks", "_phase", "_requests_paused",
         "allowance", "in_transfer", "local", "long_poll", "peer", "queued", "server", "stream",
     )  # fmt: skip
 
@@ -126,6 +127,7 @@ class Connection(web.RequestHandler):
         self._pending_checks = 0
         self._open_body: StreamReader | None = None  # a chunked body that is still arriving
         self._framing: ChunkFraming | None = None
+        self._filter: Final = ContentTypeFilter()
         self._requests_paused = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -181,7 +183,7 @@ class Connection(web.RequestHandler):
             return  # lingering
         if self._open_body is not None and not self._check_chunks(data):
             return  # aiohttp would queue a parse error that it never handles, and that refers to this connection
-        _feed_parser(self, data)
+        _feed_parser(self, self._filter.feed(data))
         if self._phase == "head" or self._phase == "parsed":
             self._head.append(data)
             self._head_bytes += len(data)

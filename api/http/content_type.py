@@ -1,0 +1,76 @@
+"""Tolerate a repeated ``Content-Type`` header, which Terraform's Consul provider sends with every body. No I/O.
+
+aiohttp rejects a request that repeats any singleton header, and has no option to allow one. This filter renames each
+``Content-Type`` after the first before aiohttp reads it, so the first one counts, as in Consul. It follows the framing
+of the requests only to leave their bodies alone. It never changes the length of the input or holds any of it back, so
+aiohttp alone decides where a request ends and whether it is valid.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from typing import Final
+
+from discovery import limits
+from discovery.api.http.chunk_framing import ChunkFraming
+
+PARTS_PER_PACKET_MAX: Final = 1_000  # heads and bodies; bounds the time that one packet can block the event loop
+
+_NAME: Final = b"\ncontent-type"
+_NAME_IN_ANY_CASE: Final = re.compile(_NAME, re.IGNORECASE)
+_OTHER_NAME: Final = b"\ncontent-typ_"  # only the last letter differs, because the others may have been passed on
+_LENGTH: Final = re.compile(rb"\ncontent-length:\s*0*([0-9]{1,20})")
+_ALL_FURTHER_INPUT: Final = sys.maxsize
+
+
+class ContentTypeFilter:
+    """The position in the requests of one connection."""
+
+    __slots__ = ("_body_left", "_chunks", "_head")
+
+    def __init__(self) -> None:
+        self._head = b""  # the start of an incomplete head
+        self._body_left = 0
+        self._chunks: ChunkFraming | None = None
+
+    def feed(self, packet: bytes) -> bytes:
+        """Return the next bytes of the connection as the parser should get them."""
+        parts = []
+        for _ in range(PARTS_PER_PACKET_MAX):
+            parts.append(self._next_part(packet))
+            packet = packet[len(parts[-1]) :]
+            if not packet:
+                return b"".join(parts)
+        self._chunks, self._body_left = None, _ALL_FURTHER_INPUT
+        return b"".join((*parts, packet))
+
+    def _next_part(self, data: bytes) -> bytes:
+        """Return the start of ``data``, up to the end of the current head or body."""
+        if self._chunks is not None:
+            self._chunks.feed(data)
+            if (end := self._chunks.end) is not None:
+                self._chunks = None
+            return data[:end]
+        if not self._body_left:
+            return self._head_part(data)
+        body = data[: self._body_left]
+        self._body_left -= len(body)
+        return body
+
+    def _head_part(self, data: bytes) -> bytes:
+        known = len(self._head)
+        received = self._head + data
+        end = received.find(b"\r\n\r\n")
+        head = received if end < 0 else received[: end + 4]
+        self._head = head if end < 0 else b""
+        lower = head.lower()
+        if end >= 0 and b"\ntransfer-encoding:" in lower:
+            self._chunks = ChunkFraming()
+        elif end >= 0 and (length := _LENGTH.search(lower)):
+            self._body_left = int(length[1])
+        elif end < 0 and len(head) > limits.HTTP_HEADER_BYTES_MAX:
+            self._head, self._body_left = b"", _ALL_FURTHER_INPUT
+        if _NAME in (after_first := lower.partition(_NAME + b":")[2]):
+            head = head[: -len(after_first)] + _NAME_IN_ANY_CASE.sub(_OTHER_NAME, head[-len(after_first) :])
+        return head[known:]
