@@ -185,7 +185,10 @@ def _build_response(
         view = result.view if not chain else None
         fixed = free_names.fixed_authority(catalog.origin, origin) if origin.is_extra else None
         authority = [_soa(catalog, origin, origin.wire)] if fixed is None else fixed
-        return Response(rcode, chain, authority, view=view, negative=fixed is None, is_free_name=result.is_free_name)
+        extra = result.additional if rrset is None else []
+        return Response(
+            rcode, chain, authority, extra, view=view, negative=fixed is None, is_free_name=result.is_free_name
+        )
     rrset.owner = owner
     view = result.view if not chain else None
     return Response(answer=[*chain, rrset], additional=result.additional, is_free_name=result.is_free_name, view=view)

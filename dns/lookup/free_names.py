@@ -1,8 +1,8 @@
 """Looks up *free names*: aliases and static records, as opposed to the names that the server generates. No I/O.
 
 Both kinds form one tree per zone, in which wildcards match by RFC 4592. A name exists if it has an alias or a static
-record, or if such a name or another zone lies below it. Whether the service of an alias has a ready instance does not
-matter, so the health of one service never sends its clients to another.
+record, or if such a name or another zone lies below it. An alias without a ready instance gets NXDOMAIN, like the name
+of its service, but still hides any wildcard, so the health of one service never sends its clients to another.
 """
 
 from __future__ import annotations
@@ -10,12 +10,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
-from discovery.dns.lookup.records import NODATA, NXDOMAIN, LookupResult
+from discovery.dns.lookup.records import NXDOMAIN, LookupResult
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.name import Kind, Labels, ParsedName, to_wire
 from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.zone.aliases import ServiceKey
-from discovery.dns.zone.catalog import Catalog, Origin, key_of
+from discovery.dns.zone.catalog import NEGATIVE_TTL_S, Catalog, Origin, key_of
+from discovery.dns.zone.instance import rdata
 from discovery.naming.static_records import RecordSet
 from discovery.naming.zones import RESERVED_LABELS, ancestors, forward_zones, is_within
 
@@ -98,8 +99,13 @@ def _existing(catalog: Catalog, origin: Origin, name: str) -> Match | None:
     service = None if static is not None and main.static.has_address(name) else aliases.owner(name)
     if static is not None or service is not None:
         return Match(name, static or _NO_SETS, service)
-    is_empty_non_terminal = aliases.has_below(name) or name in main.zone_parents or main.static.has_below(name)
-    return Match(name, _NO_SETS, None) if is_empty_non_terminal or name == origin.name else None
+    return Match(name, _NO_SETS, None) if _is_apex_or_ancestor(catalog, origin, name) else None
+
+
+def _is_apex_or_ancestor(catalog: Catalog, origin: Origin, name: str) -> bool:
+    main = catalog.origin
+    has_below = catalog.aliases.has_below(name) or name in main.zone_parents or main.static.has_below(name)
+    return has_below or name == origin.name
 
 
 def find(
@@ -118,11 +124,17 @@ def find(
     parsed = _service_name(found.service, found.port_labels)
     result = lookup(catalog, parsed, rtype)
     if not result.exists:
-        is_denied = found.port_labels and not found.name.startswith("*")
-        return (NXDOMAIN if is_denied else NODATA), bool(found.static)
+        must_exist = bool(found.static) or _is_apex_or_ancestor(catalog, origin, found.name)
+        exists = found.name.startswith("*") if found.port_labels else must_exist
+        return (_short_lived_nodata(catalog.origin) if exists else NXDOMAIN), bool(found.static)
     if result.view is not None:
         result.is_free_name = True
     return result, parsed.kind is not Kind.PROTOCOL
+
+
+def _short_lived_nodata(main: Origin) -> LookupResult:
+    """Return NODATA with an additional record. c-ares ignores the SOA of NODATA, and would cache it for an hour."""
+    return LookupResult(additional=[RRSet(codes.NS, NEGATIVE_TTL_S, [rdata(main.ns)], main.wire)])
 
 
 def _service_name(service: ServiceKey, port_labels: Labels) -> ParsedName:

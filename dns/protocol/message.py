@@ -98,6 +98,7 @@ def parse_query(packet: bytes) -> Query | None:
     except (name.BadName, struct.error):
         raise QueryRejected(codes.FORMERR) from None
     offset += _QUESTION.size
+    rclass = codes.IN if rclass == codes.ANY else rclass  # RFC 1035 section 3.2.5; only IN has records
     query = Query(ident, flags, labels, rtype, rclass, packet[HEADER_BYTES:offset])
     if authorities and not (authorities == 1 and rtype == codes.IXFR):
         raise QueryRejected(codes.FORMERR)

@@ -122,3 +122,9 @@ def test_rate_limited_dig_succeeds_with_tcp_or_cookie(tmp_path: Path, require_to
             process = subprocess.run([*command, option], capture_output=True, text=True, timeout=60, check=False)
             assert process.stdout == "10.0.0.1\n", process.stdout + process.stderr
     node.close()
+
+
+def test_dig_with_class_any_gets_the_records_of_class_in(dig: Callable[..., str]) -> None:
+    for transport in ("+notcp", "+notcp", "+tcp"):  # also from the cache
+        output = dig(transport, "-c", "ANY", "-t", "A", "-q", f"web-1.{WEB}")
+        assert re.search(r"\sIN\s+A\s+10\.0\.0\.1$", output, re.M), output

@@ -112,9 +112,15 @@ def test_edge_serves_its_own_zones_and_forwards_the_rest(tmp_path: Path) -> None
             assert edge.query("www.corp.internal.").answers == ("192.0.2.1",)
 
 
+NOWHERE = (
+    "no.instance.corp.internal."  # for NSD, a CNAME to it stands for a name that gets NXDOMAIN but hides wildcards
+)
+
+
 def summary(message: Any) -> tuple[int, list[str], list[str]]:
     is_negative = not any(record.rtype == message.q.qtype for record in message.rr)
-    return message.header.rcode, lines(message.rr), lines(message.auth) if is_negative else []
+    answers = [line for line in lines(message.rr) if not line.endswith(NOWHERE)]
+    return message.header.rcode, answers, lines(message.auth) if is_negative else []
 
 
 def test_random_trees_of_aliases_and_static_records_answer_like_nsd(
@@ -123,9 +129,10 @@ def test_random_trees_of_aliases_and_static_records_answer_like_nsd(
     require_tool("nsd", "nsd")
     rng, trees = random.Random(4592), [f"t{number}.corp.internal" for number in range(12)]
     below = [".".join(labels) for depth in (1, 2, 3) for labels in product("ab*", repeat=depth)]
-    static, equivalent, specs = f"$ORIGIN corp.internal.\n{SOA}* 5 TXT top\n", "", []
+    static, equivalent, specs = f"$ORIGIN corp.internal.\n{SOA}* 5 TXT top\ninstance 5 TXT text\n", "", []
     for tree in trees:
-        for label in rng.sample(below[:12], 3) + rng.sample(below[12:], 2):
+        labels = rng.sample(below[:12], 3) + rng.sample(below[12:], 2)
+        for label in labels:
             owner, address, kind = f"{label}.{tree}", f"10.0.0.{len(specs)}", rng.randrange(5)
             if kind < 2 and "*" not in owner[1:]:
                 service = f"s{len(specs)}"
@@ -133,7 +140,9 @@ def test_random_trees_of_aliases_and_static_records_answer_like_nsd(
                     Service("default", service, aliases=(owner,)),
                     instance(service, "i", address, status=("ready", "draining")[kind]),
                 ]
-                equivalent += f"{owner}. 5 {f'A {address}' if kind == 0 else 'HINFO no instance'}\n"
+                has_below = any(other.endswith(f".{label}") for other in labels)
+                empty = "HINFO no instance" if has_below else f"CNAME {NOWHERE}"
+                equivalent += f"{owner}. 5 {f'A {address}' if kind == 0 else empty}\n"
             else:
                 target = f"{rng.choice(['a.b', 'c', 'b.c'])}.{rng.choice(trees[trees.index(tree) + 1 :] or ['end'])}"
                 target = target if target.endswith("internal") else f"{target}.corp.internal"

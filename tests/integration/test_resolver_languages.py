@@ -117,6 +117,7 @@ def find(host: Container) -> Find:
     @functools.cache
     def run(language: str) -> dict[str, Lookup]:
         queries = [*names, *(services if language in SRV else []), *(cares if language == "node" else [])]
+        queries += [f"any:web.default.{ZONE}"] if language == "java" else []
         result = host.run(*COMMANDS[language](), *queries)
         assert result.returncode == 0, result.stderr
         lines: list[dict[str, Any]] = [json.loads(line) for line in result.stdout.splitlines()]
@@ -179,6 +180,10 @@ def test_srv_lookup_returns_ports(find: Find, language: str) -> None:
     many = find(language, f"srv:_http._tcp.many.default.{ZONE}").records
     assert {int(record.rpartition(":")[2]) for record in many} == set(range(9000, 9100))
     assert find(language, f"srv:_http._tcp.absent.default.{ZONE}").error == "not found"
+
+
+def test_java_gets_an_answer_in_class_any(find: Find) -> None:
+    assert find("java", f"any:web.default.{ZONE}").records == ["HINFO"]
 
 
 def test_cares_resolves_each_family_inside_and_outside_zone(find: Find) -> None:

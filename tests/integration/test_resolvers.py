@@ -192,6 +192,25 @@ def test_one_nameserver_resolves_internal_and_external_names(
         assert host.run(program, name).stdout.strip() in NOT_FOUND, name
 
 
+def test_musl_ends_its_search_at_a_namespace(
+    host: Container, programs: dict[str, str], require_tool: Callable[[str, str], str]
+) -> None:
+    """The remedies are those of the manual. The alias stands for any name that is later in the search."""
+    glibc, musl = library(programs, require_tool, "glibc"), library(programs, require_tool, "musl")
+    host.request("PUT", "namespaces/kafka/services/kafka/instances/a", {"address": "10.1.2.3", "ttl": None})
+    host.configure_service("kafka", "kafka", aliases=["kafka.cluster.local"])
+    assert lookup(host, glibc, "kafka") == ["10.1.2.3"]
+    assert host.run(musl, "kafka").returncode == 1
+    assert lookup(host, musl, "kafka.kafka") == ["10.1.2.3"]
+    config = host.etc / "resolv.conf"
+    before = config.read_text()
+    config.write_text(before.replace(" svc.cluster.local", ""))
+    try:
+        assert lookup(host, musl, "kafka") == ["10.1.2.3"]
+    finally:
+        config.write_text(before)
+
+
 def test_curl_reaches_service_by_short_name(
     host: Container, tmp_path: Path, require_tool: Callable[[str, str], str]
 ) -> None:

@@ -4,6 +4,7 @@
 import java.net.InetAddress;
 import java.net.UnknownHostException;
 import java.util.ArrayList;
+import java.util.Collections;
 import java.util.Hashtable;
 import java.util.List;
 import javax.naming.NameNotFoundException;
@@ -20,11 +21,20 @@ public class Probe {
         return records;
     }
 
-    static List<String> services(String name) throws NamingException {
+    static InitialDirContext context() throws NamingException {
         Hashtable<String, String> settings = new Hashtable<>();
         settings.put("java.naming.factory.initial", "com.sun.jndi.dns.DnsContextFactory");
         settings.put("java.naming.provider.url", "dns:");
-        Attribute answers = new InitialDirContext(settings).getAttributes(name, new String[] {"SRV"}).get("SRV");
+        return new InitialDirContext(settings);
+    }
+
+    // Without a list of attributes, JNDI queries the type ANY in the class ANY.
+    static List<String> types(String name) throws NamingException {
+        return Collections.list(context().getAttributes(name).getIDs());
+    }
+
+    static List<String> services(String name) throws NamingException {
+        Attribute answers = context().getAttributes(name, new String[] {"SRV"}).get("SRV");
         List<String> records = new ArrayList<>();
         for (int i = 0; answers != null && i < answers.size(); i++) {
             String[] words = answers.get(i).toString().split(" ");
@@ -57,7 +67,11 @@ public class Probe {
             List<String> records = List.of();
             String error = "";
             try {
-                records = name.startsWith("srv:") ? services(name.substring(4)) : addresses(name);
+                if (name.startsWith("any:")) {
+                    records = types(name.substring(4));
+                } else {
+                    records = name.startsWith("srv:") ? services(name.substring(4)) : addresses(name);
+                }
             } catch (NameNotFoundException e) {
                 error = "not found";
             } catch (UnknownHostException e) {

@@ -290,3 +290,20 @@ def test_random_names_under_a_wildcard_do_not_displace_other_services(monkeypatc
     general = server.responder.general_queries
     server.message("db.corp.internal"), server.message("r199.corp.internal")
     assert server.responder.general_queries == general
+
+
+@pytest.mark.parametrize(
+    ("alias", "text"), [("db.corp.internal", "db.corp.internal"), ("*.db.corp.internal", "a.db.corp.internal")]
+)
+def test_alias_without_ready_instance_gets_nxdomain_like_its_service(alias: str, text: str) -> None:
+    server = Server(WEB, aliased("web", "*.corp.internal"), aliased("db", alias))
+    assert server.ask(text) == MISSING
+    server.change(DB)
+    assert server.ask(text) == ("NOERROR", ["10.0.0.2"])
+
+
+@pytest.mark.parametrize("alias", ["corp.internal", "db.corp.internal"])
+def test_empty_alias_that_must_exist_has_a_record_with_the_negative_ttl(alias: str) -> None:
+    server = Server(aliased("db", alias, f"*.{alias}"))
+    assert server.ask(alias) == EMPTY
+    assert lines(server.message(alias).ar[:-1]) == ["cluster.local. 1 IN NS ns.dns.cluster.local."]

@@ -114,7 +114,7 @@ class Model:
         ):
             yield name, "A", addresses(self.selected(tag)[1])
         has_alias = ("default", "web") in self.registry.settings
-        yield ALIAS, "A", found(*addresses(self.selected()[1])[1]) if has_alias else NXDOMAIN
+        yield ALIAS, "A", addresses(self.selected()[1]) if has_alias else NXDOMAIN
         for name, tag in ((f"_grpc._tcp.{WEB}", ""), (f"_grpc._tcp.v2._tag.{WEB}", "v2")):
             site, specs = self.selected(tag, "grpc")
             yield (

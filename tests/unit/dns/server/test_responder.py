@@ -162,9 +162,15 @@ def test_chaos_class_returns_version_and_node() -> None:
     assert chaos(b"\7version\4bind\0", codes.A).header.rcode == codes.REFUSED
 
 
-@pytest.mark.parametrize("rclass", [0, 2, 4, 254, 255])
+@pytest.mark.parametrize("rclass", [0, 2, 4, 254])
 def test_other_classes_are_refused(rclass: int) -> None:
     assert chaos(QUESTION[:-4], codes.A, rclass).header.rcode == codes.REFUSED
+
+
+def test_class_any_gets_the_records_of_class_in() -> None:
+    reply = chaos(QUESTION[:-4], codes.A, codes.ANY)
+    assert reply.q.qclass == codes.ANY
+    assert [record.rclass for record in reply.rr] == [codes.IN] * 3
 
 
 def test_internal_error_gives_servfail_and_limited_logging(caplog: pytest.LogCaptureFixture) -> None:
