@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import json
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
@@ -167,26 +168,40 @@ def _plain(value: Any, *, is_data: bool = False) -> Any:
         return [_plain(item) for item in value] if isinstance(value, list) else value
     fields: dict[str, Any] = {}
     checks: dict[str, list[Any]] = {"checks": [], "check": []}  # in the order in which Consul numbers them
-    seen = set()
+    ports: dict[str, Any] = {}  # by their text
+    spellings: dict[str, str] = {}
     for key, item in value:
         name = "" if is_data else fold(key)
         if name in checks:
             checks[name] += _items(item)
-            continue
-        if (name or key) in seen:
-            reject(f"{key[:60]!r} is set twice: remove one")
-        seen.add(name or key)
-        if name in _DURATIONS and isinstance(item, int | float):
-            reject(f'"{key}" must be a string with a unit, such as "30s"')
-        blocks = _items(item)
-        if (is_data or name in _OBJECTS) and blocks and all(isinstance(block, Pairs) for block in blocks):
-            merged = Pairs(pair for block in blocks for pair in block)
-            fields[key] = _plain(merged, is_data=name in ("meta", "header", "taggedaddresses"))
+        elif name == "ports":
+            ports |= {_text(port): port for port in _plain(_items(item))}
         else:
-            fields[key] = item.strip() if name in _TRIMMED and isinstance(item, str) else _plain(item)
+            field = _field(key, name, item, is_data=is_data)
+            first = fields.setdefault(spellings.setdefault(name or key, key), field)
+            if first is not field and _text(first) != _text(field):
+                reject(f"{key[:60]!r} is set twice with different values: remove one")
+    if ports:
+        fields["ports"] = list(ports.values())
     if listed := [*checks["checks"], *checks["check"]]:
         fields["checks"] = _plain(listed)
     return fields
+
+
+def _field(key: str, name: str, item: object, *, is_data: bool) -> Any:
+    """Convert the value of one key. ``name`` is the folded key, or empty if the author has chosen it."""
+    if name in _DURATIONS and isinstance(item, int | float):
+        reject(f'"{key}" must be a string with a unit, such as "30s"')
+    blocks = _items(item)
+    if (is_data or name in _OBJECTS) and blocks and all(isinstance(block, Pairs) for block in blocks):
+        merged = Pairs(pair for block in blocks for pair in block)
+        return _plain(merged, is_data=name in ("meta", "header", "taggedaddresses"))
+    return item.strip() if name in _TRIMMED and isinstance(item, str) else _plain(item)
+
+
+def _text(value: object) -> str:
+    """Return a text by which to compare values. Unlike ``==``, it tells 1 from ``true``."""
+    return json.dumps(value, sort_keys=True)
 
 
 def _definition(kind: Kind, fields: object, file: str, datacenter: str) -> Definition:

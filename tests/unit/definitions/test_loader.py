@@ -121,6 +121,9 @@ def test_both_formats_give_the_same_definitions_however_they_are_saved(load, nam
         ("b.hcl", 'service { name = "a" } health { ttl = "1s" }', 'unknown key "health": put a definition under'),
         ("b.hcl", 'service.name = "a"', 'did you mean "service"?'),
         ("b.hcl", 'service { name = "a" port = 1 Port = 2 }', "'Port' is set twice"),
+        ("b.hcl", 'service { name = "a" port = 1 port = true }', "'port' is set twice with different values"),
+        ("b.hcl", 'service { name = "a" tags = ["a"] tags = ["b"] }', "'tags' is set twice with different values"),
+        ("b.hcl", 'service { name = "a" ports = [80] }', "Ports must contain objects"),
         ("b.hcl", 'check { name = "a" ttl = "1s" service_name = "b" }', 'use "service_id"'),
         ("b.json", '{"service": {"name": "\\ud800"}}', "surrogate"),
         ("b.json", '{"Name": "a", "Port": 1}', 'put it inside "service"'),
@@ -260,3 +263,41 @@ def test_reading_files_does_not_import_the_http_server():
     """That import would triple the time that ``check-config`` takes."""
     code = "import sys, discovery.definitions.loader; sys.exit('aiohttp' in sys.modules)"
     assert subprocess.call([sys.executable, "-c", code]) == 0
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        (
+            "a.hcl",
+            'service { name = "a" tags = ["tcp"] meta { x = "1" y = "2" } Tags = ["tcp"] meta = { y = "2" x = "1" } }',
+        ),
+        (
+            "a.json",
+            '{"service": {"name": "a", "tags": ["tcp"], "tags": ["tcp"], "meta": {"x": "1", "y": "2", "x": "1"}}}',
+        ),
+    ],
+    ids=["hcl", "json"],
+)
+def test_key_may_be_repeated_with_an_equal_value(load, name, text):
+    directory = load({name: text})
+    assert directory.errors == ()
+    assert directory.definitions[0].body == {"name": "a", "tags": ["tcp"], "meta": {"x": "1", "y": "2"}}
+
+
+@pytest.mark.parametrize(
+    "ports",
+    [
+        'ports { name = "http" port = 80 default = true } ports { name = "admin" port = 81 }',
+        'ports = [{ name = "http" port = 80 default = true }] Ports { name = "admin" port = 81 }',
+        'ports = [{ name = "http" port = 80 default = true }, { name = "admin" port = 81 }]' * 2,
+    ],
+    ids=["blocks", "list and block", "list twice"],
+)
+def test_repeated_ports_form_one_list(load, ports):
+    directory = load({"a.hcl": f'service {{ name = "a" {ports} }}'})
+    assert directory.errors == ()
+    assert directory.definitions[0].body["ports"] == [
+        {"name": "http", "port": 80, "default": True},
+        {"name": "admin", "port": 81},
+    ]
