@@ -6,9 +6,10 @@ The zone publishes the same instances as the main zone, except with ``only_passi
     [TAG.]SERVICE.service   _SERVICE._tcp[.service]   _SERVICE._TAG[.service]
     NODE.node   QUERY.query   HEX.addr
 
-Each may be followed by the datacenter, as in ``.dc1`` or ``.dc1.dc``. A service or an address may be followed by a
-mirrored site instead. Their ancestors are empty non-terminals (RFC 8020), so that resolvers with QNAME minimization
-find them. As in Consul, a name that is a CNAME for other types still answers SRV (a service) or TXT (a node) itself.
+A service may be followed by ``PORT.port``. Each name may end in the datacenter, as in ``.dc1`` or ``.dc1.dc``, and that
+of a service or an address in a mirrored site instead. Their ancestors are empty non-terminals (RFC 8020), so that
+resolvers with QNAME minimization find them. As in Consul, a name that is a CNAME for other types still answers SRV (a
+service) or TXT (a node) itself.
 """
 
 from __future__ import annotations
@@ -54,19 +55,20 @@ _ALIASES_TESTED_MAX: Final = 64
 def find(catalog: Catalog, zone: Origin, relative: Labels, rtype: int) -> LookupResult:
     """Look up a name relative to the apex of ``zone``, which is one of the names of the Consul zone.
 
-    1. Strip the optional datacenter suffix.
+    1. Strip the optional datacenter and port.
     2. The last label selects the kind of lookup, except in ``_SERVICE._tcp``.
     3. The remaining labels are the name. If there are none, the name is an empty non-terminal.
     """
     labels, site = _split_datacenter(catalog, relative)  # 1
-    if not labels or (labels == (b"dc",) and not site):
+    labels, port = (labels[:-2], labels[-2:][0]) if labels[-1:] == (b"port",) else (labels, b"")
+    if not labels or (labels == (b"dc",) and not site and not port):
         return NODATA
     kind, subject = labels[-1], labels[:-1]  # 2
     if kind == b"service":
-        return _service(catalog, zone, subject, rtype, site) if subject else NODATA  # 3
-    lookup = _LOOKUPS.get(kind) if not site or kind == b"addr" else None
+        return _service(catalog, zone, subject, rtype, site, port) if subject else NODATA  # 3
+    lookup = _LOOKUPS.get(kind) if not port and (not site or kind == b"addr") else None
     if lookup is None:
-        return _rfc2782(catalog, zone, labels, rtype, site) if kind.startswith(b"_") else NXDOMAIN
+        return _rfc2782(catalog, zone, labels, rtype, site, port) if kind.startswith(b"_") else NXDOMAIN
     return lookup(catalog, zone, subject, rtype) if subject else NODATA
 
 
@@ -92,7 +94,7 @@ def _split_datacenter(catalog: Catalog, relative: Labels) -> tuple[Labels, str]:
     return relative, ""
 
 
-def _service(catalog: Catalog, zone: Origin, labels: Labels, rtype: int, site: str) -> LookupResult:
+def _service(catalog: Catalog, zone: Origin, labels: Labels, rtype: int, site: str, port: bytes) -> LookupResult:
     """Look up ``SERVICE``, ``TAG.SERVICE`` or ``_SERVICE._TAG``. A tag may contain dots.
 
     The name of a service may start with an underscore too, but two such labels are always the RFC 2782 form.
@@ -101,41 +103,45 @@ def _service(catalog: Catalog, zone: Origin, labels: Labels, rtype: int, site: s
     if service.startswith(b"_") and (
         (len(labels) == 2 and tag.startswith(b"_")) or _find_service(catalog, service, site) is None
     ):
-        return _rfc2782(catalog, zone, labels, rtype, site)
-    return _tagged(catalog, zone, service, tag, rtype, site)
+        return _rfc2782(catalog, zone, labels, rtype, site, port)
+    return _tagged(catalog, zone, service, tag, rtype, site, port)
 
 
-def _rfc2782(catalog: Catalog, zone: Origin, labels: Labels, rtype: int, site: str) -> LookupResult:
+def _rfc2782(catalog: Catalog, zone: Origin, labels: Labels, rtype: int, site: str, port: bytes) -> LookupResult:
     """Look up ``_SERVICE._TAG``, where ``_tcp`` means no tag. ``_TAG`` alone is an empty non-terminal."""
     if len(labels) == 1:
         return NODATA
     if len(labels) > 2 or not labels[0].startswith(b"_"):
         return NXDOMAIN
-    return _tagged(catalog, zone, labels[0][1:], b"" if labels[1] == b"_tcp" else labels[1][1:], rtype, site)
+    return _tagged(catalog, zone, labels[0][1:], b"" if labels[1] == b"_tcp" else labels[1][1:], rtype, site, port)
 
 
-def _tagged(catalog: Catalog, zone: Origin, service: bytes, tag: bytes, rtype: int, site: str) -> LookupResult:
-    """Look up a service with an optional tag. The local policy does not apply to a name that has a site."""
+def _tagged(
+    catalog: Catalog, zone: Origin, service: bytes, tag: bytes, rtype: int, site: str, port: bytes
+) -> LookupResult:
+    """Look up a service with an optional tag and port. The local policy does not apply to a name that has a site."""
     view = _find_service(catalog, service, site)
     if view is None:
         return NXDOMAIN
-    if site or not view.has_policy():
+    if not port and (site or not view.has_policy()):
         result = _without_policy(catalog, zone, view, tag, rtype)
-    elif view.failover:
-        result = failover.find(catalog, view, lambda source: _with_policy(catalog, zone, source, tag, rtype))
+    elif view.failover and not site:
+        result = failover.find(catalog, view, lambda source: _with_policy(catalog, zone, source, tag, rtype, port))
     else:
-        result = _with_policy(catalog, zone, view, tag, rtype)
+        result = _with_policy(catalog, zone, view, tag, rtype, port)
     if result.view is not None and b"_" in view.name:
         result.view = None  # not cached, because a Consul service of this name would take precedence
     return result
 
 
-def _with_policy(catalog: Catalog, zone: Origin, view: ServiceView, tag: bytes, rtype: int) -> LookupResult:
-    if not tag and (not view.has_instances() or (view.is_virtual() and rtype != codes.SRV)):
+def _with_policy(
+    catalog: Catalog, zone: Origin, view: ServiceView, tag: bytes, rtype: int, port: bytes
+) -> LookupResult:
+    if not (tag or port) and (not view.has_instances() or (view.is_virtual() and rtype != codes.SRV)):
         return _service_records(catalog, view, rtype)
     tags = (tag,) if tag else ()
     pool = view.selector(catalog.origin).pool((*tags, PASSING_TAG) if zone.settings.only_passing else tags)
-    return NXDOMAIN if pool is None else _selected_records(catalog, zone, view, pool, rtype)
+    return NXDOMAIN if pool is None else _selected_records(catalog, zone, view, pool, rtype, port)
 
 
 def _without_policy(catalog: Catalog, zone: Origin, view: ServiceView, tag: bytes, rtype: int) -> LookupResult:
@@ -174,14 +180,24 @@ def _service_records(catalog: Catalog, view: ServiceView, rtype: int) -> LookupR
     return address_records(catalog.origin.settings, addresses, rtype, ttl, view)
 
 
-def _selected_records(catalog: Catalog, zone: Origin, view: ServiceView, pool: Pool, rtype: int) -> LookupResult:
-    """Look up a service that has a selection policy."""
+def _selected_records(
+    catalog: Catalog, zone: Origin, view: ServiceView, pool: Pool, rtype: int, port: bytes
+) -> LookupResult:
+    """Look up a service that has a selection policy, or its instances that have a named TCP port."""
     settings = catalog.origin.settings
-    plan = pool.instances(rtype, None) if rtype == codes.SRV else None
+    plan = pool.instances(codes.SRV, (b"tcp", port) if port else None) if port or rtype == codes.SRV else None
+    if port and plan is None:
+        return NXDOMAIN
+    if rtype == _NO_TYPE:
+        return LookupResult()
     if plan is None:
-        return LookupResult() if rtype == _NO_TYPE else selected.addresses(settings, view, pool, rtype)
+        return selected.addresses(settings, view, pool, rtype)
     ttl = plan.ttl_below(view.ttl_cap(settings.ttl))
-    result = selected.next_answer(view, plan, lambda _, instances: _srv_records(catalog, zone, view, instances, ttl))
+    if rtype != codes.SRV:  # not cached, because each query draws its instances from the plan
+        group, instances = InstanceGroup(), plan.pick().select()
+        group.extend(instances)
+        return address_records(settings, group.addresses, rtype, ttl, None, lambda: instances)
+    result = selected.next_answer(view, plan, lambda _, some: _srv_records(catalog, zone, view, some, ttl, port))
     result.view = _srv_dependency(catalog, view)
     return result
 
@@ -216,9 +232,14 @@ def _srv_dependency(catalog: Catalog, view: ServiceView) -> ServiceView | None:
 
 
 def _srv_records(
-    catalog: Catalog, zone: Origin, view: ServiceView, instances: Iterable[PublishedInstance], ttl: int
+    catalog: Catalog,
+    zone: Origin,
+    view: ServiceView,
+    instances: Iterable[PublishedInstance],
+    ttl: int,
+    port: bytes = b"",
 ) -> tuple[RRSet, list[RRSet]]:
-    """Return one SRV record per instance, and the addresses of the targets.
+    """Return one SRV record per instance, with its named or default port, and the addresses of the targets.
 
     The target is the instance's alias, else the name of the node whose address it inherits, else a name that encodes
     its first address, such as ``0a000007.addr.dc1``. The nodes of other sites have no names here. If the alias is a
@@ -241,7 +262,8 @@ def _srv_records(
             target = (node and _node_name(zone, node)) or _wire_name(zone, (address[2:].hex().encode(), b"addr"))
             glue[target] = RRSet(_ADDRESS_TYPES[len(address) - 2], ttl, [address], target)
         priority = min(1 + spec.priority, _PRIORITY_MAX)  # Consul always uses priority 1
-        data[srv_rdata(priority, spec.weight, _port(spec, is_server=is_servers), target)] = None
+        number = next(instance.port_numbers(b"tcp", port)) if port else _port(spec, is_server=is_servers)
+        data[srv_rdata(priority, spec.weight, number, target)] = None
     return RRSet(codes.SRV, ttl, list(data)), list(glue.values())
 
 

@@ -91,3 +91,18 @@ def test_other_sites_reach_workers_without_changing_the_serial(node: Node) -> No
     assert node.register("cart", "a", "10.0.0.1", ttl=None).status == 201
     assert answers() == {("10.0.0.1",)}
     assert node.query("cart.default.svc.clusterset.local.").addresses == ["10.0.0.1", "10.0.1.1", "10.0.2.1"]
+
+
+def test_named_port_has_its_own_name(node: Node) -> None:
+    ports = [{"Name": "http", "Port": 80, "Default": True}, {"Name": "admin", "Port": 81}]
+    send(node, "agent/service/register", {"Name": "multi", "Ports": ports})
+    assert data(node, "multi.service.admin.port", "SRV") == ["1 1 81 n1.node.eu.consul."]
+    assert data(node, "multi.service.http.port.eu.dc", "SRV") == ["1 1 80 n1.node.eu.consul."]
+
+
+def test_session_check_is_refused_with_its_whole_registration(node: Node) -> None:
+    check = {"CheckID": "esm", "Name": "ESM", "Type": "session", "Definition": {"SessionName": "esm"}}
+    response = node.request("PUT", "/v1/catalog/register", {"Node": "esm", "Address": "10.0.0.8", "Check": check})
+    assert response.status == 400
+    assert b"Check type session is not supported" in response.body
+    assert node.request("GET", "/v1/catalog/node/esm").json() is None

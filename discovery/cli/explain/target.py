@@ -214,9 +214,11 @@ def _in_consul_zone(name: str, zone: str) -> Target:
         labels.pop()
     if len(labels) > 2 and not _is_consul_kind(labels[-1]) and _is_consul_kind(labels[-2]):
         datacenter = labels.pop()
-    kind = "service" if labels[-1].startswith("_") else labels.pop()
     target = Target("other", name, consul_zone=zone, datacenter=datacenter)
-    if not labels or kind not in ("service", "node", "query"):
+    if len(labels) > 3 and labels[-1] == "port":
+        labels, target = labels[:-2], replace(target, types=("SRV",), port=labels[-2], protocol="tcp")
+    kind = "service" if labels[-1].startswith("_") else labels.pop()
+    if not labels or kind not in (("service",) if target.port else ("service", "node", "query")):
         return target
     if kind == "node":
         return replace(target, kind="node", subject=".".join(labels))
@@ -232,7 +234,7 @@ def _in_consul_zone(name: str, zone: str) -> Target:
 
 
 def _is_consul_kind(label: str) -> bool:
-    return label in _CONSUL_KINDS or label.startswith("_")
+    return label in (*_CONSUL_KINDS, "port") or label.startswith("_")
 
 
 def with_consul_service(target: Target, name: str) -> Target:

@@ -82,6 +82,8 @@ def test_spellings_of_a_service_name(name):
         ("v1.2.web.service.dc1.consul", {"service": "web", "tags": ("v1.2",), "datacenter": "dc1"}),
         ("_web._v1.consul", {"service": "web", "tags": ("v1",), "types": ("SRV",)}),
         ("_web._tcp.service.dc2.dc.consul", {"service": "web", "tags": (), "datacenter": "dc2"}),
+        ("v1.web.service.admin.port.consul", {"service": "web", "tags": ("v1",), "port": "admin", "datacenter": ""}),
+        ("web.service.admin.port.dc2.dc.consul", {"service": "web", "port": "admin", "datacenter": "dc2"}),
         ("web.service", {"name": "web.service.consul"}),
         ("consul.service.consul", {"namespace": "system", "service": "discovery"}),
         ("h.example.node.consul", {"kind": "node", "subject": "h.example"}),

@@ -77,3 +77,65 @@ def test_each_name_of_the_zone_has_its_own_targets_and_soa(zone) -> None:
     assert ask(server, f"db.service.{zone}") == ("NXDOMAIN", [])
     assert server.general_queries == general, "the fast path must answer"
     assert ask(server, "example.com") == ("REFUSED", [])
+
+
+def multi(number, **fields):
+    return instance("web", f"i{number}", f"10.0.0.{number}", ports={"http": 80, "admin": 9000 + number}, **fields)
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "web.service.admin.port",
+        "web.service.Admin.port.dc1",
+        "web.service.admin.port.dc1.dc",
+        "v1.web.service.admin.port",
+        "_web._tcp.service.admin.port",
+        "_web._v1.admin.port",
+    ],
+)
+def test_port_name_selects_the_instances_that_have_the_port(name) -> None:
+    server = responder(Registry().put(multi(1, tags=("v1",)), web(2, tags=("v1",))), TWO_ZONES)
+    for _ in range(3):  # also from the cache
+        assert ask(server, f"{name}.consul", "SRV") == ("NOERROR", ["1 1 9001 0a000001.addr.dc1.consul."])
+        assert ask(server, f"{name}.consul") == ("NOERROR", ["10.0.0.1"])
+        assert ask(server, f"{name}.consul", "AAAA") == ("NOERROR", [])
+
+
+@pytest.mark.parametrize(
+    ("name", "rcode"),
+    [
+        ("web.service.other.port", "NXDOMAIN"),
+        ("v2.web.service.admin.port", "NXDOMAIN"),
+        ("db.service.admin.port", "NXDOMAIN"),
+        ("0a000001.addr.admin.port", "NXDOMAIN"),
+        ("web.service.port", "NXDOMAIN"),
+        ("service.admin.port", "NOERROR"),
+        ("admin.port", "NOERROR"),
+        ("port.dc1", "NOERROR"),
+    ],
+)
+def test_names_around_a_port_name_have_no_records(name, rcode) -> None:
+    server = responder(Registry().put(multi(1)), TWO_ZONES)
+    for rtype in ("SRV", "SRV", "A"):
+        assert ask(server, f"{name}.consul", rtype) == (rcode, [])
+
+
+def test_port_name_follows_the_policy_and_only_passing() -> None:
+    settings = Service("default", "web", policy=Policy(use_priority=True))
+    server = responder(Registry().put(settings, multi(1, warning=True), multi(2), multi(3, priority=1)), PASSING)
+    assert ask(server, "web.service.admin.port.consul", "SRV") == ("NOERROR", ["1 1 9002 0a000002.addr.dc1.consul."])
+    assert ask(server, "web.service.admin.port.consul") == ("NOERROR", ["10.0.0.2"])
+
+
+def test_port_name_rotates_its_addresses() -> None:
+    server = responder(Registry().put(multi(1), multi(2), multi(3)), TWO_ZONES)
+    replies = [server.handle_datagram(query_packet("web.service.admin.port.consul")) for _ in range(6)]
+    assert len({str(dnslib.DNSRecord.parse(reply).rr[0].rdata) for reply in replies}) == 3
+
+
+def test_port_name_of_another_site() -> None:
+    settings = Service("default", "web", policy=Policy(failover=("east",)))
+    server = responder(Registry().put(settings, web(1), multi(2, namespace="default@east")), TWO_ZONES)
+    assert ask(server, "web.service.admin.port.east.consul") == ("NOERROR", ["10.0.0.2"])
+    assert ask(server, "web.service.admin.port.consul") == ("NOERROR", ["10.0.0.2"])
