@@ -16,6 +16,7 @@ from pathlib import Path
 import dnslib
 import pytest
 
+from discovery import limits
 from discovery.dns.protocol import codes
 from discovery.feed import frames
 from discovery.model import InstanceRecord
@@ -344,7 +345,7 @@ def test_random_packets_do_not_crash_worker(feed: FeedNode, worker: DnsWorker) -
 def test_oversized_datagram_is_dropped(worker: DnsWorker) -> None:
     with worker.udp() as sock:
         sock.settimeout(0.2)
-        sock.send(query_packet(WEB) + b"\0" * 5000)
+        sock.send(query_packet(WEB) + bytes(limits.DNS_UDP_BYTES_MAX))
         with pytest.raises(TimeoutError):
             sock.recv(4096)
     assert len(addresses(worker)) == 3
