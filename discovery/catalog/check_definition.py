@@ -93,7 +93,7 @@ def parse(fields: Mapping[str, Any], *, catalog: bool = False) -> Definition:
     for name in _UNSUPPORTED:
         if fields.get(fold(name)):
             reject(f"Check type {name} is not supported: use an HTTP, TCP, gRPC, alias or TTL check")
-    if fields.get("type") == "session":
+    if catalog and fields.get("type") == "session":
         reject("Check type session is not supported: its status would not follow the session; use a TTL check")
     ttl_ms, after_ms = _duration(fields, "TTL"), _duration(fields, "DeregisterCriticalServiceAfter")
     times = {

@@ -176,3 +176,13 @@ def test_accepted_check_cannot_inject_a_line(host, path, value):
             check = check_of(HTTP | body)
             lines = encode_request(check, check.target, "agent").splitlines()
             assert (len(lines), lines[0].count(b" ")) == (6 + len(check.headers), 2)
+
+
+def test_session_type_is_refused_only_where_it_has_a_meaning():
+    """An agent parses the bodies in its record again, and earlier releases ignored their ``Type``."""
+    with pytest.raises(ConsulError, match="Check type session is not supported"):
+        stored({"Type": "session", "Definition": {"SessionName": "esm"}}, catalog=True)
+    assert stored({"Type": "session", "TTL": "10s"}).kind == "ttl"
+    assert stored({"Definition": {"SessionName": "esm"}}, catalog=True).definition == {
+        "monitor": {"SessionName": "esm"}
+    }
