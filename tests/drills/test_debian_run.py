@@ -15,7 +15,7 @@ from harness.cluster.debian_hosts import ENGINES, Host, code_blocks, debian_host
 from harness.cluster.dns_query import query_dns
 from harness.cluster.nodes import request
 from harness.cluster.requirements import require_client
-from harness.waiting import eventually
+from harness.waiting import eventually, throughout
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
@@ -89,6 +89,7 @@ def is_serving(host: Host) -> bool:
 def assert_graceful(host: Host, stop: str) -> None:
     """Run a command that stops the service. Its port must serve throughout the drain, while DNS omits it."""
     eventually(lambda: is_serving(host) and answers(host), 60, "the service")
+    throughout(lambda: is_serving(host), 1)  # the Python client needs a moment to wrap the handler of a new server
     with ThreadPoolExecutor(1) as pool:
         started, left = time.monotonic(), False
         stopped = pool.submit(host.output, stop)
@@ -143,7 +144,6 @@ def test_command_inherits_the_watchdog_and_cannot_become_the_main_process(edge: 
 def test_python_client_drains_under_a_default_unit(edge: Host, options: str) -> None:
     command = f"/srv/web/bin/gunicorn {options} --chdir /srv/web wsgi_app:app"
     start(edge, f"[Service]\nEnvironment=PORT=8080 DISCOVERY_TOKEN_FILE=/etc/web.token\nExecStart={command}\n")
-    eventually(lambda: answers(edge), 60)
     assert_graceful(edge, "systemctl stop web")
 
 
