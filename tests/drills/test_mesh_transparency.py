@@ -373,3 +373,16 @@ def test_sidecar_starts_only_if_envoy_gets_its_inotify_instances(mesh, version, 
     links = [os.readlink(link) for link in Path(f"/proc/{api.envoy_pid}/fd").iterdir() if link.exists()]
     assert links.count("anon_inode:inotify") == needed
     assert "Envoy exited" not in api.log
+
+
+@pytest.mark.parametrize("version", ["newest", "1.32"])
+def test_command_may_listen_on_ipv6_loopback(mesh, version):
+    options = "--port http=8080 --port echo=7000 --check-http http/ --check-tcp echo"
+    api = mesh.run(mesh.edges[0], "api", options, f"{APP} api ::1", prefix=with_envoy(mesh, version))
+    web = mesh.run(mesh.nodes[0], "web", "--upstream api=9191 --upstream api:echo=9192", reads=["api"])
+    mesh.allow("api", "web")
+    api.wait_ready(), web.wait_ready()
+    eventually(lambda: get(web.host, 9191).who == "api")
+    with connect(web.host, 9192) as sock:
+        assert sock.recv(100) == b"hello from api\n"
+    assert "warning" not in api.log

@@ -29,6 +29,7 @@ from discovery.api.envoy.documents import EXTENSIONS, NO_BREAKERS, UNLIMITED, Do
 from discovery.cli.mesh.plan import Plan, Upstream
 
 LOOPBACK: Final = "127.0.0.1"
+COMMAND_HOSTS: Final = (LOOPBACK, "::1")  # where the command may listen; Envoy tries them in this order
 BOOTSTRAP_FILE: Final = "envoy/bootstrap.json"
 LISTENERS_FILE: Final = "envoy/listeners.json"
 CLUSTERS_FILE: Final = "envoy/clusters.json"
@@ -80,8 +81,10 @@ _PROBE_SOCKET: Final = {  # without a handshake, a probe reaches neither the com
 
 def bootstrap(plan: Plan, any_address: str) -> Document:
     """Return the part of the configuration that never changes. ``any_address`` is ``::`` or ``0.0.0.0``."""
+    hosts = COMMAND_HOSTS if any_address == "::" else [LOOPBACK]
     clusters = [
-        _local_cluster(name, socket_address((LOOPBACK, port))) | _protocols(name) for name, port in plan.plain.items()
+        _local_cluster(name, *(socket_address((host, port)) for host in hosts)) | _protocols(name)
+        for name, port in plan.plain.items()
     ]
     listeners = []
     if plan.metrics:
@@ -305,8 +308,9 @@ def _inbound_filter(plan: Plan, port: str, prefix: str) -> Document:
     return proxy
 
 
-def _local_cluster(name: str, address: Document) -> Document:
-    assignment = {"cluster_name": name, "endpoints": [{"lb_endpoints": [{"endpoint": {"address": address}}]}]}
+def _local_cluster(name: str, address: Document, *fallbacks: Document) -> Document:
+    endpoint = {"address": address, "additional_addresses": [{"address": each} for each in fallbacks]}
+    assignment = {"cluster_name": name, "endpoints": [{"lb_endpoints": [{"endpoint": endpoint}]}]}
     return {"name": name, "load_assignment": assignment, "circuit_breakers": NO_BREAKERS}
 
 

@@ -21,7 +21,7 @@ from discovery.access import mesh
 from discovery.api.envoy.documents import Document
 from discovery.cli.common import targets
 from discovery.cli.mesh import envoy_config, folder, ports, proxy, updates
-from discovery.cli.mesh.envoy_config import LOOPBACK
+from discovery.cli.mesh.envoy_config import COMMAND_HOSTS, LOOPBACK
 from discovery.cli.mesh.plan import Plan, Upstream
 from discovery.client import errors, http
 from discovery.client.cache_state import CacheState
@@ -88,6 +88,7 @@ class Sidecar:
         self._presences = {upstream: updates.Presence(upstream, log) for upstream in plan.upstreams.values()}
         self._endpoints: dict[Upstream, list[Document]] = {upstream: [] for upstream in self._presences}
         self._unchecked = dict(plan.plain)  # the ports that may yet turn out to be exposed
+        self._hosts: dict[int, str] = {}  # where the command was last found, by port
         self._drain_until = float("inf")
         self.registered_ports: Final = plan.registered(self._ports.inbound)
 
@@ -288,8 +289,9 @@ class Sidecar:
         if self._proxy is not None and not self._proxy.is_ready(timeout_s):
             return "Envoy is not running"
         for name, port in self._plan.plain.items():  # Envoy accepts connections even if the command does not
-            if not _accepts(port, timeout_s):
-                return f"the command does not listen on {LOOPBACK}:{port}"
+            if (host := next((host for host in COMMAND_HOSTS if _accepts(port, timeout_s, host)), None)) is None:
+                return f"the command does not listen on {LOOPBACK}:{port} or [::1]:{port}"
+            self._hosts[port] = host
             is_open = functools.partial(_accepts, self._ports.inbound[name], timeout_s)
             if name not in self._served:
                 self._served |= {name}
@@ -299,6 +301,10 @@ class Sidecar:
                 return f"Envoy does not listen on port {self._ports.inbound[name]}"
             self._warn_if_exposed(name)
         return None
+
+    def command_host(self, port: int) -> str:
+        """Return the loopback address at which :meth:`probe` has found this port of the command, or else its first."""
+        return self._hosts.get(port) or next(iter(self._hosts.values()), LOOPBACK)
 
     def _warn_if_exposed(self, name: str) -> None:
         if (port := self._unchecked.pop(name, None)) and (sockets := ports.exposed(port)):
@@ -364,7 +370,7 @@ def _wait(condition: Callable[[], bool], timeout_s: float) -> None:
         time.sleep(POLL_S)
 
 
-def _accepts(port: int, timeout_s: float) -> bool:
-    with contextlib.suppress(OSError), socket.create_connection((LOOPBACK, port), timeout_s) as sock:
+def _accepts(port: int, timeout_s: float, host: str = LOOPBACK) -> bool:
+    with contextlib.suppress(OSError), socket.create_connection((host, port), timeout_s) as sock:
         return bool(sock.getsockname() != sock.getpeername())  # the kernel can connect a socket to itself
     return False

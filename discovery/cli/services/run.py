@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -75,7 +76,7 @@ registration is restored automatically.
 
 With checks, the instance is not_ready, and so absent from DNS, unless all checks pass. A failing check never stops CMD.
 
-With --mesh, CMD must listen only on 127.0.0.1. Each port NAME is registered as mesh-NAME, on which Envoy admits the
+With --mesh, CMD must listen only on loopback. Each port NAME is registered as mesh-NAME, on which Envoy admits the
 services in `discovery service set --allow-from`. --port mesh-NAME=N fixes its number, and --port envoy-metrics=N serves
 /metrics. CMD finds tls/identity.pem and tls/ca.pem in $DISCOVERY_MESH_DIR.
 
@@ -144,12 +145,14 @@ def run(
     name = instance_id or defaults.default_id(fields["ports"])
     _validate_instance(target.name, target.namespace, name, ttl, fields)
     client = RegisteringClient(to_list(servers, learns=True), options.fixed_token(), token_file=token_file)
-    checked = {**fields, "addresses": ["127.0.0.1"]} if mesh else fields
-    checks = _parse_checks(http_checks, tcp_checks, checked, lambda: client.address)
+    sidecar: Sidecar | None = None
+    checked = {**fields, "addresses": []} if mesh else fields
+    checks = _parse_checks(
+        http_checks, tcp_checks, checked, lambda port: sidecar.command_host(port) if sidecar else client.address
+    )
     for warning in run_manager.stop_warnings(drain_s + (grace_s or 0)):
         _log(f"warning: {warning}")
     notifier = Notifier()
-    sidecar = None
     if mesh:
         sidecar = _create_sidecar(target, name, fields, upstreams, mesh_dir, client)
         fields["ports"] = sidecar.registered_ports
@@ -212,9 +215,9 @@ def _create_sidecar(
 
 
 def _parse_checks(
-    http: Sequence[str], tcp: Sequence[str], fields: dict[str, Any], default_address: Callable[[], str]
+    http: Sequence[str], tcp: Sequence[str], fields: dict[str, Any], default_address: Callable[[int], str]
 ) -> list[run_check.Check]:
-    """Parse the ``--check-*`` options. Raises :class:`click.UsageError`."""
+    """Parse the ``--check-*`` options. ``default_address`` gets a port. Raises :class:`click.UsageError`."""
     first, ports = next(iter(fields["addresses"]), ""), fields["ports"]
     address = validation.canonical_host(first["address"] if isinstance(first, dict) else first)
     try:
@@ -226,7 +229,10 @@ def _parse_checks(
         raise click.UsageError(str(error)) from error
     if checks and fields["status"] is not None:
         raise click.UsageError("--status cannot be combined with a check, because the check sets the status")
-    return [check if check.host else run_check.DefaultAddressCheck(check, default_address) for check in checks]
+    return [
+        check if check.host else run_check.DefaultAddressCheck(check, partial(default_address, check.port))
+        for check in checks
+    ]
 
 
 def _validate_instance(service: str, namespace: str, name: str, ttl: float | None, fields: dict[str, Any]) -> None:

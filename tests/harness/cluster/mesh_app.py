@@ -7,6 +7,7 @@ Port 8080 speaks HTTP, and responds like a backend of :mod:`harness.cluster.traf
 from __future__ import annotations
 
 import json
+import socket
 import socketserver
 import sys
 import threading
@@ -49,6 +50,7 @@ class _Server(socketserver.ThreadingTCPServer):
 def main(host: str = "127.0.0.1", delay_s: str = "0") -> None:
     """Serve until a signal ends the process."""
     time.sleep(float(delay_s))
+    _Server.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
     threading.Thread(target=_Server((host, 7000), _Echo).serve_forever, daemon=True).start()
     _Server((host, 8080), _Http).serve_forever()
 
