@@ -23,6 +23,7 @@ CONSUL_STORED_VALUE_BYTES_MAX: Final = VALUE_BYTES_MAX + 4_096  # their values, 
 INSTANCE_NODE_CHARS_MAX: Final = 1_024  # the name of the Consul node that an instance is on
 ADDRESSES_PER_INSTANCE_MAX: Final = 16
 NETWORKS_MAX: Final = 32  # client networks in a node's configuration
+SUBNETS_MAX: Final = 200  # subnets of local containers; each network needs one of 255 tags in the DNS cache
 NETWORK_RANGES_MAX: Final = 64  # address ranges per network
 OPTIONS_BYTES_MAX: Final = 56 * 1024  # a node's complete configuration, as JSON
 PORTS_PER_INSTANCE_MAX: Final = 64

@@ -25,6 +25,7 @@ from discovery.naming import sites
 from discovery.registry.topics import Topic, index_of
 from discovery.store import Store
 from discovery.syntax import inputs
+from discovery.traffic.networks import routed_addresses
 from discovery.traffic.socket_owners import FAMILIES, Family, Owners, Rank, by_family, preferred
 
 QUERY: Final = frozenset({"namespace", "service", "port", "family"}) | instances.LIST_QUERY
@@ -100,7 +101,7 @@ async def _claims(
         if (spec.namespace, spec.service) != service:
             yield owners, claims
             service, owners, claims = (spec.namespace, spec.service), Owners(_rank), []
-        addresses = preferred(spec.addresses, family)
+        addresses = preferred(routed_addresses(spec), family)
         for port in _ports(spec.ports, selector):
             owners.claim(record, addresses, port.port)
             claims.append((record, addresses, port))

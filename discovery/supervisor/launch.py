@@ -117,6 +117,7 @@ def dns_settings(config: Config, addresses: Sequence[str]) -> dict[str, Any]:
         "rate_exempt": list(config.dns.rate_exempt),
         "reverse_zones": list(config.dns.reverse_zones),
         "networks": config.networks,
+        "subnets_host": (config.containers.host or config.id) if config.containers.engines else "",
         "forward": list(config.dns.forward),
         "forward_clients": list(config.dns.forward_clients),
         "ns_addresses": [config.dns.advertise] if config.dns.advertise else list(dict.fromkeys(own)),

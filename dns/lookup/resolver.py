@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
+from functools import reduce
 from itertools import islice
 from operator import attrgetter
 from typing import Any, Final, Protocol
@@ -25,7 +26,6 @@ from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.zone.catalog import CONSUL_SWITCH, InstanceFilter, Origin, key_of
 from discovery.dns.zone.instance import packed
 from discovery.dns.zone.mirrors import AllSites, SiteView, may_fail_over, node_label
-from discovery.dns.zone.networks import Networks
 from discovery.dns.zone.ptr_index import relative_name
 from discovery.dns.zone.reverse import Prefix, PtrNames
 from discovery.dns.zone.service import ServiceType, ServiceView, is_published
@@ -37,6 +37,7 @@ from discovery.model import Instance, InstanceRecord, KeyRecord, Mirror, Service
 from discovery.naming import sites, static_records
 from discovery.naming.static_records import StaticRecords
 from discovery.naming.zones import AliasIndex, is_within
+from discovery.traffic.networks import Networks
 
 _UNSUPPORTED_TYPES: Final = frozenset({codes.OPT, codes.TSIG, codes.IXFR, codes.AXFR})
 
@@ -168,12 +169,16 @@ def _sample(specs: list[Instance], is_wanted: InstanceFilter, count_max: int) ->
 class StoreCatalog:
     """A :class:`discovery.dns.zone.catalog.Catalog` that reads from a source. It is valid for one query."""
 
-    def __init__(self, origin: Origin, source: Source, network: str | None = None, has_policies: bool = True) -> None:
+    def __init__(
+        self, origin: Origin, source: Source, network: str | None = None, has_policies: bool = True, client: bytes = b""
+    ) -> None:
         """Create the catalog for a client on ``network``, or on no known network if that is ``None``.
 
-        Without ``has_policies``, every name has the records of all published instances.
+        Without ``has_policies``, every name has the records of all published instances. ``client`` is the packed
+        address that selects a subnet.
         """
         self._has_policies = has_policies
+        self._client = client
         self.origin = origin
         self._network = network
         self._source = source
@@ -270,11 +275,20 @@ class StoreCatalog:
         return views
 
     def _configured_view(self, namespace: str, service: str) -> ServiceView:
-        view = self.origin.new_view(namespace, service, self._network)
+        view = self.origin.new_view(namespace, service, self._network or self._subnet(namespace, service))
         settings = self._source.service(namespace, service)
         if settings is not None:
             view.configure(settings.spec if self._has_policies else replace(settings.spec, policy=None))
         return view
+
+    def _subnet(self, namespace: str, service: str) -> str | None:
+        """Return the client's subnet, if an instance of the service is on it."""
+        settings = self.origin.settings
+        if not settings.subnets_host or not self._client:
+            return None
+        specs = (record.spec for record in self._source.instances(namespace, service).values())
+        networks = reduce(Networks.with_subnets_of, specs, Networks(settings.networks, settings.subnets_host))
+        return networks.match(self._client)
 
     def _build_view(self, namespace: str, service: str) -> ServiceView:
         view = self._configured_view(namespace, service)
@@ -422,12 +436,12 @@ class Resolver:
             InvalidInput: if the name or the type is invalid, or the query needs too many instances of other sites.
         """
         labels, rtype = _parse_name(name), _parse_type(type)
-        network = self._networks.match(ipaddress.ip_address(client).packed) if client else None
+        packed = ipaddress.ip_address(client).packed if client else b""
         source = self._source()
         ttl_max = self.ttl_max
         if source is None:
             return {"rcode": codes.RCODE_TEXT[codes.SERVFAIL], "answers": [], "stale": True, "ttl_max": ttl_max}
-        catalog = StoreCatalog(self._origin, source, network)
+        catalog = StoreCatalog(self._origin, source, self._networks.match(packed), client=packed)
         response = catalog.resolve(labels, rtype)
         records = [record for rrset in response.answer for record in _format_records(rrset, labels)]
         return {

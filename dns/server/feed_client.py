@@ -367,9 +367,9 @@ class FeedClient:
     def _change_zone(self, change: Callable[[Zone, *_Arguments], None], *arguments: *_Arguments) -> None:
         """Apply a change to the zone being served, if there is one."""
         if (zone := self._zone) is not None:
-            origin = zone.origin
+            origin, networks = zone.origin, zone.networks
             change(zone, *arguments)
-            if zone.origin is not origin:  # the Consul zone or the cluster set was switched on or off
+            if zone.origin is not origin or zone.networks is not networks:  # a zone or a subnet has come or gone
                 self._responder.install(self.zone)
 
     def _on_changes(self, frame: frames.Changes) -> Iterator[None]:

@@ -1,7 +1,7 @@
 """A responder whose responses depend on the client's network, a named set of CIDR ranges. No I/O.
 
 Each network has a one-byte *tag* that prefixes its keys in the response cache. This adds about 0.1 us per query, so the
-class is used only if networks are configured.
+class is used only if networks are configured or the host tracks containers.
 """
 
 from __future__ import annotations
@@ -16,8 +16,9 @@ from discovery.dns.protocol.sections import Response
 from discovery.dns.server.edns_options import packed_address
 from discovery.dns.server.responder import SLOT_BYTES, Responder, Slots
 from discovery.dns.zone.catalog import Catalog, Zone
-from discovery.dns.zone.networks import NetworkCatalog, Networks
+from discovery.dns.zone.networks import NetworkCatalog
 from discovery.dns.zone.settings import DnsSettings
+from discovery.traffic.networks import Networks
 
 _V4_BYTES: Final = 4
 _NO_NETWORK: Final = b"\0"  # the tag of clients on no known network
@@ -25,7 +26,7 @@ _NO_NETWORK: Final = b"\0"  # the tag of clients on no known network
 
 def make_responder(settings: DnsSettings, version: str, cookies: Cookies | None = None) -> Responder:
     """Create the responder that ``settings`` require."""
-    return NetworkResponder(settings, version, cookies) if settings.networks else Responder(settings, version, cookies)
+    return (NetworkResponder if settings.has_networks else Responder)(settings, version, cookies)
 
 
 class NetworkResponder(Responder):
@@ -36,9 +37,9 @@ class NetworkResponder(Responder):
 
     def __init__(self, settings: DnsSettings, *args: Any) -> None:
         super().__init__(settings, *args)
-        self._networks = Networks(settings.networks)
+        self._networks = Networks({})
         self._tags: dict[int | bytes, bytes] = {}  # keyed by client address; an IPv4 address may be an integer
-        self._by_network = {name: bytes((number,)) for number, name in enumerate(self._networks.names, 1)}
+        self._by_network: dict[str, bytes] = {}
         self._by_tag: dict[bytes, Catalog | None] = {}
         self._key_prefix = _NO_NETWORK
 
@@ -47,6 +48,9 @@ class NetworkResponder(Responder):
         super().install(catalog)
         self._by_tag = {_NO_NETWORK: catalog}
         if isinstance(catalog, Zone):
+            self._networks = catalog.networks
+            self._by_network = {name: bytes((number,)) for number, name in enumerate(self._networks.names, 1)}
+            self._tags.clear()
             self._by_tag |= {tag: NetworkCatalog(catalog, name) for name, tag in self._by_network.items()}
 
     def _classify(self, client: bytes, key: int | bytes) -> bytes:

@@ -39,6 +39,7 @@ from discovery.model import Instance, Service
 from discovery.naming import name_text, sites, static_records
 from discovery.naming.static_records import StaticRecords
 from discovery.naming.zones import CONSUL_ZONE, Zones, ancestors, forward_zones, is_reverse, is_within
+from discovery.traffic.networks import Networks
 from discovery.traffic.selection import Position
 
 InstanceFilter = Callable[[Instance], bool]
@@ -283,7 +284,8 @@ class Catalog(Protocol):
 class Zone:
     """A DNS worker's catalog. Changes from the node are applied with the ``put_*`` and ``drop_*`` methods.
 
-    A change of the cluster settings or of the sites can replace ``origin``. Cached responses are invalid after that.
+    A change of the cluster settings or of the sites can replace ``origin``, and an instance can replace ``networks``.
+    Cached responses are invalid after that.
 
     Args:
         index_bytes_max: the budget of the indexes that queries build for packed services.
@@ -298,6 +300,7 @@ class Zone:
         self.origin = origin.for_cluster(consul_zone=False)
         self._has_consul_zone = self._has_site_syncs = False
         self.serial = 0
+        self.networks = Networks(origin.settings.networks, origin.settings.subnets_host)
         self.aliases: Final = AliasTable(origin.zones, origin.static_labels)
         self.budget: Final = IndexBudget(index_bytes_max)
         self.mirrors: Final = MirrorTable(self.budget)
@@ -362,7 +365,7 @@ class Zone:
                 continue
             view = self._view(namespace, service)
             types = view.types()
-            published = view.load(instances, self.origin.settings.networks)
+            published = view.load(instances, self.origin.settings.has_networks)
             if published is None:
                 for spec in instances:
                     self.put_instance(spec)
@@ -376,7 +379,7 @@ class Zone:
 
     def _load_mirrored(self, namespace: str, service: str, specs: Sequence[Instance]) -> Iterator[None]:
         local, site, view = self._site_view(namespace, service)
-        if view.load(specs, self.origin.settings.networks) is None:
+        if view.load(specs, self.origin.settings.has_networks) is None:
             for spec in specs:
                 self.put_instance(spec)
                 yield
@@ -410,7 +413,8 @@ class Zone:
 
     def _put(self, view: ServiceView, spec: Instance) -> Instance | None:
         if spec.networks:
-            view.add_network_views(spec, self.origin.settings.networks)
+            self.networks = self.networks.with_subnets_of(spec)
+            view.add_network_views(spec, self.networks.names)
         old = view.put(spec)
         if view.settings is not None and view.settings.policy is not None:
             view.keep_selected(self.origin)

@@ -17,6 +17,7 @@ from typing import Final
 from discovery.dns.protocol import codes, name
 from discovery.dns.zone.priority import PriorityRoundRobin
 from discovery.model import Instance, Port, host_name
+from discovery.traffic.networks import visible_addresses
 
 _SRV: Final = struct.Struct("!HHHH")
 Dependency = int | bytes
@@ -144,25 +145,6 @@ def intern_ports(ports: tuple[Port, ...]) -> tuple[tuple[Port, ...], tuple[tuple
     return ports, tuple([(p.protocol.encode(), p.name.encode(), p.port) for p in ports if p.name])
 
 
-def visible_addresses(network: str | None, spec: Instance) -> tuple[str, ...]:
-    """Return an instance's addresses for clients on ``network``, in their registered order.
-
-    For each address family, these are the addresses on that network or on no particular network. If there are none, all
-    addresses of the family are used, so a client never loses a family. If nothing is filtered out, or ``network`` is
-    ``None``, the result is the ``spec.addresses`` object itself.
-    """
-    if network is None or not spec.networks:
-        return spec.addresses
-    reachable = [address_network is None or address_network == network for address_network in spec.networks]
-    families = {":" in address for address, is_reachable in zip(spec.addresses, reachable, strict=True) if is_reachable}
-    visible = [
-        candidate
-        for candidate, is_reachable in zip(spec.addresses, reachable, strict=True)
-        if is_reachable or (":" in candidate) not in families
-    ]
-    return spec.addresses if len(visible) == len(reachable) else tuple(visible)
-
-
 def dependencies(old: Instance | None, new: Instance | None) -> frozenset[Dependency]:
     """Return the parts of a service that two versions of a published instance with IP addresses contribute to."""
     parts: list[Dependency] = [ENTIRE_SERVICE]
@@ -186,7 +168,7 @@ class PublishedInstance:
     __slots__ = ("addresses", "alias", "host", "ports", "spec", "unique_label")
 
     def __init__(self, spec: Instance, previous: PublishedInstance | None = None, network: str | None = None) -> None:
-        """Encode ``spec`` for clients on ``network``, or for all clients if that is ``None``.
+        """Encode ``spec`` for clients on ``network``, or on no known network if that is ``None``.
 
         ``previous`` is the earlier version of the instance. Its unchanged parts are reused.
         """

@@ -1,55 +1,12 @@
-"""Client networks: maps a source address to a network, and filters the zone for that network. No I/O.
-
-A network is a named set of CIDR ranges. The ranges are configured per node, because 172.17.0.0/16 is a different
-network on every host. Instance addresses refer to networks by name.
-"""
+"""The zone as the clients on one network see it. No I/O."""
 
 from __future__ import annotations
 
-import ipaddress
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Final
+from collections.abc import Iterable, Sequence
 
 from discovery.dns.zone.catalog import InstanceFilter, Origin, Zone, views_by_site
 from discovery.dns.zone.reverse import Prefix, PtrNames
 from discovery.dns.zone.service import ServiceType, ServiceView
-
-_MAPPED: Final = bytes(10) + b"\xff\xff"  # the prefix of IPv4-mapped addresses (RFC 4291 section 2.5.5.2)
-_Table = list[tuple[int, dict[int, str]]]  # (host bits, network by prefix), longest prefix first
-
-
-class Networks:
-    """Finds the network of an address.
-
-    Args:
-        ranges: the CIDR ranges of each network. No range may appear in two networks.
-    """
-
-    def __init__(self, ranges: Mapping[str, Iterable[str]]) -> None:
-        self.names: Final = tuple(ranges)
-        by_size: dict[int, dict[int, dict[int, str]]] = {4: {}, 16: {}}
-        for network, texts in ranges.items():
-            for text in texts:
-                cidr = ipaddress.ip_network(text, strict=False)
-                host_bits = cidr.max_prefixlen - cidr.prefixlen
-                values = by_size[cidr.max_prefixlen // 8].setdefault(host_bits, {})
-                values[int(cidr.network_address) >> host_bits] = network
-        self._tables: dict[int, _Table] = {size: sorted(tables.items()) for size, tables in by_size.items()}
-
-    def match(self, client: bytes) -> str | None:
-        """Return the client's network by longest prefix match, or ``None``.
-
-        Args:
-            client: an address of 4 or 16 bytes, or ``b""`` if it is unknown.
-        """
-        if client.startswith(_MAPPED) and len(client) == 16:
-            client = client[len(_MAPPED) :]
-        value = int.from_bytes(client, "big")
-        for host_bits, values in self._tables.get(len(client), ()):
-            network = values.get(value >> host_bits)
-            if network is not None:
-                return network
-        return None
 
 
 class NetworkCatalog:

@@ -10,7 +10,7 @@ query, so it is *resident*: its indexes are permanent and are updated incrementa
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache, partial
 from itertools import count, takewhile
 from sys import intern
@@ -31,7 +31,6 @@ from discovery.dns.zone.instance import (
     address_rdata,
     dependencies,
     intern_ports,
-    visible_addresses,
 )
 from discovery.dns.zone.instance_index import ByPort, InstanceIndex
 from discovery.dns.zone.priority import PriorityRoundRobin
@@ -40,6 +39,7 @@ from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.tag_index import TagIndex
 from discovery.model import Instance, Policy, Port, Service, host_name, is_host_name
 from discovery.traffic import health
+from discovery.traffic.networks import routed_addresses, visible_addresses
 from discovery.traffic.selection import Position
 
 ServiceType = tuple[bytes, bytes]
@@ -312,7 +312,7 @@ class ServiceView:
         is_plain = not self._had_alias and self._network is None
         for spec in specs:
             texts += spec.addresses
-            is_plain = is_plain and spec.dns_ttl is None and spec.priority == specs[0].priority
+            is_plain = is_plain and not spec.networks and spec.dns_ttl is None and spec.priority == specs[0].priority
         if is_plain:  # the common case takes a fifth of the time
             addresses = Addresses.of(texts)
         else:
@@ -447,14 +447,14 @@ class ServiceView:
         return [instance.spec for instance in self.published.values() if instance.spec.status == "not_ready"]
 
     def add_network_views(self, spec: Instance, networks: Iterable[str]) -> None:
-        """Create a view for each of ``networks`` whose clients see only some addresses of ``spec``.
+        """Create a view for each of ``networks`` whose clients see other addresses of ``spec`` than the rest.
 
         Call this before :meth:`put`. Until now those clients were served from this view, and :meth:`put` invalidates
         their cached responses. A network view is built once and lasts until the service is removed. That of a large
         service is built in steps when a query needs it.
         """
         for network in networks:
-            if network not in self.network_views and visible_addresses(network, spec) is not spec.addresses:
+            if network not in self.network_views and visible_addresses(network, spec) != routed_addresses(spec):
                 view = type(self)(*self.key, b"", network, self._budget if self._unpublished is None else None)
                 view.wire = self.wire
                 view.configure(self.settings)
@@ -472,13 +472,13 @@ class ServiceView:
             if current.get(instance.spec.id) is instance:
                 self.put(instance.spec, instance)
 
-    def load(self, specs: Sequence[Instance], networks: Collection[str]) -> list[Instance] | None:
+    def load(self, specs: Sequence[Instance], has_networks: bool) -> list[Instance] | None:
         """Pack the first instances of a service at once, and return the published ones.
 
         Return ``None`` without any change if they must be added with :meth:`put`.
         """
         is_new = self._packed == packing.EMPTY and self._unpublished is None and not self.network_views
-        if not is_new or len(specs) > PACKED_INSTANCES_MAX or (networks and any(spec.networks for spec in specs)):
+        if not is_new or len(specs) > PACKED_INSTANCES_MAX or (has_networks and any(spec.networks for spec in specs)):
             return None
         packed = packing.pack(specs)
         if len(packed) > PACKED_BYTES_MAX:
@@ -603,7 +603,7 @@ class ServiceView:
             ports = intern_ports(spec.ports)[0]
             spec = replace(spec, namespace=intern(spec.namespace), service=intern(spec.service), ports=ports)
             new = PublishedInstance(spec, old, self._network)
-        elif visible_addresses(self._network, spec) is spec.addresses:
+        elif visible_addresses(self._network, spec) == routed_addresses(spec):
             new = shared
         else:
             new = PublishedInstance(shared.spec, old, self._network)

@@ -29,6 +29,7 @@ class DnsSettings(msgspec.Struct, frozen=True):
         rate_exempt: CIDR ranges that are not rate limited.
         reverse_zones: CIDR ranges whose reverse zones this server is authoritative for.
         networks: CIDR ranges by network name. Clients get the instance addresses on their own network.
+        subnets_host: the host name of this host's container tracker, or empty. Its subnets are networks too.
         ns_addresses: this server's addresses, published for the zone's NS record.
         forward: upstreams for other zones, see :mod:`discovery.config.upstreams`. Empty disables forwarding.
         forward_clients: CIDR ranges that may use forwarding.
@@ -61,6 +62,7 @@ class DnsSettings(msgspec.Struct, frozen=True):
     reverse_zones: tuple[str, ...] = REVERSE_ZONES
     ns_addresses: tuple[str, ...] = ()
     networks: dict[str, tuple[str, ...]] = {}
+    subnets_host: str = ""
     forward: tuple[str, ...] = ()
     forward_clients: tuple[str, ...] = FORWARD_CLIENTS
     filter_aaaa: bool = False
@@ -88,3 +90,8 @@ class DnsSettings(msgspec.Struct, frozen=True):
     def udp_size(self) -> int:
         """The advertised UDP size, which is also the response size limit for clients other than loopback."""
         return self.udp_max or limits.DNS_UDP_BYTES_DEFAULT
+
+    @property
+    def has_networks(self) -> bool:
+        """Whether responses can depend on the client's network."""
+        return bool(self.networks or self.subnets_host)

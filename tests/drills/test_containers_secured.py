@@ -15,8 +15,9 @@ from pathlib import Path
 import pytest
 
 from harness.cluster.dns_query import query_dns
+from harness.cluster.requirements import require_client
 from harness.cluster.setup_hosts import Machine, join_commands, machines
-from harness.containers.engine_base import Container, Engine
+from harness.containers.engine_base import IMAGE, Container, Engine
 from harness.containers.engines import docker, podman
 from harness.dev.tree import ROOT
 from harness.guides import Reader, steps
@@ -256,6 +257,81 @@ def test_edge_that_is_cut_off_drops_its_dead_containers_and_keeps_the_others(hos
     for name in ("first", "second"):
         wait_until_everywhere(hosts, f"{name}.default", [])
     eventually(lambda: not hosts[0].findings(), TIMEOUT_S, "a healthy cluster")
+
+
+TWO_NETWORKS = """
+x-common: &common {{image: "{image}", dns: [{dns}], stop_grace_period: 0s, command: [httpd, -f, -p, "8080", -h, /]}}
+services:
+  web: {{<<: *common, networks: [front, back], labels: {{discovery.service: {service}, discovery.port: "8080"}}}}
+  front: {{<<: *common, networks: [front]}}
+  back: {{<<: *common, networks: [back]}}
+networks: {{front: {{}}, back: {{}}}}
+"""
+
+
+def wait_until_reached(caller, service, address):
+    """Wait until a container resolves a service to only this address, and then request a file by the name."""
+    name = f"{service}.default.svc.cluster.local"
+
+    def answers():
+        return re.findall(r"(?m)^Address: (\S+)$", caller.execute("nslookup", "-type=a", name).partition("Name:")[2])
+
+    eventually(lambda: answers() == [address], TIMEOUT_S, f"{service} at {address} for {caller.name}")
+    assert "nameserver" in caller.execute(
+        "busybox", "timeout", "20", "wget", "-qO-", f"http://{name}:8080/etc/resolv.conf"
+    )
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("number", [0, 3], ids=["node", "edge"])
+def test_compose_service_on_two_networks_is_reached_from_each(hosts, number):
+    host, service = hosts[number], f"both-{number}"
+    file = host.machine.folder / "compose.yaml"
+    file.write_text(TWO_NETWORKS.format(image=IMAGE, dns=host.machine.address, service=service))
+    host.run(f"{require_client('docker-compose')} --project-name shop --file {file} up --detach")
+    web, front, back = (Container(host.engine, f"shop-{name}-1") for name in ("web", "front", "back"))
+
+    wait_until_reached(front, service, web.address("shop_front"))
+    wait_until_reached(back, service, web.address("shop_back"))
+    first = web.address(web.inspect()["HostConfig"]["NetworkMode"])
+    wait_until_everywhere(hosts, f"{service}.default", [first])
+    for caller, network in ((front, "shop_front"), (back, "shop_back")):
+        assert web.address(network) in host.run(f"discovery resolve {service}.default --from {caller.address(network)}")
+
+    host.restart()
+    wait_until_reached(front, service, web.address("shop_front"))
+    wait_until_reached(back, service, web.address("shop_back"))
+    events = json.loads(host.run(f"discovery events {service} --json"))["events"]
+    assert [event["kind"] for event in events] == ["registered"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("number", [0, 1, 3], ids=["docker", "podman", "edge"])
+def test_answers_follow_a_network_that_is_connected_and_disconnected(hosts, number):
+    host, service = hosts[number], f"moving-{number}"
+    engine, callers = host.engine, {}
+    for network in ("one", "two"):
+        engine.make_network(network)
+        callers[network] = engine.run(f"on-{network}", network=network, host={"Dns": [host.machine.address]})
+    server = ("httpd", "-f", "-p", "8080", "-h", "/")
+    web = engine.run(service, *server, network="one", labels={"discovery.service": service})
+
+    def instance():
+        [found] = json.loads(host.run(f"discovery instances {service} --json"))["instances"]
+        return found
+
+    wait_until_reached(callers["one"], service, web.address("one"))
+    assert "networks" not in instance()
+
+    engine.connect("two", web)
+    wait_until_reached(callers["two"], service, web.address("two"))
+    wait_until_reached(callers["one"], service, web.address("one"))
+
+    engine.disconnect("one", web)
+    wait_until_everywhere(hosts, f"{service}.default", [web.address("two")])
+    wait_until_reached(callers["two"], service, web.address("two"))
+    assert "networks" not in instance()
+    assert instance()["id"] == web.id[:12]
 
 
 @pytest.mark.long

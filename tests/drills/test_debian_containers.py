@@ -194,6 +194,24 @@ def test_container_on_the_edge_resolves_a_container_on_a_node(site: Site) -> Non
     assert resolve(OUTSIDE_NAME) == OUTSIDE_ADDRESS
 
 
+def test_container_on_two_networks_is_resolved_on_each(site: Site) -> None:
+    host, engine = site.edge, site.engine
+    options = "--disable-dns" if engine == "podman" else ""  # Podman's own DNS forwards queries from the host
+    for network, subnet in (("front", "10.77.1.0/24"), ("back", "10.77.2.0/24")):
+        host.output(f"{engine} network create {options} --subnet {subnet} {network}")
+    site.containers["web"] = host
+    host.output(f"{engine} run --detach --name web --label discovery.service=web --network front {BUSYBOX} httpd -f")
+    host.output(f"{engine} network connect back web")
+
+    def resolve(network: str) -> str:
+        lookup = "nslookup -type=a web.default.svc.cluster.local"
+        return host.shell(f"{engine} run --rm --network {network} {BUSYBOX} {lookup}").stdout.partition("Name:")[2]
+
+    eventually(lambda: len(site.instance("web")["addresses"]) == 2, TIMEOUT_S, "both addresses")
+    eventually(lambda: re.findall(r"10\.77\.\d", resolve("front")) == ["10.77.1"], 20, "the address on front")
+    eventually(lambda: re.findall(r"10\.77\.\d", resolve("back")) == ["10.77.2"], 20, "the address on back")
+
+
 def test_killed_container_leaves_every_host_within_a_second(site: Site) -> None:
     for host in site.hosts:
         site.start(host, service := f"killed-{host.name}")

@@ -20,6 +20,7 @@ from discovery.api.schema import codec
 from discovery.model import InstanceRecord, Port, Service, Status
 from discovery.traffic.default_port import default_tcp_port
 from discovery.traffic.health import is_published
+from discovery.traffic.networks import routed_addresses
 from discovery.traffic.socket_owners import Owners, Rank, dual_stack_groups
 
 TYPE: Final = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
@@ -131,23 +132,24 @@ class Selector:
         """
         spec = record.spec
         health = _HEALTH_RANKS[self._health[spec.status]]
-        return health, spec.mirror is None, spec.priority, -spec.weight, -len(spec.addresses)
+        return health, spec.mirror is None, spec.priority, -spec.weight, -len(routed_addresses(spec))
 
     def sockets(self, record: InstanceRecord) -> tuple[str, ...]:
         """Return a key for each address and port that :meth:`claim` claims."""
-        port = self._instance_port(record)
-        return () if port is None else tuple([socket_key(address, port.port) for address in record.spec.addresses])
+        port, addresses = self._instance_port(record), routed_addresses(record.spec)
+        return () if port is None else tuple([socket_key(address, port.port) for address in addresses])
 
     def claim(self, owners: Owners, record: InstanceRecord) -> None:
         """Claim the addresses of an instance. Envoy ignores all occurrences of an address and port but the first."""
         if (port := self._instance_port(record)) is not None:
-            owners.claim(record, record.spec.addresses, port.port)
+            owners.claim(record, routed_addresses(record.spec), port.port)
 
     def endpoints(self, owners: Owners, record: InstanceRecord) -> Iterator[Endpoint]:
         """Yield the endpoints of the addresses that an instance owns. Call this after all claims."""
         spec = record.spec
         if (port := self._instance_port(record)) is not None:
-            for addresses in dual_stack_groups(owners.owned(record, spec.addresses, port.port), self._resource.ipv6):
+            owned = owners.owned(record, routed_addresses(spec), port.port)
+            for addresses in dual_stack_groups(owned, self._resource.ipv6):
                 yield _endpoint(addresses, port, self._health[spec.status], spec.weight, spec.hostname)
 
     def _instance_port(self, record: InstanceRecord) -> Port | None:

@@ -3,6 +3,8 @@
 The first rule that applies wins: addresses given in a label; the host's address, for host networking and published
 ports; the network named by a label or by the tracker's settings; the network that the container was started on; the
 first network by name. Swarm's ingress network is used only if it is named.
+
+If no network is named, the addresses on the container's other networks follow, and each address names its subnet.
 """
 
 from __future__ import annotations
@@ -12,12 +14,13 @@ import ipaddress
 
 import msgspec
 
-from discovery import validation
+from discovery import limits, validation
 from discovery.containers.model import compose
 from discovery.containers.model.container import Binding, Container, Network
 from discovery.containers.model.labels import HOST, PREFIX, PUBLISHED, ServiceSpec
 from discovery.errors import FieldError
 from discovery.model import Port, is_host_name
+from discovery.traffic.networks import subnet_name
 
 _WILDCARD_ADDRESSES = ("", "0.0.0.0", "::")  # noqa: S104 -- compared against, not bound
 _DEFAULT_MODES = ("default", "bridge", "")
@@ -29,6 +32,7 @@ class Endpoint(msgspec.Struct, frozen=True):
     addresses: tuple[str, ...]
     ports: tuple[Port, ...]
     warning: str = ""
+    networks: tuple[str, ...] = ()
 
 
 class Options(msgspec.Struct, frozen=True):
@@ -37,10 +41,12 @@ class Options(msgspec.Struct, frozen=True):
     Args:
         host_address: the host's address, for host networking and published ports; empty if not configured.
         network: the name of the preferred network; empty for no preference.
+        host: the name of this host, which distinguishes its subnets from those of others.
     """
 
     host_address: str = ""
     network: str = ""
+    host: str = ""
 
 
 def resolve_endpoint(container: Container, spec: ServiceSpec, options: Options) -> Endpoint | FieldError:
@@ -130,11 +136,29 @@ def _network_endpoint(container: Container, spec: ServiceSpec, options: Options)
     network = _select_network(container, spec, options)
     if isinstance(network, FieldError):
         return network
-    candidates = tuple(validation.canonical_address(address) for address in (network.ipv4, network.ipv6) if address)
-    addresses = tuple(address for address in candidates if validation.address_rule(address) is None)
-    if not addresses:
+    if not (addresses := _addresses(network)):
         return FieldError(f"{PREFIX}network", "names a network on which the container has no address", network.name)
+    if spec.network is None and network.name != options.network and _subnet(network, options):
+        ordered = [network, *(other for other in container.networks if not other.ingress)]
+        subnets = {ip: name for each in ordered if (name := _subnet(each, options)) for ip in _addresses(each)}
+        if len(subnets) > len(addresses):
+            addresses = tuple(subnets)[: limits.ADDRESSES_PER_INSTANCE_MAX]
+            return Endpoint(addresses, spec.ports, networks=tuple(subnets[address] for address in addresses))
     return Endpoint(addresses, spec.ports)
+
+
+def _addresses(network: Network) -> tuple[str, ...]:
+    candidates = (validation.canonical_address(address) for address in (network.ipv4, network.ipv6) if address)
+    return tuple(address for address in candidates if validation.address_rule(address) is None)
+
+
+def _subnet(network: Network, options: Options) -> str:
+    """Return the name of a network in the registry, or an empty string if the engine reports no valid subnet."""
+    try:
+        cidr = ipaddress.ip_network((network.ipv4 or network.ipv6, network.prefix_length), strict=False)
+    except ValueError:
+        return ""
+    return subnet_name(options.host, cidr) if cidr.prefixlen else ""
 
 
 def _select_network(container: Container, spec: ServiceSpec, options: Options) -> Network | FieldError:

@@ -40,12 +40,14 @@ class Network(msgspec.Struct, frozen=True):
 
     Args:
         ingress: whether it is the network of Swarm's routing mesh, which carries only traffic for published ports.
+        prefix_length: that of its IPv4 subnet, or of its IPv6 subnet if the container has no IPv4 address on it.
     """
 
     name: str
     ipv4: str = ""
     ipv6: str = ""
     ingress: bool = False
+    prefix_length: int = 0
 
 
 class Binding(msgspec.Struct, frozen=True):
@@ -283,7 +285,11 @@ def _networks(settings: dict[str, Any], *, swarm: bool) -> tuple[Network, ...]:
     """Return the networks sorted by name. If none is listed, fall back to the top-level default bridge addresses."""
     networks = [
         Network(
-            name, _as_str(entry.get("IPAddress")), _as_str(entry.get("GlobalIPv6Address")), swarm and name == INGRESS
+            name,
+            _as_str(entry.get("IPAddress")),
+            _as_str(entry.get("GlobalIPv6Address")),
+            swarm and name == INGRESS,
+            _as_int(entry.get("IPPrefixLen")) or _as_int(entry.get("GlobalIPv6PrefixLen")),
         )
         for name, entry in sorted((name, _as_dict(entry)) for name, entry in _as_dict(settings.get("Networks")).items())
     ]

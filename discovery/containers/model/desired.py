@@ -135,7 +135,8 @@ def _build_claim(
     )
     key = (spec.namespace, spec.service, spec.id or container.short_id)
     name = container.name or container.short_id
-    return Claim(key, container.id, name, container.started_at, resolved.body(), status, checks)
+    body = resolved.body() | ({"networks": list(endpoint.networks)} if endpoint.networks else {})
+    return Claim(key, container.id, name, container.started_at, body, status, checks)
 
 
 def _hostname(container: Container, spec: ServiceSpec) -> str | None:

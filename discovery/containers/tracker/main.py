@@ -62,7 +62,7 @@ class Tracker:
         self._reconciler = Reconciler(self._client, settings.host, self._telemetry, self._tasks)
         options = desired.Options(
             settings.host,
-            address.Options(settings.host_address, settings.network),
+            address.Options(settings.host_address, settings.network, settings.host),
             settings.namespace,
             None if settings.ttl_s is None else round(settings.ttl_s * 1000),
             Sources(

@@ -72,6 +72,14 @@ async def test_dual_stack_endpoints_beyond_the_priority_limit_keep_their_localit
     assert [(group["priority"], group["locality"]) for group in groups] == expected
 
 
+async def test_container_on_two_subnets_is_one_endpoint(client: Any) -> None:
+    networks = ["subnet-0a1b2c3d-172-18-0-0-16", "subnet-0a1b2c3d-172-19-0-0-16"]
+    body = {"addresses": ["172.18.0.2", "172.19.0.2"], "networks": networks, "ports": {"http": 80}}
+    await client.request("PUT", f"{WEB}/a", body)
+    [assignment] = (await discover(client, "web.default")).json["resources"]
+    assert addresses(assignment) == [(0, "172.18.0.2", 80, "HEALTHY")]
+
+
 async def test_service_without_instances_has_empty_endpoints(client: Any) -> None:
     response = await discover(client, "gone.default")
     assert response.json["resources"] == [{"@type": TYPE, "cluster_name": "gone.default", "endpoints": []}]

@@ -61,6 +61,14 @@ async def test_targets_are_filtered(client: Any, query: str, ports: list[str]) -
     assert [group["labels"]["__meta_discovery_port"] for group in groups] == ports
 
 
+async def test_container_on_two_subnets_is_one_target(client: Any) -> None:
+    networks = ["subnet-0a1b2c3d-172-18-0-0-16", "subnet-0a1b2c3d-172-19-0-0-16"]
+    body = {"addresses": ["172.18.0.2", "172.19.0.2"], "networks": networks, "ports": {"http": 80}}
+    await client.request("PUT", f"{WEB}/a", body)
+    [group] = (await client.request("GET", PATH)).json
+    assert group["targets"] == ["172.18.0.2:80"]
+
+
 async def labeled_targets(client: Any, query: str, label: str) -> list[tuple[str, str]]:
     groups = (await client.request("GET", f"{PATH}?{query}")).json
     return [(item, group["labels"][f"__meta_discovery_{label}"]) for group in groups for item in group["targets"]]

@@ -80,6 +80,36 @@ def test_network_selection(mode: str, labels: dict[str, str], preferred: str, ex
     assert addresses(labels, options, HostConfig={"NetworkMode": mode}, NetworkSettings=TWO_NETWORKS) == expected
 
 
+SUBNETS = {
+    "back": {"IPAddress": "10.2.0.2", "IPPrefixLen": 24},
+    "front": {"IPAddress": "10.1.0.2", "IPPrefixLen": 16, "GlobalIPv6Address": "fd00::2", "GlobalIPv6PrefixLen": 64},
+    "ingress": {"IPAddress": "10.3.0.2", "IPPrefixLen": 24},
+    "invalid": {"IPAddress": "10.4.0.2", "IPPrefixLen": 99},
+    "six": {"GlobalIPv6Address": "fd06::2", "GlobalIPv6PrefixLen": 64},
+}
+
+
+def test_container_on_several_networks_has_each_address_with_its_subnet() -> None:
+    labels = {"com.docker.swarm.service.name": "web"}
+    body = claim(labels, HostConfig={"NetworkMode": "front"}, NetworkSettings={"Networks": SUBNETS}).body
+    assert body["addresses"] == ["10.1.0.2", "fd00::2", "10.2.0.2", "fd06::2"]
+    ranges = [name.split("-", 2)[2] for name in body["networks"]]
+    assert ranges == ["10-1-0-0-16", "10-1-0-0-16", "10-2-0-0-24", "fd06---64"]
+
+
+@pytest.mark.parametrize(
+    ("networks", "labels", "preferred"),
+    [(["back"], {}, ""), (list(SUBNETS), {"discovery.network": "back"}, ""), (list(SUBNETS), {}, "back")],
+)
+def test_only_or_named_network_is_registered_without_a_subnet(
+    networks: list[str], labels: dict[str, str], preferred: str
+) -> None:
+    settings = {"Networks": {name: SUBNETS[name] for name in networks}}
+    body = claim(labels, Options("h1", address.Options(network=preferred)), NetworkSettings=settings).body
+    assert body["addresses"] == ["10.2.0.2"]
+    assert "networks" not in body
+
+
 def test_compose_network_may_omit_project_prefix() -> None:
     labels = {"discovery.network": "front", "com.docker.compose.project": "shop"}
     networks = {"Networks": {"shop_front": {"IPAddress": "10.1.0.3"}, "a": {"IPAddress": "10.2.0.3"}}}

@@ -19,10 +19,9 @@ from discovery.dns.server.edns_options import packed_address
 from discovery.dns.server.network_responder import NetworkResponder, make_responder
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.catalog import Zone
-from discovery.dns.zone.instance import visible_addresses
-from discovery.dns.zone.networks import Networks
 from discovery.dns.zone.settings import DnsSettings
-from discovery.model import Instance, Port, Service
+from discovery.model import Instance, Port, Service, is_label
+from discovery.traffic.networks import Networks, subnet_name, visible_addresses
 from harness.fakes.dns_case import Registry, content, instance, query_packet
 from harness.fakes.dns_slots import Slots
 from harness.scale import scaled
@@ -405,3 +404,66 @@ def test_client_table_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(100):
         assert query(server, f"10.1.0.{number}", WEB) == ["10.1.0.7"]
         assert len(server._tags) <= 10
+
+
+# Subnets of containers
+
+
+TRACKING = DnsSettings(subnets_host="h1", networks={"blue": ("10.1.0.0/16",)})
+
+
+def container_on(*interfaces: str, host: str = "h1", id: str = "w1") -> Instance:
+    """Build an instance from interface addresses such as ``172.18.0.2/16``."""
+    parsed = map(ipaddress.ip_interface, interfaces)
+    return instance_on("web", id, *(f"{each.ip}@{subnet_name(host, each.network)}" for each in parsed))
+
+
+@pytest.mark.parametrize("is_full_sync", [True, False])
+@pytest.mark.parametrize("settings", [TRACKING, DnsSettings()], ids=["tracking", "other"])
+def test_client_gets_the_address_on_its_subnet_or_else_the_first(settings: DnsSettings, is_full_sync: bool) -> None:
+    specs = [
+        container_on("172.18.0.2/16", "172.19.0.2/16"),
+        container_on("10.5.0.3/24", "172.19.0.3/16", host="h2", id="w2"),
+    ]
+    server, zone = make_responder(settings, "1"), Registry().zone(settings)
+    list(zone.load(specs) if is_full_sync else map(zone.put_instance, specs))
+    server.install(zone)
+    resolver = Resolver("cluster.local", settings, lambda: Registry().put(*specs), lambda: False)
+    second = "172.19.0.2" if settings.subnets_host else "172.18.0.2"
+    for client, local in {
+        "172.18.0.9": "172.18.0.2",
+        "172.19.0.9": second,
+        "10.1.0.9": "172.18.0.2",
+        "::1": "172.18.0.2",
+    }.items():
+        for _ in range(3):  # general path, fast path, then cache
+            assert sorted(query(server, client, WEB)) == ["10.5.0.3", local]
+        assert sorted(answer["data"] for answer in resolver.query(WEB, "A", client)["answers"]) == ["10.5.0.3", local]
+
+
+@pytest.mark.parametrize("interface", ["172.19.0.2/16", "fd00:1::2/64", "fd00:1111:2222:3333:4444:5555:6666:7777/126"])
+def test_subnet_is_learned_once_from_its_name(interface: str) -> None:
+    spec = container_on(interface)
+    networks = Networks({}, "h1").with_subnets_of(spec)
+    assert is_label(spec.networks[0])
+    assert networks.match(ipaddress.ip_interface(interface).ip.packed) == spec.networks[0]
+    assert networks.with_subnets_of(spec) is networks
+
+
+def test_subnet_replaces_those_that_it_overlaps_but_no_configured_range() -> None:
+    old, new = container_on("172.19.0.2/24"), container_on("172.19.0.2/16", "10.1.2.3/24")
+    networks = Networks(TRACKING.networks, "h1").with_subnets_of(old).with_subnets_of(new)
+    assert networks.names == ("blue", new.networks[0])
+
+
+def test_malformed_subnet_is_ignored() -> None:
+    [name] = container_on("172.19.0.2/16").networks
+    assert Networks({}, "h1").with_subnets_of(instance_on("web", "w1", f"172.19.0.2@{name}0")).names == ()
+
+
+def test_oldest_subnets_are_forgotten_so_that_each_network_has_a_tag() -> None:
+    networks = Networks({}, "h1")
+    for number in range(limits.SUBNETS_MAX + 1):
+        networks = networks.with_subnets_of(container_on(f"172.19.{number}.2/24"))
+    assert len(networks.names) == limits.SUBNETS_MAX < 256 - limits.NETWORKS_MAX
+    assert networks.match(bytes((172, 19, 0, 9))) is None
