@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 
 import dnslib
 import pytest
-from hypothesis import assume, given, settings
+from hypothesis import assume, example, given, settings
 from hypothesis import strategies as st
 
 from discovery import limits
@@ -26,6 +26,7 @@ from tests.unit.dns.zone.test_catalog import QUESTIONS, STEPS, apply
 SETTINGS = DnsSettings(ns_addresses=("10.0.0.1",))
 ORIGIN = Origin("cluster.local", SETTINGS)
 TRANSFER_ORIGIN = records.transfer_origin("cluster.local", SETTINGS)
+LOOPED = "api.prod.svc.cluster.local"
 TYPES = (codes.A, codes.AAAA, codes.NS, codes.CNAME, codes.PTR, codes.TXT, codes.SRV, codes.SVCB, codes.HTTPS)
 Step = Instance | Service | tuple[str, str, str]
 Row = tuple[bytes, int, int, bytes]
@@ -59,6 +60,7 @@ def is_valid_history(steps: Iterable[Step]) -> bool:
 
 @settings(max_examples=40)
 @given(STEPS)
+@example([Service(*key, "external", external_name=LOOPED) for key in (("default", "web"), ("prod", "api"))])
 def test_axfr_matches_query_responses(steps: list[Step]) -> None:
     """Every transferred record appears in a query response, and the reverse."""
     assume(is_valid_history(steps))
@@ -72,8 +74,22 @@ def test_axfr_matches_query_responses(steps: list[Step]) -> None:
         by_owner[row[0]].add(row)
     owners = {name.to_wire(name.from_text(text)) for text in QUESTIONS if not text.endswith("arpa")}
     for owner in owners | by_owner.keys():
+        if resolve(zone, name.from_wire(owner), codes.CNAME).rcode == codes.SERVFAIL:
+            assert is_dead_end(by_owner, owner)  # the name is in a loop, or leads to one
+            continue
         expected = {row for rtype in TYPES for row in resolved_rows(zone, owner, rtype)}
         assert by_owner.get(owner, set()) == expected, name.to_text(name.from_wire(owner))
+
+
+def is_dead_end(by_owner: dict[bytes, set[Row]], owner: bytes) -> bool:
+    """Return whether a secondary follows the CNAMEs of a name to one without records."""
+    for _ in by_owner:
+        if owner not in by_owner:
+            break
+        [(_, rtype, _, data)] = by_owner[owner]
+        assert rtype == codes.CNAME
+        owner = data[2:]
+    return owner not in by_owner
 
 
 def resolved_rows(zone: JournaledZone, owner: bytes, rtype: int) -> Iterator[Row]:
