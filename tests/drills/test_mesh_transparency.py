@@ -297,6 +297,25 @@ def test_refused_request_goes_to_another_instance_and_no_post_arrives_twice(mesh
     assert posts == ["drop", "503", "undelivered", *map(str, range(20))]
 
 
+@pytest.mark.parametrize("version", ["newest", "1.36"])
+def test_stopping_server_asks_a_client_to_close_the_connection_that_it_holds(mesh, version):
+    api, web = pair(mesh, "--port http=8080", MIRROR, server=with_envoy(mesh, version))
+    with connect(web.host, 9191) as sock, sock.makefile("rb") as file:
+        stay_idle(sock, 1)  # the connection then ends at the server's sidecar, as that of nginx would
+        os.kill(api.pid, signal.SIGTERM)
+        headers = []
+        while ("connection", "close") not in headers:
+            sock.sendall(request("GET /server"))
+            assert file.readline() == b"HTTP/1.1 200 OK\r\n"
+            headers = [(name.lower(), value) for name, value in read_fields(file)]
+
+
+def test_connect_is_refused_and_a_reserved_header_is_removed(mesh):
+    _, web = pair(mesh, "--port http=8080", MIRROR)
+    assert status(web.host, 9191, request("CONNECT api:80")) == 404
+    assert b"By=gateway" not in exchange(web.host, 9191, request("GET /", "X-Forwarded-Client-Cert: By=gateway"))[2]
+
+
 def test_get_is_repeated_when_its_connection_ends_without_a_response(mesh, tmp_path):
     _, web = pair(mesh, "--port http=8080", f"{MIRROR} {tmp_path}/log")
     assert get(web.host, 9191, "/drop").status == 503

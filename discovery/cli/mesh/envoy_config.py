@@ -339,7 +339,7 @@ def _outbound_listener(plan: Plan, local: int, upstream: Upstream) -> Document:
             "continue_on_listener_filters_timeout": True,
             "filter_chains": [http | {"filter_chain_match": _DETECTED_HTTP}, tcp],
         }
-    return _listener(f"upstream-{local}", LOOPBACK, local, **fields)
+    return _listener(f"upstream-{local}", LOOPBACK, local, drain_type="MODIFY_ONLY", **fields)  # stays up in a stop
 
 
 def _upstream_cluster(plan: Plan, upstream: Upstream) -> Document:

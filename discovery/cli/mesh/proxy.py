@@ -133,6 +133,7 @@ class Proxy:
     def refuse_callers(self) -> None:
         """Close the mesh ports, so that new connections go to other instances. Open connections stay."""
         self._request("POST", "/drain_listeners?inboundonly")
+        self._request("POST", "/healthcheck/fail")  # each HTTP response then asks its caller to close the connection
 
     def is_zero(self, gauges: str) -> bool:
         """Return whether Envoy reports that all gauges whose names match a regular expression are 0, or is gone."""

@@ -33,6 +33,7 @@ async def call(address, count, authority="localhost"):
         for _ in range(int(count)):
             streams.append(channel.unary_stream("/Test/Watch")(b"", timeout=30))
             assert await streams[-1].read() == b"open"
+        assert not any(stream.done() for stream in streams)  # a deadline would make room for others
         metadata = [("discovery-caller", "forged")]
         print((await channel.unary_unary("/Test/Who")(b"", timeout=30, metadata=metadata)).decode())
 
