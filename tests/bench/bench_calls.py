@@ -2,7 +2,7 @@
 
 docs/internals/benchmarks.md describes the method.
 
-    bench_calls.py                              run everything (about 8 minutes) and print the tables
+    bench_calls.py                              run everything (about 7 minutes) and print the tables
     bench_calls.py Killed                       run only the events with these prefixes
     bench_calls.py --page docs/performance.md   also put the headline rows on that page
 """
