@@ -217,7 +217,7 @@ def test_guide_replaces_an_exported_service(export: Export, addresses: list[str]
     export.wait_for("web")
     own = export.objects("services")["web"]
     assert own["spec"]["clusterIPs"] == exported["spec"]["clusterIPs"]
-    assert own["spec"]["ports"] == [{"name": "http", "port": 80, "targetPort": 8080, "protocol": "TCP"}]
+    assert own["spec"]["ports"] == [{"name": "http", "port": 8080, "targetPort": 8080, "protocol": "TCP"}]
     assert "labels" not in own["metadata"]
     assert "cannot export" not in sync.log.read_text()
 
@@ -226,7 +226,7 @@ def test_guide_replaces_an_exported_service(export: Export, addresses: list[str]
 @pytest.mark.parametrize("is_rolling", [True, False])
 def test_service_follows_the_families_of_its_instances(export: Export, old: str, new: str, is_rolling: bool) -> None:
     export.register("web", old)
-    sync = export.start()
+    sync = export.start("--export-grace", "10")
     first = export.wait_for_families("web", family(old))
     assert export.api.kubectl("annotate", "service", "web", "team=a", "--namespace", export.ns).returncode == 0
 
@@ -288,7 +288,7 @@ def test_services_of_release_0_8_are_corrected(export: Export) -> None:
     four, six = (export.wait_for_families(name, "IPv4", "IPv6") for name in ("four", "six"))
     old.kill()
 
-    result = export.once()
+    result = export.once("--export-grace", "0")
 
     assert result.returncode == 0, result.stderr
     services = export.objects("services")

@@ -35,6 +35,7 @@ SERVICE_LABEL: Final = "discovery/service"
 """The label that names the service of the registry from which an object was made."""
 PORTS_ANNOTATION: Final = "discovery/ports"
 EMPTY_ANNOTATION: Final = "discovery/empty-since"
+UNUSED_ANNOTATION: Final = "discovery/family-unused-since"
 DIGEST_ANNOTATION: Final = "discovery/digest"
 """The annotation with a digest of what the export last wrote. It tells an edit from a change in the registry."""
 FAMILY_REMEDY: Final = "register an address of the other family too, or make the Kubernetes cluster dual-stack"
@@ -63,7 +64,7 @@ class Target(NamedTuple):
         registry: the ID of the registry.
         routes: the resource for splits, if the cluster has one.
         unknown: the resources that cannot be listed now. Their objects are left alone.
-        grace_s: how long a Service outlives its last instance.
+        grace_s: how long a Service, or its cluster IP of one family, outlives its last instance.
         now: the Unix time.
     """
 
@@ -84,7 +85,7 @@ class Plan:
         problems: why objects cannot be written.
         warnings: what Kubernetes cannot represent.
         notices: what is as intended, but may surprise.
-        expires_at: the Unix time at which the Service is deleted, unless an instance returns.
+        expires_at: the Unix time at which a Service or a cluster IP is given up, unless an instance returns.
     """
 
     writes: list[Write] = field(default_factory=list)
@@ -176,10 +177,14 @@ def _remembered(service: Body | None, now: float) -> tuple[list[Port], int]:
     ports = [Port(port.get("name", ""), port["protocol"], port["port"]) for port in service["spec"].get("ports", ())]
     with contextlib.suppress(msgspec.DecodeError):
         ports = [Port(*port) for port in _PORTS.decode(annotations.get(PORTS_ANNOTATION, ""))] or ports
-    since = int(now)
+    return [port for port in ports if model.is_label(port.name)], _since(service, EMPTY_ANNOTATION, now)
+
+
+def _since(service: Body, annotation: str, now: float) -> int:
+    """Return the Unix time in an annotation, or else the current time."""
     with contextlib.suppress(ValueError):
-        since = min(since, int(annotations.get(EMPTY_ANNOTATION, "")))
-    return [port for port in ports if model.is_label(port.name)], max(since, 0)
+        return max(0, min(int(now), int((service["metadata"].get("annotations") or {}).get(annotation, ""))))
+    return int(now)
 
 
 def _unobstructed(
@@ -228,7 +233,10 @@ def _write(
             parent = {"name": item.services[0], "uid": owned["services", item.services[0]]["metadata"]["uid"]}
             metadata["ownerReferences"] = [{"apiVersion": "v1", "kind": "Service", **parent}]
         stored = {**owned.get(ref, {}), "apiVersion": version, "kind": kind}
-        patch = {"metadata": metadata, **_with_possible_families(item.content, stored)}
+        content = item.content
+        if item.resource == "services":
+            content, marks[UNUSED_ANNOTATION] = _with_possible_families(content, stored, target, result)
+        patch = {"metadata": metadata, **content}
         digest = marks[DIGEST_ANNOTATION] = hashlib.sha256(msgspec.json.encode(patch)).hexdigest()[:16]
         body = _merge(stored, patch)
         if replacement := _replacement(stored, body):
@@ -242,15 +250,23 @@ def _write(
     return kept
 
 
-def _with_possible_families(content: Body, stored: Body) -> Body:
-    """Make a Service that lacks the wanted family ask for both, because its first one is immutable.
+def _with_possible_families(content: Body, stored: Body, target: Target, result: Plan) -> tuple[Body, str | None]:
+    """Return the content of a Service with the families that it can have now, and since when it has an unused one.
 
-    The result shows whether the cluster has that family, before the Service gives up its cluster IP.
+    A Service that lacks the wanted family asks for both, because its first one is immutable. The result shows whether
+    the cluster has that family. An unused family stays for the grace time, so that a restart changes no cluster IP.
     """
     wanted, current = (obj.get("spec", {}).get("ipFamilies") for obj in (content, stored))
-    if not wanted or not current or wanted[0] in current:
-        return content
-    return _merge(content, {"spec": {"ipFamilyPolicy": convert.DUAL_STACK, "ipFamilies": current}})
+    if not wanted or not current or wanted == current:
+        return content, None
+    both = _merge(content, {"spec": {"ipFamilyPolicy": convert.DUAL_STACK, "ipFamilies": current}})
+    if wanted[0] not in current:
+        return both, None
+    since = _since(stored, UNUSED_ANNOTATION, target.now)
+    if target.now >= since + target.grace_s:
+        return content, None
+    result.expires_at = min(result.expires_at, since + target.grace_s)
+    return both, str(since)
 
 
 def _replacement(stored: Body, body: Body) -> Body | None:

@@ -202,17 +202,39 @@ def test_app_protocol_is_one_that_gateways_know(k8s: Kubernetes, port: str, expe
     assert k8s.of("services")["web"]["spec"]["ports"][0].get("appProtocol") == expected
 
 
-def test_service_has_the_families_of_its_instances_and_keeps_them_while_empty(k8s: Kubernetes) -> None:
+def test_service_has_the_families_of_its_instances(k8s: Kubernetes) -> None:
+    k8s.target = k8s.target._replace(grace_s=0)
     for addresses, cluster_ips in [
         (["10.0.0.1"], ["10.96.0.1"]),
         (["10.0.0.1", "fd00::1"], ["10.96.0.1", "fd00:96::1"]),
         (["fd00::1"], ["fd00:96::1"]),
-        ([], ["fd00:96::1"]),
         (["10.0.0.1"], ["10.96.0.1"]),
     ]:
         result = k8s.export("web", list(map(view, addresses)))
         assert k8s.of("services")["web"]["spec"]["clusterIPs"] == cluster_ips
         assert result.problems == []
+
+
+def test_empty_service_keeps_its_family(k8s: Kubernetes) -> None:
+    k8s.export("web", [view("fd00::1")])
+    k8s.export("web", [])
+    assert k8s.of("services")["web"]["spec"]["clusterIPs"] == ["fd00:96::1"]
+
+
+@pytest.mark.parametrize(("address", "cluster_ip"), [("10.0.0.1", "10.96.0.1"), ("fd00::1", "fd00:96::1")])
+def test_family_outlives_its_last_instance_by_the_grace(k8s: Kubernetes, address: str, cluster_ip: str) -> None:
+    def export_at(now: float, *addresses: str) -> list[str]:
+        k8s.target = k8s.target._replace(now=now)
+        k8s.export("web", list(map(view, addresses)))
+        return k8s.of("services")["web"]["spec"]["clusterIPs"]
+
+    both = export_at(1000, "10.0.0.1", "fd00::1")
+    assert export_at(1100, address) == both
+    assert k8s.plan("web", [view(address)]).expires_at == 1100 + GRACE_S
+    assert export_at(1200, "10.0.0.1", "fd00::1") == both
+    assert export_at(2000, address) == both
+    assert export_at(2000 + GRACE_S - 1, address) == both
+    assert export_at(2000 + GRACE_S, address) == [cluster_ip]
 
 
 def test_ports_get_unique_names_and_numbers(k8s: Kubernetes) -> None:
