@@ -131,6 +131,7 @@ def parse_query(id: str, fields: Mapping[str, Any]) -> QueryRecord:
     for target in object_list(failover, "Targets"):
         if not target.get("peer"):  # a peer is never tried
             parsing.check_tenancy(target)
+    ttl = object_field(fields, "DNS").get("ttl")
     query = QueryRecord(
         id=id,
         name=check_name("Name", string_field(fields, "Name")),
@@ -141,7 +142,8 @@ def parse_query(id: str, fields: Mapping[str, Any]) -> QueryRecord:
         service_meta=string_map(service, "ServiceMeta"),
         ignored=tuple(string_list(service, "IgnoreCheckIDs")),
         near=string_field(service, "Near"),
-        ttl_ms=duration_ms("DNS.TTL", object_field(fields, "DNS").get("ttl") or "0"),
+        ttl_ms=duration_ms("DNS.TTL", ttl or "0"),
+        ttl_text=check_name("DNS.TTL", ttl) if isinstance(ttl, str) else "",
         template=not is_empty(template),
         regexp=string_field(template, "Regexp"),
         remove_empty_tags=bool_field(template, "RemoveEmptyTags"),
@@ -192,7 +194,7 @@ def query_json(store: Store, query: QueryRecord) -> dict[str, Any]:
 
 
 def _dns_json(query: QueryRecord) -> dict[str, str]:
-    return {"TTL": f"{query.ttl_ms / 1000:.15g}s" if query.ttl_ms else ""}
+    return {"TTL": query.ttl_text or (f"{query.ttl_ms / 1000:.15g}s" if query.ttl_ms else "")}
 
 
 async def create(request: ConsulRequest) -> web.Response:

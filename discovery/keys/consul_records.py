@@ -191,7 +191,7 @@ class QueryRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Args:
         ignored: the IDs of checks to ignore.
-        ttl_ms: the TTL of its DNS answers.
+        ttl_ms, ttl_text: the TTL of its DNS answers, and how the client wrote it.
         template, regexp, remove_empty_tags: the query is a template that matches names by prefix, and its options.
         session: the session with which the query ends.
         nearest_n, datacenters, targets: the failover options.
@@ -214,6 +214,7 @@ class QueryRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     nearest_n: int = 0
     datacenters: tuple[str, ...] = ()
     targets: tuple[dict[str, str], ...] = ()
+    ttl_text: str = ""
 
 
 _Record = TypeVar(

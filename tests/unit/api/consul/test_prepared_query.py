@@ -23,6 +23,14 @@ async def execute(client: Any, query: str, extra: str = "") -> list[str]:
     return [item["Service"]["ID"] for item in result["Nodes"]]
 
 
+@pytest.mark.parametrize("ttl", ["1m", "60s", "0s", "1500ms", ""])
+async def test_ttl_is_returned_as_written(client: Any, ttl: str) -> None:
+    """Otherwise every plan of Terraform would show a change."""
+    id = (await create(client, DNS={"TTL": ttl})).json["ID"]
+    [query] = (await client.request("GET", f"/v1/query/{id}")).json
+    assert query["DNS"] == {"TTL": ttl}
+
+
 async def test_create_update_and_delete_query(client: Any) -> None:
     id = (await create(client, DNS={"TTL": "10s"})).json["ID"]
     [query] = (await client.request("GET", f"/v1/query/{id}")).json
