@@ -347,7 +347,7 @@ def _error_of(status: int, exc: BaseException | None, message: str | None) -> Re
     if message is not None and message.startswith("Too many headers"):  # aiohttp has no exception class for this
         return HeadersTooLarge(f"a request must have at most {limits.HTTP_HEADERS_MAX} headers")
     if 400 <= status < 500:
-        first_line = (message or "cannot parse it").strip().splitlines()[0]
+        first_line = (message or "cannot parse it").strip().splitlines()[0].rstrip(":")
         return BadRequest(f"invalid HTTP request: {first_line[:200]}")
     log.error("internal error in the HTTP server; please report it", exc_info=exc)
     return internal_error(exc if isinstance(exc, Exception) else RuntimeError())

@@ -180,7 +180,7 @@ def _plain(value: Any, *, is_data: bool = False) -> Any:
             field = _field(key, name, item, is_data=is_data)
             first = fields.setdefault(spellings.setdefault(name or key, key), field)
             if first is not field and _text(first) != _text(field):
-                reject(f"{key[:60]!r} is set twice with different values: remove one")
+                reject(f"{key[:60]!r} is set twice with different values: merge them, or remove one")
     if ports:
         fields["ports"] = list(ports.values())
     if listed := [*checks["checks"], *checks["check"]]:

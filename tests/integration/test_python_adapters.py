@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import itertools
 import os
@@ -13,6 +14,7 @@ import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import aiohttp
+import httpx
 import pytest
 
 from discovery.client import AsyncClient, Client, InvalidArgument, NoInstances
@@ -179,6 +181,14 @@ async def test_total_timeout_of_aiohttp_makes_it_avoid_a_frozen_instance(name, p
             await session.get(f"http://{name}/", timeout=aiohttp.ClientTimeout(total=3))
         async with session.get(f"http://{name}/") as response:
             assert await response.text() == "ok"
+
+
+def test_setup_for_the_wrong_library_or_client_names_the_right_one(name, secured):
+    with Client() as client, httpx.Client() as http:
+        with pytest.raises(InvalidArgument, match="for httpx, use httpx_mounts"):
+            client.mount(http, [name])
+        with pytest.raises(InvalidArgument, match=r"httpx\.AsyncClient needs the mounts of an AsyncClient"):
+            asyncio.run(httpx.AsyncClient(mounts=client.httpx_mounts([name])).get(f"http://{name}/"))
 
 
 def test_pick_excludes_instances(name, provide):

@@ -47,7 +47,9 @@ def find() -> tuple[str, Version]:
     try:
         result = subprocess.run([path, "--version"], capture_output=True, timeout=_VERSION_TIMEOUT_S, check=True)  # noqa: S603
     except (OSError, subprocess.SubprocessError) as error:
-        raise click.ClickException(f"{needed}, but {path} does not run ({error}): {_INSTALL}") from error
+        output = (getattr(error, "stderr", None) or b"").decode(errors="replace").strip()
+        reason = repr(output.splitlines()[-1]) if output else error
+        raise click.ClickException(f"{needed}, but {path} does not run ({reason}): {_INSTALL}") from error
     match = re.search(rb"/(\d+)\.(\d+)\.", result.stdout)
     if match is None or (version := (int(match[1]), int(match[2]))) < VERSION_MIN:
         found = "reports no version" if match is None else "is {}.{}".format(*version)

@@ -121,8 +121,8 @@ The exit code is that of CMD, 128+N if signal N terminated it, or 126 or 127 if 
 @click.option("--mesh", is_flag=True,
               help="Give CMD a certificate, and put its ports behind an Envoy that requires mutual TLS")  # fmt: skip
 @click.option("--upstream", "upstreams", multiple=True, metavar="[NS/]SERVICE[:PORT]=LOCAL",
-              help="Let CMD call a service of the mesh at 127.0.0.1:LOCAL (repeatable). PORT is a port name, "
-                   "by default http")  # fmt: skip
+              help="Let CMD call a service of the mesh at 127.0.0.1:LOCAL (repeatable). PORT is a port name; "
+                   "without it, the port that is unnamed or named http")  # fmt: skip
 @click.option("--mesh-dir", type=options.UserPath(path_type=Path, file_okay=False), metavar="DIR",
               help="Folder for the certificate and Envoy's files  [default: discovery-mesh/NS/SERVICE/ID in /var/lib "
                    "for root, else in ~/.local/state]")  # fmt: skip

@@ -11,7 +11,7 @@ from typing import Any, Final, cast
 import httpx
 
 from discovery.client.balancer import IDEMPOTENT, Call, Services
-from discovery.client.errors import DiscoveryError
+from discovery.client.errors import DiscoveryError, InvalidArgument
 
 _UNSENT: Final = (httpx.ConnectError, httpx.ConnectTimeout)
 _FAILURES: Final = (*_UNSENT, httpx.NetworkError, httpx.ReadTimeout, httpx.WriteTimeout, httpx.RemoteProtocolError)
@@ -45,6 +45,10 @@ class Transport(httpx.BaseTransport):
                         response.stream = httpx.ByteStream(b"".join(body))
                 return response
 
+    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        """Refuse a request of the wrong kind of client."""
+        raise InvalidArgument("httpx.AsyncClient needs the mounts of an AsyncClient, not those of a Client")
+
     def close(self) -> None:
         """Close all connections."""
         for pool in self._pools.values():
@@ -74,6 +78,10 @@ class AsyncTransport(httpx.AsyncBaseTransport):
                     async with contextlib.aclosing(cast(httpx.AsyncByteStream, response.stream)) as body:
                         response.stream = httpx.ByteStream(b"".join([chunk async for chunk in body]))
                 return response
+
+    def handle_request(self, request: httpx.Request) -> httpx.Response:
+        """Refuse a request of the wrong kind of client."""
+        raise InvalidArgument("httpx.Client needs the mounts of a Client, not those of an AsyncClient")
 
     async def aclose(self) -> None:
         """Close all connections."""

@@ -13,7 +13,7 @@ from requests import PreparedRequest, Response, exceptions
 from requests.adapters import DEFAULT_POOLSIZE, BaseAdapter, HTTPAdapter
 
 from discovery.client.balancer import IDEMPOTENT, Call, Services
-from discovery.client.errors import DiscoveryError
+from discovery.client.errors import DiscoveryError, InvalidArgument
 from discovery.syntax import inputs
 
 POOLS_MAX: Final = 1024  # one for each instance
@@ -21,6 +21,8 @@ POOLS_MAX: Final = 1024  # one for each instance
 
 def mount(session: requests.Session, services: Services, start: Callable[[tuple[str, str]], Call]) -> None:
     """Put an adapter in front of those that a session has for HTTP and HTTPS."""
+    if not isinstance(session, requests.Session):
+        raise InvalidArgument("mount needs a requests.Session; for httpx, use httpx_mounts")
     for prefix in ("http://", "https://"):
         session.mount(prefix, _Adapter(services, start, session.get_adapter(prefix)))
 

@@ -11,7 +11,7 @@ import subprocess
 import sys
 import threading
 import time
-from typing import Final
+from typing import Any, Final
 
 import requests
 
@@ -29,7 +29,7 @@ def _is_listening(port: int) -> bool:
 
 
 def _main(agent_url: str, service: str, port: str, kind: str, *command: str) -> None:
-    def put(path: str, body: object = None) -> None:
+    def put(path: str, body: dict[str, Any] | None = None) -> None:
         requests.put(f"{agent_url}/v1/agent/{path}", json=body, timeout=_TIMEOUT_S).raise_for_status()
 
     stopping = threading.Event()

@@ -85,8 +85,9 @@ async def _sender(kind: str, stack: contextlib.AsyncExitStack) -> Send:
         return partial(await stack.enter_async_context(manager), url="http://orders/", body=None)
     if kind in ("requests", "httpx"):
         call = stack.enter_context(caller(kind, ["orders"], TIMEOUT_S))
-        return partial(asyncio.to_thread, call, url="http://orders/", body=None)
-    return partial(asyncio.to_thread, _watching() if kind == "watch" else partial(_once, kind))
+        return lambda method: asyncio.to_thread(call, method, "http://orders/", None)
+    send: Callable[[str], Answer] = _watching() if kind == "watch" else partial(_once, kind)
+    return lambda method: asyncio.to_thread(send, method)
 
 
 async def _measure(way: str, send: Send, method: str, due: float) -> None:

@@ -152,6 +152,7 @@ def test_default_folder_is_in_the_state_directory_or_else_temporary(tmp_path, mo
         ("echo envoy version: 0a/1.28.7/Clean/RELEASE", "is 1.28"),
         ("echo other", "reports no version"),
         ("exit 1", "does not run"),
+        ("echo libc is too old >&2; exit 1", "libc is too old"),
     ],
 )
 def test_unsuitable_envoy_is_an_error(tmp_path, monkeypatch, script, message):
