@@ -125,6 +125,7 @@ class _Handler:
         else:
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
+            os._exit(128 + number)  # the kernel ignores that signal in the first process of a container
 
 
 def _wrap(*_: object) -> None:

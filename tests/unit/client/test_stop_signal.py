@@ -122,3 +122,11 @@ def test_process_without_a_handler_dies_after_deregistering_and_its_child_at_onc
     assert int(result.stdout) == -signal.SIGTERM
     assert result.returncode == -signal.SIGTERM
     assert server.requests[-1].method == "DELETE"
+
+
+def test_first_process_of_a_container_exits_although_the_kernel_ignores_the_signal(server, require_root) -> None:
+    require_root()
+    command = ["unshare", "--pid", "--fork", "--kill-child", sys.executable, "-c", SCRIPT, server.url]
+    result = subprocess.run(command, stdout=subprocess.DEVNULL, timeout=20)
+    assert result.returncode == 128 + signal.SIGTERM
+    assert server.requests[-1].method == "DELETE"
