@@ -130,6 +130,8 @@ def test_checks_make_a_command_without_notifications_active(edge: Host) -> None:
     with edge.inside():
         socket.create_connection(("::1", 8080)).close()
     eventually(lambda: answers(edge, "AAAA") == ["::1"], 60)
+    edge.output("systemctl stop web")
+    assert edge.show("Result", "web") == "success"  # although the command died of SIGTERM
 
 
 def test_command_inherits_the_watchdog_and_cannot_become_the_main_process(edge: Host) -> None:
