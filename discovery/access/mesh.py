@@ -12,6 +12,8 @@ PORT_PREFIX: Final = "mesh-"
 """A port with this prefix requires mutual TLS."""
 METRICS_PORT: Final = "envoy-metrics"
 """The port on which a sidecar serves its metrics."""
+UNNAMED_META: Final = ("mesh-protocol", "tcp")
+"""The metadata of an instance whose port ``mesh-http`` leads to an unnamed port, which may have any protocol."""
 
 FOLDER_VARIABLE: Final = "DISCOVERY_MESH_DIR"
 IDENTITY_FILE: Final = "tls/identity.pem"

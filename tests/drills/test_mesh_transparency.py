@@ -8,6 +8,7 @@ import os
 import resource
 import select
 import signal
+import socket
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -28,6 +29,8 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 MIRROR = f"{sys.executable} -S {mirror_app.__file__}"
 GRPC = Path(__file__).with_name("programs") / "grpc_streams.py"
 WEB = "spiffe://discovery/ns/default/sa/web"
+# The caller's sidecar passes the bytes on, so the server's gets whatever a caller without a sidecar could send.
+RAW_CALLER = "--port http=8080 --meta mesh-protocol=tcp"
 CHUNKED = "Transfer-Encoding: chunked"
 # The headers of one connection, and those that the guide says the sidecars add.
 IGNORED = {"connection", "transfer-encoding", "date", "x-forwarded-proto", "discovery-caller"}
@@ -215,7 +218,7 @@ def test_refused_requests_pass_on_a_port_with_another_name(mesh):
 
 @pytest.mark.parametrize("version", ["newest", "1.32"])
 def test_server_learns_the_caller_whatever_that_sends(mesh, version):
-    _, web = pair(mesh, "--port http=8080", MIRROR, server=with_envoy(mesh, version))
+    _, web = pair(mesh, RAW_CALLER, MIRROR, server=with_envoy(mesh, version))
     forged = ("Discovery-Caller: forged", "discovery-caller: forged", "Discovery_Caller: forged")
     for data in (
         request("GET /"),
@@ -224,7 +227,6 @@ def test_server_learns_the_caller_whatever_that_sends(mesh, version):
         request("POST /", CHUNKED, body=b"1\r\na\r\n0\r\nDiscovery-Caller: forged\r\n\r\n"),
     ):
         with connect(web.host, 9191) as sock, sock.makefile("rb") as file:
-            stay_idle(sock, 1)  # the caller's sidecar then passes the bytes on unchanged
             sock.sendall(data)
             file.readline()
             seen = json.loads(read_body(file, read_fields(file))[0])
@@ -234,9 +236,8 @@ def test_server_learns_the_caller_whatever_that_sends(mesh, version):
 
 @pytest.mark.parametrize("protocol", ["websocket", "tcp"])
 def test_bytes_after_a_declined_upgrade_are_no_request(mesh, tmp_path, protocol):
-    _, web = pair(mesh, "--port http=8080", f"{MIRROR} {tmp_path}/log")
+    _, web = pair(mesh, RAW_CALLER, f"{MIRROR} {tmp_path}/log")
     with connect(web.host, 9191) as sock:
-        stay_idle(sock, 1)  # as above
         sock.sendall(request("GET /server", "Connection: Upgrade", f"Upgrade: {protocol}") + request("GET /hidden"))
         assert sock.recv(1000).startswith(b"HTTP/1.1 200")
     assert get(web.host, 9191).status == 200
@@ -250,22 +251,44 @@ def test_grpc_channel_carries_over_1024_streams(mesh, port, upstream, caller):
     assert web.host.output(f"{program} call 9191 1100").strip() == caller
 
 
-@pytest.mark.parametrize("old", ["neither", "server"])
-def test_unnamed_port_carries_any_protocol(mesh, old):
-    server = f"env PYTHONPATH={source_of('0.8.0')}" if old == "server" else ""
-    _, web = pair(mesh, "--port 7000", f"{APP} api", server=server)
+def carries_bytes(host):
+    """Return whether each message, after which the client closes its side, is echoed."""
+    for data in (b"", b"P", b"GET /key\r\n", b"CWD /tmp\r\n", b'{"a": 1}\n', b"\x16\x03\x01", bytes(100_000)):
+        with connect(host, 9191) as sock, sock.makefile("rb") as file:
+            sock.sendall(data)
+            sock.shutdown(socket.SHUT_WR)
+            if file.read() != b"hello from api\n" + data:
+                return False
+    return True
+
+
+def test_unnamed_port_carries_any_protocol(mesh):
+    _, web = pair(mesh, "--port 7000", f"{APP} api")
+    assert carries_bytes(web.host)
     with open_echo(web.host, 9191) as sock:  # the server speaks first
         stay_idle(sock, 2)  # longer than an HTTP connection may be idle
         assert echoes(sock)
-    for data in (b"GET key\r\n", b"P", b'{"a": 1}', b"\x16\x03\x01", bytes(100_000)):
-        with connect(web.host, 9191) as sock, sock.makefile("rb") as file:
-            sock.sendall(data)
-            assert file.readline() == b"hello from api\n"
-            assert file.read(len(data)) == data
-    mesh.stop_runs()
-    program = f"{require_client()} {GRPC}"
-    _, web = pair(mesh, "--port 9000", f"{program} serve 9000", server=server)
-    web.host.output(f"{program} call 9191 1")
+
+
+def test_caller_follows_the_naming_of_the_port_and_remembers_it(mesh):
+    api, web = pair(mesh, "--port http=8080", f"{APP} api")
+    api.stop()
+    api = mesh.run(mesh.edges[0], "api", "--port 7000", f"{APP} api").wait_ready()
+    eventually(lambda: carries_bytes(web.host), 60)
+
+    web.stop()
+    mesh.stop_daemon(mesh.nodes[0])
+    try:
+        web.start()
+        eventually(lambda: carries_bytes(web.host), 60)
+    finally:
+        mesh.start_daemon(mesh.nodes[0])
+        mesh.wait_healthy(mesh.nodes)
+
+    api.stop()
+    mesh.run(mesh.edges[0], "api", "--port http=8080", MIRROR).wait_ready()
+    eventually(lambda: status(web.host, 9191, request("GET /")) == 200, 60)
+    assert b"By=gateway" not in exchange(web.host, 9191, request("GET /", "X-Forwarded-Client-Cert: By=gateway"))[2]
 
 
 @pytest.mark.parametrize("port", ["8080", "http=8080"])
@@ -277,11 +300,12 @@ def test_http_works_with_a_sidecar_of_the_previous_release(mesh, old, port):
     assert exchange(web.host, 9191, REQUESTS["WebSocket"])[2] == b"echo\n"
 
 
-def test_requests_on_one_connection_to_an_unnamed_port_are_balanced(mesh):
-    mesh.run(mesh.nodes[0], "api", "--port 8080", f"{APP} second").wait_ready()
-    _, web = pair(mesh, "--port 8080", f"{APP} first")
+@pytest.mark.parametrize(("port", "shares"), [("http=8080", [5, 5]), ("8080", [0, 10])])
+def test_only_a_named_port_balances_the_requests_of_one_connection(mesh, port, shares):
+    mesh.run(mesh.nodes[0], "api", f"--port {port}", f"{APP} second").wait_ready()
+    _, web = pair(mesh, f"--port {port}", f"{APP} first")
     output = web.host.output("curl -s 'http://127.0.0.1:9191/[1-10]'")
-    assert output.count("first") == output.count("second") == 5
+    assert sorted([output.count("first"), output.count("second")]) == shares
 
 
 def test_refused_request_goes_to_another_instance_and_no_post_arrives_twice(mesh, tmp_path):
@@ -299,9 +323,11 @@ def test_refused_request_goes_to_another_instance_and_no_post_arrives_twice(mesh
 
 @pytest.mark.parametrize("version", ["newest", "1.36"])
 def test_stopping_server_asks_a_client_to_close_the_connection_that_it_holds(mesh, version):
-    api, web = pair(mesh, "--port http=8080", MIRROR, server=with_envoy(mesh, version))
+    api, web = pair(mesh, RAW_CALLER, MIRROR, server=with_envoy(mesh, version))
     with connect(web.host, 9191) as sock, sock.makefile("rb") as file:
-        stay_idle(sock, 1)  # the connection then ends at the server's sidecar, as that of nginx would
+        sock.sendall(request("GET /server"))
+        file.readline()
+        read_body(file, read_fields(file))
         os.kill(api.pid, signal.SIGTERM)
         headers = []
         while ("connection", "close") not in headers:

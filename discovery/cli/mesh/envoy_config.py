@@ -58,8 +58,6 @@ _LOCAL_RETRIES: Final = {"retry_on": "refused-stream,reset-before-request", "num
 _IDEMPOTENT: Final = {"name": ":method", "string_match": {"safe_regex": {"regex": "GET|HEAD|OPTIONS|TRACE|PUT|DELETE"}}}
 _TCP_METRICS: Final = {"tag_name": "envoy.tcp_prefix", "regex": r"^(http\.([^.]+)\.)tcp\."}  # see _inbound_filter
 _POLLING: Final = (1, 40)  # the first Envoy that can poll a file instead of watching it
-_DETECTED_HTTP: Final = {"application_protocols": ["http/1.0", "http/1.1", "h2c"]}
-_DETECTION_TIMEOUT: Final = "0.5s"  # after this silence of a client, the server may speak first
 _KEEP_ALIVE: Final = {"keepalive_time": 5, "keepalive_interval": 5, "keepalive_probes": 6}
 _USER_TIMEOUT: Final = {"level": 6, "name": 18, "int_value": 10_000}  # TCP_USER_TIMEOUT, in milliseconds
 _HTTP_PORTS: Final = ("http", "grpc")
@@ -329,17 +327,12 @@ def _label(upstream: Upstream) -> str:
 
 
 def _outbound_listener(plan: Plan, local: int, upstream: Upstream) -> Document:
-    http = {"filters": [_http_filter(plan, _label(upstream), _routes(upstream.resource, _REMOTE_RETRIES))]}
-    tcp = {"filters": [_tcp_filter(_label(upstream), upstream.resource, max_connect_attempts=5)]}
-    fields: Document = {"filter_chains": [http if upstream.port in _HTTP_PORTS else tcp]}
-    if local in plan.unnamed:
-        fields = {
-            "listener_filters": [extension("http_inspector", "filters.listener.http_inspector.v3.HttpInspector")],
-            "listener_filters_timeout": _DETECTION_TIMEOUT,
-            "continue_on_listener_filters_timeout": True,
-            "filter_chains": [http | {"filter_chain_match": _DETECTED_HTTP}, tcp],
-        }
-    return _listener(f"upstream-{local}", LOOPBACK, local, drain_type="MODIFY_ONLY", **fields)  # stays up in a stop
+    if upstream.port in _HTTP_PORTS and not (local in plan.unnamed and str(upstream.service) in plan.raw):
+        proxy = _http_filter(plan, _label(upstream), _routes(upstream.resource, _REMOTE_RETRIES))
+    else:
+        proxy = _tcp_filter(_label(upstream), upstream.resource, max_connect_attempts=5)
+    fields = {"filter_chains": [{"filters": [proxy]}], "drain_type": "MODIFY_ONLY"}  # it stays up during a stop
+    return _listener(f"upstream-{local}", LOOPBACK, local, **fields)
 
 
 def _upstream_cluster(plan: Plan, upstream: Upstream) -> Document:

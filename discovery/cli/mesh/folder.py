@@ -34,6 +34,7 @@ class Saved(msgspec.Struct, frozen=True):
         allowed: the service's ``allow_from``, or ``None`` if no server has reported it.
         version: that of the certificate, as the server named it.
         distrusted: the last CA that was distrusted, as the server named it.
+        raw: the upstream services whose port is unnamed.
     """
 
     service: str
@@ -41,6 +42,7 @@ class Saved(msgspec.Struct, frozen=True):
     allowed: tuple[str, ...] | None = None
     version: str = ""
     distrusted: str = ""
+    raw: frozenset[str] = frozenset()
 
 
 def default_path(service: targets.Service, instance: str, environ: Mapping[str, str]) -> Path:

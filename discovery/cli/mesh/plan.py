@@ -44,8 +44,9 @@ class Plan:
         fixed: the mesh ports that the user has chosen, by name without the prefix. If the name is not in ``plain``,
             the command serves the port itself.
         upstreams: by local port.
-        unnamed: the numbers in ``plain`` and ``upstreams`` that were given without a port name, for any protocol.
+        unnamed: the numbers in ``plain`` and ``upstreams`` that were given without a port name.
         envoy: the version of Envoy.
+        raw: the upstream services whose port is unnamed. An upstream without a port name carries TCP to them.
     """
 
     service: targets.Service
@@ -55,6 +56,7 @@ class Plan:
     metrics: int | None
     unnamed: frozenset[int]
     envoy: Version = VERSION_MIN
+    raw: frozenset[str] = frozenset()
 
     @property
     def needs_envoy(self) -> bool:

@@ -43,7 +43,8 @@ class Ports:
 
     def _reserve_all(self, plan: Plan, previous: Mapping[str, int]) -> None:
         for local, upstream in plan.upstreams.items():
-            self._reserve(LOOPBACK, [local], f"--upstream {upstream.service}:{upstream.port}")
+            port = "" if local in plan.unnamed else f":{upstream.port}"
+            self._reserve(LOOPBACK, [local], f"--upstream {upstream.service}{port}")
         if plan.metrics:
             self._reserve(self.any_address, [plan.metrics], f"--port {mesh.METRICS_PORT}")
         for name in plan.plain:

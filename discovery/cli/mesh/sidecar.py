@@ -45,6 +45,7 @@ class Sidecar:
 
     Attributes:
         registered_ports: the ports to register in place of those of the command.
+        registered_meta: the metadata to add.
 
     Raises:
         click.ClickException: Envoy, the folder or a port is not available.
@@ -77,6 +78,7 @@ class Sidecar:
             self._ports = ports.Ports(plan, self._folder.saved.ports)
             self._certificate = updates.Certificate(plan.service, self._folder, time.time, self._on_renewal, avoid)
             self._admission = updates.Admission(self._folder.saved.allowed)
+            self._raw = self._folder.saved.raw
             self._write_first_files()
         except OSError as error:
             raise click.ClickException(
@@ -91,6 +93,7 @@ class Sidecar:
         self._hosts: dict[int, str] = {}  # where the command was last found, by port
         self._drain_until = float("inf")
         self.registered_ports: Final = plan.registered(self._ports.inbound)
+        self.registered_meta: Final = [mesh.UNNAMED_META] if plan.unnamed & {*plan.plain.values()} else []
 
     def __str__(self) -> str:
         return "mesh"
@@ -230,7 +233,8 @@ class Sidecar:
         with self._writing:
             with self._mutex:
                 decision = self._admission.decide(self._certificate.expires, time.time())
-            decision, served = decision._replace(distrusted=self._folder.saved.distrusted), self._served
+            saved, served = self._folder.saved, self._served
+            decision = decision._replace(distrusted=saved.distrusted, raw=self._raw)
             if (decision, served) == (self._written, self._opened) and not self._is_held:
                 return
             try:
@@ -246,13 +250,13 @@ class Sidecar:
         is_removed = decision.is_refused or (self._at_close is not None and not decision.includes(self._at_close))
         # A caller without a leader still has the endpoint of the last run. It tries another only if it is refused.
         inbound = {name: port for name, port in self._ports.inbound.items() if name in served and not is_removed}
-        plan, distrusted = self._plan, decision.distrusted
+        plan, distrusted = dataclasses.replace(self._plan, raw=decision.raw), decision.distrusted
         listeners = envoy_config.listeners(plan, inbound, decision.entries, self._ports.any_address, distrusted)
         self._folder.write_json(envoy_config.CLUSTERS_FILE, envoy_config.clusters(plan, distrusted))
         self._folder.write_json(envoy_config.LISTENERS_FILE, listeners)
         for name, document in envoy_config.secrets(admits_callers=decision.is_open).items():
             self._folder.write_json(name, document)
-        self._folder.save(allowed=decision.allowed)
+        self._folder.save(allowed=decision.allowed, raw=decision.raw)
 
     def _hold(self, is_held: bool) -> None:
         if is_held != self._is_held:
@@ -264,6 +268,10 @@ class Sidecar:
     def _update_endpoints(self, service: targets.Service, watch: CacheState) -> Operation[float]:
         if not watch.loaded:
             updates.require_watch(watch)
+        with self._mutex:
+            self._raw = updates.raw_services(self._raw, str(service), watch.current.instances)
+        if self._written is None or self._written.raw != self._raw:
+            self._write_admission()  # before the endpoints, so that the first call gets the right listener
         is_stored = True
         for upstream, presence in self._presences.items():
             if upstream.service == service:

@@ -169,6 +169,7 @@ class Decision(NamedTuple):
         kept: former entries that a wildcard now covers. Removing their filter chains would close their connections.
         is_refused: the token is refused. The mesh ports are then closed, so that callers retry at other instances.
         distrusted: the last CA that was distrusted. A change closes all connections.
+        raw: the upstream services whose port is unnamed.
     """
 
     allowed: tuple[str, ...] | None
@@ -176,6 +177,7 @@ class Decision(NamedTuple):
     kept: tuple[str, ...] = ()
     is_refused: bool = False
     distrusted: str = ""
+    raw: frozenset[str] = frozenset()
 
     @property
     def entries(self) -> tuple[str, ...]:
@@ -253,6 +255,13 @@ class Presence:
         if not ports:
             return "the service has only plain ports, so run it with --mesh and a --port"
         return "" if self._upstream.port in ports else f"its mesh ports are {', '.join(ports)}"
+
+
+def raw_services(previous: frozenset[str], service: str, instances: Collection[Instance]) -> frozenset[str]:
+    """Update the services that have an instance with an unnamed port. One without instances stays as it was."""
+    if any(mesh.UNNAMED_META in instance.meta.items() for instance in instances):
+        return previous | {service}
+    return previous - {service} if instances else previous
 
 
 def require_watch(watch: CacheState) -> None:

@@ -156,6 +156,7 @@ def run(
     if mesh:
         sidecar = _create_sidecar(target, name, fields, upstreams, mesh_dir, client)
         fields["ports"] = sidecar.registered_ports
+        fields["meta"] = [*fields["meta"], *sidecar.registered_meta]
         _validate_instance(target.name, target.namespace, name, ttl, fields)
         checks.insert(0, sidecar)
         click.get_current_context().call_on_close(sidecar.stop)
