@@ -83,7 +83,7 @@ $(STAMP).compiled: $(STAMP)
 test: $(STAMP) $(if $(T),,$(STAMP).compiled)
 	@$(PYTEST) $(QUICK) $(or $(T),-n $(PROCESS_WORKERS) $(BY_FILE) $(filter tests/integration/%,$(ORDERED_FILES)) $(CPU_BOUND))
 
-test-setup: packages clients programs wheels $(STAMP).compiled
+test-setup: packages clients programs $(STAMP).compiled
 
 test-system: test-setup
 	@$(PYTEST) -q -m "system and not long" -n $(SYSTEM_WORKERS) $(BY_FILE) $(or $(T),$(ORDERED_FILES) $(CPU_BOUND))
