@@ -84,6 +84,8 @@ def test_update_cannot_change_a_consul_service_with_a_check(primary: Node, kind:
     for message in (deletion, addition):
         assert dns.query.tcp(message, primary.dns[0], 30, primary.dns[1]).rcode() == dns.rcode.REFUSED
     assert addresses(primary, host) == ["10.0.0.9"]
+    # The first result of its check would change the revision during a later test.
+    assert primary.request("PUT", f"/v1/agent/service/deregister/{name}").status == 200
 
 
 def packet(secret: str, *, name: str = "", late_s: int = 0, address: str = "10.0.0.7", delete: bool = False) -> bytes:
