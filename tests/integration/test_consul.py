@@ -120,6 +120,8 @@ def passing(node: Node, name: str) -> int:
 
 @pytest.mark.system
 def test_py_consul_client(secured: SecuredCluster, tmp_path: Path) -> None:
+    # A new edge reports its CA a moment after it has registered, which raises the index of its services.
+    eventually(lambda: b'"ca"' in secured.edge.request("GET", "kv/consul/node/e1").body, WAIT_S)
     script = tmp_path / "client.py"
     script.write_text(SCRIPT)
     command = [require_client(), str(script), str(secured.edge.http_port), secured.edge.token]
