@@ -86,6 +86,7 @@ _RESOURCES_BY_SCOPE: Final[Mapping[Scope, Callable[[Call], Sequence[AccessTarget
     "holder": _path_resources,
     "query": _query_resources,
     "all": lambda _: [EVERYTHING],
+    "caller": lambda _: [EVERYTHING],
     "default": lambda _: [AccessTarget(consul_names.NAMESPACE)],
     "consul key": _consul_key_resources,
     "consul keys": lambda _: [AccessTarget(key=consul_names.KV, prefix=True)],
@@ -125,7 +126,7 @@ class Authorizer:
 
     async def authorize(self, call: Call, endpoint: Endpoint) -> None:
         """Check the endpoint's permission and set ``call.access``. Raises Unauthorized, Forbidden."""
-        if endpoint.permission == "open" or endpoint.scope == "exact":
+        if (endpoint.permission == "open" and endpoint.scope != "caller") or endpoint.scope == "exact":
             return
         text = request_token(call)
         access = call.access = await self.authenticate(text)

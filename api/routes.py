@@ -29,6 +29,7 @@ from discovery.api.handlers import (
     tokens,
     topics,
     watch,
+    whoami,
 )
 from discovery.api.identity import routes as identity
 from discovery.api.join import routes as join
@@ -530,6 +531,7 @@ _API_ROUTES: Final = (
     *syncs.ROUTES,
     *feed.ROUTES,
     *tokens.ROUTES,
+    whoami.ROUTE,
     *audit.ROUTES,
     *join.ROUTES,
     *rotations.ROUTES,

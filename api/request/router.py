@@ -17,7 +17,9 @@ from discovery.api.schema.codec import percent_decode
 from discovery.api.schema.types import Body
 
 Kind = Literal["read", "write", "stream", "plain"]
-Scope = Literal["path", "query", "each", "exact", "all", "default", "consul key", "consul keys", "instance", "holder"]
+Scope = Literal[
+    "path", "query", "each", "exact", "all", "default", "consul key", "consul keys", "instance", "holder", "caller"
+]
 
 _STEM_CHARS: Final = 5  # segments that agree this far count as similar: health and healthz, service and services
 _PREFIX_STEMS: Final = frozenset({"api", "v1", "v3"})  # too common to suggest a path on their own
@@ -34,6 +36,7 @@ class AccessRule(msgspec.Struct, frozen=True, kw_only=True):
             only a rule for exactly the service in the path counts; the handler checks the token itself.
             ``instance`` and ``holder`` are like ``path``, and also admit an edge for its containers
             (:mod:`.containers`): the handler checks the registration, or the authorizer checks ``?lease=``.
+            ``caller`` with ``open`` identifies the client, so a token that it sends must be valid.
     """
 
     permission: Permission

@@ -70,6 +70,7 @@ async def test_routes_enforce_the_documented_permissions(caller: str, registry: 
             path, permission, scope = route.pattern, endpoint.permission, endpoint.scope
             is_for_agents = path.startswith("/api/v1/agents/")  # the handler requires system/agents
             expected = allowed(permission, "all" if is_for_agents else scope, CALLERS[caller])
+            expected = expected and not (scope == "caller" and caller == "wrong")
             if path == "/api/v1/watch" and expected:
                 continue  # a watch never ends
             response = await client.request(method, requested(path), headers=headers)

@@ -490,3 +490,21 @@ async def test_edge_refuses_other_namespaces_and_oversized_bodies_itself(edge: A
         response = await client.request("PUT", "/v1/txn", bytes(5 * 2**20))
         assert (response.status, b"is too large" in response.body) == (413, True)
     assert node.heads == []
+
+
+async def test_whoami_describes_the_client_and_not_the_edge(registry: Any, edge: Any) -> None:
+    own = await create_token(registry, "edge", "operate")
+    web = await create_token(registry, "web", "register:default/web")
+    async with serving(registry, "read") as node, edge(url(node), token=own) as client:
+        with_token = (await client.request("GET", "/api/v1/whoami?services=default/web", headers=bearer(web))).json
+        without = (await client.request("GET", "/api/v1/whoami")).json
+
+    assert with_token["name"] == "web"
+    assert with_token["services"] == {"default/web": ["read", "register"]}
+    assert without["name"] is None
+    assert without["somewhere"] == ["read"]
+
+
+async def test_whoami_applies_the_stricter_policy_of_the_edge(registry: Any, edge: Any) -> None:
+    async with serving(registry, "operate") as node, edge(url(node), anonymous="read") as client:
+        assert (await client.request("GET", "/api/v1/whoami")).json["everywhere"] == ["read"]

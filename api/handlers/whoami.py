@@ -1,0 +1,70 @@
+"""The handler that tells a client who it is and what it may do."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, TypedDict
+
+from aiohttp import web
+
+from discovery.access.acl import EVERYTHING, Access, AccessTarget, Permission
+from discovery.api.request.context import JSON, Call
+from discovery.api.request.router import Endpoint, Route
+from discovery.api.request.token_access import TokenAccess
+from discovery.api.schema import codec, requests, views
+from discovery.keys import consul_names
+
+_PERMISSIONS: Final[tuple[Permission, ...]] = ("read", "register", "operate")
+_QUERY: Final = frozenset({"services", "key"})
+
+
+class Whoami(TypedDict):
+    """The token of a request, and its permissions, which include those that need no token."""
+
+    name: str | None
+    allow: list[str]
+    expires: str | None
+    everywhere: list[Permission]
+    somewhere: list[Permission]
+    services: dict[str, list[Permission]]
+    keys: dict[str, list[Permission]]
+
+
+async def whoami(call: Call) -> web.Response:
+    """Get the caller's token name, rules and permissions, also for the services and the key in the query."""
+    query, access = codec.parse_query(call.raw_query, _QUERY, {}), call.access
+    token = access.token if isinstance(access, TokenAccess) else None
+    services = filter(None, str(query.get("services", "")).split(","))
+    keys = [str(query["key"])] if "key" in query else []
+    body: Whoami = {
+        "name": access.name or None,
+        "allow": list(token.rules) if token else [],
+        "expires": views.timestamp(token.expires_ms or None) if token else None,
+        "everywhere": _on(access, EVERYTHING),
+        "somewhere": _granted(access.allows_any),
+        "services": {name: _on(access, _service(name)) for name in services},
+        "keys": {key: _on(access, AccessTarget(key=key)) for key in keys},
+    }
+    return call.app.respond(200, codec.encode(body), JSON, {"Cache-Control": "no-store"})
+
+
+def _service(name: str) -> AccessTarget:
+    namespace, slash, service = name.partition("/")
+    if not slash:
+        codec.reject("services", "must be NAMESPACE/SERVICE, separated by commas", name)
+    return AccessTarget(*requests.names(namespace, service)[:2])
+
+
+def _on(access: Access, target: AccessTarget) -> list[Permission]:
+    return _granted(lambda permission: access.allows(*consul_names.required_permission(permission, target)))
+
+
+def _granted(allows: Callable[[Permission], bool]) -> list[Permission]:
+    return list(filter(allows, _PERMISSIONS))
+
+
+ROUTE: Final = Route(
+    "whoami",
+    "/api/v1/whoami",
+    {"GET": Endpoint(whoami, "plain", _QUERY, responses={200: Whoami}, permission="open", scope="caller")},
+)
