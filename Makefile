@@ -86,7 +86,7 @@ test: $(STAMP) $(if $(T),,$(STAMP).compiled)
 test-setup: packages clients programs $(STAMP).compiled
 
 test-system: test-setup
-	@$(PYTEST) -q -m "system and not long" -n $(SYSTEM_WORKERS) $(BY_FILE) $(or $(T),$(ORDERED_FILES) $(CPU_BOUND))
+	@$(PYTEST) -q -m "system and not long" -n $(SYSTEM_WORKERS) $(BY_FILE) $(or $(T),$(ORDERED_FILES) $(CPU_BOUND_SYSTEM))
 
 # The parts run one after another, because some measure speed. A failed part does not stop the others.
 test-long: export TESTS_FULL := 1

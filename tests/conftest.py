@@ -48,6 +48,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if item.path.parent.name == "drills" or {"require_root", "require_tool"} & set(item.fixturenames):
             item.add_marker(pytest.mark.system)
+        if item.path.parent.name not in ("drills", "integration") and item.get_closest_marker("system"):
+            is_found = re.search(r"require_root|require_tool|mark\.system", item.path.read_text())
+            assert is_found, f"`make test-system` would miss {item.nodeid}: mark it with pytest.mark.system"
 
 
 def pytest_collection_finish() -> None:

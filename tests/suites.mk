@@ -2,6 +2,8 @@
 
 files = $(foreach name,$(2),$(or $(wildcard tests/$(1)/test_$(name).py),$(error tests/suites.mk: tests/$(1)/test_$(name).py does not exist)))
 CPU_BOUND := tests/simulation tests/unit
+# Every worker imports each file that it is given, so `make test-system` names only these. tests/conftest.py checks the pattern.
+CPU_BOUND_SYSTEM = $(shell grep -rlE --include='test_*.py' 'require_root|require_tool|mark\.system' $(CPU_BOUND))
 PROCESS_FILES := $(sort $(wildcard tests/drills/test_*.py tests/integration/test_*.py))
 
 # The tests of a file share a worker, so a slow file that starts late would run alone at the end.

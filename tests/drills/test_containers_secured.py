@@ -173,6 +173,7 @@ def test_tutorial_starts_and_kills_a_container(hosts, require_tool):
         reader.follow(steps((ROOT / "docs/tutorial.md").read_text(), "7. Start and kill a container"))
 
 
+@pytest.mark.long
 def test_restarts_of_daemons_and_the_engine_remove_no_container(hosts):
     n1, n2, _, worker = hosts
     on_node, on_edge = n1.start_container("on-node"), worker.start_container("on-edge")
@@ -215,6 +216,7 @@ def metrics_of(node):
     return node.run(f"curl -sS --cacert /etc/discovery/ca.pem -H {token} https://localhost:8500/metrics")
 
 
+@pytest.mark.long
 def test_failed_reload_stays_in_the_status_until_one_succeeds(hosts):
     n1, *_, worker = hosts
     config = "/etc/discovery/discovery.toml"

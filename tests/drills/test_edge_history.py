@@ -40,6 +40,7 @@ def assert_refused(edge: Edge, new_history: str) -> None:
     assert edge.query("db.default").answers == ("10.0.0.1",)
 
 
+@pytest.mark.long
 def test_edge_follows_a_new_cluster_once_it_is_restored_and_does_not_return(
     site: tuple[Node, Edge], tmp_path: Path
 ) -> None:

@@ -152,6 +152,7 @@ def test_systemd_starts_watches_and_stops_the_node(tmp_path: Path) -> None:
 
 @pytest.mark.system
 @pytest.mark.timeout(240)
+@pytest.mark.long
 def test_unit_of_a_node_without_state_or_peers_finishes_starting(tmp_path: Path) -> None:
     """The start timeout is five seconds and the peer never starts. The node extends the timeout while it waits."""
     with running_systemd(tmp_path, {"discovery.toml": MISSING_PEER}, "TimeoutStartSec=5\nWatchdogSec=2\n") as systemd:

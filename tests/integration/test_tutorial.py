@@ -42,6 +42,7 @@ def test_tutorial_on_one_machine(tmp_path: Path) -> None:
         assert not (laptop.folder / "etc/discovery").exists()
 
 
+@pytest.mark.long
 def test_tutorial_on_three_hosts(tmp_path: Path) -> None:
     with machines(tmp_path, ["n1", "n2", "n3"]) as hosts, contextlib.closing(Reader(hosts)) as reader:
         follow(reader, "On three hosts", "6. Give a service a token")
