@@ -77,6 +77,12 @@ class SetStatus(msgspec.Struct, frozen=True, array_like=True, tag="set_status"):
     id: str
     status: Literal["ready", "not_ready", "draining", "maintenance"]
     holder: int = 0
+    if_revision: int | None = None
+
+    @property
+    def is_conditional(self) -> bool:
+        """Whether ``if_revision`` is set, even to 0. That needs feature level 13."""
+        return self.if_revision is not None
 
 
 class ReportChecks(msgspec.Struct, frozen=True, array_like=True, tag="judge"):
@@ -452,6 +458,7 @@ SINCE_FIELD: Final[dict[type, tuple[tuple[str, int], ...]]] = {
         ("service.failover", feature_levels.SITES),
         ("service.allow_from", feature_levels.MESH),
     ),
+    SetStatus: (("is_conditional", feature_levels.CONDITIONAL_STATUS),),
     DeleteService: (("is_conditional", feature_levels.POLICIES),),
     Guarded: _NESTED_INSTANCE_FIELDS,
     Batch: _NESTED_INSTANCE_FIELDS,

@@ -78,6 +78,8 @@ DEPARTURES: Final = 13
 """Departures have a revision, and backups hold them. A restore keeps those of the instances that its backup lacks."""
 REMINDERS: Final = 13
 """On each new connection, a node tells its peer how much of the log it has seen that peer hold."""
+CONDITIONAL_STATUS: Final = 13
+"""A change of an instance's status can depend on its revision."""
 LEVEL: Final = 13
 """The highest level that this version supports."""
 

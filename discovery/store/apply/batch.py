@@ -76,7 +76,7 @@ def _is_plain(change: Register | SetStatus | Deregister) -> bool:
     """Return whether an instance change is allowed in a batch: it has no lease and no precondition."""
     if isinstance(change, Register) and (change.ttl_ms is not None or not change.ttl_given or change.join):
         return False
-    return not change.holder and (isinstance(change, SetStatus) or change.if_revision is None)
+    return not change.holder and change.if_revision is None
 
 
 def _guards_hold(tables: Tables, guards: Guards) -> bool:

@@ -326,7 +326,8 @@ def set_status(ctx: ApplyContext, command: SetStatus) -> Result:
     if record is None:
         text = f"no instance {command.id} of {command.service}: register it first"
         return Failure("not_found", text, "id", "must exist")
-    refusal = check_holder(record, command.holder) or status_refusal(record, command)
+    refusal = check_revision(command.if_revision, record.mod_revision)
+    refusal = refusal or check_holder(record, command.holder) or status_refusal(record, command)
     if refusal is not None:
         return refusal
     before = record.spec.status
