@@ -346,7 +346,7 @@ class Call:
             return
         permission, resource = consul_names.required_permission(permission, resource)
         if not self.access.allows(permission, resource):
-            raise permission_error(self.access, permission, str(resource))
+            raise permission_error(self.access, permission, resource)
 
     async def require_lease(self, lease_id: int) -> None:
         """Check that the client may register everything attached to a lease, without revealing what that is.

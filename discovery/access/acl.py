@@ -64,6 +64,13 @@ class AccessTarget(msgspec.Struct, frozen=True, gc=False):
             return "everything"
         return f"namespace {self.namespace}" if self.service is None else f"service {self.namespace}/{self.service}"
 
+    def rule(self, permission: Permission) -> str:
+        """Return the narrowest rule that grants a permission on the target."""
+        if self.key is not None:
+            return f"{permission}:{_KEY_PREFIX}{self.key}{'*' * self.prefix}"
+        scope = "/".join(filter(None, (self.namespace, self.service)))
+        return f"{permission}:{scope}" if scope else permission
+
 
 EVERYTHING: Final = AccessTarget()
 
@@ -217,11 +224,12 @@ def global_access(permission: str) -> Access:
     return Access([Rule(LEVEL[permission])] if permission in LEVEL else [])
 
 
-def permission_error(access: Access, permission: Permission, resource: str) -> RegistryError:
+def permission_error(access: Access, permission: Permission, resource: AccessTarget | str) -> RegistryError:
     """Return the error for a missing permission. It never reveals whether the resource exists."""
     if not access.name:
         return Unauthorized(
             f"a token with permission to {permission} {resource} is required: "
             "send the header Authorization: Bearer TOKEN (CLI: --token-file)"
         )
-    return Forbidden(f"this token does not have permission to {permission} {resource}")
+    remedy = f": it needs the rule {resource.rule(permission)}" if isinstance(resource, AccessTarget) else ""
+    return Forbidden(f"this token does not have permission to {permission} {resource}{remedy}")

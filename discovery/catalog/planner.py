@@ -91,7 +91,7 @@ class CatalogPlan:
         """Require permission for a service, or for nodes if ``label`` is empty. The error names only ``subject``."""
         target = AccessTarget(consul_names.NAMESPACE, label or None)
         if not self._access.allows("register", target):
-            raise permission_error(self._access, "register", subject or str(target))
+            raise permission_error(self._access, "register", subject or target)
 
     def authorize_service(self, record: ServiceRecord) -> None:
         """Require permission for a service that the request named by its ID."""

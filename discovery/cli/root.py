@@ -24,6 +24,14 @@ Quick start (the first two commands keep running, so start each in a separate te
   discovery instances web
   dig @127.0.0.1 -p 8600 web.default.svc.cluster.local +short
 
+\b
+When a service is down:
+  discovery status                         # which services and hosts are down
+  discovery instances web                  # their hosts, tags and failing checks
+  discovery explain web                    # why the name does not resolve
+  discovery drain --host worker-1          # take a host's instances out of DNS
+  discovery service split web v1=0 v2=100  # shift traffic between tags
+
 Client commands connect to the servers in --server, DISCOVERY_SERVER or the client profile, and otherwise to
 http://127.0.0.1:8500. Connection options may also precede the command. With --json, a command prints its result as JSON
 on stdout and its errors as JSON on stderr.
@@ -50,12 +58,15 @@ COMMANDS: Final = {
         "register": "discovery.cli.services.instance:register",
         "heartbeat": "discovery.cli.services.instance:heartbeat",
         "deregister": "discovery.cli.services.instance:deregister",
+    },
+    "Traffic": {
         "drain": "discovery.cli.services.drain:drain",
         "undrain": "discovery.cli.services.drain:undrain",
         "maintenance": "discovery.cli.services.drain:maintenance",
         "service": "discovery.cli.services.service:service",
     },
     "Data": {
+        "namespaces": "discovery.cli.services.catalog:namespaces",
         "services": "discovery.cli.services.catalog:services",
         "instances": "discovery.cli.services.catalog:instances",
         "resolve": "discovery.cli.services.catalog:resolve",
@@ -63,11 +74,11 @@ COMMANDS: Final = {
         "events": "discovery.cli.services.catalog:events",
         "watch": "discovery.cli.services.watch:watch",
         "kv": "discovery.cli.services.kv:kv",
+        "sync": "discovery.cli.sync.group:sync",
         "xds": "discovery.cli.admin.xds:xds",
     },
     "Containers": {
         "agent": "discovery.cli.daemon.agent:agent",
-        "sync": "discovery.cli.sync.group:sync",
         "oci-hook": "discovery.cli.attend:hook",
         "attend": "discovery.cli.attend:attend",  # registers the containers that OCI hooks and the CNI plugin report
     },
@@ -82,6 +93,7 @@ COMMANDS: Final = {
     },
     "Security": {
         "login": "discovery.cli.setup.login:login",
+        "whoami": "discovery.cli.admin.tokens:whoami",
         "certs": "discovery.cli.admin.certs:certs",
         "secret": "discovery.cli.admin.rotate:secret",
         "tokens": "discovery.cli.admin.tokens:tokens",

@@ -1,6 +1,6 @@
 """The stored form of a Consul key, and the rules for locking it. No I/O.
 
-The stored value is one line of JSON with Consul's metadata, followed by the raw value. ``discovery kv get`` prints
+The stored value is one line of JSON with Consul's metadata, followed by the raw value. The native API returns
 both. A value without that header, written through ``/api/v1``, has no flags and is not locked.
 """
 

@@ -73,6 +73,7 @@ def test_commands_guide(operator: Operator) -> None:
     assert "registered" in events
 
     operator.run("discovery register web --id web-0 --address 10.0.0.7 --tag v1 --ttl none")
+    assert "v1" in operator.follow(COMMANDS, "Find out why a service is down")[0]
     *_, shown = operator.follow(COMMANDS, "Drain and maintenance", "Service settings")
     assert "v1=90" in shown
     operator.resolves(WEB, "10.0.0.7")
@@ -81,9 +82,11 @@ def test_commands_guide(operator: Operator) -> None:
     *_, namespaces = operator.follow(COMMANDS, "Other HTTP clients")
     assert json.loads(namespaces) == {"namespaces": ["default"]}
     operator.follow(Page("guides/consul.md"), "Example")
-    operator.run("discovery kv put config/color blue")
     operator.run("export CONSUL_HTTP_TOKEN=$(discovery tokens create keys --allow 'register:key:consul/kv/*')")
     operator.run("consul kv put shape round")
+    operator.follow(COMMANDS, "Keys")
+    assert operator.run("consul kv get config/color") == "green"
+    operator.run("discovery kv put config/color blue")
     operator.follow(COMMANDS, "Export and import keys")
     assert operator.run("discovery kv get staging/config/color") == "blue"
 

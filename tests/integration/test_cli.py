@@ -2,12 +2,25 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
+import os
+import pty
+import socket
+import subprocess
+import sys
+import time
+from pathlib import Path
 from typing import Any
+
+import pytest
 
 from harness.cluster.cli import run_cli
 from harness.cluster.nodes import Node, free_port
 from harness.cluster.secured import SecuredCluster
+from harness.waiting import eventually
+
+PROGRAM = Path(sys.executable).with_name("discovery")
 
 
 def discovery(agent: Node, *arguments: str, code: int = 0) -> str:
@@ -61,3 +74,151 @@ def test_client_fails_over_when_a_server_is_down(node: Node, secured: SecuredClu
     dead_server = f"http://127.0.0.1:{free_port()}"
     assert discovery(node, "leader", "--server", dead_server, "--server", node.url, *token)
     assert "Connection refused" in discovery(node, "leader", "--server", dead_server, code=1)
+
+
+def test_consul_keys_keep_their_flags_and_lock(agent: Node) -> None:
+    session = agent.request("PUT", "/v1/session/create", {}).json()["ID"]
+    assert agent.request("PUT", f"/v1/kv/t/50%25?flags=7&acquire={session}", b"old").json() is True
+
+    assert discovery(agent, "kv", "get", "--consul", "t/50%") == "old"
+    discovery(agent, "kv", "put", "--consul", "t/50%", "new")
+    discovery(agent, "kv", "put", "--consul", "t/b", "2", "--if-revision", "0")
+
+    (seen,) = agent.request("GET", "/v1/kv/t/50%25").json()
+    assert seen["Value"] == "bmV3"
+    assert seen["Flags"] == 7
+    assert seen["Session"] == session
+    assert "412" in discovery(agent, "kv", "put", "--consul", "t/b", "3", "--if-revision", "0", code=1)
+    page = as_json(agent, "kv", "list", "--consul", "t/", "--limit", "1")
+    assert page["items"][0]["flags"] == 7
+    assert page["next"] == "t/50%"
+    assert as_json(agent, "kv", "list", "--consul", "t/", "--after", "t/50%")["items"][0]["key"] == "t/b"
+    assert as_json(agent, "kv", "delete", "--consul", "t/", "--prefix")["deleted"] == 2
+    assert agent.request("GET", "/v1/kv/t/?recurse").status == 404
+
+
+@pytest.mark.parametrize("verb", ["get", "list", "delete"])
+def test_miss_points_to_the_other_key_space(node: Node, verb: str) -> None:
+    run_cli("kv", "put", "only-native", "1")
+    run_cli("kv", "put", "only-consul", "1", "--consul")
+
+    assert "add --consul" in run_cli("kv", verb, "only-consul", code=None).stderr
+    assert "omit --consul" in run_cli("kv", verb, "only-native", "--consul", code=None).stderr
+    assert "--consul" not in run_cli("kv", verb, "nowhere", code=None).stderr
+
+
+def test_rule_for_consul_keys_covers_them_and_a_refusal_names_it(node: Node, tmp_path: Path) -> None:
+    token = tmp_path / "token"
+    token.write_text(discovery(node, "tokens", "create", "app", "--allow", "register:key:consul/kv/app/*"))
+    flags = "--consul", "--token-file", str(token)
+
+    discovery(node, "kv", "put", "app/a", "1", *flags)
+
+    assert "needs the rule register:key:consul/kv/b" in discovery(node, "kv", "delete", "b", *flags, code=1)
+    assert "register:key:consul/kv/app/*" in discovery(node, "whoami", "--token-file", str(token))
+
+
+@pytest.fixture(scope="module")
+def shop(node: Node) -> None:
+    """Register the service shop/cart, of which one instance fails its check."""
+    node.register("cart", "a", "10.0.0.1", "shop", host="h1", tags=["v1"], meta={"k": "1"}, ttl=None)
+    node.register("cart", "b", "10.0.0.2", "shop", host="h2", tags=["v2"], meta={"k": "2"}, ttl=None)
+    failing = {"ports": {"http": free_port()}, "checks": [{"type": "tcp", "interval": 1}], "status": "not_ready"}
+    node.register("cart", "c", "127.0.0.1", "shop", host="n1", ttl=None, **failing)
+
+
+@pytest.mark.parametrize(
+    ("flags", "ids"),
+    [
+        ("--status critical", "c"),
+        ("--status passing", "ab"),
+        ("--status passing --limit 1", "a"),
+        ("--host H2", "b"),
+        ("--host 10.0.0.1", "a"),
+        ("--meta k=2 --limit 1", "b"),
+        ("--meta k=2 --meta other=1", ""),
+    ],
+)
+@pytest.mark.parametrize("name", ["shop/cart", "shop/"])
+def test_instances_are_filtered(node: Node, shop: None, name: str, flags: str, ids: str) -> None:
+    assert "".join(each["id"] for each in as_json(node, "instances", name, *flags.split())["instances"]) == ids
+
+
+def test_operator_finds_the_cause_and_drains_a_host(node: Node, shop: None) -> None:
+    assert "shop" in discovery(node, "namespaces").split()
+    assert "Did you mean shop/cart?" in run_cli("instances", "crat").stderr
+    eventually(lambda: "connection refused" in discovery(node, "instances", "shop/cart"), what="the reason")
+    assert discovery(node, "instances", "shop/cart", "b").split()[-2:] == ["h2", "v2"]
+    assert discovery(node, "drain", "--host", "h2") == "shop/cart/b: ready -> draining\n"
+    assert discovery(node, "undrain", "--host", "h2") == "shop/cart/b: draining -> ready\n"
+
+
+def on_terminal(*arguments: str, typed: str = "", **variables: str) -> str:
+    """Run a command on a pseudo-terminal, and return what that shows."""
+    screen, terminal = pty.openpty()
+    os.write(screen, typed.encode())
+    env = {**os.environ, "TERM": "xterm", "NO_COLOR": "", **variables}
+    shown = b""
+    with subprocess.Popen([PROGRAM, *arguments], stdin=terminal, stdout=terminal, stderr=terminal, env=env):
+        os.close(terminal)
+        with open(screen, "rb", buffering=0) as file, contextlib.suppress(OSError):  # EIO marks the end
+            while data := file.read(4096):
+                shown += data
+    return shown.decode()
+
+
+@pytest.mark.long
+def test_terminal_asks_before_deleting_by_prefix(node: Node) -> None:
+    for key in ("ask/a", "ask/b", "ask/c/d"):
+        discovery(node, "kv", "put", key, "1")
+
+    assert "Delete 3 keys with the prefix 'ask/'?" in on_terminal("kv", "delete", "ask/", "--prefix", typed="\n")
+    assert len(as_json(node, "kv", "list", "ask/")["items"]) == 3
+    assert on_terminal("kv", "delete", "ask/c", "--prefix", "--yes").startswith("deleted 1")
+    assert "deleted 2" in on_terminal("kv", "delete", "ask/", "--prefix", typed="y\n")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("command", [["instances"], ["explain", "--skip-resolver"]], ids=" ".join)
+def test_terminal_shows_statuses_in_color_and_users_text_as_text(node: Node, command: list[str]) -> None:
+    node.request("PUT", "/v1/agent/service/register", {"Name": "paint", "Check": {"TTL": "10m"}})
+    node.request("PUT", "/v1/agent/check/update/service:paint", {"Status": "critical", "Output": "\x1b[2Jfull"})
+
+    colored, plain = on_terminal(*command, "paint"), on_terminal(*command, "paint", NO_COLOR="1")
+
+    assert "\x1b[31mnot_ready\x1b[0m" in colored
+    assert colored.replace("\x1b[31mnot_ready\x1b[0m", "not_ready") == plain
+    assert "\x1b" not in plain
+    assert "\\x1b[2Jfull" in plain
+
+
+def completed(line: str, **variables: str) -> str:
+    """Return what bash offers at the end of a line, and anything else that it prints."""
+    script = f"""eval "$(discovery completion bash)"; COMP_WORDS=({line}); COMP_CWORD=$((${{#COMP_WORDS[@]}} - 1))
+    _discovery_completion discovery; echo -n "${{COMPREPLY[@]}}" """
+    env = {**os.environ, "PATH": f"{PROGRAM.parent}:{os.environ['PATH']}", **variables}
+    return subprocess.check_output(["bash", "--norc", "-c", script], env=env, stderr=subprocess.STDOUT, text=True)
+
+
+@pytest.mark.long
+def test_bash_completes_services_and_namespaces(agent: Node, shop: None) -> None:
+    assert completed("discovery drain shop/c") == "shop/cart"
+    assert completed("discovery instance get -n shop ca") == "cart"
+    assert completed("discovery services -n sh") == "shop"
+
+
+@pytest.mark.long
+def test_bash_completes_nothing_if_the_cluster_does_not_respond() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        started = time.monotonic()
+        assert completed("discovery drain w", DISCOVERY_SERVER=f"http://127.0.0.1:{silent.getsockname()[1]}") == ""
+        assert time.monotonic() - started < 8
+    assert completed("discovery drain w", DISCOVERY_PROFILE="/nonexistent") == ""
+
+
+def test_explain_says_that_the_token_of_the_edge_was_revoked(node: Node, tmp_path: Path) -> None:
+    (token := tmp_path / "token").write_text("joined-edge-gone.secret")
+
+    result = run_cli("explain", "web", "--skip-resolver", "--token-file", str(token), code=1)
+
+    assert "the token of this edge was revoked" in result.stdout.splitlines()[0]

@@ -104,11 +104,11 @@ def test_cache_follows_the_failover_list_and_fails_over_without_a_server(tmp_pat
 def test_instances_shows_origin_and_staleness(node: Node) -> None:
     assert "ORIGIN" not in run(node, "instances web").stdout
     assert run(node, "instances web --site dc1").stdout == run(node, "instances web").stdout
-    assert run(node, "instances web --site East").stdout.endswith("cluster/east\n")
-    assert run(node, "instances old").stdout.endswith("consul/dc0 (stale)\n")
+    assert run(node, "instances web --site East").stdout.endswith("cluster/east  v1\n")
+    assert "  consul/dc0 (stale)" in run(node, "instances old").stdout
     rows = run(node, "instances --site west").stdout.splitlines()[1:]
     assert [row.split()[0] for row in rows] == ["default@west/db/a", "default@west/web/a"]
-    assert all(row.endswith("cluster/west (stale)") for row in rows)
+    assert all("  cluster/west (stale)" in row for row in rows)
     page = json.loads(run(node, "instances --site west --limit 1 --json").stdout)
     assert ([each["service"] for each in page["instances"]], page["next"]) == (["db"], "default@west/db/a")
 

@@ -269,3 +269,15 @@ def test_bad_login_tokens_are_refused_and_leave_no_files(first: Host, new: Host,
         assert message in log_in(tmp_path, text, code=code).stderr
     assert_refused(new, "use this one with `discovery login`", token)
     assert not [*tmp_path.iterdir()]
+
+
+@pytest.mark.long
+def test_init_and_join_print_one_json_document(first: Host, new: Host) -> None:
+    cluster = json.loads(first.set_up("init", "--json").stdout)
+    edge = json.loads(new.set_up("join", cluster["join"]["edge"]["token"], "--edge", "--json").stdout)
+    refused = new.set_up("join", "nonsense", "--json")
+
+    assert cluster["role"] == "node"
+    assert edge["api"] == f"http://127.0.0.1:{new.http_port}"
+    assert refused.stdout == ""
+    assert "error" in json.loads(refused.stderr)

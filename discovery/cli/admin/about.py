@@ -8,7 +8,7 @@ import click
 from click.shell_completion import get_completion_class
 
 from discovery import __version__
-from discovery.cli.common import output
+from discovery.cli.common import aliases, output
 from discovery.cli.common.command import Command
 
 COMPLETION_EPILOG: Final = """\b
@@ -31,7 +31,7 @@ def version(as_json: bool) -> None:
 def help_(context: click.Context, /, names: tuple[str, ...]) -> None:
     """Show the help of a command."""
     context = context.find_root()
-    for name in names:
+    for name in aliases.expand(names, is_terminal=True):
         parent = context.command
         command = parent.get_command(context, name) if isinstance(parent, click.Group) else None
         if command is None:

@@ -15,8 +15,8 @@ from click.core import ParameterSource
 
 from discovery import limits
 from discovery.access import acl, host_tokens, join_token, token_lifecycle
-from discovery.cli.common import options, output
-from discovery.cli.common.command import Group
+from discovery.cli.common import options, output, targets
+from discovery.cli.common.command import Command, Group
 from discovery.cli.setup import join_tokens
 from discovery.cli.setup.layout import Layout, default_layout, rewrite
 from discovery.client import http, profile
@@ -461,3 +461,28 @@ def _holds(file: Path, name: str) -> bool:
         return token_lifecycle.name_of(user_files.read_token(file)) == name
     except user_files.InvalidFile:
         return False
+
+
+@click.command(cls=Command)
+@options.service_argument("service", required=False)
+@options.namespace
+@options.client
+def whoami(service: str | None, namespace: str, as_json: bool, **connection: Any) -> None:
+    """Show the token in use and what it may do.
+
+    With SERVICE, also shows the permissions on that service. Draining its instances needs register, and changing its
+    settings or its split needs operate.
+    """
+    path = http.with_query(http.path("whoami"), {"services": service and str(targets.service(service, namespace))})
+    response = options.request("GET", path, **connection, allow_status=HTTPStatus.NOT_FOUND)
+    body = output.require_success(response, "" if response.ok else "whoami needs release 0.9.0 on the server").json()
+    if as_json:
+        output.print_json(body)
+        return
+    rows = [("server", response.server), ("token", body["name"] or output.token_note() or "none sent or checked")]
+    if body["name"]:
+        rows += [("file", options.token_file_in_use()), ("rules", ", ".join(body["allow"]))]
+        rows += [("expires", body["expires"] or "never")]
+    scopes = {"everything": body["everywhere"], **body["services"]}
+    rows += [(f"on {scope}", ", ".join(granted) or "no permission") for scope, granted in scopes.items()]
+    click.echo(output.fields(rows))

@@ -9,13 +9,13 @@ from typing import Any, Final
 
 import click
 
+from discovery.cli.common import aliases
+
 Sections = Mapping[str, Sequence[str]]
 """Help headings in display order, each with the flags or command names listed under it."""
 
 CONNECTION_SECTION: Final[Sections] = {"Connection options": ("--server", "--ca-file", "--token-file", "--timeout")}
 CONTEXT_SETTINGS: Final = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
-ALIASES: Final = {"del": "delete", "rm": "delete", "ls": "list"}
-"""Other names of a subcommand, in every group that has it."""
 _LEADING_OPTIONS: Final = {"--server": 2, "--ca-file": 2, "--token-file": 2, "--timeout": 2, "--json": 1}
 """The options that may precede a command's name, each with the number of arguments that it occupies."""
 
@@ -69,17 +69,25 @@ class Group(Command, click.Group):
         super().__init__(*args, **kwargs)
         self.command_sections = command_sections or {}
 
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        return self.commands.get(cmd_name) or self.commands.get(ALIASES.get(cmd_name, ""))
-
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Move the connection options that precede a subcommand behind its name, so that it receives them."""
-        end = 0
-        while end < len(args) and (width := _LEADING_OPTIONS.get(args[end].partition("=")[0])):
-            end += 1 if "=" in args[end] else width
-        if 0 < end < len(args) and not args[end].startswith("-"):
-            args = [args[end], *args[:end], *args[end + 1 :]]
+        """Expand an alias, and move the connection options that precede a subcommand behind its name."""
+        before, words = _split_options(args)
+        if words and not words[0].startswith("-"):
+            between, rest = _split_options(words[1:])
+            words = [words[0], *rest]
+            if ctx.parent is None:
+                words = aliases.expand(words, is_terminal=sys.stdout is not None and sys.stdout.isatty())
+            args = [words[0], *before, *between, *words[1:]]
         return super().parse_args(ctx, args)
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Replace click's suggestions, which would offer a command that writes in place of one that reads."""
+        if not (args[0] in self.commands or args[0].startswith("-") or ctx.resilient_parsing):
+            suggestion = aliases.suggestion((self.name or "") if ctx.parent else "", args[0], self.commands)
+            ctx.fail(f"No such command {args[0]!r}. {suggestion}".rstrip())
+        return super().resolve_command(ctx, args)
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         super().format_options(ctx, formatter)
@@ -93,6 +101,14 @@ class Group(Command, click.Group):
             rows += [(name, self.commands[name].get_short_help_str(sys.maxsize)) for name in names]
         with formatter.section("Commands"):
             formatter.write_dl(rows)
+
+
+def _split_options(args: list[str]) -> tuple[list[str], list[str]]:
+    """Return the leading connection options with their values, and the remaining arguments."""
+    end = 0
+    while end < len(args) and (width := _LEADING_OPTIONS.get(args[end].partition("=")[0])):
+        end += 1 if "=" in args[end] else width
+    return args[:end], args[end:]
 
 
 def _report(error: click.UsageError, as_json: bool) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
+import threading
 import time
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
@@ -13,8 +14,10 @@ from typing import Any, Final, TypeVar, cast
 
 import click
 
+from discovery import limits
+from discovery.access import host_tokens
 from discovery.cli.common import output
-from discovery.client import profile
+from discovery.client import http, profile
 from discovery.client.follower import Follower
 from discovery.client.http import API, DEFAULT_SERVER, TIMEOUT_S, Client, InvalidServer, Response, Unreachable
 from discovery.security import client_tls
@@ -24,6 +27,7 @@ from discovery.system import own_address, user_files
 Callback = TypeVar("Callback", bound=Callable[..., Any])
 
 _SETTINGS: Final = "discovery.settings"
+COMPLETION_TIMEOUT_S: Final = 1.0
 
 
 class Duration(click.ParamType[Any]):
@@ -243,6 +247,11 @@ def _read_token(context: click.Context, settings: profile.ConnectionSettings) ->
         raise click.UsageError(f"token file {error}", context) from error
     if not token:  # not an error: `tokens bootstrap > FILE` empties FILE before it runs
         context.meta[output.TOKEN_NOTE] = f"the token file {settings.token_file} is empty, so no token was sent"
+    elif host_tokens.is_of_edge(token):
+        context.meta[output.REFUSAL_NOTE] = (
+            "the token of this edge was revoked; run `discovery tokens join --edge` on a node, and the printed "
+            "command on this host"
+        )
     return token
 
 
@@ -256,7 +265,33 @@ def client(command: Callback) -> Callback:
     return servers(command)
 
 
-namespace = click.option("--namespace", "-n", default="default", show_default=True, metavar="NS", help="Namespace")
+def _complete(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
+    """Complete the name of a service or a namespace. A shell is waiting, so any failure or delay yields no names."""
+    names: list[str] = []
+    given, slash, _ = incomplete.rpartition("/")
+    segments = () if param.name == "namespace" else (given or ctx.params.get("namespace") or "default", "services")
+
+    def fetch() -> None:
+        with contextlib.suppress(Exception):
+            token_file = ctx.params.get("token_file") or ctx.params.get("token")
+            settings = profile.resolve(ctx.params.get("servers") or (), token_file=token_file)
+            _set_ca_file(ctx, param, settings.ca_file)
+            with Client(settings.servers, _read_token(ctx, settings), COMPLETION_TIMEOUT_S / 2) as client:
+                body = client.get(f"{http.path('namespaces', *segments)}?limit={limits.LIST_LIMIT_MAX}").json()
+            names.extend(
+                [given + slash + each["name"] for each in body["services"]] if segments else body["namespaces"]
+            )
+
+    thread = threading.Thread(target=fetch, daemon=True)  # a timeout of the client does not cover a name lookup
+    thread.start()
+    thread.join(COMPLETION_TIMEOUT_S)
+    return [name for name in names if name.startswith(incomplete) and name.isprintable()]
+
+
+service_argument = functools.partial(click.argument, shell_complete=_complete)
+namespace = click.option(
+    "--namespace", "-n", default="default", show_default=True, metavar="NS", shell_complete=_complete, help="Namespace"
+)
 strong = click.option("--strong", is_flag=True, help="Use a linearizable read, confirmed by the leader")
 lease = click.option("--lease", metavar="ID", help="Fail unless the instance is held by this lease")
 if_revision = click.option(

@@ -20,17 +20,40 @@ from discovery.client.problem import format_problem, printable
 
 TOKEN_NOTE: Final = "discovery.token_note"  # noqa: S105 -- a key, not a secret
 """Key in ``click.Context.meta`` for the reason why a configured token is not sent."""
+REFUSAL_NOTE: Final = "discovery.refusal_note"
+"""Key in ``click.Context.meta`` for what it means if the token is refused."""
 TOKEN_HINT: Final = (
     "pass a valid token with --token-file, DISCOVERY_TOKEN_FILE or DISCOVERY_TOKEN. "  # noqa: S105 -- not a secret
     "On a node's host, DATA_DIR/operator-token is valid for that node"
 )
+PERMISSION_HINT: Final = (
+    "`discovery whoami` shows the token in use. On a node, `discovery tokens create NAME --allow RULE` creates "
+    "another; pass it with --token-file"
+)
+_STATUS_HEADINGS: Final = ("STATUS", "STATE", "READY", "ALIVE")
+_COLORS: Final = {
+    **dict.fromkeys(("ready", "alive", "current", "healthy", "yes"), "green"),
+    **dict.fromkeys(("draining", "maintenance", "degraded", "incomplete", "stale"), "yellow"),
+    **dict.fromkeys(("not_ready", "down", "failed", "disconnected", "no"), "red"),
+}
+
+
+def colored(status: str) -> str:
+    """Return a status in its color if stdout is a terminal that wants color. Other text is returned unchanged."""
+    color = _COLORS.get(status)
+    is_wanted = not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
+    return click.style(status, fg=color) if color and is_wanted and sys.stdout and sys.stdout.isatty() else status
 
 
 def table(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
-    """Format rows as aligned columns under headings. ``None`` is printed as ``-``."""
+    """Format rows as aligned columns under headings. ``None`` is printed as ``-``, and a status has its color."""
     cells = [list(headings), *([printable(value) for value in row] for row in rows)]
     widths = [max(len(row[column]) for row in cells) for column in range(len(headings))]
-    lines = ("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)) for row in cells)
+
+    def pad(cell: str, heading: str, width: int) -> str:
+        return (colored(cell) if heading in _STATUS_HEADINGS else cell) + " " * (width - len(cell))
+
+    lines = ("  ".join(map(pad, row, headings, widths)) for row in cells)
     return "\n".join(line.rstrip() for line in lines)
 
 
@@ -44,6 +67,11 @@ def fields(pairs: Iterable[tuple[str, object]]) -> str:
     cells = [(name, printable(value)) for name, value in pairs]
     width = max(len(name) for name, _ in cells)
     return "\n".join(f"{name.ljust(width)}  {value}" for name, value in cells)
+
+
+def shortened(text: str, chars_max: int) -> str:
+    """Return a text, or its start and an ellipsis if it is too long."""
+    return text if len(text) <= chars_max else f"{text[: chars_max - 1]}…"
 
 
 def instance_name(instance: Mapping[str, Any]) -> str:
@@ -84,9 +112,9 @@ def require_success(response: Response, hint: str = "") -> Response:
     """Return a successful response. Otherwise print its error, followed by ``hint``, and exit with 1."""
     if not response.ok:
         if response.status == HTTPStatus.UNAUTHORIZED:
-            hint = hint or _token_note() or TOKEN_HINT
+            hint = hint or refusal_note() or TOKEN_HINT
         elif response.status == HTTPStatus.FORBIDDEN:
-            hint = hint or _token_note()
+            hint = hint or token_note() or (PERMISSION_HINT if b"have permission" in response.body else "")
         problem = None
         with contextlib.suppress(ValueError):
             problem = response.json()
@@ -98,14 +126,27 @@ def require_success(response: Response, hint: str = "") -> Response:
     return response
 
 
-def _token_note() -> str:
+def token_note() -> str:
+    """Return the reason why a configured token is not sent, or an empty string."""
     context = click.get_current_context(silent=True)
     return "" if context is None else str(context.meta.get(TOKEN_NOTE, ""))
+
+
+def refusal_note() -> str:
+    """Return what is known about the cause of a 401, or an empty string."""
+    context = click.get_current_context(silent=True)
+    return token_note() or ("" if context is None else str(context.meta.get(REFUSAL_NOTE, "")))
 
 
 def warn(message: str) -> None:
     """Print a warning on stderr."""
     note(f"warning: {message}")
+
+
+def hint(message: str) -> None:
+    """Print a hint on stderr, except with ``--json``, where a program reads the output."""
+    if not click.get_current_context().params.get("as_json"):
+        note(f"hint: {message}")
 
 
 def warn_if_token_is_public() -> None:

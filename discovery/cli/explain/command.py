@@ -66,7 +66,7 @@ Examples:
   discovery explain api --from web
   discovery explain v1.web.service.consul --json""",
 )
-@click.argument("name", callback=_parse_name)
+@options.service_argument("name", callback=_parse_name)
 @options.namespace
 @click.option(
     "--from", "origin", metavar="IP|SERVICE", callback=_parse_client,
@@ -93,7 +93,7 @@ def explain(
     as_json: bool,
     **connection: Any,
 ) -> None:
-    """Explain why a name does or does not resolve.
+    """Explain why a service is down, or how a name resolves.
 
     NAME is a short name (web, web.default, default/web), a full name, an alias, a Consul name or any other DNS name.
     The result lists the instances with their checks, the rules that chose among them, recent removals and similar
@@ -109,6 +109,7 @@ def explain(
             output.fail(str(error))
     if not skip_resolver and client_ip is None and position is None and not caller:
         facts.host = collect.inspect_host(facts, collect.system_resolver)
+    facts.refusal_note = output.refusal_note()
     explanation = diagnosis.diagnose(facts)
     if as_json:
         output.print_json(dataclasses.asdict(explanation))

@@ -136,7 +136,7 @@ def _verdict(facts: Facts, resolves: bool | None, findings: list[Finding]) -> st
     name = facts.target.name
     if not resolves:
         outcome = f"Cannot tell whether {name} resolves." if resolves is None else f"{name} does not resolve."
-        reasons = [*findings[:1], *(finding for finding in findings[1:] if finding.code == "stale")]
+        reasons = [*findings[:1], *(finding for finding in findings[1:] if finding.code in ("edge_token", "stale"))]
         return " ".join([outcome, *(finding.message for finding in reasons)])
     if facts.target.kind == "outside" and facts.host and facts.host.name:
         return f"{name} resolves to {brief(facts.host.name.addresses)}, outside the cluster's zones."
@@ -151,7 +151,7 @@ def _verdict(facts: Facts, resolves: bool | None, findings: list[Finding]) -> st
         verdict += " (each answer has one group of the split)"
     if any(code.startswith("resolver_") for code in codes):
         verdict += " in the cluster, but not with this host's resolver"
-    failing = (finding.message for finding in findings if finding.code == "probe_failed")
+    failing = (finding.message for finding in findings if finding.code in ("probe_failed", "edge_token"))
     return " ".join([verdict if verdict.endswith(".") else f"{verdict}.", *failing])
 
 
@@ -173,8 +173,16 @@ def _similar(facts: Facts) -> list[str]:
 
 
 def _about_server(facts: Facts) -> Iterator[Finding]:
+    for each in (facts.cluster or {}).get("conditions", ()):
+        if each["name"] == "token":
+            yield Finding(
+                "warning", "edge_token", f"The edge {facts.server} {each['what']}.", f"Remedy: {each['remedy']}."
+            )
     for gap in facts.gaps:
         message = f"Cannot read {gap.what}: {gap.detail or f'status {gap.status}'}"
+        if gap.status == HTTPStatus.UNAUTHORIZED and facts.refusal_note:
+            yield Finding("warning", "permission", f"Cannot read {gap.what}: {facts.refusal_note}.")
+            break
         if gap.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
             target = facts.target
             needs_all = gap.what == "the DNS answer" and (target.consul_zone or not target.service)
@@ -204,6 +212,7 @@ def _about_hosts(facts: Facts, resolves: bool | None) -> list[Finding]:
         Finding("warning", "host_condition", f"The host {host} {each['what']}.", f"Remedy: {each['remedy']}.")
         for host in sorted(facts.conditions, key=lambda host: host not in own)
         for each in facts.conditions[host]
+        if each["name"] != "token"  # see _about_server
         if (host in own and each["kind"] == "problem") or (not resolves and each["name"] in _REGISTERING)
     ]
     return findings[:CONDITIONS_MAX]

@@ -87,6 +87,7 @@ class Facts:
         absent_callers: it and the entries of ``allow_from`` that match no service, each with similar names.
         identity_refusal: the server's reason why the cluster issues no identities.
         conditions: the conditions of the hosts that have any, by host.
+        refusal_note: what is known about the client's token, in case the server refuses it.
     """
 
     target: Target
@@ -120,6 +121,7 @@ class Facts:
     absent_callers: dict[str, list[str]] = field(default_factory=dict)
     identity_refusal: str = ""
     conditions: dict[str, list[Json]] = field(default_factory=dict)
+    refusal_note: str = ""
 
     @property
     def other_site(self) -> str:

@@ -140,7 +140,7 @@ def report(facts: Facts, instance: Json) -> InstanceReport:
     result, lease = facts.results.get(instance["id"], {}), instance["lease"] or {}
     ttl_s, remaining_s = lease.get("ttl"), lease.get("remaining")
     excluded = mismatch(facts, instance)
-    cause, reason = excluded or _health(facts, instance, result)
+    cause, reason = excluded or why(instance, result, facts.events)
     outcome = facts.outcomes.get(instance["id"], {})
     if rule := outcome.get("rule"):
         cause = cause or _EXCLUSIONS.get(rule, str(rule))
@@ -165,7 +165,8 @@ def report(facts: Facts, instance: Json) -> InstanceReport:
     )
 
 
-def _health(facts: Facts, instance: Json, result: Json) -> tuple[str, str]:
+def why(instance: Json, result: Json, events: list[Json]) -> tuple[str, str]:
+    """Return the cause and the reason of an instance's status, given its check results and its service's events."""
     status, checks = instance["status"], result.get("checks", [])
     failing = [check for check in checks if check["status"] == "critical"]
     if status != "ready" and (instance.get("mirror") or instance.get("site")):
@@ -175,7 +176,7 @@ def _health(facts: Facts, instance: Json, result: Json) -> tuple[str, str]:
     if status == "maintenance":
         return _why_in_maintenance(checks)
     if status != "ready":
-        return _why_not_ready(facts, instance, checks, failing)
+        return _why_not_ready(instance, checks, failing, events)
     if result.get("braked"):
         return "braked", "has an expired lease, but min_healthy keeps it"
     if failing:
@@ -209,7 +210,7 @@ def _why_in_maintenance(checks: list[Json]) -> tuple[str, str]:
     return "consul_maintenance", f"is in maintenance{notes}"
 
 
-def _why_not_ready(facts: Facts, instance: Json, checks: list[Json], failing: list[Json]) -> tuple[str, str]:
+def _why_not_ready(instance: Json, checks: list[Json], failing: list[Json], events: list[Json]) -> tuple[str, str]:
     if any(check["type"] == "agent" for check in failing):
         return "agent_failed", f"is on the agent {instance.get('node', '')}, which has failed"
     if failing:
@@ -217,7 +218,7 @@ def _why_not_ready(facts: Facts, instance: Json, checks: list[Json], failing: li
         return cause, f"fails a check: {_describe(failing[0])}"
     if not instance.get("checks"):
         return "not_ready", "was set to not_ready"
-    events = [event for event in facts.events if event["id"] == instance["id"]]
+    events = [event for event in events if event["id"] == instance["id"]]
     if events and events[-1]["kind"] == "check_failed":
         return "check_failing", f"fails a check: {events[-1]['detail']}"
     agent = next((check["agent"] for check in checks if check["agent"]), None)

@@ -20,6 +20,12 @@ _LIST_CHARS: Final = 118  # per line of a list
 _EXCLUSIONS: Final = {"split": "no share", "priority": "standby", "locality": "farther tier"}
 
 
+class _TableRow(str):
+    """A line of :func:`output.table`, which has escaped the cells and may have added color."""
+
+    __slots__ = ()
+
+
 def render(explanation: Explanation) -> str:
     """Return the verdict, followed by each section that has content."""
     sections = {
@@ -41,7 +47,7 @@ def render(explanation: Explanation) -> str:
 
 
 def _line(text: str) -> str:
-    return printable(text if len(text) <= LINE_CHARS_MAX else text[: LINE_CHARS_MAX - 1] + "…")
+    return text if isinstance(text, _TableRow) else printable(output.shortened(text, LINE_CHARS_MAX))
 
 
 def _answers(explanation: Explanation) -> Iterator[str]:
@@ -92,8 +98,8 @@ def _instances(explanation: Explanation) -> Iterator[str]:
     rows = [
         (
             report.id,
-            output.addresses({"addresses": report.addresses, "networks": report.networks}),
-            output.ports(report.ports),
+            _line(output.addresses({"addresses": report.addresses, "networks": report.networks})),
+            _line(output.ports(report.ports)),
             report.status,
             *result,
             _lease(report),
@@ -103,7 +109,7 @@ def _instances(explanation: Explanation) -> Iterator[str]:
     heading, *lines = output.table(("ID", "ADDRESSES", "PORTS", "STATUS", *headings, "LEASE"), rows).split("\n")
     yield heading
     for report, line in zip(reports, lines, strict=True):
-        yield line
+        yield _TableRow(line)
         if report.reason:
             yield f"  {report.reason}"
         for check in report.checks:
@@ -135,7 +141,7 @@ def _lease(report: InstanceReport) -> str:
     if report.cause == "braked" or report.remaining_s == 0:
         return "expired"
     if report.last_heartbeat_s is None:
-        return "time left unknown (needs a node with a leader)"
+        return "time left unknown at this server (ask a node that has a leader)"
     return f"last heartbeat {report.last_heartbeat_s:.1f} s ago, {report.remaining_s:.1f} s left"
 
 

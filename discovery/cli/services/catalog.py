@@ -1,4 +1,4 @@
-"""``services``, ``instances``, ``resolve`` and ``events``: read-only queries of the catalog."""
+"""``namespaces``, ``services``, ``instances``, ``resolve`` and ``events``: read-only queries of the catalog."""
 
 from __future__ import annotations
 
@@ -11,8 +11,10 @@ from typing import Any, Final
 
 import click
 
+from discovery import limits
 from discovery.cli.common import options, output, syncs, targets
 from discovery.cli.common.command import Command
+from discovery.cli.services import listing
 from discovery.client import http
 from discovery.client.problem import printable
 from discovery.model import STATUSES
@@ -58,6 +60,21 @@ def _print_next_page_hint(body: Mapping[str, Any]) -> None:
 
 
 @click.command(cls=Command)
+@options.limit
+@options.after
+@options.client
+def namespaces(limit: int | None, after: str | None, as_json: bool, **connection: Any) -> None:
+    """List the namespaces."""
+    with http.Client(**connection) as client:
+        body = _get(client, http.path("namespaces"), {"limit": limit, "after": after})
+    if as_json:
+        output.print_json(body)
+        return
+    click.echo(output.table(("NAMESPACE",), zip(body["namespaces"])))
+    _print_next_page_hint(body)
+
+
+@click.command(cls=Command)
 @options.namespace
 @_site
 @options.limit
@@ -70,6 +87,7 @@ def services(
     """List the services in a namespace.
 
     HELD BACK counts expired instances that the service's eviction brake (min_healthy) keeps registered.
+    `discovery instances SERVICE` shows why an instance is not ready.
     """
     query = {"limit": limit, "after": after, "consistency": "strong" if strong else None}
     with http.Client(**connection) as client:
@@ -85,6 +103,8 @@ def services(
         (service["name"], service["instances"], service["ready"], service.get("braked") or None) for service in entries
     ]
     click.echo(output.table(("SERVICE", "INSTANCES", "READY", "HELD BACK"), rows))
+    if not entries and not after:
+        output.hint(f"the namespace {namespace} has no services; `discovery namespaces` lists those for --namespace")
     _warn_if_stale(response, namespace)
     _print_next_page_hint(body)
 
@@ -95,44 +115,65 @@ def services(
 Examples:
   discovery instances web --status ready --tag v2
   discovery instances web --site east
-  discovery instances     # all services in all namespaces""",
+  discovery instances --status critical   # in all services and namespaces
+  discovery instances --host worker-1
+  discovery instances prod/               # all services in one namespace
+
+To act on what it shows, see `discovery drain` and `discovery service split`.""",
 )
-@click.argument("service", required=False)
+@options.service_argument("service", required=False)
+@click.argument("instance_id", metavar="[ID]", required=False)
 @options.namespace
 @_site
-@click.option("--status", type=options.Choice(STATUSES), help="List only instances with this status")
+@click.option("--status", type=options.Choice(listing.STATUS_WORDS), metavar="STATUS",
+              help=f"List only instances with this status: {', '.join(listing.STATUS_WORDS)}")  # fmt: skip
 @click.option("--tag", metavar="TAG", help="List only instances with this tag")
+@click.option("--host", metavar="NAME", help="List only instances on the host with this name or address")
+@click.option("--meta", type=options.Pair(), multiple=True, metavar="KEY=VALUE",
+              help="List only instances with this metadata (repeatable)")  # fmt: skip
 @options.limit
 @options.after
 @options.strong
 @options.client
 def instances(
-    service: str | None, namespace: str, site: str, status: str | None, tag: str | None, limit: int | None,
-    after: str | None, strong: bool, as_json: bool, **connection: Any,
+    service: str | None, instance_id: str | None, namespace: str, site: str, status: str | None, tag: str | None,
+    host: str | None, meta: Sequence[tuple[str, str]], limit: int | None, after: str | None, strong: bool,
+    as_json: bool, **connection: Any,
 ) -> None:  # fmt: skip
-    """List the instances of one service or of all services.
+    """List instances, their hosts, and why they are not ready.
 
-    ORIGIN is the sync that has mirrored an instance, marked as stale while it cannot reach its source.
+    Without SERVICE, lists those of all namespaces. ORIGIN is the sync that has mirrored an instance, marked as stale
+    while it cannot reach its source.
     """
-    query = {"status": status, "tag": tag, "limit": limit, "after": after}
+    query = {"status": status if status in STATUSES else None, "tag": tag, "limit": limit, "after": after}
     query["consistency"] = "strong" if strong else None
+    filters = [listing.UI_STATUSES[status]] if status and status not in STATUSES else []
+    filters += [lambda each: all(each["meta"].get(key) == value for key, value in meta)] if meta else []
+    target = None
     with http.Client(**connection) as client:
-        if service:
-            target = targets.service(service, namespace)
-            path = target._replace(namespace=_at_site(client, target.namespace, site)).path("instances")
-            body = _get(client, path, query)
+        if service and service.endswith("/") and instance_id is None:
+            only = _at_site(client, service[:-1].lower(), site)
+            filters.append(lambda each: each["namespace"] == only)
+        elif service:
+            target, instance_id = targets.instance_or_service(service, instance_id, namespace)
+            target = target._replace(namespace=_at_site(client, target.namespace, site))
+            filters += [lambda each: each["id"] == instance_id] if instance_id else []
         elif site:
-            body = _instances_of_site(client, site, query)
-        else:
-            body = _get(client, http.path("instances"), query)
+            only = sites.split(_at_site(client, "default", site))[1]
+            filters.append(lambda each: sites.split(each["namespace"])[1] == only)
+        filters += [] if host is None else [listing.on_host(client, host)]
+        body = _matching(client, target, query, filters)
         if as_json:
             output.print_json(body)
             return
-        entries = _with_origins(client, body["instances"])
-    extra = ["host", "locality"] if any(instance.get("locality") for instance in entries) else []
-    extra += ["origin"] if any("origin" in instance for instance in entries) else []
-    headings = ("INSTANCE", "ADDRESSES", "PORTS", "STATUS", "LEASE", "LEFT", *map(str.upper, extra))
-    click.echo(output.table(headings, [(*_row(instance), *map(instance.get, extra)) for instance in entries]))
+        listing.add_reasons(client, body["instances"])
+        click.echo(_instance_table(_with_origins(client, body["instances"])))
+        if service in ("list", "ls") and not body["instances"]:
+            output.hint(f"{service} was taken for a service; to list all instances, run `discovery instances`")
+        elif target and not body["instances"]:
+            listing.hint_if_unknown(client, target)
+    if not service and targets.has_namespace_flag():
+        output.hint(f"--namespace needs SERVICE; for one namespace, run `discovery instances {namespace}/`")
     _print_next_page_hint(body)
 
 
@@ -140,15 +181,32 @@ def _get(client: http.Client, path: str, query: Mapping[str, object]) -> Any:
     return output.require_success(options.send(client, "GET", http.with_query(path, query))).json()
 
 
-def _instances_of_site(client: http.Client, site: str, query: Mapping[str, object]) -> Any:
-    """Return the next page of all instances that has any of a site, without those of the other sites."""
-    site = sites.split(_at_site(client, "default", site))[1]
+def _matching(
+    client: http.Client, service: targets.Service | None, query: Mapping[str, Any], filters: Sequence[listing.Filter]
+) -> Any:
+    """Return a page of the instances that pass the filters, which may take many pages of the API to fill."""
+    path = service.path("instances") if service else http.path("instances")
+    body, found = _get(client, path, query), []
+    limit = query["limit"] or limits.LIST_LIMIT_DEFAULT
     while True:
-        body = _get(client, http.path("instances"), query)
-        body["instances"] = [each for each in body["instances"] if sites.split(each["namespace"])[1] == site]
-        if body["instances"] or "next" not in body:
-            return body
-        query = {**query, "after": body["next"]}
+        found += [each for each in body["instances"] if all(passes(each) for passes in filters)]
+        if not filters or len(found) >= limit or "next" not in body:
+            break
+        body = _get(client, path, {**query, "after": body["next"], "limit": limits.LIST_LIMIT_MAX})
+    if len(found) > limit:
+        body["next"] = found[limit - 1]["id"] if service else output.instance_name(found[limit - 1])
+    return body | {"instances": found[:limit]}
+
+
+def _instance_table(entries: Sequence[Mapping[str, Any]]) -> str:
+    """Format instances. A column after LEFT appears only if an instance has a value for it."""
+    entries = [{**instance, "tags": ",".join(instance["tags"])} for instance in entries]
+    extra = ["host", "locality"] if any(instance.get("locality") for instance in entries) else []
+    for name in ("origin", "host", "tags", "reason"):
+        if name not in extra and any(instance.get(name) for instance in entries):
+            extra.append(name)
+    headings = ("INSTANCE", "ADDRESSES", "PORTS", "STATUS", "LEASE", "LEFT", *map(str.upper, extra))
+    return output.table(headings, [(*_row(instance), *map(instance.get, extra)) for instance in entries])
 
 
 def _with_origins(client: http.Client, entries: Sequence[dict[str, Any]]) -> Sequence[dict[str, Any]]:
@@ -184,7 +242,7 @@ Examples:
   discovery resolve _http._tcp.web.default.svc.cluster.local SRV
   discovery resolve web.default.svc.cluster.local --from 10.1.0.20""",
 )
-@click.argument("name")
+@options.service_argument("name")
 @click.argument("type", default="A")
 @options.namespace
 @click.option(
@@ -280,7 +338,7 @@ Examples:
   discovery events web --since 10m
   discovery events default/web/web-0 --since 41""",
 )
-@click.argument("target", metavar="[SERVICE]", required=False)
+@options.service_argument("target", metavar="[SERVICE]", required=False)
 @click.option("--namespace", "-n", metavar="NS", help="Show only events in this namespace")
 @click.option("--service", metavar="SVC", help="Show only events of this service")
 @click.option(

@@ -11,6 +11,7 @@ import click
 from discovery import validation
 from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import Command, Group
+from discovery.cli.services import listing
 from discovery.client import http
 from discovery.model import OWN_SERVICE
 from discovery.naming import sites
@@ -29,10 +30,12 @@ def selection_options(command: Callback) -> Callback:
     """Add the arguments and options that select instances, and the connection options."""
     for option in reversed(
         (
-            click.argument("service", required=False),
+            options.service_argument("service", required=False),
             click.argument("instance_id", metavar="[ID]", required=False),
             options.namespace,
             click.option("--all", "select_all", is_flag=True, help="Select every instance of SERVICE"),
+            click.option("--host", metavar="NAME",
+                         help="Select the instances on this host: of SERVICE, or else of every service"),
             click.option("--address", "-a", type=options.Address(), metavar="IP",
                          help="Select the instances with this address, or this host's on an interface or in a "
                               "CIDR: of SERVICE, or else of every service"),
@@ -50,13 +53,15 @@ def selection_options(command: Callback) -> Callback:
 Examples:
   discovery drain web web-0
   discovery drain default/web/web-0 --visible cluster
-  discovery drain --address 10.0.0.7   # everything on one host""",
+  discovery drain --host worker-1      # everything on one host
+  discovery drain --address 10.0.0.7   # everything with one address""",
 )
 @selection_options
 def drain(**selection: Any) -> None:
-    """Take instances out of DNS until `undrain`.
+    """Take instances or a whole host out of DNS until `undrain`.
 
-    They stay registered with the status draining. An instance in maintenance is left as it is.
+    They stay registered with the status draining. An instance in maintenance is left as it is. `discovery instances`
+    shows their IDs and hosts.
     """
     _change("draining", None, **selection)
 
@@ -155,15 +160,15 @@ def _service_of(instance: Mapping[str, Any]) -> targets.Service:
 
 def _select(
     client: http.Client, service: str | None, instance_id: str | None, namespace: str, select_all: bool,
-    address: str | Mapping[str, str] | None,
+    address: str | Mapping[str, str] | None, host: str | None,
 ) -> list[Mapping[str, Any]]:  # fmt: skip
     """Return the selected instances, from a linearizable read.
 
     An address selects the instances of another site only with its namespace, because sites may use the same addresses.
     """
     if service is None:
-        if address is None or select_all:
-            raise click.UsageError("give SERVICE ID, SERVICE --all, or --address IP")
+        if (address is None) == (host is None) or select_all:
+            raise click.UsageError("give SERVICE ID, SERVICE --all, --host NAME or --address IP")
         only = namespace.lower() if targets.has_namespace_flag() else None
         instances = [
             instance
@@ -173,18 +178,21 @@ def _select(
         ]
     else:
         target, instance_id = targets.instance_or_service(service, instance_id, namespace)
-        if (instance_id is not None) + select_all + (address is not None) != 1:
-            raise click.UsageError(f"give exactly one of ID, --all and --address; see `discovery instances {target}`")
+        if (instance_id is not None) + select_all + (address is not None) + (host is not None) != 1:
+            choices = "ID, --all, --host and --address"
+            raise click.UsageError(f"give exactly one of {choices}; see `discovery instances {target}`")
         if instance_id is not None:
             response = options.send(client, "GET", f"{target.path('instances', instance_id)}?consistency=strong")
             if response.status == HTTPStatus.NOT_FOUND:
                 output.fail(f"no instance {target}/{instance_id}", hint=f"see `discovery instances {target}`")
             return [output.require_success(response).json()]
         instances = list(_list(client, target.path("instances")))
+    if host is not None:
+        return list(filter(listing.on_host(client, host), instances))
     if isinstance(address, Mapping):
         address = address["address"]
-    host = None if address is None else validation.canonical_host(address)
-    return [instance for instance in instances if host is None or host in instance["addresses"]]
+    wanted = None if address is None else validation.canonical_host(address)
+    return [instance for instance in instances if wanted is None or wanted in instance["addresses"]]
 
 
 def _list(client: http.Client, path: str) -> Iterator[Mapping[str, Any]]:

@@ -100,7 +100,7 @@ If another address already has the default id, the id is ADDRESS-PORT, so that b
         **CONNECTION_SECTION,
     },
 )
-@click.argument("service")
+@options.service_argument("service")
 @registration_options
 @agent_checks.check_options
 @click.option(
@@ -176,7 +176,7 @@ Examples:
   discovery deregister web web-0
   discovery deregister default/web/web-0""",
 )
-@click.argument("service")
+@options.service_argument("service")
 @click.argument("instance_id", metavar="[ID]", required=False)
 @options.namespace
 @options.lease
@@ -213,7 +213,7 @@ def deregister(
 Example:
   discovery heartbeat web web-0 --lease 00a1b2c3d4e5f607""",
 )
-@click.argument("service")
+@options.service_argument("service")
 @click.argument("instance_id", metavar="[ID]", required=False)
 @options.namespace
 @options.lease

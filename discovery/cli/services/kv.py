@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import os
+import sys
+from http import HTTPStatus
 from typing import Any, Final
 
 import click
@@ -12,11 +15,13 @@ from discovery import limits
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Group
 from discovery.cli.common.targets import key_path
-from discovery.cli.services import kv_transfer
+from discovery.cli.services import kv_space, kv_transfer
 from discovery.client import http
+from discovery.keys import consul_names, kv_entry
 from discovery.system import user_files
 
 _TOO_MANY_KEYS: Final = 413
+ATTEMPTS_MAX: Final = 10
 
 
 @click.group(
@@ -28,6 +33,7 @@ Examples:
   discovery kv put config/logo --file logo.png --if-revision 0   # only if the key is new
   discovery kv get config/color
   discovery kv list config/
+  discovery kv get --consul config/color   # the key that Consul clients see
   discovery kv delete config/ --prefix
   discovery kv export config/ > config.json
   discovery kv import config.json""",
@@ -38,23 +44,38 @@ def kv() -> None:
 
 @kv.command("get")
 @click.argument("key")
+@kv_space.option
 @options.strong
 @options.client
-def get(key: str, strong: bool, as_json: bool, **connection: Any) -> None:
+def get(key: str, consul: bool, strong: bool, as_json: bool, **connection: Any) -> None:
     """Print the value of KEY.
 
     The value is written to stdout unchanged. With --json, it is base64-encoded and accompanied by its revision, version
     and lease.
     """
     query = {"consistency": "strong" if strong else None}
-    response = options.request("GET", http.with_query(key_path(key), query), **connection)
+    path = http.with_query(key_path(kv_space.stored(key, consul)), query)
+    response = options.request("GET", path, **connection, allow_status=HTTPStatus.NOT_FOUND)
+    output.require_success(response, "" if response.ok else _other_space(key, consul, False, connection))
+    kv_space.note_if_stored_form(key, consul)
     if not as_json:
-        click.echo(response.body, nl=False)
+        click.echo(kv_space.entry(response.body).value if consul else response.body, nl=False)
         return
     names = ("revision", "create_revision", "version")
     entry: dict[str, object] = {"key": key, "value_base64": base64.b64encode(response.body).decode()}
     entry |= {name: int(response.headers[f"x-key-{name.replace('_', '-')}"]) for name in names}
-    output.print_json(entry | {"lease": response.headers.get("x-key-lease") or None})
+    entry["lease"] = response.headers.get("x-key-lease") or None
+    output.print_json(kv_space.as_consul(entry) | {"key": key} if consul else entry)
+
+
+def _other_space(key: str, consul: bool, prefix: bool, connection: dict[str, Any]) -> str:
+    """Return a hint if the key space that the user did not choose has the key or the prefix."""
+    path = key_path(kv_space.stored(key, not consul, prefix)) + ("?prefix=true&limit=1" if prefix else "")
+    with contextlib.suppress(http.Unreachable), http.Client(**connection) as client:
+        response = client.get(path)
+        if response.ok and (not prefix or response.json()["items"]):
+            return "a native key matches; omit --consul" if consul else "a Consul key matches; add --consul"
+    return ""
 
 
 @kv.command("put")
@@ -62,45 +83,97 @@ def get(key: str, strong: bool, as_json: bool, **connection: Any) -> None:
 @click.argument("value", required=False)
 @click.option("--file", "source", metavar="FILE", help="Read the value from FILE; - means stdin")
 @click.option("--lease", metavar="ID", help="Delete the key when this lease ends")
+@kv_space.option
 @options.if_revision
 @options.client
 def put(
-    key: str, value: str | None, source: str | None, lease: str | None, if_revision: int | None, as_json: bool,
-    **connection: Any,
+    key: str, value: str | None, source: str | None, lease: str | None, consul: bool, if_revision: int | None,
+    as_json: bool, **connection: Any,
 ) -> None:  # fmt: skip
     """Set KEY to VALUE or to the contents of a file.
 
-    A VALUE of - reads stdin. The bytes are stored unchanged, including a final newline.
+    A VALUE of - reads stdin. The bytes are stored unchanged, including a final newline. A Consul key keeps its flags
+    and its lock.
     """
     if (value is None) == (source is None):
         raise click.UsageError("give either a VALUE or --file")
+    if consul and lease:
+        raise click.UsageError("--lease does not apply to a Consul key")
     data = os.fsencode(value or "")
     if source is not None or value == user_files.STDIN:
         try:
             data = user_files.read_bytes(user_files.STDIN if source is None else source, stdin=True)
         except user_files.InvalidFile as error:
             raise click.UsageError(str(error)) from error
-    path = http.with_query(key_path(key), {"lease": lease, "if_revision": if_revision})
-    body = options.request("PUT", path, data, **connection).json()
+    path = key_path(kv_space.stored(key, consul))
+    with http.Client(**connection) as client:
+        if consul:
+            response = _put_consul(client, path, data, if_revision)
+        else:
+            query = {"lease": lease, "if_revision": if_revision}
+            response = options.send(client, "PUT", http.with_query(path, query), data)
+    body = output.require_success(response).json()
+    kv_space.note_if_stored_form(key, consul)
     output.print_json(body) if as_json else click.echo(f"revision {body['revision']}")
+
+
+def _put_consul(client: http.Client, path: str, value: bytes, if_revision: int | None) -> http.Response:
+    """Replace the value with compare-and-swap, so that a concurrent change of the flags or the lock is not undone."""
+    if len(value) > limits.CONSUL_VALUE_BYTES_MAX:
+        output.fail(f"the value must be at most {limits.CONSUL_VALUE_BYTES_MAX} bytes")
+    for _ in range(ATTEMPTS_MAX if if_revision is None else 1):
+        current = options.send(client, "GET", f"{path}?consistency=strong")
+        old = kv_space.entry(b"" if current.status == HTTPStatus.NOT_FOUND else output.require_success(current).body)
+        revision = current.headers.get("x-key-revision", 0) if if_revision is None else if_revision
+        data = kv_entry.written(old, value, old.flags).encoded()
+        response = options.send(client, "PUT", f"{path}?if_revision={revision}", data)
+        if response.status != HTTPStatus.PRECONDITION_FAILED:
+            break
+    return response
 
 
 @kv.command("delete")
 @click.argument("key")
 @click.option("--prefix", is_flag=True, help="Delete every key that starts with KEY")
+@click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation")
+@kv_space.option
 @options.if_revision
 @options.client
-def delete(key: str, prefix: bool, if_revision: int | None, as_json: bool, **connection: Any) -> None:
+def delete(
+    key: str, prefix: bool, yes: bool, consul: bool, if_revision: int | None, as_json: bool, **connection: Any
+) -> None:
     """Delete KEY, or all keys with a prefix.
 
-    Also succeeds if the key does not exist. A very large number of keys is deleted in several transactions.
+    Also succeeds if the key does not exist. A very large number of keys is deleted in several transactions. On a
+    terminal, --prefix asks first.
     """
+    stored = kv_space.stored(key, consul, prefix)
+    is_interactive = all(stream and stream.isatty() for stream in (sys.stdin, sys.stdout, sys.stderr))
+    if prefix and is_interactive and not (yes or as_json):
+        _confirm(key, stored, connection)
     query = {"prefix": "true" if prefix else None, "if_revision": if_revision}
     response = options.request(
-        "DELETE", http.with_query(key_path(key), query), **connection, allow_status=_TOO_MANY_KEYS
+        "DELETE", http.with_query(key_path(stored), query), **connection, allow_status=_TOO_MANY_KEYS
     )
-    body = _delete_in_batches(key, connection) if response.status == _TOO_MANY_KEYS else response.json()
+    body = _delete_in_batches(stored, connection) if response.status == _TOO_MANY_KEYS else response.json()
     output.print_json(body) if as_json else click.echo(f"deleted {body['deleted']}, revision {body['revision']}")
+    if not body["deleted"] and (hint := _other_space(key, consul, prefix, connection)):
+        output.hint(hint)
+
+
+def _confirm(prefix: str, stored: str, connection: dict[str, Any]) -> None:
+    """Count the keys with a prefix, and exit with 1 unless the user agrees to delete them."""
+    query = {"prefix": "true", "limit": limits.LIST_LIMIT_MAX, "value_bytes": 0, "consistency": "strong"}
+    keys: list[str] = []
+    body: Any = {"next": None}
+    while "next" in body:
+        path = http.with_query(key_path(stored), query | {"after": body["next"]})
+        body = options.request("GET", path, **connection).json()
+        keys += [item["key"] for item in body["items"]]
+    if keys:
+        of_consul = sum(key.startswith(consul_names.KV) for key in keys)
+        counted = f"{len(keys)} {'keys' if keys[1:] else 'key'}" + (f" ({of_consul} of Consul)" if of_consul else "")
+        click.confirm(f"Delete {counted} with the prefix {prefix!r}?", abort=True, err=True)
 
 
 def _delete_in_batches(prefix: str, connection: dict[str, Any]) -> dict[str, Any]:
@@ -115,14 +188,22 @@ def _delete_in_batches(prefix: str, connection: dict[str, Any]) -> dict[str, Any
 
 @kv.command("list")
 @click.argument("prefix", default="")
+@kv_space.option
 @options.limit
 @options.after
 @options.strong
 @options.client
-def list_(prefix: str, limit: int | None, after: str | None, strong: bool, as_json: bool, **connection: Any) -> None:
+def list_(
+    prefix: str, consul: bool, limit: int | None, after: str | None, strong: bool, as_json: bool, **connection: Any
+) -> None:
     """List all keys, or those that start with PREFIX."""
+    after = after and kv_space.stored(after, consul)
     query = {"prefix": "true", "limit": limit, "after": after, "consistency": "strong" if strong else None}
-    body = options.request("GET", http.with_query(key_path(prefix), query), **connection).json()
+    path = http.with_query(key_path(kv_space.stored(prefix, consul, prefix=True)), query)
+    body = options.request("GET", path, **connection).json()
+    if consul:
+        body["items"] = list(map(kv_space.as_consul, body["items"]))
+        body |= {"next": consul_names.kv_name(body["next"])} if "next" in body else {}
     if as_json:
         output.print_json(body)
         return
@@ -131,8 +212,10 @@ def list_(prefix: str, limit: int | None, after: str | None, strong: bool, as_js
         for item in body["items"]
     ]
     click.echo(output.table(("KEY", "VALUE", "REVISION", "VERSION", "LEASE"), rows))
+    if not rows and not after and (hint := _other_space(prefix, consul, True, connection)):
+        output.hint(hint)
     if body.get("next"):
-        click.echo(f"more entries follow; continue with --after {body['next']}", err=True)
+        output.note(f"more entries follow; continue with --after {body['next']}")
 
 
 def _format_value(value_base64: str, chars_max: int = 60) -> str:
@@ -142,4 +225,4 @@ def _format_value(value_base64: str, chars_max: int = 60) -> str:
         text = data.decode()
     except UnicodeDecodeError:
         return f"({len(data)} bytes)"
-    return text if len(text) <= chars_max else f"{text[: chars_max - 1]}…"
+    return output.shortened(text, chars_max)

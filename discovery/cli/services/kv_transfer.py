@@ -18,12 +18,11 @@ from discovery import limits
 from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import Command
 from discovery.cli.common.progress import Progress
-from discovery.cli.services import kv_file
+from discovery.cli.services import kv_file, kv_space
 from discovery.cli.services.kv_file import CONSUL_PREFIX, Entry
 from discovery.client import http
 from discovery.client.problem import format_problem, printable
-from discovery.keys import consul_names, kv_entry
-from discovery.model import KeyRecord
+from discovery.keys import consul_names
 from discovery.system import user_files
 
 _LINE_BYTES_MAX: Final = 2 * limits.CONSUL_STORED_VALUE_BYTES_MAX
@@ -32,14 +31,10 @@ _COPY_MEMORY_BYTES_MAX: Final = 16 * 1024 * 1024
 Keys = dict[str, tuple[bytes, bool]]
 """The value of each key, and whether it has a lease."""
 
-consul_option = click.option(
-    "--consul", is_flag=True, help="Use the keys of the Consul API (/v1/kv), with their flags, instead of native keys"
-)
-
 
 @click.command(cls=Command)
 @click.argument("prefix", default="")
-@consul_option
+@kv_space.option
 @click.option("--stale", is_flag=True, help="Export the server's own copy, which may be out of date. Needs no quorum")
 @options.client
 def export(prefix: str, consul: bool, stale: bool, as_json: bool, **connection: Any) -> None:
@@ -72,7 +67,7 @@ def _export_consul(prefix: str, stale: bool, connection: Mapping[str, Any]) -> l
         stored_prefix = stored_prefix[: stored_prefix.rindex("/") + 1]  # they differ only in their last segment
     for stored, (value, _) in _read_keys(stored_prefix, stale, connection).items():
         if (key := consul_names.kv_name(stored)).startswith(prefix):
-            entry = kv_entry.read(KeyRecord(value, 0, 0, 0, 0))
+            entry = kv_space.entry(value)
             entries.append(Entry(key, entry.value, entry.flags))
     return entries
 
@@ -123,7 +118,7 @@ def read_until_synced(lines: Iterable[bytes], keys: Keys, progress: Progress) ->
 
 @click.command("import", cls=Command)
 @click.argument("file")
-@consul_option
+@kv_space.option
 @click.option("--prefix", default="", metavar="PREFIX", help="Put PREFIX before every key, as in staging/")
 @options.client
 def import_(file: str, consul: bool, prefix: str, as_json: bool, **connection: Any) -> None:

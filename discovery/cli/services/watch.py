@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ import click
 
 from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import Command
+from discovery.cli.services import kv_space
 from discovery.client.http import Client, Unreachable
 from discovery.client.servers import to_list
 from discovery.client.watch import Watch, WatchRejected
@@ -24,7 +26,7 @@ Examples:
   discovery watch --key-prefix config/
   discovery watch web --since 41 --json""",
 )
-@click.argument("service", required=False)
+@options.service_argument("service", required=False)
 @click.option(
     "--namespace", "-n", metavar="NS", help="Namespace of SERVICE. Without SERVICE, watch the entire namespace"
 )
@@ -33,12 +35,13 @@ Examples:
     metavar="PREFIX",
     help="Watch keys with this prefix instead of instances; an empty prefix matches all",
 )
+@kv_space.option
 @click.option("--since", type=int, metavar="REV", help="Show only changes after this revision")
 @click.option("--json", "as_json", is_flag=True, help="Print changes and errors as JSON, one object per line")
 @options.servers_with_token_file
 def watch(
-    service: str | None, namespace: str | None, key_prefix: str | None, since: int | None, as_json: bool,
-    servers: list[str], token_file: Path | None,
+    service: str | None, namespace: str | None, key_prefix: str | None, consul: bool, since: int | None,
+    as_json: bool, servers: list[str], token_file: Path | None,
 ) -> None:  # fmt: skip
     """Stream changes to instances or keys.
 
@@ -48,11 +51,20 @@ def watch(
     """
     if key_prefix is not None and (service or namespace):
         raise click.UsageError("--key-prefix cannot be combined with SERVICE or --namespace")
+    if consul and key_prefix is None:
+        raise click.UsageError("--consul needs --key-prefix")
     if service:
         namespace, service = targets.service(service, namespace)
-    query = {"namespace": namespace, "service": service}
+    stored = None if key_prefix is None else kv_space.stored(key_prefix, consul, prefix=True)
+    query = {"namespace": namespace, "service": service, "key_prefix": stored}
+    show = _print_json if as_json else _print_text
+
+    def show_consul(group: Sequence[tuple[bytes, Mapping[str, Any]]]) -> None:
+        changes = (kv_space.as_consul(change) for _, change in group)
+        show([(f"{json.dumps(change)}\n".encode(), change) for change in changes])
+
     client = Client(to_list(servers, learns=True), options.fixed_token(), token_file=token_file)
-    stream = Watch(client, {**query, "key_prefix": key_prefix}, since, _print_json if as_json else _print_text)
+    stream = Watch(client, query, since, show_consul if consul else show)
     try:
         stream.run()
     except Unreachable as error:

@@ -173,6 +173,7 @@ def _host_options(command: options.Callback) -> options.Callback:
             help="Data directory  [default: /var/lib/discovery for root, else ~/.local/state/discovery]",
         ),
         _wait_option,
+        click.option("--json", "as_json", is_flag=True, help="Print the result and errors as JSON"),
     )  # fmt: skip
     for declaration in reversed(declarations):
         command = declaration(command)
@@ -195,7 +196,7 @@ def _host_options(command: options.Callback) -> options.Callback:
     "--ca", type=Parsed(_directory), multiple=True, metavar="FILE",
     help="Use this CA: the file of `discovery certs save`, or ca.pem with ca-key.pem beside it (repeatable)",
 )  # fmt: skip
-def init(**flags: Any) -> None:
+def init(as_json: bool, **flags: Any) -> None:
     """Start a secure cluster on this host, or rebuild one.
 
     Creates a CA, a certificate, the configuration, an admin token and a client profile, and starts the node. Then
@@ -206,8 +207,9 @@ def init(**flags: Any) -> None:
     settings = _settings(**flags)
     with _running(settings.layout) as progress:
         daemon = steps.init(settings, progress)
-        summary = _summary(daemon, daemon.write_profile()) + _about_containers(daemon, settings)
-    click.echo(summary + (RESTORED if settings.restore else ""))
+        profile_file = daemon.write_profile()
+        summary = _summary(daemon, profile_file) + _about_containers(daemon, settings)
+    click.echo(summary + (RESTORED if settings.restore else ""), err=as_json)
     label, namespaces = "restore" if settings.restore else "", ["*"] if settings.engines else []
     with _running(settings.layout), daemon.client() as client:
         if settings.restore:
@@ -215,6 +217,13 @@ def init(**flags: Any) -> None:
         systemd = settings.systemd or join_tokens.uses_systemd(client)
         node = join_tokens.create(client, "node", join_tokens.DEFAULT_TTL_S, label, namespaces)
         edge = join_tokens.create(client, "edge", join_tokens.DEFAULT_TTL_S, label, namespaces)
+    if as_json:
+        invitations = {
+            token.role: {"token": join_token.encode(token), "command": join_tokens.command(token, systemd)}
+            for token in (node, edge)
+        }
+        output.print_json(_document(daemon, profile_file) | {"token_file": str(daemon.token_file), "join": invitations})
+        return
     click.echo(
         f"\nThe web UI is at {daemon.config.http.advertise}/ui\n"
         f"Let the browser trust {daemon.layout.client_ca}, and sign in with the token in {daemon.token_file}.\n\n"
@@ -237,7 +246,7 @@ def _restored_tokens(client: Client, node: str) -> list[str]:
 @click.option("--edge", is_flag=True, help="Join as an edge, which does not vote")
 @click.option("--token-file", metavar="FILE", help="File with the join token; - is stdin")
 @_host_options
-def join(token: str | None, edge: bool, token_file: str | None, **flags: Any) -> None:
+def join(token: str | None, edge: bool, token_file: str | None, as_json: bool, **flags: Any) -> None:
     """Add this host to a cluster, as a node or an edge.
 
     Verifies the cluster against the CA that TOKEN pins, writes the configuration and a client profile, and starts the
@@ -263,8 +272,11 @@ def join(token: str | None, edge: bool, token_file: str | None, **flags: Any) ->
     settings = _settings(**flags)
     with _running(settings.layout) as progress:
         daemon = steps.join(settings, parsed, progress)
-        summary = _summary(daemon, daemon.write_profile()) + _about_containers(daemon, settings)
-    click.echo(summary)
+        profile_file = daemon.write_profile()
+        summary = _summary(daemon, profile_file) + _about_containers(daemon, settings)
+    click.echo(summary, err=as_json)
+    if as_json:
+        output.print_json(_document(daemon, profile_file))
 
 
 @click.command("set-address", cls=Command, epilog=SET_ADDRESS_EPILOG)
@@ -372,6 +384,19 @@ def _running(layout: Layout) -> Iterator[Progress]:
     except KeyboardInterrupt:
         click.echo("interrupted; the daemon may be running. Run this command again to resume", err=True)
         sys.exit(130)
+
+
+def _document(daemon: LocalDaemon, profile_file: Path) -> dict[str, object]:
+    """Return the result of a setup for ``--json``."""
+    return {
+        "id": daemon.config.id,
+        "role": "edge" if daemon.is_edge else "node",
+        "api": daemon.url if daemon.is_edge else daemon.config.http.advertise,
+        "dns": list(daemon.config.dns.listen),
+        "config": str(daemon.layout.config),
+        "profile": str(profile_file),
+        "ca_file": str(daemon.layout.client_ca),
+    }
 
 
 def _summary(daemon: LocalDaemon, profile_file: Path) -> str:

@@ -57,7 +57,7 @@ async def test_token_grants_its_rules_and_the_list_has_no_secrets(closed: Any) -
     foreign = await closed.request("PUT", path.format("db"), {"address": "10.0.0.1"}, web)
     assert (foreign.status, foreign.json["detail"]) == (
         403,
-        "this token does not have permission to register service default/db",
+        "this token does not have permission to register service default/db: it needs the rule register:default/db",
     )
     listed = await closed.request("GET", "/api/v1/tokens", headers=bearer(OPERATOR))
     assert [item["name"] for item in listed.json["tokens"]] == ["web"]

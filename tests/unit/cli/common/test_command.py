@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import string
 from collections.abc import Iterator
 
 import click
@@ -60,7 +61,7 @@ def test_each_option_is_described_once_in_a_short_section(path: str) -> None:
 def test_top_level_commands_are_grouped() -> None:
     listed = " ".join(sections(help_of(""))["Commands"])
     assert listed.startswith("[Setup] dev init join [Server] serve ")
-    assert re.search(r"\[Security\] login certs [a-z ]*tokens [a-z ]*\[Other\]", listed)
+    assert re.search(r"\[Security\] login whoami certs [a-z ]*tokens [a-z ]*\[Other\]", listed)
     assert set(group.commands) <= set(listed.split())
 
 
@@ -126,3 +127,74 @@ def test_server_error_is_json_with_the_problem_document(cli, server, line: str) 
 def test_json_after_a_double_dash_is_an_argument(cli) -> None:
     result = cli("kv", "get", "a", "--", "--json")
     assert (result.exit_code, result.stderr.startswith("Usage:")) == (2, True)
+
+
+READS = {
+    "services", "instances", "namespaces", "resolve", "explain", "events", "watch", "status", "members", "leader",
+    "settings", "audit", "whoami", "health", "check-config", "completion", "manual", "version", "help", "service show",
+    "kv get", "kv list", "kv export", "members list", "tokens list", "sync status", "snapshot inspect", "certs show",
+    "certs verify", "xds bootstrap",
+}  # fmt: skip
+
+
+def typos(word: str) -> Iterator[str]:
+    """Yield the word with one letter dropped, doubled, replaced, inserted or swapped with the next."""
+    for at in range(len(word)):
+        head, tail = word[:at], word[at + 1 :]
+        yield from (head + tail, head + tail[:1] + word[at] + tail[1:])
+        for letter in string.ascii_lowercase:
+            yield from (head + letter + tail, head + word[at] + letter + tail)
+
+
+@pytest.mark.parametrize("path", GROUPS)
+def test_typo_in_a_read_never_suggests_a_write(path: str) -> None:
+    parent, paths = COMMANDS[path], {name: f"{path} {name}".strip() for name in COMMANDS[path].commands}
+    writes = {name for name, full in paths.items() if not any(f"{read} ".startswith(f"{full} ") for read in READS)}
+    reads = {name for name, full in paths.items() if full in READS} | {"list", "get", "show", "ls"}
+    context = click.Context(parent, click.Context(group) if path else None)
+    for word in {*reads, *(typo for read in reads for typo in typos(read))} - paths.keys():
+        with pytest.raises(click.UsageError) as error:
+            parent.resolve_command(context, [word])
+        assert writes.isdisjoint(re.findall(r"'([a-z-]+)'", error.value.format_message())), word
+
+
+@pytest.mark.parametrize(("line", "meant"), [("drian", "drain"), ("instanecs", "instances"), ("service lst", "list")])
+def test_typo_suggests_the_command(cli, line: str, meant: str) -> None:
+    assert f"Did you mean '{meant}'?" in cli(*line.split()).stderr
+
+
+@pytest.mark.parametrize(
+    ("alias", "command"),
+    [
+        ("service list", "services"),
+        ("services ls", "services"),
+        ("list", "services"),
+        ("list namespaces", "namespaces"),
+        ("get service web", "service show web"),
+        ("service --timeout 3 get web", "service show web"),
+        ("--timeout 3 service rm web", "service delete web"),
+        ("instance list", "instances"),
+        ("instances list web", "instances web"),
+        ("instance delete web web-0", "deregister web web-0"),
+        ("kv show a", "kv get a"),
+        ("token delete a", "tokens revoke a"),
+        ("members delete n4", "members remove n4"),
+        ("sync list", "sync status"),
+    ],
+)
+def test_alias_sends_the_request_of_its_command(cli, server, alias: str, command: str) -> None:
+    server.respond_with((400, {"detail": "recorded"}))
+    cli(*command.split())
+    expected = [(request.method, request.path) for request in server.requests]
+    server.requests.clear()
+
+    assert cli(*alias.split()).exit_code == 1
+    assert [(request.method, request.path) for request in server.requests] == expected != []
+
+
+def test_script_can_still_list_a_service_named_list(cli, server) -> None:
+    server.respond_with((200, {"instances": []}))
+
+    cli("instances", "list", "--json")
+
+    assert [request.path for request in server.requests] == ["/api/v1/namespaces/default/services/list/instances"]

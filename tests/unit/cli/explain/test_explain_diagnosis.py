@@ -257,3 +257,14 @@ def test_condition_of_a_host_is_shown_if_it_can_concern_the_name():
     assert "host_condition" in codes(facts_of(conditions=conditions))
     assert "host_condition" in codes(facts_of(instance(host="e1"), conditions=conditions))
     assert "host_condition" not in codes(facts_of(instance(host="e2"), conditions=conditions))
+
+
+@pytest.mark.parametrize("status", ["ready", "draining"])
+def test_verdict_says_that_the_nodes_refuse_the_token_of_the_edge(status):
+    condition = {"name": "token", "what": "has a revoked token", "remedy": "join again", "kind": "problem"}
+    cluster = {"node": "e1", "leader": None, "conditions": [condition]}
+
+    explanation = diagnose(facts_of(instance(status=status), cluster=cluster, conditions={"e1": [condition]}))
+
+    assert "has a revoked token" in explanation.verdict
+    assert [finding.code for finding in explanation.findings if "revoked" in finding.message] == ["edge_token"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -13,6 +14,7 @@ from discovery.cli.root import group
 from discovery.client import watch
 from discovery.client.http import Client
 from discovery.client.watch import Watch, WatchRejected
+from discovery.keys import kv_entry
 
 COMPACTED = (410, {"title": "Revision compacted", "detail": "revision 3 was compacted", "status": 410})
 BUSY = (503, {"title": "Unavailable", "detail": "this node is at revision 2", "status": 503})
@@ -166,3 +168,15 @@ def test_watch_exits_1_if_no_server_is_available_at_first(cli: Any, server: Any)
 def test_watch_rejects_a_service_with_a_key_prefix() -> None:
     result = CliRunner().invoke(group, ["watch", "web", "--key-prefix", "a"])
     assert (result.exit_code, "--key-prefix cannot be combined" in result.stderr) == (2, True)
+
+
+def test_watch_of_consul_keys_shows_their_names_values_and_flags(cli, server) -> None:
+    stored = base64.b64encode(kv_entry.KVEntry(b"blue", flags=7).encoded()).decode()
+    put = {"kind": "put", "resource": "key", "revision": 4, "key": "consul/kv/a/50%25", "value_base64": stored}
+    lines = [put, {"kind": "synced", "revision": 4}]
+    server.respond_with((200, b"".join(json.dumps(line).encode() + b"\n" for line in lines)), (403, {}))
+
+    change = json.loads(cli("watch", "--consul", "--key-prefix", "a/", "--json").stdout.splitlines()[0])
+
+    assert "key_prefix=consul%2Fkv%2Fa%2F" in server.requests[0].path
+    assert change == put | {"key": "a/50%", "value_base64": "Ymx1ZQ==", "flags": 7}

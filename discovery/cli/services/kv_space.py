@@ -1,0 +1,47 @@
+"""The two key spaces of the ``kv`` commands. A Consul key is read and written as the native key that stores it."""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Mapping
+from typing import Any
+
+import click
+
+from discovery.cli.common import output
+from discovery.keys import consul_names, kv_entry
+from discovery.model import KeyRecord
+
+option = click.option("--consul", is_flag=True, help="Use the keys of the Consul API (/v1/kv) instead of native keys")
+
+
+def stored(key: str, consul: bool, prefix: bool = False) -> str:
+    """Return the native name of a key or a prefix."""
+    if not consul:
+        return key
+    if not key and not prefix:
+        raise click.UsageError("KEY must not be empty")
+    return consul_names.kv_prefixes(key)[0] if prefix else consul_names.kv_key(key)
+
+
+def entry(value: bytes) -> kv_entry.KVEntry:
+    """Decode the stored value of a Consul key."""
+    return kv_entry.read(KeyRecord(value, 0, 0, 0, 0))
+
+
+def as_consul(item: Mapping[str, Any]) -> dict[str, Any]:
+    """Return an item of a list or a watch with the name, value and flags that Consul clients see."""
+    view = dict(item)
+    if "key" in item:
+        view["key"] = consul_names.kv_name(item["key"])
+    if "value_base64" in item:
+        decoded = entry(base64.b64decode(item["value_base64"]))
+        view |= {"value_base64": base64.b64encode(decoded.value).decode(), "flags": decoded.flags}
+    return view
+
+
+def note_if_stored_form(key: str, consul: bool) -> None:
+    """Point out ``--consul`` to a user who addresses a Consul key by its native name."""
+    if not consul and key.startswith(consul_names.KV):
+        name = consul_names.kv_name(key)
+        output.hint(f"this is the stored form of a Consul key, with its flags and lock; use --consul and {name!r}")

@@ -1,0 +1,76 @@
+"""The filters of ``discovery instances``, and what it adds to the API's list: reasons and hints."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Mapping, Sequence
+from http import HTTPStatus
+from typing import Any, Final
+
+from discovery.cli.common import options, output, targets
+from discovery.cli.explain import collect, diagnosis, instances
+from discovery.client import http
+from discovery.model import STATUSES
+
+Filter = Callable[[Mapping[str, Any]], bool]
+
+EXPLAINED_SERVICES_MAX: Final = 20
+REASON_CHARS_MAX: Final = 120
+UI_STATUSES: Final[Mapping[str, Filter]] = {
+    "passing": lambda instance: instance["status"] == "ready" and not instance.get("warning"),
+    "warning": lambda instance: instance["status"] == "ready" and bool(instance.get("warning")),
+    "critical": lambda instance: instance["status"] == "not_ready",
+    "drained": lambda instance: instance["status"] in ("draining", "maintenance"),
+}
+STATUS_WORDS: Final = (*STATUSES, *UI_STATUSES)
+
+
+def on_host(client: http.Client, host: str) -> Filter:
+    """Return a test for the instances of a host: those that name it, and those that name none and have its address."""
+    host = host.strip().lower()
+    response = options.send(client, "GET", http.path("agents"))
+    if not response.ok:
+        output.hint("the agents cannot be listed, so instances that name no host are left out")
+    agents = response.json()["agents"] if response.ok else ()
+    addresses = {agent["address"] for agent in agents if agent["name"] == host}
+
+    def is_on_host(instance: Mapping[str, Any]) -> bool:
+        named = instance.get("host") or instance.get("node")
+        has_address = not addresses.isdisjoint(instance["addresses"])
+        return host in instance["addresses"] or (named.lower() == host if named else has_address)
+
+    return is_on_host
+
+
+def add_reasons(client: http.Client, entries: Sequence[dict[str, Any]]) -> None:
+    """Add ``reason`` to the instances that are not ready or have a warning. The number of requests is limited."""
+    by_service: dict[targets.Service, list[dict[str, Any]]] = {}
+    for instance in entries:
+        if instance["status"] != "ready" or instance.get("warning"):
+            service = targets.Service(instance["namespace"], instance["service"])
+            by_service.setdefault(service, []).append(instance)
+            instance["reason"] = f"see `discovery explain {output.instance_name(instance)}`"
+    for service, members in list(by_service.items())[:EXPLAINED_SERVICES_MAX]:
+        first = {instance["id"]: instance for instance in members[: instances.LISTED_MAX]}
+        results = _read(client, service.path("checks"), "instances", id=",".join(first))
+        events = _read(client, http.path("events"), "events", namespace=service.namespace, service=service.name)
+        for result in results:
+            _, reason = instances.why(first[result["id"]], result, events)
+            first[result["id"]]["reason"] = output.shortened(reason, REASON_CHARS_MAX)
+
+
+def _read(client: http.Client, path: str, field: str, **query: str) -> list[Any]:
+    """Return a list that the output can do without, or an empty one."""
+    with contextlib.suppress(http.Unreachable):
+        if (response := client.get(http.with_query(path, query))).ok:
+            return list(response.json()[field])
+    return []
+
+
+def hint_if_unknown(client: http.Client, service: targets.Service) -> None:
+    """If a service does not exist, say what became of it or which names are similar, as ``explain`` does."""
+    with contextlib.suppress(http.Unreachable):
+        if client.get(service.path()).status == HTTPStatus.NOT_FOUND:
+            found = diagnosis.diagnose(collect.Collector(client.get).collect(str(service), service.namespace))
+            for finding in found.findings[:1]:
+                output.hint(f"{finding.message} {finding.remedy}")
