@@ -9,8 +9,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-import msgspec
 from aiohttp import web
+from msgspec.structs import replace
 
 from discovery import validation
 from discovery.api.handlers import instances, topics
@@ -32,7 +32,7 @@ from discovery.traffic.health import is_published
 from discovery.traffic.selection import Decision, Group, Position, Profile, Step
 from discovery.traffic.selection_outcome import outcomes
 
-QUERY: Final = PAGE_QUERY | {"tag", "meta", "port", "host", "locality", "id", "site"}
+QUERY: Final = PAGE_QUERY | {"tag", "meta", "port", "host", "locality", "id", "site", "split", "weight"}
 _INLINE_PROFILES_MAX: Final = 500  # a decision among this many takes about a millisecond
 _CHANGES_MAX: Final = 10_000  # of the change log, read without a pause
 _ID: Final = attrgetter("spec.id")
@@ -51,6 +51,7 @@ def topic(call: Call) -> Topic:
     """Return the topic of the service, after rejecting what the handler would reject."""
     _position(call)
     _ids(call)
+    _weight(call)
     topics.instances(call)
     return _topic_of(call, _service(call))
 
@@ -69,6 +70,7 @@ async def get(call: Call) -> web.StreamResponse:
     """
     service, position, page, store = _service(call), _position(call), page_of(call), call.store
     index, revision = index_of(store, _topic_of(call, service)), store.revision
+    weight = _weight(call)
     source = await _source(call, service, position)
     candidates = source.candidates
     decision = await _decide(candidates.counts, service.policy, position)
@@ -81,15 +83,28 @@ async def get(call: Call) -> web.StreamResponse:
         "revision": revision,
     }
     if ids := _ids(call):
-        body["outcomes"] = _outcome_views(ids, candidates, decision, service.policy, position)
+        body["outcomes"] = _outcome_views(ids, candidates, decision, service.policy, position, weight)
     return call.read_response(body, index, revision)
 
 
 def _service(call: Call) -> Service:
-    """Return the settings of the service in the path, or the defaults. Raises InvalidInput."""
+    """Return the settings of the service in the path, or the defaults, with ``?split=``. Raises InvalidInput."""
     namespace, name = requests.names(call.parameters["namespace"], call.parameters["service"])[:2]
     record = call.store.service(namespace, name)
-    return Service(namespace, name) if record is None else record.spec
+    service = Service(namespace, name) if record is None else record.spec
+    if (text := call.option("split")) is None:
+        return service
+    given = requests.service(sites.split(namespace)[0], name, b'{"split": %b}' % text.encode())[0].policy or Policy()
+    policy = replace(service.policy or Policy(), split=given.split)
+    return replace(service, policy=None if policy == Policy() else policy)
+
+
+def _weight(call: Call) -> int | None:
+    """Return ``?weight=``. Raises InvalidInput."""
+    weight = call.number("weight")
+    if weight is not None and weight > validation.UINT16_MAX:
+        codec.reject("weight", f"must be at most {validation.UINT16_MAX}", weight)
+    return weight
 
 
 def _site(call: Call, service: Service) -> str | None:
@@ -161,7 +176,7 @@ async def _candidates(call: Call, service: Service, position: Position) -> Candi
     if candidates is None or (ids := changed_instances(store, names, candidates.revision, _CHANGES_MAX)) is None:
         candidates = await _scan(call, service, position)
     elif not ids:
-        candidates = msgspec.structs.replace(candidates, revision=revision)
+        candidates = replace(candidates, revision=revision)
     else:
         candidates = candidates.copy(revision)
         async for id in in_slices(ids):
@@ -239,10 +254,17 @@ async def _group_view(
 
 
 def _outcome_views(
-    ids: list[str], candidates: Candidates, decision: Decision, policy: Policy | None, position: Position
-) -> list[SelectionOutcome]:
-    """Return the outcome of each candidate that has one of these IDs."""
+    ids: list[str], candidates: Candidates, decision: Decision, policy: Policy | None, position: Position,
+    weight: int | None,
+) -> list[SelectionOutcome]:  # fmt: skip
+    """Return the outcome of each candidate that has one of these IDs, as if it had ``weight`` if that is given."""
     specs = [candidates.records[place].spec for id in ids if (place := _place(candidates, id)) is not None]
+    weights = candidates.weights
+    if weight is not None:
+        weights, policy = weights.copy(), replace(policy or Policy(), use_weight=True)
+        for spec in specs:
+            weights[selection.profile(spec, policy, position)] += weight - spec.weight
+        specs = [replace(spec, weight=weight) for spec in specs]
     return [
         {
             "id": spec.id,
@@ -251,7 +273,7 @@ def _outcome_views(
             "rule": result.rule,
             "detail": result.detail,
         }
-        for spec, result in zip(specs, outcomes(specs, decision, candidates.weights, policy, position), strict=True)
+        for spec, result in zip(specs, outcomes(specs, decision, weights, policy, position), strict=True)
     ]
 
 

@@ -70,6 +70,7 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
     "since": (_number(0), "Only changes after this revision"),
     "site": (SITE_SCHEMA, "Select among the instances of this site only, without failover"),
     "sites": (_FLAG, "Also watch the mirrors of the service at all sites, and which sites are stale"),
+    "split": (_TEXT, "Preview this split, a JSON object of percentages by tag, in place of the stored one"),
     "status": ({"type": "string", "enum": list(STATUSES)}, "Only instances with this status"),
     "tag": ({"type": "array", "items": {"type": "string"}}, "Only instances with all of these tags"),
     "to": (_TIME, "Only changes at or before this time"),
@@ -77,6 +78,7 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
     "value_bytes": (_number(0), "List only this many bytes of each value, and add its `size`"),
     "visible": ({"type": "string", "enum": ["cluster"]}, "Wait until DNS serves the change on every live node"),
     "wait": ({"type": "string", "pattern": DURATION_PATTERN}, "How long `index` blocks (default 60s, up to 10m)"),
+    "weight": (_number(0, 65_535), "Preview `outcomes` with this weight for each `id`, for a client that uses weights"),
 }
 PATH: Final[dict[str, tuple[Schema, str]]] = {
     "namespace": (NAMESPACE_SCHEMA, "A DNS label, or LABEL@SITE for the mirror of a site; converted to lower case"),

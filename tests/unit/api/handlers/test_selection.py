@@ -201,3 +201,26 @@ async def test_list_has_settings_and_position_only_under_a_policy(registry: Any,
             assert response.headers.get("X-Registry-Position") == ("n7 eu/a" if split else None)
         async with client.watch("?namespace=default&service=web") as watch:
             assert watch.response.headers["X-Registry-Position"] == "n7 eu/a"
+
+
+async def test_split_is_previewed_without_being_stored(client: Any, registry: Any) -> None:
+    registry.register("a", tags=("v1",))
+    registry.register("b", tags=("v2",))
+    registry.register("c", tags=("v2",), priority=1)
+    await configure(registry, split=CANARY, use_priority=True)
+    assert await groups(client, "?split=%7B%22v2%22:100%7D") == [("v2", 100, None, ["b"])]
+    assert await groups(client, "?split=%7B%7D") == [(None, 100, None, ["a", "b"])]
+    assert await groups(client) == [("v1", 90, None, ["a"]), ("v2", 10, None, ["b"])]
+
+
+async def test_weight_is_previewed_without_being_stored(client: Any, registry: Any) -> None:
+    registry.register("a")
+    registry.register("b", weight=2)
+    for query, percent in {"&weight=6": 75, "&weight=0": 0, "&weight=2": 50, "&weight=1": 33.33, "": 50}.items():
+        response = await client.request("GET", f"{SELECTION}?id=a{query}")
+        assert response.json["outcomes"][0]["percent"] == percent, query
+
+
+@pytest.mark.parametrize("query", ["split=v1", "split=%7B%22v1%22:90%7D", "weight=65536", "weight=-1"])
+async def test_invalid_preview_is_rejected(client: Any, query: str) -> None:
+    assert (await client.request("GET", f"{SELECTION}?{query}")).status == 400
