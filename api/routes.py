@@ -18,6 +18,7 @@ from discovery.api.handlers import (
     leases,
     members,
     operator,
+    outages,
     prometheus_targets,
     registrations,
     rotations,
@@ -102,6 +103,16 @@ _API_ROUTES: Final = (
             ),
             "DELETE": Endpoint(services.delete, "write", _IF_REVISION, responses={204: None}, permission="operate"),
         },
+    ),
+    Route(
+        "service_lost",
+        _SERVICE + "/lost",
+        {"DELETE": Endpoint(outages.dismiss, "write", responses={204: None}, permission="operate")},
+    ),
+    Route(
+        "outages",
+        "/api/v1/outages",
+        {"GET": Endpoint(outages.list_all, "plain", responses={200: outages.Outages}, permission="read", scope="each")},
     ),
     Route(
         "service_instances",

@@ -151,6 +151,13 @@ class DeleteService(msgspec.Struct, frozen=True, array_like=True, tag="delete_se
         return self.if_revision is not None
 
 
+class Dismiss(msgspec.Struct, frozen=True, array_like=True, tag="dismiss"):
+    """Command that forgets the lost instances of a service (:mod:`discovery.store.tables.losses`)."""
+
+    namespace: str
+    service: str
+
+
 class Grant(msgspec.Struct, frozen=True, array_like=True, tag="grant"):
     """Command that creates a lease."""
 
@@ -409,7 +416,7 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, tag="batch"):
 
 
 _InstanceCommand = Register | Deregister | SetStatus | ReportChecks | Relocate
-_CatalogCommand = _InstanceCommand | Guarded | Batch | SetService | DeleteService
+_CatalogCommand = _InstanceCommand | Guarded | Batch | SetService | DeleteService | Dismiss
 _LeaseCommand = Grant | Revoke | Evict | Unbrake | Checkpoint
 _TokenCommand = PutToken | ReplaceToken | DropToken
 _OtherCommand = Put | Delete | Txn | StartHistory | Stage | Switch | Unstage | _TokenCommand
@@ -431,6 +438,7 @@ SINCE: Final[dict[type, int]] = {
     Relocate: feature_levels.POLICIES,
     Note: feature_levels.AUDIT,
     Notes: feature_levels.AUDIT,
+    Dismiss: feature_levels.LOSSES,
 }
 """The feature level that each command type requires. Types not listed require the base level."""
 

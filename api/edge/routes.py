@@ -15,7 +15,7 @@ from discovery.errors import Unavailable
 from discovery.keys import edge_keys
 from discovery.model import Group
 
-NODE_ONLY_READS: Final = frozenset({"lease", "quotas", "agents", "whoami"})
+NODE_ONLY_READS: Final = frozenset({"lease", "quotas", "agents", "outages", "whoami"})
 """Routes whose data only nodes have."""
 NODE_ONLY_PREFIX: Final = "consul_operator_"
 LOCAL_WRITES: Final = frozenset({"consul_agent_reload", "consul_agent_join", "consul_agent_leave"})

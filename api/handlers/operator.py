@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from discovery import limits, validation
 from discovery.access.acl import EVERYTHING, AccessTarget
-from discovery.api.handlers import topics
+from discovery.api.handlers import outages, topics
 from discovery.api.http import read_budget
 from discovery.api.request import blocking
 from discovery.api.request.context import JSON, Call
@@ -160,7 +160,7 @@ async def readyz(call: Call) -> web.Response:
 
 async def metrics(call: Call) -> web.Response:
     """Get metrics in the Prometheus text format."""
-    return call.app.respond(200, call.app.metrics(), METRICS_TYPE)
+    return call.app.respond(200, call.app.metrics() + await outages.metrics(call), METRICS_TYPE)
 
 
 def _client(call: Call) -> str:

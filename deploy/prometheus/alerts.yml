@@ -302,3 +302,59 @@ groups:
           summary: "The sync at {{ $labels.instance }} cannot write some services"
           action: Its log names the services and the reasons.
           page: docs/guides/sync.md#failures
+
+  # Every node exports the same services and hosts. These rules use only the node with the newest state, so that each
+  # alert fires once, continues through an election, and ignores a node that is cut off.
+  - name: discovery-services
+    interval: 5s
+    rules:
+      - record: discovery:newest_node
+        expr: topk by (job) (1, discovery_raft_applied_index and on (job, instance) discovery_services)
+
+      - alert: DiscoveryServiceDown
+        expr: |
+          max by (job, namespace, service) (
+            discovery_service_state{state="down"} and on (job, instance) discovery:newest_node
+          )
+        for: 20s
+        labels: { severity: critical }
+        annotations:
+          summary: "The service {{ $labels.namespace }}/{{ $labels.service }} has no ready instance"
+          action: >-
+            Run `discovery explain {{ $labels.namespace }}/{{ $labels.service }}`. If the service is gone for good,
+            run `discovery service dismiss {{ $labels.namespace }}/{{ $labels.service }}`.
+          page: docs/operations.md#services-that-are-down
+
+      - alert: DiscoveryServiceDegraded
+        expr: |
+          max by (job, namespace, service) (
+            sum without (status) (discovery_service_instances{status=~"not_ready|lost"})
+              / sum without (status) (discovery_service_instances{status=~"ready|not_ready|lost"})
+            and ignoring (state) discovery_service_state{state="degraded"}
+            and on (job, instance) discovery:newest_node
+          ) > 0.33
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the instances of {{ $labels.namespace }}/{{ $labels.service }} have failed"
+          action: Run `discovery explain {{ $labels.namespace }}/{{ $labels.service }}`.
+          page: docs/operations.md#services-that-are-down
+
+      - alert: DiscoveryServicesOmitted
+        expr: sum by (job) (discovery_services_omitted{state!="ok"} and on (job, instance) discovery:newest_node) > 0
+        for: 20s
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} more services of {{ $labels.job }} are down or degraded than the metrics can name"
+          action: Run `discovery status`, and look for a common cause such as a failed network.
+          page: docs/operations.md#services-that-are-down
+
+      - alert: DiscoveryHostFailed
+        # DiscoveryMemberAway covers the nodes.
+        expr: max by (job, host) (discovery_agent_failed{role="edge"} and on (job, instance) discovery:newest_node)
+        for: 20s
+        labels: { severity: warning }
+        annotations:
+          summary: "The edge {{ $labels.host }} of {{ $labels.job }} has failed, so the services of its host are out of DNS"
+          action: Start the edge. If its host is gone, run `discovery members remove {{ $labels.host }}`.
+          page: docs/operations.md#services-that-are-down

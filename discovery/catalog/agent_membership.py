@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Awaitable, Callable, Collection, Iterator
+from itertools import islice
 from typing import Final
 
 from discovery import feature_levels, limits, validation
@@ -14,6 +15,7 @@ from discovery.access import host_tokens
 from discovery.catalog.planner import CatalogPlan
 from discovery.catalog.writer import CatalogBackend, CatalogWriter
 from discovery.errors import Conflict, NotFound
+from discovery.feed.frames import Sample
 from discovery.keys import consul_names
 from discovery.keys.agents import (
     DUPLICATE_REMEDY,
@@ -267,6 +269,12 @@ class FailedAgents:
             self.forget(name)
         else:
             self._failed.setdefault(name, (agent.role, now))
+
+    def samples(self) -> Iterator[Sample]:
+        """Yield the number of failed agents, and a sample for each within the limit."""
+        yield Sample("agents_failed", (), len(self._failed))
+        for name, (role, _) in islice(self._failed.items(), limits.SURVEY_SERVICES_MAX):
+            yield Sample("agent_failed", (("host", name), ("role", role)), 1)
 
     def due(self, store: Store, members: Collection[str], now: float) -> list[str]:
         """Return the agents to remove: those that failed long ago, and former members without local services.

@@ -147,7 +147,10 @@ class FeedClient:
             self._warned_at = now
 
     def conditions(self) -> Iterator[Condition]:
-        """Yield a condition if this host's clock seems so far off that it rejects the certificates of all nodes."""
+        """Yield a condition if a node refuses this edge's token, or the edge the dates of all nodes' certificates."""
+        if not self.following and any(": status 401: " in reason for reason in self._reasons):
+            remedy = "run `discovery tokens join --edge` on a node, and the printed command on this edge's host"
+            yield Condition("token", "has a token that the nodes refuse: it was revoked, or has expired", remedy)
         if self._reasons and not self.following and all(map(_CERTIFICATE_DATES.search, self._reasons)):
             remedy = "compare `date -u` here and on the nodes. If both are right, run `discovery status` on a node"
             yield Condition("clock", "rejects the dates of the nodes' certificates, so its clock may be wrong", remedy)

@@ -33,10 +33,12 @@ from discovery.store.snapshot.writer import Snapshot
 from discovery.store.tables.agent_records import lease_agent
 from discovery.store.tables.audit import AuditTrail
 from discovery.store.tables.brakes import policy_of
+from discovery.store.tables.catalog import ServiceState
 from discovery.store.tables.departures import Cause
 from discovery.store.tables.drains import Drain
 from discovery.store.tables.idempotency import is_essential, is_read_only
 from discovery.store.tables.leases import LeaseRecord
+from discovery.store.tables.losses import Loss
 from discovery.store.tables.state import Tables
 
 
@@ -61,6 +63,7 @@ _HANDLERS: Final[dict[type, Callable[[ApplyContext, Any], Result]]] = {
     commands.Relocate: catalog.relocate,
     commands.SetService: catalog.set_service,
     commands.DeleteService: catalog.delete_service,
+    commands.Dismiss: catalog.dismiss,
     commands.Grant: leases.grant,
     commands.Revoke: leases.revoke,
     commands.Evict: leases.evict,
@@ -336,6 +339,18 @@ class Store:
     def all_services(self) -> Iterator[ServiceRecord]:
         """Iterate over all service settings in no particular order."""
         return (state.record for state in self._tables.catalog.all_services() if state.record is not None)
+
+    def services_with_losses(self) -> Iterator[tuple[ServiceState, Loss | None]]:
+        """Yield every service, also one of which only a loss is left. Commands may be applied between two items.
+
+        The states are live and must not be modified. Edges do not have the losses.
+        """
+        losses = self._tables.losses.services.copy()
+        for namespace in list(self._tables.catalog.namespaces.values()):
+            for state in list(namespace.services.values()):
+                yield state, losses.pop((state.namespace, state.name), None)
+        for key, loss in losses.items():
+            yield ServiceState(*key, None, {}), loss
 
     # Key and lease reads
 

@@ -48,12 +48,13 @@ def exported(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str
 OTHER_PROCESSES = ("discovery_containers_", "discovery_edge_", "discovery_sync_")  # agents, edges and syncs
 WITH_TOKENS = {"discovery_token_expiry_timestamp_seconds"}  # absent while no token expires
 CONDITION = "discovery_host_condition"  # absent while everything works
+FAILED_AGENT = "discovery_agent_failed"  # only while an agent has failed
 
 
 def test_node_exports_exactly_the_documented_metrics(exported: dict[str, str]) -> None:
     documented = set(re.findall(r"^\| `(discovery_\w+)` \|", (ROOT / "docs/reference/metrics.md").read_text(), re.M))
     assert {name for name in documented if not name.startswith(OTHER_PROCESSES)} - WITH_TOKENS == {
-        name for name in (*exported, CONDITION) if name.startswith("discovery_")
+        name for name in (*exported, CONDITION, FAILED_AGENT) if name.startswith("discovery_")
     }
 
 
@@ -62,4 +63,9 @@ def test_alerts_and_dashboard_use_exported_metrics(exported: dict[str, str], fil
     used = set(re.findall(r"\b(?:discovery|process)_[a-z_]+[a-z]\b", (ROOT / file).read_text()))
     assert len(used) >= 20
     of_syncs = re.findall(r"^\| `(discovery_sync_\w+)` \|", (ROOT / "docs/reference/metrics.md").read_text(), re.M)
-    assert {re.sub(r"_(bucket|sum|count)$", "", name) for name in used} <= {*exported, *of_syncs, CONDITION}
+    assert {re.sub(r"_(bucket|sum|count)$", "", name) for name in used} <= {
+        *exported,
+        *of_syncs,
+        CONDITION,
+        FAILED_AGENT,
+    }

@@ -56,6 +56,8 @@ HEALTHY: Final = {
     'discovery_process_starts_total{process="dns-0"}': "1x30",
     'discovery_http_requests_total{route="instance",method="PUT",status="200"}': "0+600x30",
     'discovery_http_requests_total{route="readyz",method="GET",status="503"}': "0+600x30",
+    'discovery_services{state="down"}': "0x30",
+    'discovery_services_omitted{state="ok"}': "500x30",
     STARTED: "1000x30",
     "process_open_fds": "60x30",
     "process_max_fds": "65536x30",
@@ -69,9 +71,32 @@ def on(nodes: Iterable[str], series: Mapping[str, str]) -> dict[str, Mapping[str
 
 
 CONDITION: Final = 'discovery_host_condition{{condition="{}",host="e1",kind="{}"}}'
+WEB: Final = 'discovery_service_{}{{namespace="default",service="web",{}}}'
+DOWN: Final = {WEB.format("state", 'state="down"'): "1x30"}
+FAILED_AGENT: Final = 'discovery_agent_failed{{host="h",role="{}"}}'
+CUT_OFF: Final = {"discovery_raft_applied_index": "4000x30", "discovery_raft_commit_index": "4000x30"}
+
+
+def degraded(ready: int) -> dict[str, str]:
+    """Return the series of a service that has lost one instance."""
+    return {
+        WEB.format("state", 'state="degraded"'): "1x30",
+        WEB.format("instances", 'status="ready"'): f"{ready}x30",
+        WEB.format("instances", 'status="lost"'): "1x30",
+    }
+
+
 # For each case: the series that differ from a healthy cluster, by node, and exactly the alerts that must fire.
 CASES: Final[dict[str, tuple[dict[str, Mapping[str, str]], set[str]]]] = {
     "healthy": ({}, set()),
+    "service is down": (on(NODES, DOWN), {"ServiceDown"}),
+    "service is down on a stale node only": ({"n1": DOWN | CUT_OFF}, set()),
+    "service is down except on a stale node": (on(NODES, DOWN) | {"n1": CUT_OFF}, {"ServiceDown"}),
+    "a third has failed": (on(NODES, degraded(ready=2)), {"ServiceDegraded"}),
+    "a tenth has failed": (on(NODES, degraded(ready=9)), set()),
+    "too many outages": (on(NODES, {'discovery_services_omitted{state="down"}': "3x30"}), {"ServicesOmitted"}),
+    "edge has failed": (on(NODES, {FAILED_AGENT.format("edge"): "1x30"}), {"HostFailed"}),
+    "agent of a node has failed": (on(NODES, {FAILED_AGENT.format("node"): "1x30"}), set()),
     "problem of an edge": ({"n1": {CONDITION.format("engine", "problem"): "1x30"}}, {"HostProblem"}),
     "advice for an edge": ({"n1": {CONDITION.format("container_labels", "advice"): "1x30"}}, set()),
     "stale sync": ({"n1": {"discovery_sync_stale": "1x30"}}, {"SyncStale"}),

@@ -110,12 +110,22 @@ class Finding(msgspec.Struct, frozen=True):
 
 
 class ClusterView(msgspec.Struct, frozen=True):
-    """The cluster status from one node, every node's report on itself, and the agents and tokens if visible."""
+    """The cluster status from one node, every node's report on itself, and the lists that the client may read.
+
+    ``outages`` is the body of ``/api/v1/outages``, or ``None`` if that is not available.
+    """
 
     cluster: Mapping[str, Any]
     nodes: Sequence[NodeReport]
     agents: Sequence[Mapping[str, Any]] = ()
     tokens: Sequence[Mapping[str, Any]] = ()
+    syncs: Sequence[Mapping[str, Any]] = ()
+    outages: Mapping[str, Any] | None = None
+
+    @property
+    def failed_hosts(self) -> list[str]:
+        """The names of the agents that have failed."""
+        return [agent["name"] for agent in self.agents if agent["status"] != "alive"]
 
     @property
     def members(self) -> Sequence[Mapping[str, Any]]:
@@ -155,7 +165,9 @@ class ClusterView(msgspec.Struct, frozen=True):
 def diagnose(view: ClusterView) -> list[Finding]:
     """Return all findings, problems first."""
     if edge := view.cut_off_edge:
-        return [_cut_off(edge, view), *(_finding(edge.id, condition) for condition in _conditions_of(edge))]
+        raised = _conditions_of(edge)
+        own = [_finding(edge.id, condition) for condition in raised]
+        return own if any(condition.name == "token" for condition in raised) else [_cut_off(edge, view), *own]
     findings = [finding for rule in RULES for finding in rule(view)] if view.bootstrapped else [_not_bootstrapped(view)]
     return sorted(dict.fromkeys(findings), key=lambda finding: finding.kind != "problem")
 
@@ -584,6 +596,14 @@ def _check_brakes(view: ClusterView) -> Iterator[Finding]:
         )
 
 
+def _check_syncs(view: ClusterView) -> Iterator[Finding]:
+    """Report failing syncs as advice, because the cluster itself works."""
+    for sync in view.syncs:
+        if sync["stale"] or sync["reason"] or not sync["connected"]:
+            what = f"has a failing sync, {sync['sync']}: {sync['reason'] or 'it does not reach its source'}"
+            yield Finding("advice", "", what, "run `discovery sync status`")
+
+
 def _check_edges(view: ClusterView) -> Iterator[Finding]:
     for agent in view.agents:
         name, lag = agent["name"], agent["lag_revisions"] or 0
@@ -649,6 +669,7 @@ RULES: Final[tuple[Callable[[ClusterView], Iterator[Finding]], ...]] = (
     _check_cluster_size,
     _check_replication_lag,
     _check_edges,
+    _check_syncs,
     _check_quotas,
     _check_brakes,
     _check_versions,

@@ -13,7 +13,7 @@ from typing import Any, Final
 import click
 import msgspec
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.access import host_tokens
 from discovery.cli.admin.cluster import edge_table, fetch_agents
 from discovery.cli.admin.diagnosis import ClusterView, Finding, NodeReport, Samples, diagnose, summarize
@@ -23,10 +23,13 @@ from discovery.client.http import API, Client, Response, Unreachable
 
 PATH: Final = f"{API}cluster"
 NODE_TIMEOUT_S: Final = 3.0  # per request, so that a hung node does not delay the report
+ROWS_MAX: Final = 20  # services or hosts in the text; --json has more
 EPILOG: Final = """\
 Checks reachability, readiness, leadership, fault tolerance, disks, certificates, tokens, backups, quotas, versions,
 clocks, DNS workers, edges, eviction brakes, and each host's container tracker and last reload. A problem needs action
 now; advice can wait. A certificate is advice 30 days before it expires, and a problem 7 days before.
+
+Also lists the services that are down or degraded, and the hosts that have failed. Services do not affect the exit code.
 
 Exit codes: 0 healthy, with or without advice; 1 there is a problem, or no server is reachable.
 
@@ -41,7 +44,7 @@ LABEL: Final = re.compile(r'(\w+)="((?:[^"\\]|\\.)*)"')
 @click.command(cls=Command, epilog=EPILOG)
 @options.client
 def status(as_json: bool, servers: list[str], token: str, timeout_s: float) -> None:
-    """Check the cluster's health and suggest remedies."""
+    """Check the cluster's health, and list services that are down."""
     response = options.get_cluster(servers=servers, token=token, timeout_s=timeout_s)
     view = _collect_view(response.json(), response.server, token, min(timeout_s, NODE_TIMEOUT_S))
     findings = diagnose(view)
@@ -62,10 +65,13 @@ def _collect_view(cluster: Mapping[str, Any], server: str, token: str, timeout_s
     if connected is not None:
         return _collect_view(connected.cluster, connected.url, token, timeout_s)
     all_agents = fetch_agents(cluster, server, token, timeout_s) or ()
-    if not (all_agents and token) or host_tokens.is_of_edge(token):  # an edge's token may not list tokens
-        return ClusterView(cluster, nodes, all_agents)
+    lists_tokens = all_agents and token and not host_tokens.is_of_edge(token)  # an edge's token may not
+    level = cluster.get("level") or 0
     with Client([server], token, timeout_s) as node:
-        return ClusterView(cluster, nodes, all_agents, _fetch_list(node, "tokens", "?limit=10000"))
+        tokens = _fetch_list(node, "tokens", "?limit=10000") if lists_tokens else ()
+        syncs = _fetch_list(node, "syncs") if level >= feature_levels.SITES else ()
+        outages = _fetch(node, "outages") if level >= feature_levels.SITES else None
+    return ClusterView(cluster, nodes, all_agents, tokens, syncs, outages)
 
 
 def _probe_members(cluster: Mapping[str, Any], server: str, token: str, timeout_s: float) -> list[NodeReport]:
@@ -109,11 +115,17 @@ def _probe_node(id: str, url: str, token: str, timeout_s: float) -> NodeReport:
 
 
 def _fetch_list(node: Client, name: str, query: str = "") -> Sequence[Mapping[str, Any]]:
+    body = _fetch(node, name + query)
+    return body[name] if body else ()
+
+
+def _fetch(node: Client, path: str) -> Any:
+    """Return the body of a successful response, or ``None``."""
     try:
-        response = node.get(f"{API}{name}{query}")
+        response = node.get(API + path)
     except Unreachable:  # an edge forwards to a node, which may be down
-        return ()
-    return response.json()[name] if response.ok else ()
+        return None
+    return response.json() if response.ok else None
 
 
 def _readiness_failures(ready: Response) -> tuple[tuple[str, str], ...]:
@@ -148,6 +160,8 @@ def _to_json(view: ClusterView, findings: Sequence[Finding]) -> dict[str, Any]:
         "missing": [{"field": name, "rule": detail} for name, detail in responder.readiness_failures],
         "backup_age_seconds": _backup_ages(view),
         "agents": view.agents,
+        "failed_hosts": view.failed_hosts,
+        "outages": view.outages,
         **view.cluster,
     }
 
@@ -157,10 +171,43 @@ def _format_status(view: ClusterView, findings: Sequence[Finding]) -> str:
     pairs = [(name, cluster[name]) for name in ("node", "leader", "term", "revision", "history")]
     pairs += [("level", cluster.get("level")), ("backup", _newest_backup(view))]
     parts = [output.fields(pairs), _node_table(view)]
-    parts += edge_table(view.agents)
+    parts += [*edge_table(view.agents), *_format_outages(view), *_format_failed_hosts(view)]
     if findings:
         parts.append("\n".join(map(_format_finding, findings)))
-    return "\n\n".join([*parts, summarize(view, findings)])
+    verdict = summarize(view, findings)
+    if down := view.outages and view.outages["down"]:
+        verdict += "; 1 service is down" if down == 1 else f"; {down:,} services are down"
+    return "\n\n".join([*parts, verdict])
+
+
+def _format_outages(view: ClusterView) -> list[str]:
+    """Format the worst services and the next commands, or nothing if no service is down or degraded."""
+    if view.outages is None:
+        is_expected = (view.cluster.get("level") or 0) >= feature_levels.LOSSES
+        return ["services: not checked, because no node listed them for this client"] if is_expected else []
+    down, degraded, shown = view.outages["down"], view.outages["degraded"], view.outages["services"][:ROWS_MAX]
+    if not shown:
+        return []
+    names = [f"{each['namespace']}/{each['service']}" for each in shown]
+    rows = [
+        (name, each["state"], each["ready"], each["not_ready"], each["lost"])
+        for name, each in zip(names, shown, strict=True)
+    ]
+    lines = [f"services: {down:,} down, {degraded:,} degraded", output.table(SERVICE_HEADINGS, rows)]
+    if more := down + degraded - len(shown):
+        lines.append(f"and {more:,} more; --json and the metrics name the worst {limits.SURVEY_SERVICES_MAX:,}")
+    lines.append(output.row([f"-> run `discovery explain {names[0]}` for the cause"]))
+    if lost := next((name for name, each in zip(names, shown, strict=True) if each["lost"]), None):
+        lines.append(output.row([f"-> if lost instances will not come back, run `discovery service dismiss {lost}`"]))
+    return ["\n".join(lines)]
+
+
+def _format_failed_hosts(view: ClusterView) -> list[str]:
+    if not (hosts := view.failed_hosts):
+        return []
+    more = f" and {len(hosts) - ROWS_MAX:,} more" if len(hosts) > ROWS_MAX else ""
+    names = output.row([f"failed hosts: {', '.join(hosts[:ROWS_MAX])}{more}"])
+    return [names + "\n" + output.row([f"-> run `discovery instances --host {hosts[0]}` to see what ran there"])]
 
 
 def _backup_ages(view: ClusterView) -> dict[str, int]:
@@ -174,6 +221,7 @@ def _newest_backup(view: ClusterView) -> str | None:
 
 
 HEADINGS: Final = ("NODE", "ROLE", "READY", "REVISION", "VERSION", "API")
+SERVICE_HEADINGS: Final = ("SERVICE", "STATE", "READY", "NOT READY", "LOST")
 
 
 def _node_table(view: ClusterView) -> str:

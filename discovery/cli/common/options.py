@@ -350,7 +350,8 @@ def get_cluster(*, servers: list[str], token: str, timeout_s: float) -> Response
                 continue
         if response.ok and response.json()["leader"]:
             return response
-        if fallback is None or (response.ok and not fallback.ok):
+        # A node's 401 says more than the 503 of an edge that cannot verify the token.
+        if fallback is None or (not fallback.ok and (response.ok or response.status == 401)):
             fallback = response
     if fallback is None:
         output.fail("\n".join(["no server answered", *reasons]))

@@ -342,6 +342,31 @@ def delete(name: str, namespace: str, as_json: bool, **connection: Any) -> None:
         output.note(f"nothing to delete: {target} does not exist")
 
 
+@service.command()
+@click.argument("name", metavar="SERVICE")
+@options.namespace
+@options.client
+def dismiss(name: str, namespace: str, as_json: bool, **connection: Any) -> None:
+    """Stop reporting the instances that a service has lost.
+
+    Instances that expired or crashed make their service down or degraded in `discovery status`, the web UI and the
+    alerts. Dismiss them if they will not come back. The service keeps its settings and its other instances.
+    """
+    target = targets.service(name, namespace)
+    with http.Client(**connection) as client:
+        before = options.send(client, "GET", http.path("outages"))
+        output.require_success(options.send(client, "DELETE", f"{target.path()}/lost"))
+    listed = output.require_success(before).json()
+    lost = {f"{each['namespace']}/{each['service']}": each["lost"] for each in listed["services"]}
+    is_complete = len(lost) == listed["down"] + listed["degraded"]
+    if as_json:
+        output.print_json({"dismissed": str(target)})
+    elif is_complete and not lost.get(str(target)):
+        output.note(f"nothing to dismiss: {target} has no lost instances; see `discovery explain {target}`")
+    else:
+        click.echo(f"dismissed the lost instances of {target}")
+
+
 def _print(view: Mapping[str, Any], as_json: bool) -> None:
     if as_json:
         output.print_json(view)

@@ -33,6 +33,7 @@ from discovery.containers.tracker.tasks import BackgroundTasks, wait_for_event
 from discovery.containers.tracker.telemetry import ID_TAKEN, INVALID_LABELS, REJECTED_BY_REGISTRY, Telemetry
 from discovery.errors import FieldError
 from discovery.retry.backoff import retry_delay_s
+from discovery.traffic.health import STOP_REQUESTED, is_failure
 
 logger: Final = logging.getLogger(__name__)
 
@@ -437,7 +438,10 @@ class EngineWatcher:
 
     def _deregister(self, container: Container, source: str, detail: str) -> None:
         self._oom.discard(container.id)
-        self._stopping.pop(container.id, None)
+        incarnation, until = self._stopping.pop(container.id, (None, 0.0))
+        was_stopped = incarnation == container.incarnation and asyncio.get_running_loop().time() < until + DRAIN_S_MIN
+        if was_stopped and is_failure(DIED, detail):  # it may have exited before the registry learned of its drain
+            detail += STOP_REQUESTED
         self._telemetry.container_died(self.engine.path, source, container.name, detail)
         self._telemetry.clear_refusals(container.id, INVALID_LABELS, ID_TAKEN, REJECTED_BY_REGISTRY)
         self._checker.set_claims(container.id, (), Cause(DIED, detail))

@@ -15,6 +15,7 @@ from discovery import feature_levels, limits, validation
 from discovery.command import (
     DeleteService,
     Deregister,
+    Dismiss,
     Failure,
     Guarded,
     Register,
@@ -416,6 +417,13 @@ def delete_service(ctx: ApplyContext, command: DeleteService) -> Result:
         return Failure("conflict", text, "allow_from", "must be empty")
     ctx.remove_service(command.namespace, command.service)
     return ctx.written(deleted=1)
+
+
+def dismiss(ctx: ApplyContext, command: Dismiss) -> Result:
+    """Forget the lost instances of a service. Having none is not an error."""
+    if loss := ctx.tables.losses.forget((command.namespace, command.service)):
+        ctx.audit("status", "dismissed", f"{loss.namespace}/{loss.service}", f"lost instances: {loss.count}")
+    return ctx.written()
 
 
 def relocate(ctx: ApplyContext, command: Relocate) -> Result:

@@ -47,6 +47,7 @@ from discovery.store.tables.keyspace import key_scope
 from discovery.store.tables.leases import sorted_attachments
 from discovery.store.tables.ledger import LEASES, owner_of
 from discovery.store.tables.state import Tables
+from discovery.traffic import health
 from discovery.validation import summary
 
 
@@ -156,6 +157,9 @@ class ApplyContext:
             self._audit_status(spec)
         before, after = self._catalog.put_instance(record)
         self.tables.departures.on_registration(spec)
+        if self.tables.losses.services:
+            key = (spec.namespace, spec.service)
+            self.tables.losses.on_put(key, self.wall_ms, is_new=before is None, is_ready=spec.status == "ready")
         if self.owner or self._ledger.owners:
             self._ledger.put(("instances", spec.namespace, spec.service), spec.id, self.owner, before, after)
         self._changes.append(Change("put", "instance", spec.namespace, spec.service, spec.id, record))
@@ -170,6 +174,8 @@ class ApplyContext:
         size = self._catalog.remove_instance(record, self.revision)
         self.tables.drains.on_removal((spec.namespace, spec.service, spec.id), kind, self.time_ms)
         self.record_departure(spec, kind)
+        if self.level >= feature_levels.LOSSES:
+            self._record_loss(spec, kind, detail)
         if self._ledger.owners:
             self._ledger.remove(("instances", spec.namespace, spec.service), spec.id, size)
             if self._catalog.find(spec.namespace, spec.service) is None:
@@ -179,6 +185,15 @@ class ApplyContext:
         self._changes.append(Change("delete", "instance", spec.namespace, spec.service, spec.id, None, kind))
         self._add_event(kind, spec, last_heartbeat_ms, detail)
         self._touch_dns(spec)
+
+    def _record_loss(self, spec: Instance, kind: EventKind, detail: str) -> None:
+        """Count a removed instance as lost if it failed in service. Removing the last one on purpose ends all loss."""
+        key = (spec.namespace, spec.service)
+        state = self._catalog.find(*key)
+        if health.is_failure(kind, detail) and not health.hold_of(spec.status):
+            self.tables.losses.on_failure(key, self.wall_ms, is_down=state is None or not state.ready)
+        elif state is None or not state.instances:
+            self.tables.losses.forget(key)
 
     def record_departure(self, spec: Instance, kind: EventKind) -> None:
         """Remember that an instance has left its agent."""

@@ -112,6 +112,7 @@ class Loader:
             "departures": self._departures,
             "audit": self._audit,
             "revocations": self.tables.revoke,
+            "losses": self.tables.losses.load,
         }
 
     def load_rows(self, section: str, raw: msgspec.Raw) -> None:

@@ -39,6 +39,7 @@ from discovery.store.tables.drains import Drain
 from discovery.store.tables.idempotency import StoredResult
 from discovery.store.tables.leases import LeaseRecord
 from discovery.store.tables.ledger import OwnerRow, owner_rows
+from discovery.store.tables.losses import Loss
 from discovery.store.tables.state import Revocation, StagedRestore, Tables
 
 FORMAT: Final = 1
@@ -119,6 +120,7 @@ SECTIONS: Final[dict[str, Any]] = {
     "departures": Departure,  # the removals that agents must not undo
     "audit": AuditRecord,
     "revocations": Revocation,
+    "losses": Loss,
 }
 CONTENT: Final = (
     "namespaces",
@@ -133,7 +135,7 @@ CONTENT: Final = (
     "revocations",
 )
 """The sections in a backup: the current data and the audit trail, without changes and events."""
-NODE_ONLY: Final = frozenset({"audit", "dedup", "departures", "drains", "staged", "owners", "revocations"})
+NODE_ONLY: Final = frozenset({"audit", "dedup", "departures", "drains", "losses", "staged", "owners", "revocations"})
 """The sections that are not sent to edges (read-only replicas)."""
 
 
@@ -150,6 +152,7 @@ class Snapshot:
         "_idempotency",
         "_keys",
         "_leases",
+        "_losses",
         "_namespaces",
         "_owners",
         "_revocations",
@@ -188,6 +191,7 @@ class Snapshot:
         self._audit = tables.audit.rows()
         self._drains = tables.drains.rows()
         self._departures = tables.departures.rows()
+        self._losses = list(tables.losses.services.values())
         self._tokens = [tables.tokens[name] for name in sorted(tables.tokens)]
         self._revocations = list(tables.revocations)
         self._brakes: list[BrakeRow] = [
@@ -354,6 +358,7 @@ class Snapshot:
             "departures": map(Departure.row, self._departures),
             "audit": _in_order(self._audit),
             "revocations": self._revocations,
+            "losses": self._losses,
         }
 
 

@@ -18,6 +18,7 @@ from discovery.store.tables.interning import Interner
 from discovery.store.tables.keyspace import Keyspace
 from discovery.store.tables.leases import Leases
 from discovery.store.tables.ledger import Ledger
+from discovery.store.tables.losses import Losses
 
 Revocation = tuple[str, int]
 """The name and ``created_ms`` of a token. They stay the same in a rotation, but not if the name is used again."""
@@ -63,6 +64,7 @@ class Tables:
         brakes: expired leases that are kept to preserve a service's ``min_healthy``.
         drains: ``draining`` and ``maintenance`` statuses set by operators.
         departures: the removals that agents must not undo.
+        losses: the instances that expired or crashed and have not been replaced.
         ledger: the token that each record is charged to, for quotas.
         staged: a restore in progress.
         revocations: the tokens that a restore must not bring back, oldest first.
@@ -83,6 +85,7 @@ class Tables:
         "leases",
         "ledger",
         "log",
+        "losses",
         "revision",
         "revocations",
         "serial",
@@ -103,6 +106,7 @@ class Tables:
         self.brakes = Brakes()
         self.drains = Drains()
         self.departures = Departures()
+        self.losses = Losses()
         self.log = ChangeLog()
         self.events = EventLog()
         self.audit = AuditTrail()

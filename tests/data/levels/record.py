@@ -281,6 +281,8 @@ class Recorder:
         return c.SetService(Service(*self.pick(*SERVICES), allow_from=callers), clears_callers=self.pick(False, True))
 
     def command(self):
+        if self.level >= feature_levels.LOSSES and self.random.random() < 0.02:
+            return c.Dismiss(*self.service())
         if self.level >= feature_levels.CONTAINERS and self.random.random() < 0.02:
             rule = self.pick("register:containers:*", "register:containers:shop", "register:containers:")
             return c.PutToken(Token(self.pick("a", "joined-edge-a"), bytes(32), (*host_tokens.EDGE_RULES, rule)))

@@ -55,6 +55,7 @@ SETUP = [
 REQUESTS = [
     *SETUP,
     ("DELETE", SERVICE, None),
+    ("DELETE", f"{SERVICE}/lost", None),
     ("POST", f"{SERVICE}/identity", {"csr": "not a request"}),
     ("DELETE", f"{INSTANCE}?lease=$lease", None),
     ("PUT", f"{INSTANCE}/heartbeat?lease=$lease", None),

@@ -18,6 +18,7 @@ def agent(name, role="edge", status="alive", lag=0):
 
 
 AGENTS = [agent("n1", "node"), agent("web-1", lag=3), agent("web-2", status="failed", lag=None)]
+NO_OUTAGES = (200, {"syncs": []}), (200, {"services": [], "down": 0, "degraded": 0})
 
 
 def test_members_lists_edges_with_their_lag(cli, server):
@@ -54,11 +55,12 @@ def test_members_remove_also_removes_an_edge(cli, server, response, code, text):
 
 def test_status_lists_edges(cli, server):
     probe = (200, {}), (200, CLUSTER), (200, b"")
-    server.respond_with((200, CLUSTER), *probe, (200, {"agents": AGENTS}))
+    server.respond_with((200, CLUSTER), *probe, (200, {"agents": AGENTS}), *NO_OUTAGES)
     result = cli("status")
     assert result.exit_code == 1, result.output
     assert "web-1  yes    10.0.0.4  3" in result.stdout
     assert "If its host is gone, run `discovery members remove web-2`" in result.stdout
+    assert "failed hosts: web-2\n-> run `discovery instances --host web-2`" in result.stdout
 
 
 def test_status_lists_the_tokens_of_hosts_that_are_gone(cli, server, monkeypatch):
@@ -67,7 +69,7 @@ def test_status_lists_the_tokens_of_hosts_that_are_gone(cli, server, monkeypatch
     rules |= dict.fromkeys(("joined-edge-web-1", "joined-edge-web-9"), host_tokens.EDGE_RULES)
     tokens = [{"name": name, "allow": allow, "expires": None} for name, allow in rules.items()]
     probe = (200, {}), (200, CLUSTER), (200, b"")
-    server.respond_with((200, CLUSTER), *probe, (200, {"agents": AGENTS[:2]}), (200, {"tokens": tokens}))
+    server.respond_with((200, CLUSTER), *probe, (200, {"agents": AGENTS[:2]}), (200, {"tokens": tokens}), *NO_OUTAGES)
     result = cli("status")
     assert result.exit_code == 0, result.output
     assert "2 valid tokens of hosts that are gone: joined-edge-web-9, operator-n9" in result.stdout

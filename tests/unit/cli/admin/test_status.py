@@ -146,3 +146,23 @@ def test_status_exits_1_when_no_server_is_reachable(cli: Cli) -> None:
     result = cli("status", "--server", "http://127.0.0.1:1")
     assert (result.exit_code, result.stdout) == (1, "")
     assert "Connection refused" in result.stderr
+
+
+def test_status_lists_down_services_and_failing_syncs_without_failing(
+    cli: Cli, server: http_server.Server, cluster_status: dict[str, Any]
+) -> None:
+    alone = cluster_status | {"leader": "n1", "level": 13, "members": cluster_status["members"][:1]}
+    sync = {"sync": "consul/old", "stale": False, "connected": 1, "reason": "cannot write web"}
+    cart = {"namespace": "shop", "service": "cart", "state": "down", "ready": 0, "not_ready": 0, "lost": 2}
+    date = {"Date": formatdate()}
+    probe = [(200, alone), (200, {}, date), (200, alone), (200, METRICS)]
+    lists = [{"agents": []}, {"syncs": [sync]}, {"services": [cart], "down": 1, "degraded": 4}]
+    server.respond_with(*probe, *((200, body) for body in lists))
+    result = cli("status")
+    assert result.exit_code == 0, result.output
+    assert "has a failing sync, consul/old: cannot write web\n         -> run `discovery sync status`" in result.stdout
+    assert result.stdout.endswith("advice; 1 service is down\n")
+    assert "services: 1 down, 4 degraded\n" in result.stdout
+    assert "shop/cart  down   0      0          2\nand 4 more" in result.stdout
+    assert "`discovery explain shop/cart`" in result.stdout
+    assert "`discovery service dismiss shop/cart`" in result.stdout

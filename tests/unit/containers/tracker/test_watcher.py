@@ -263,6 +263,7 @@ async def test_stop_signal_drains_before_exit(env: WatcherEnv) -> None:
     env.processes[0].wait()
     await env.wait_for_state("container_died")
     assert [text for _, text in env.reconciler.history].count("draining") >= 1
+    assert env.reconciler.states[ID].endswith("it was told to stop")
 
 
 async def test_container_that_survives_stop_signal_becomes_ready_again(

@@ -1,0 +1,93 @@
+"""Handlers for the services that are down or degraded: their list, their metrics, and dismissing their losses."""
+
+from __future__ import annotations
+
+import time
+from typing import Literal
+
+import msgspec
+from aiohttp import web
+
+from discovery.api.http import read_budget
+from discovery.api.request.context import JSON, Call
+from discovery.api.request.pagination import SLICE, in_slices
+from discovery.api.schema import codec, requests, views
+from discovery.command import Dismiss
+from discovery.model import STATUSES
+from discovery.registry.outages import ServiceHealth, Survey, is_surveyed
+
+
+class Outage(msgspec.Struct):
+    """A service that is down or degraded, with its instances by status.
+
+    Args:
+        lost: the instances that expired or crashed, and have not been replaced.
+        lost_until: when they stop counting; null if there are none.
+    """
+
+    namespace: str
+    service: str
+    state: Literal["down", "degraded"]
+    ready: int
+    not_ready: int
+    draining: int
+    maintenance: int
+    lost: int
+    lost_until: str | None
+
+
+class Outages(msgspec.Struct):
+    """The worst services, those that are down first. ``down`` and ``degraded`` also count those beyond the limit."""
+
+    services: list[Outage]
+    down: int
+    degraded: int
+
+
+async def _survey(call: Call) -> Survey:
+    """Examine the services that the client may read, pausing between slices."""
+    survey = Survey(time.time_ns() // 1_000_000)
+    for number, (service, loss) in enumerate(call.store.services_with_losses(), 1):
+        if is_surveyed(service.namespace, service.name) and call.can_read(service.namespace, service.name):
+            survey.add(service, loss)
+        if number % SLICE == 0 or len(service.instances) > SLICE:
+            await read_budget.checkpoint()
+    return survey
+
+
+async def list_all(call: Call) -> web.Response:
+    """List the services that are down or degraded."""
+    await read_budget.wait_in_lane("outages")
+    survey = await _survey(call)
+    services = [_view(health) async for health in in_slices(survey.worst()) if health.state != "ok"]
+    services.sort(key=lambda outage: (outage.state != "down", outage.namespace, outage.service))
+    return call.app.respond(
+        200, codec.encode(Outages(services, survey.totals["down"], survey.totals["degraded"])), JSON
+    )
+
+
+def _view(health: ServiceHealth) -> Outage:
+    assert health.state != "ok"
+    loss = health.loss
+    return Outage(
+        health.namespace,
+        health.service,
+        health.state,
+        **{status: health.counts.get(status, 0) for status in STATUSES},
+        lost=loss.count if loss else 0,
+        lost_until=views.timestamp(loss.until_ms) if loss else None,
+    )
+
+
+async def metrics(call: Call) -> bytes:
+    """Return the metrics of the services that the client may read. An edge has none, because it lacks the losses."""
+    if call.registry.status().role == "edge":
+        return b""
+    survey = await _survey(call)
+    return "".join([line async for line in in_slices(survey.metric_lines())]).encode()
+
+
+async def dismiss(call: Call) -> web.StreamResponse:
+    """Dismiss the lost instances of a service, so that they no longer make it down or degraded."""
+    names = requests.names(call.parameters["namespace"], call.parameters["service"])[:2]
+    return await call.write_response(await call.write(Dismiss(*names)), 204)

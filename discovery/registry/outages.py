@@ -1,0 +1,92 @@
+"""Decide which services are down or degraded. Metrics, ``discovery status`` and the web UI show the result. No I/O."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from typing import Final, Literal
+
+import msgspec
+
+from discovery import limits
+from discovery.model import OWN_SERVICE, STATUSES
+from discovery.naming import sites
+from discovery.store.tables.catalog import ServiceState
+from discovery.store.tables.losses import Loss
+
+State = Literal["down", "degraded", "ok"]
+STATES: Final[tuple[State, ...]] = ("down", "degraded", "ok")  # from worst to best
+_ESCAPES: Final = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
+
+
+class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
+    """The state of a service, its instances by status, and its loss if that still counts."""
+
+    namespace: str
+    service: str
+    state: State
+    counts: Mapping[str, int]
+    loss: Loss | None
+
+
+def is_surveyed(namespace: str, service: str) -> bool:
+    """Return whether a service can have an outage. The nodes and other sites are monitored in other ways."""
+    return (namespace, service) != OWN_SERVICE and not sites.is_mirror(namespace)
+
+
+class Survey:
+    """The number of services in each state, and the health of the worst ``limits.SURVEY_SERVICES_MAX``."""
+
+    def __init__(self, now_ms: int) -> None:
+        self._now_ms = now_ms
+        self.totals = dict.fromkeys(STATES, 0)
+        self._kept: dict[State, list[ServiceHealth]] = {state: [] for state in STATES}
+
+    def add(self, service: ServiceState, loss: Loss | None) -> None:
+        """Count a service. Only one with instances that are not ready takes more than constant time."""
+        if loss is not None and loss.until_ms <= self._now_ms:
+            loss = None
+        if not (service.instances or loss):
+            return
+        counts = {"ready": service.ready}
+        if service.ready < len(service.instances):
+            counts |= Counter([record.spec.status for record in service.instances.values()])
+        state: State = "ok"
+        if loss or "not_ready" in counts:
+            serves_unready = service.record is not None and service.record.spec.publish_not_ready
+            state = "degraded" if service.ready or (serves_unready and "not_ready" in counts) else "down"
+        self.totals[state] += 1
+        if len(self._kept[state]) < limits.SURVEY_SERVICES_MAX:
+            self._kept[state].append(ServiceHealth(service.namespace, service.name, state, counts, loss))
+
+    def worst(self) -> list[ServiceHealth]:
+        """Return the services that fit within the limit, worst first."""
+        return [health for state in STATES for health in self._kept[state]][: limits.SURVEY_SERVICES_MAX]
+
+    def metric_lines(self) -> Iterator[str]:
+        """Yield the lines of the Prometheus text format. The library could not pause between thousands of them."""
+        worst = self.worst()
+        shown = Counter(health.state for health in worst)
+        yield _header("discovery_services", "Services by state.")
+        yield from (f'discovery_services{{state="{state}"}} {total}\n' for state, total in self.totals.items())
+        yield _header("discovery_services_omitted", "Services without series of their own, because of the limit.")
+        for state, total in self.totals.items():
+            yield f'discovery_services_omitted{{state="{state}"}} {total - shown[state]}\n'
+        yield _header("discovery_service_state", "1 for a service that is down or degraded.")
+        for health in worst:
+            if health.state != "ok":
+                yield f'discovery_service_state{{{_labels(health)},state="{health.state}"}} 1\n'
+        yield _header("discovery_service_instances", "Instances by status.")
+        for health in worst:
+            for status in filter(health.counts.__contains__, STATUSES):
+                yield f'discovery_service_instances{{{_labels(health)},status="{status}"}} {health.counts[status]}\n'
+            if health.loss:
+                yield f'discovery_service_instances{{{_labels(health)},status="lost"}} {health.loss.count}\n'
+
+
+def _header(name: str, text: str) -> str:
+    return f"# HELP {name} {text}\n# TYPE {name} gauge\n"
+
+
+def _labels(health: ServiceHealth) -> str:
+    return f'namespace="{health.namespace.translate(_ESCAPES)}",service="{health.service.translate(_ESCAPES)}"'

@@ -1,0 +1,184 @@
+"""A real Prometheus, configured as the manual says, alerts on the services and hosts of a secured cluster."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import shutil
+import subprocess
+import sys
+import time
+import urllib.parse
+import urllib.request
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+
+from harness.cluster.cli import run_cli
+from harness.cluster.nodes import free_port
+from harness.cluster.secured import SecuredCluster, secured_cluster
+from harness.guides import Page
+from harness.waiting import eventually
+
+pytestmark = pytest.mark.long
+
+DEPLOY: Final = Path(__file__).parents[2] / "deploy"
+DRAIN: Final = {"status": "draining"}
+MINUTE_S: Final = 60
+QUIET_S: Final = 40  # longer than a scrape, an evaluation and the delay of an alert together
+
+
+class Prometheus:
+    """The query API of a running Prometheus."""
+
+    def __init__(self, address: str) -> None:
+        self._url = f"http://{address}/api/v1/query?query="
+
+    def query(self, expression: str) -> list[dict[str, Any]]:
+        with urllib.request.urlopen(self._url + urllib.parse.quote(expression), timeout=30) as response:
+            return json.load(response)["data"]["result"]
+
+    def firing(self, template: str = "{}") -> list[str]:
+        """Return the name and the subject of each alert that fires. ``template`` can look into the past."""
+        alerts = (sample["metric"] for sample in self.query(template.format('ALERTS{alertstate="firing"}')))
+        return sorted(f"{alert['alertname']} {alert.get('service') or alert.get('host')}" for alert in alerts)
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[SecuredCluster]:
+    upstream = f"127.0.0.1:{free_port()}"  # for the dashboard's panel; no query is forwarded
+    with secured_cluster(tmp_path, size=3, options=("--dns-forward", upstream)) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def prometheus(site: SecuredCluster, require_tool: Callable[[str, str], str], tmp_path: Path) -> Iterator[Prometheus]:
+    [block] = Page("operations.md").blocks("Alerts and dashboard", "yaml")
+    config = block.text
+    for number, node in enumerate(site.nodes, 1):
+        config = config.replace(f"10.0.0.{number}:8500", f"{node.host}:{node.http_port}")
+    (tmp_path / "prometheus.yml").write_text(config)
+    (tmp_path / "prometheus.token").write_text(run_cli("tokens", "create", "prometheus", "--allow", "read").stdout)
+    shutil.copy(site.node.home / "ca.pem", tmp_path)
+    shutil.copy(DEPLOY / "prometheus/alerts.yml", tmp_path)
+    address = f"127.0.0.1:{free_port()}"
+    flags = ["--config.file=prometheus.yml", "--storage.tsdb.path=tsdb", f"--web.listen-address={address}"]
+    with running([require_tool("prometheus", "prometheus"), *flags], cwd=tmp_path):
+        server = Prometheus(address)
+        eventually(lambda: len(server.query("discovery_build_info")) == len(site.nodes), MINUTE_S, "the first scrapes")
+        yield server
+
+
+@contextlib.contextmanager
+def running(command: list[str], **options: Any) -> Iterator[subprocess.Popen[bytes]]:
+    with subprocess.Popen(command, **options) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+@contextlib.contextmanager
+def instance(site: SecuredCluster, service: str, id: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Run an instance with the default TTL. Its command ends when the block closes its input."""
+    command = [sys.executable, "-m", "discovery", "run", service, "--id", id, "--address", "10.0.0.7", "--", "cat"]
+    with running(command, stdin=subprocess.PIPE) as process:
+        path = f"namespaces/default/services/{service}/instances/{id}"
+        eventually(lambda: site.node.request("GET", path).json().get("status") == "ready", MINUTE_S, id)
+        yield process
+
+
+def stop(process: subprocess.Popen[bytes]) -> None:
+    process.terminate()
+    process.wait(MINUTE_S)
+
+
+def down(host: Any) -> list[str]:
+    return [each["service"] for each in host.request("GET", "outages").json()["services"] if each["state"] == "down"]
+
+
+@pytest.mark.timeout(600)
+def test_planned_changes_raise_no_alert(site: SecuredCluster, prometheus: Prometheus) -> None:
+    with contextlib.ExitStack() as stack:
+        old = [stack.enter_context(instance(site, "web", f"old-{number}")) for number in range(2)]
+        for number, process in enumerate(old):
+            stop(process)
+            stack.enter_context(instance(site, "web", f"new-{number}"))
+        stop(stack.enter_context(instance(site, "retired", "only")))
+        stack.enter_context(instance(site, "drained", "only"))
+        assert (
+            site.node.request("PUT", "namespaces/default/services/drained/instances/only/status", DRAIN).status == 200
+        )
+
+        run_cli("leader", "--to", site.cluster.followers()[0].id)
+        leader = site.cluster.leader()
+        leader.kill()
+        site.cluster.leader()
+        leader.start().wait_ready()
+        time.sleep(QUIET_S)
+
+        assert prometheus.query('discovery_service_instances{service="web",status="ready"} == 2')
+        assert prometheus.firing("max_over_time({}[1h])") == []
+
+
+@pytest.mark.timeout(600)
+def test_outages_fire_within_a_minute_and_fill_the_dashboard(site: SecuredCluster, prometheus: Prometheus) -> None:
+    edge = site.edge
+    assert edge.request("PUT", "/v1/agent/service/register", {"Name": "db", "Port": 5432}).status == 200
+    expected = ["DiscoveryHostFailed e1", "DiscoveryServiceDown db", "DiscoveryServiceDown web"]
+    with instance(site, "web", "only") as web:
+        web.kill()
+        edge.kill()
+        killed_at = time.monotonic()
+    eventually(lambda: prometheus.firing() == expected, MINUTE_S, "the alerts")
+    print(f"all alerts fired after {time.monotonic() - killed_at:.0f} s")
+
+    report = json.loads(run_cli("status", "--json", code=1).stdout)
+    assert [each["service"] for each in report["outages"]["services"]] == ["db", "web"]
+    assert report["failed_hosts"] == ["e1"]
+    print(run_cli("status", code=1).stdout)
+
+    # The alerts continue through elections and a restart of every node.
+    started = [sample["value"][1] for sample in prometheus.query("ALERTS_FOR_STATE{service='web'}")]
+    for node in site.nodes:
+        node.terminate()
+        node.start().wait_ready()
+    time.sleep(QUIET_S)
+    assert [sample["value"][1] for sample in prometheus.query("ALERTS_FOR_STATE{service='web'}")] == started
+    for node in site.nodes:
+        assert down(node) == ["db", "web"]
+
+    site.node.query("web.default")
+    panels = json.loads((DEPLOY / "grafana/discovery.json").read_text())["panels"]
+    for query in (target["expr"] for panel in panels for target in panel.get("targets", ())):
+        filled = query.replace("$__rate_interval", "1m").replace("$job", ".*").replace("$instance", ".*")
+        eventually(lambda: prometheus.query(filled), MINUTE_S, query)  # noqa: B023
+
+    edge.start().wait_ready()
+    eventually(lambda: down(edge) == ["web"], MINUTE_S, "the return of the edge's service")
+    assert b"discovery_service_" not in edge.request("GET", "/metrics").body
+    assert "dismissed" in run_cli("service", "dismiss", "web", env=site.environment(edge)).stdout
+    eventually(lambda: not set(prometheus.firing()) & set(expected), MINUTE_S, "the end of the alerts")
+
+
+def test_status_on_an_edge_names_its_revoked_token(tmp_path: Path) -> None:
+    with secured_cluster(tmp_path) as site:
+        profile = {"DISCOVERY_PROFILE": str(site.edge.profile)}
+        [name] = [each["name"] for each in site.node.request("GET", "tokens").json()["tokens"] if "e1" in each["name"]]
+        run_cli("tokens", "revoke", name)
+
+        def output() -> str:
+            return run_cli("status", code=None, env=profile).output
+
+        eventually(lambda: "revoked" in output() and "discovery tokens join --edge" in output(), MINUTE_S, "the cause")
+        run_cli("status", code=1, env=profile)
+        print(output())
+
+        def for_operator() -> str:
+            return run_cli("status", "--server", site.edge.url, code=None, env=site.environment(site.edge)).stdout
+
+        eventually(lambda: "e1 has a token that the nodes refuse" in for_operator(), MINUTE_S, "the condition")
+        print(for_operator())
+        print(run_cli("explain", "web", "--skip-resolver", code=None, env=profile).output)

@@ -1,0 +1,79 @@
+"""The list and the metrics of outages name the worst services, and only those that the client may read."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from discovery import limits
+from discovery.command import PutToken
+from discovery.security import tokens
+from harness.api.server import serving
+
+
+@pytest.fixture(autouse=True)
+def current_time(registry):
+    """Date the losses today, because reads ignore old ones."""
+    registry.now_ms = time.time_ns() // 1_000_000
+
+
+async def add(client, name, status="ready", id="a"):
+    namespace, service = name.split("/")
+    path = f"/api/v1/namespaces/{namespace}/services/{service}/instances/{id}"
+    await client.request("PUT", path, {"address": "10.0.0.7", "status": status})
+    return path
+
+
+async def crash(client, name):
+    await client.request("DELETE", await add(client, name) + "?reason=container_died")
+
+
+async def series(client, name, headers=None):
+    text = (await client.request("GET", "/metrics", headers=headers or {})).body.decode()
+    families = text_string_to_metric_families(text)
+    samples = (sample for family in families for sample in family.samples if sample.name == f"discovery_{name}")
+    return {" ".join(sample.labels.values()): sample.value for sample in samples}
+
+
+async def test_lost_service_stays_at_zero_until_it_is_dismissed(client):
+    await crash(client, "shop/cart")
+    assert await series(client, "service_instances") == {"shop cart ready": 0, "shop cart lost": 1}
+    [outage] = (await client.request("GET", "/api/v1/outages")).json["services"]
+    assert outage["state"] == "down"
+    assert outage["lost"] == 1
+
+    assert (await client.request("DELETE", "/api/v1/namespaces/shop/services/cart/lost")).status == 204
+
+    assert await series(client, "service_instances") == {}
+    assert (await client.request("GET", "/api/v1/outages")).json == {"services": [], "down": 0, "degraded": 0}
+
+
+async def test_worst_services_come_first_within_the_limit(client, monkeypatch):
+    monkeypatch.setattr(limits, "SURVEY_SERVICES_MAX", 1)
+    await add(client, "default/fine")
+    await add(client, "default/half")
+    await add(client, "default/half", "not_ready", "b")
+    await crash(client, "default/lost")
+
+    assert await series(client, "service_state") == {"default lost down": 1}
+    assert await series(client, "services") == {"down": 1, "degraded": 1, "ok": 1}
+    assert await series(client, "services_omitted") == {"down": 0, "degraded": 1, "ok": 1}
+
+
+async def test_limited_token_sees_only_its_services_and_cannot_dismiss(registry, client):
+    await crash(client, "shop/cart")
+    await crash(client, "bank/vault")
+    text, token = tokens.generate("shop", ("register:shop",), 0)
+    await registry.write(PutToken(token))
+    headers = {"Authorization": f"Bearer {text}"}
+
+    async with serving(registry, "none") as secured:
+        assert await series(secured, "service_state", headers) == {"shop cart down": 1}
+        assert (await secured.request("GET", "/api/v1/outages", headers=headers)).json["down"] == 1
+        for path in ("/metrics", "/v1/agent/metrics", "/api/v1/outages"):
+            assert b"vault" not in (await secured.request("GET", path, headers=headers)).body
+            assert b"vault" not in (await secured.request("GET", path)).body
+        dismissal = await secured.request("DELETE", "/api/v1/namespaces/shop/services/cart/lost", headers=headers)
+        assert dismissal.status == 403
