@@ -168,7 +168,10 @@ def _confirm(prefix: str, stored: str, connection: dict[str, Any]) -> None:
     body: Any = {"next": None}
     while "next" in body:
         path = http.with_query(key_path(stored), query | {"after": body["next"]})
-        body = options.request("GET", path, **connection).json()
+        response = options.request("GET", path, **connection, allow_status=HTTPStatus.BAD_REQUEST)
+        if not response.ok and query.pop("value_bytes", None) is not None:  # release 0.1.0 always sends the values
+            continue
+        body = output.require_success(response).json()
         keys += [item["key"] for item in body["items"]]
     if keys:
         of_consul = sum(key.startswith(consul_names.KV) for key in keys)

@@ -100,7 +100,7 @@ The exit code is that of CMD, 128+N if signal N terminated it, or 126 or 127 if 
         **CONNECTION_SECTION,
     },
 )
-@click.argument("service")
+@options.service_argument("service")
 @instance.registration_options
 @click.option("--ttl", type=options.Duration(), metavar="TIME", help="Lease TTL  [default: 15]")
 @click.option(
