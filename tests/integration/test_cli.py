@@ -203,7 +203,7 @@ def completed(line: str, **variables: str) -> str:
 @pytest.mark.long
 def test_bash_completes_services_and_namespaces(agent: Node, shop: None) -> None:
     assert completed("discovery drain shop/c") == "shop/cart"
-    assert completed("discovery instance get -n shop ca") == "cart"
+    assert completed("discovery service get -n shop ca") == "cart"
     assert completed("discovery services -n sh") == "shop"
 
 

@@ -115,6 +115,8 @@ def require_success(response: Response, hint: str = "") -> Response:
             hint = hint or refusal_note() or TOKEN_HINT
         elif response.status == HTTPStatus.FORBIDDEN:
             hint = hint or token_note() or (PERMISSION_HINT if b"have permission" in response.body else "")
+        elif b"cannot verify the token" in response.body and refusal_note():
+            hint = f"if this lasts, {refusal_note()}"
         problem = None
         with contextlib.suppress(ValueError):
             problem = response.json()

@@ -180,6 +180,9 @@ def _about_server(facts: Facts) -> Iterator[Finding]:
             )
     for gap in facts.gaps:
         message = f"Cannot read {gap.what}: {gap.detail or f'status {gap.status}'}"
+        if facts.refusal_note and gap.detail.startswith("cannot verify the token"):  # a revoked edge cannot ask a node
+            yield Finding("warning", "unavailable", f"{message}. If this lasts, {facts.refusal_note}.")
+            break
         if gap.status == HTTPStatus.UNAUTHORIZED and facts.refusal_note:
             yield Finding("warning", "permission", f"Cannot read {gap.what}: {facts.refusal_note}.")
             break

@@ -97,11 +97,11 @@ Examples:
   discovery service delete db""",
 )
 def service() -> None:
-    """Show, change or delete the settings of a service."""
+    """Shift a service's traffic, or manage its settings."""
 
 
 @service.command()
-@click.argument("name", metavar="SERVICE")
+@options.service_argument("name", metavar="SERVICE")
 @options.namespace
 @options.strong
 @options.client
@@ -119,7 +119,7 @@ def show(name: str, namespace: str, strong: bool, as_json: bool, **connection: A
         **CONNECTION_SECTION,
     },
 )
-@click.argument("name", metavar="SERVICE")
+@options.service_argument("name", metavar="SERVICE")
 @options.namespace
 @click.option("--type", type=options.Choice(("headless", "virtual", "external")),
               help="What DNS returns: the instances, --virtual-ip, or a CNAME to --external-name")  # fmt: skip
@@ -205,7 +205,7 @@ Examples:
   discovery service split web                    # show the split
   discovery service split web --clear""",
 )
-@click.argument("name", metavar="SERVICE")
+@options.service_argument("name", metavar="SERVICE")
 @click.argument("pairs", nargs=-1, metavar="[TAG=PERCENT]...")
 @options.namespace
 @click.option("--clear", is_flag=True, help="Remove the split, so that all ready instances get traffic")
@@ -220,7 +220,8 @@ def split_(
     """Show or change how the traffic of a service is divided among tags.
 
     The shares must add up to 100, and replace the previous ones. An instance gets traffic only if it has a tag with a
-    share above 0. The share of a tag without a ready instance goes to the other tags.
+    share above 0. The share of a tag without a ready instance goes to the other tags. `discovery instances SERVICE`
+    shows the tags.
     """
     if "=" in name:
         raise click.UsageError(f"{name!r} is not a service: the service comes first, as in `split web v1=90 v2=10`")
@@ -317,7 +318,7 @@ def _print_split(target: targets.Service, view: View, report: split.Report, as_j
 
 
 @service.command()
-@click.argument("name", metavar="SERVICE")
+@options.service_argument("name", metavar="SERVICE")
 @options.namespace
 @options.client
 def delete(name: str, namespace: str, as_json: bool, **connection: Any) -> None:
@@ -343,7 +344,7 @@ def delete(name: str, namespace: str, as_json: bool, **connection: Any) -> None:
 
 
 @service.command()
-@click.argument("name", metavar="SERVICE")
+@options.service_argument("name", metavar="SERVICE")
 @options.namespace
 @options.client
 def dismiss(name: str, namespace: str, as_json: bool, **connection: Any) -> None:

@@ -384,3 +384,11 @@ def test_401_names_the_token_option_or_the_empty_token_file(cli, server, tmp_pat
     result = cli("services", "--token-file", str(file))
     assert result.exit_code == 1
     assert f"\nhint: the token file {file} is empty" in result.stderr
+
+
+@pytest.mark.parametrize("line", ["status", "instances", "explain web --skip-resolver"])
+def test_edge_that_cannot_verify_its_own_token_points_to_a_revocation(cli, server, tmp_path, line: str) -> None:
+    (token := tmp_path / "token").write_text("joined-edge-e1.secret")
+    server.respond_with((503, {"detail": "cannot verify the token: this node is not in sync with a leader"}))
+
+    assert "the token of this edge was revoked" in cli(*line.split(), "--token-file", str(token)).output
