@@ -139,9 +139,14 @@ def shop(node: Node) -> None:
         ("--meta k=2 --meta other=1", ""),
     ],
 )
-@pytest.mark.parametrize("name", ["shop/cart", "shop/"])
+@pytest.mark.parametrize("name", ["shop/cart", "--namespace=shop"])
 def test_instances_are_filtered(node: Node, shop: None, name: str, flags: str, ids: str) -> None:
     assert "".join(each["id"] for each in as_json(node, "instances", name, *flags.split())["instances"]) == ids
+
+
+def test_namespace_flag_limits_the_instances_of_all_services(node: Node, shop: None) -> None:
+    assert as_json(node, "instances", "--namespace", "empty")["instances"] == []
+    assert "`discovery namespaces`" in run_cli("instances", "--namespace", "empty").stderr
 
 
 def test_operator_finds_the_cause_and_drains_a_host(node: Node, shop: None) -> None:

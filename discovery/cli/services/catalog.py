@@ -117,7 +117,7 @@ Examples:
   discovery instances web --site east
   discovery instances --status critical   # in all services and namespaces
   discovery instances --host worker-1
-  discovery instances prod/               # all services in one namespace
+  discovery instances --namespace prod    # all services in one namespace
 
 To act on what it shows, see `discovery drain` and `discovery service split`.""",
 )
@@ -142,8 +142,8 @@ def instances(
 ) -> None:  # fmt: skip
     """List instances, their hosts, and why they are not ready.
 
-    Without SERVICE, lists those of all namespaces. ORIGIN is the sync that has mirrored an instance, marked as stale
-    while it cannot reach its source.
+    Without SERVICE and --namespace, lists those of all namespaces. ORIGIN is the sync that has mirrored an instance,
+    marked as stale while it cannot reach its source.
     """
     query = {"status": status if status in STATUSES else None, "tag": tag, "limit": limit, "after": after}
     query["consistency"] = "strong" if strong else None
@@ -151,13 +151,13 @@ def instances(
     filters += [lambda each: all(each["meta"].get(key) == value for key, value in meta)] if meta else []
     target = None
     with http.Client(**connection) as client:
-        if service and service.endswith("/") and instance_id is None:
-            only = _at_site(client, service[:-1].lower(), site)
-            filters.append(lambda each: each["namespace"] == only)
-        elif service:
+        if service:
             target, instance_id = targets.instance_or_service(service, instance_id, namespace)
             target = target._replace(namespace=_at_site(client, target.namespace, site))
             filters += [lambda each: each["id"] == instance_id] if instance_id else []
+        elif targets.has_namespace_flag():
+            only = _at_site(client, namespace.lower(), site)
+            filters.append(lambda each: each["namespace"] == only)
         elif site:
             only = sites.split(_at_site(client, "default", site))[1]
             filters.append(lambda each: sites.split(each["namespace"])[1] == only)
@@ -172,8 +172,8 @@ def instances(
             output.hint(f"{service} was taken for a service; to list all instances, run `discovery instances`")
         elif target and not body["instances"]:
             listing.hint_if_unknown(client, target)
-    if not service and targets.has_namespace_flag():
-        output.hint(f"--namespace needs SERVICE; for one namespace, run `discovery instances {namespace}/`")
+        elif targets.has_namespace_flag() and not body["instances"]:
+            output.hint(f"no instance in the namespace {namespace} matches; `discovery namespaces` lists the others")
     _print_next_page_hint(body)
 
 
