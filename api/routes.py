@@ -227,7 +227,7 @@ _API_ROUTES: Final = (
             "PUT": Endpoint(
                 instance_status.put,
                 "write",
-                _LEASE_QUERY | {"keep_drain"},
+                _LEASE_QUERY | _IF_REVISION | {"keep_drain"},
                 _JSON_BYTES_MAX,
                 body=requests.SET_STATUS,
                 responses={200: views.InstanceView},

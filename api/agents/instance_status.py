@@ -36,6 +36,8 @@ async def put(call: Call) -> web.StreamResponse:
     parameters = call.parameters
     location = requests.names(parameters["namespace"], parameters["service"], parameters["id"])
     command = SetStatus(*location, requests.status_body(call.body), holder=call.lease_option())
+    if (revision := call.number("if_revision")) is not None:
+        command = await _conditional(call, command, revision)
     if call.flag("keep_drain"):
         await _require_drain_to_last(call, command)
     record = await _consul_service(call, command)
@@ -52,6 +54,17 @@ async def delete(call: Call) -> web.StreamResponse:
     if namespace == consul_names.NAMESPACE and record and not record.lease and health.hold_of(record.spec.status):
         detail = CatalogPlan(call.store, level=call.registry.level).hidden_failure(service, id)
     return await instances.delete(call, detail)
+
+
+async def _conditional(call: Call, command: SetStatus, revision: int) -> SetStatus:
+    """Return the command with its condition. During an upgrade it cannot have one, so compare the revision here."""
+    if call.registry.level >= feature_levels.CONDITIONAL_STATUS:
+        return replace(command, if_revision=revision)
+    await call.registry.barrier()
+    record = call.store.instance(command.namespace, command.service, command.id)
+    if record is not None and record.mod_revision != revision:
+        raise PreconditionFailed(f"if_revision is {revision}, but it stands at {record.mod_revision}: read it again")
+    return command
 
 
 async def _require_drain_to_last(call: Call, command: SetStatus) -> None:
@@ -107,8 +120,8 @@ async def _consul_service(call: Call, command: SetStatus) -> ServiceRecord | Non
 async def _set_hold(call: Call, command: SetStatus, record: ServiceRecord) -> Written:
     """Change the hold and the status in one command.
 
-    It has no guards, because an ``Idempotency-Key`` allows only one attempt. A check may therefore have changed
-    meanwhile, so the status is derived once more afterwards.
+    Its only guard is the client's condition, because an ``Idempotency-Key`` allows only one attempt. A check may
+    therefore have changed meanwhile, so the status is derived once more afterwards.
     """
     catalog = CatalogPlan(call.store, level=call.registry.level)
     catalog.set_hold(record, health.hold_of(command.status))
@@ -116,7 +129,9 @@ async def _set_hold(call: Call, command: SetStatus, record: ServiceRecord) -> Wr
     if is_resumed:
         command = replace(command, status=catalog.instances.state(record).status)
     keys = catalog.plan.batch()
-    batch = Batch(Guards(), (), keys.puts, keys.deletes, (command,), use_reserve=True)
+    names, revision = (command.namespace, command.service, command.id), command.if_revision
+    guards = Guards() if revision is None else Guards(instances=((*names, revision),))
+    batch = Batch(guards, (), keys.puts, keys.deletes, (replace(command, if_revision=None),), use_reserve=True)
     try:
         result = await call.write(command if catalog.plan.empty else batch)
     except Overloaded:
@@ -130,7 +145,7 @@ async def _set_hold(call: Call, command: SetStatus, record: ServiceRecord) -> Wr
         writer = CatalogWriter(call.registry, call.actor)
         with contextlib.suppress(RegistryError):  # the hold has ended, and the next check result corrects the status
             await writer.run(lambda plan: plan.instances.affected.add((command.service, command.id)))
-    instance = result.instance or call.store.instance(command.namespace, command.service, command.id)
+    instance = result.instance or call.store.instance(*names)
     if instance is None:
         raise NotFound(f"instance {command.id} of {command.service} was deregistered: register it again")
     return replace(result, instance=instance)

@@ -4,7 +4,7 @@ import { ApiError, token } from "./api.js";
 import { element, printable, printableLines, setText } from "./text.js";
 
 const TOAST_MS = 6000;
-const NO_RESPONSE = "No response, so the change may or may not have been applied. The list shows the current state.";
+const NO_RESPONSE = "No response, so the change may or may not have been applied. Check the current state before you try again.";
 
 export const $ = (id) => document.getElementById(id);
 
@@ -34,7 +34,7 @@ export function drawFacts(list, facts) {
 /**
  * Fill and return the dialog that lists the facts of a row.
  *
- * `action`: the label and function of a destructive button. `pending`: the name of one more fact and a promise of its values.
+ * `action`: a button. `pending`: the name of one more fact and a promise of its values.
  */
 export function drawDetails(title, facts, { action, pending } = {}) {
   const list = $("details-facts");
@@ -42,7 +42,7 @@ export function drawDetails(title, facts, { action, pending } = {}) {
   drawFacts(list, pending ? [...facts, [pending[0], ["Loading …"]]] : facts);
   const { stamp } = list;
   pending?.[1].then((values) => list.stamp === stamp && drawFacts(list, [...facts, [pending[0], values]]));
-  $("details-actions").replaceChildren(...(action ? [button(...action, true)] : []));
+  $("details-actions").replaceChildren(...(action ? [action] : []));
   return $("details-dialog");
 }
 

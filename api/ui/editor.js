@@ -1,5 +1,6 @@
 // The dialog of a key: view, create, edit and delete. Every write compares the revision that the user has seen.
 
+import { guard } from "./access.js";
 import { fetchJson, open } from "./api.js";
 import { $, confirmAction, link, protect, redraw, showError, showToast, submit } from "./controls.js";
 import { hashOf } from "./route.js";
@@ -156,6 +157,7 @@ export class KeyEditor {
     $("key-field").disabled = !this.#creating;
     $("key-actions").hidden = this.#editing || !entry || values.isInternal(entry.key);
     $("key-edit").hidden = Boolean(entry?.readOnly);
+    if (entry) for (const id of ["key-edit", "key-delete"]) guard($(id), { permission: "register", keys: [entry.key] });
   }
 
   async #save() {

@@ -2,6 +2,7 @@
 
 import { clock, element, many, setText, printable, span } from "./text.js";
 import { isFailure, isRemovedNode } from "./registry.js";
+import { hashOf } from "./route.js";
 
 const EVENTS_MAX = 10_000; // as many as a node stores
 const LINES = 200;
@@ -93,7 +94,7 @@ export class Events {
 
 function lineOf(event) {
   const link = element("a.subject");
-  link.href = `#${event.namespace}/${event.service}`;
+  link.href = hashOf(`${event.namespace}/${event.service}`);
   const line = element("li.event", element("time"), element("p", link, " ", element("span.kind")), element("p.reason"));
   line.classList.toggle("registration", event.kind === "registered");
   return line;

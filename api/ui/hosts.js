@@ -1,8 +1,10 @@
 // The page of hosts: one row for each agent and each other node of the Consul catalog, and a dialog with its checks and instances.
 
+import { guard } from "./access.js";
 import { ApiError, fetchJson } from "./api.js";
 import { drawChecks } from "./checks.js";
 import { $, button, confirmAction, drawFacts, redraw, showToast } from "./controls.js";
+import { changeHost, DRAIN, isDrainable, UNDRAIN } from "./drain.js";
 import { openInstance } from "./instance.js";
 import { nameOf } from "./list.js";
 import { ORDER, stateOf as healthOf } from "./registry.js";
@@ -11,6 +13,7 @@ import { count, element, many, printable, setText, span } from "./text.js";
 
 const LAG_REVISIONS_MAX = 100; // a smaller lag is normal under load
 const INSTANCES_MAX = 100;
+const SERVICES_MAX = 50; // whose permissions are checked in advance, because the names go in the URL
 const COLUMNS = { name: "Host", role: "Role", address: "Address", locality: "Locality", state: "State", instances: "Instances", version: "Version", meta: "Metadata" };
 
 const CATALOG = "catalog"; // the role of a host without an agent
@@ -89,6 +92,8 @@ export class Hosts {
   constructor(services) {
     this.#services = services;
     $("host-remove").addEventListener("click", () => this.#confirmRemoval(this.#agent));
+    $("host-drain").addEventListener("click", () => changeHost(this.#agent, DRAIN));
+    $("host-undrain").addEventListener("click", () => changeHost(this.#agent, UNDRAIN));
   }
 
   /** Load the hosts and display them, failed ones first. */
@@ -127,7 +132,12 @@ export class Hosts {
     setText($("host-role"), agent.role);
     setText($("host-state"), label);
     $("host-state").dataset.state = state;
-    $("host-actions").hidden = !current || agent.status === "alive" || agent.role !== "edge";
+    $("host-actions").hidden = !current;
+    $("host-remove").hidden = agent.status === "alive" || agent.role !== "edge";
+    const names = new Set(agent.instances.filter(({ instance }) => isDrainable(instance)).map(({ service }) => service.key));
+    const services = names.size ? [...names].slice(0, SERVICES_MAX) : undefined;
+    for (const id of ["host-drain", "host-undrain"]) guard($(id), { permission: "register", services });
+    guard($("host-remove"), { permission: "operate" });
     drawFacts($("host-facts"), factsOf(agent));
     this.#drawInstances(agent);
   }

@@ -1,6 +1,7 @@
 // The dialog of an instance: details, check results, events and actions.
 
-import { ApiError, fetchJson, now, pathOf } from "./api.js";
+import { guard } from "./access.js";
+import { ApiError, fetchJson, now, pathOf, setStatus } from "./api.js";
 import { drawChecks } from "./checks.js";
 import { $, button, confirmAction, drawFacts, redraw, showToast } from "./controls.js";
 import { labelOf, reasonOf } from "./events.js";
@@ -10,6 +11,7 @@ import { openDialog } from "./route.js";
 import { outcomeOf } from "./selection.js";
 import { isMirrored, originOf } from "./syncs.js";
 import { clock, element, setText, printable, span } from "./text.js";
+import { editWeight, weightObstacleOf } from "./traffic.js";
 
 const EVENTS = 8;
 const STYLES = { ready: "good", critical: "bad" };
@@ -23,14 +25,14 @@ const ACTIONS = {
     when: (item) => stateOf(item) !== "drained",
     text: "The instance is removed from DNS immediately. It stays registered, and open connections are not affected.",
     done: () => "is draining and no longer in DNS",
-    send: (item) => ["PUT", `${pathOf(item)}/status`, { status: "draining" }],
+    status: "draining",
   },
   restore: {
     label: "Return to service",
     when: canReturn,
     text: "The instance is added to DNS again, unless a check is critical.",
     done: ({ status }) => (status === "ready" ? "is back in service" : `is no longer drained, but is still ${status.replace("_", " ")}`),
-    send: (item) => ["PUT", `${pathOf(item)}/status`, { status: "ready" }],
+    status: "ready",
   },
   remove: {
     label: "Deregister",
@@ -38,7 +40,6 @@ const ACTIONS = {
     when: () => true,
     text: "The instance is removed from the registry and DNS immediately. If its process is still running, it will register again; drain it instead, or stop it first.",
     done: () => "is deregistered",
-    send: (item) => ["DELETE", pathOf(item)],
   },
 };
 
@@ -51,13 +52,12 @@ function canReturn(item) {
 
 /** Apply the action to the displayed instance, identified by its lease or, if it has none, by its revision. */
 async function applyAction(action, item) {
-  const [method, path, body] = action.send(item);
-  if (method === "DELETE") return fetchJson(`${path}?${item.lease ? `lease=${item.lease.id}` : `if_revision=${item.revision}`}`, { method });
-  // With ?lease=, a status would count as the instance's own and not as an operator's, and there is no if_revision.
-  // A wrong change in this short window can be undone with another click.
+  const condition = item.lease ? `lease=${item.lease.id}` : `if_revision=${item.revision}`;
+  if (action === ACTIONS.remove) return fetchJson(`${pathOf(item)}?${condition}`, { method: "DELETE" });
+  // With ?lease=, a status would count as the instance's own and not as an operator's.
   const current = await fetchJson(pathOf(item));
   if (item.lease ? current.lease?.id !== item.lease.id : current.revision !== item.revision) throw new ApiError(412, {});
-  return fetchJson(path, { method, body });
+  return setStatus(current, action.status);
 }
 
 /** Open the dialog of an instance, or of the one that an event is about. */
@@ -115,13 +115,19 @@ export class InstanceDialog {
       .map((event) => [clock(Date.parse(event.time), now()), [labelOf(event), printable(reasonOf(event))].filter(Boolean).join(": ")]);
     redraw($("instance-events"), events, () => events.map(([time, text]) => element("li", element("time", time), ` ${text}`)));
     const actions = gone || isMirrored(item) ? [] : Object.values(ACTIONS).filter((action) => action.when(item));
-    redraw($("instance-actions"), actions.map((action) => action.label), () =>
-      actions.map((action) => button(`${action.label}…`, () => this.#confirm(action), action.danger)));
+    const need = { permission: "register", services: [`${item.namespace}/${item.service}`] };
+    const obstacle = actions.length ? weightObstacleOf(item) : "";
+    redraw($("instance-actions"), [actions.map((action) => action.label), need, obstacle], () => [
+      ...actions.map((action) => guard(button(`${action.label}…`, () => this.#confirm(action), action.danger), need)),
+      ...(actions.length ? [guard(button("Change weight…", () => editWeight(this.#item)), { ...need, obstacle })] : []),
+    ]);
   }
 
   #confirm(action) {
     const item = this.#item;
-    const { label, text, danger } = action;
+    const { label, danger } = action;
+    const isLast = item.status === "ready" && this.#serviceOf(item)?.ready === 1;
+    const text = `${isLast ? "This is the last ready instance of its service. " : ""}${action.text}`;
     const run = async () => {
       const result = await applyAction(action, item).catch((error) => {
         throw error.status === 412 ? new ApiError(412, { detail: CHANGED }) : error;

@@ -1,5 +1,6 @@
 // The page of keys: one folder of both APIs, each key under the name that its clients use.
 
+import { guard } from "./access.js";
 import { $, link, redraw } from "./controls.js";
 import { KeyEditor, listKeys } from "./editor.js";
 import { go, hashOf, openDialog, route } from "./route.js";
@@ -103,6 +104,7 @@ export class Keys {
     const { q: prefix = "", after } = route.query;
     drawPath(folderOf(prefix));
     if (!isPoll) this.#editor.retry();
+    guard($("keys-new"), { permission: "register", keys: this.#sources.map((source) => source.storedPrefix(prefix)) });
     try {
       const pages = await Promise.all(this.#sources.map((source) => source.read(prefix, after, isPoll)));
       if (pages.every((page) => page.error)) throw pages[0].error;

@@ -2,11 +2,12 @@
 // The UI is plain ES modules without third-party code or a build step, so that it works offline and needs no upkeep.
 // The node's content security policy requires trusted types, so inserting HTML raises an error.
 
-import { ApiError, fetchJson, node, now, open } from "./api.js";
+import { guard, recheckAccess } from "./access.js";
+import { ApiError, fetchAll, fetchJson, node, now, open } from "./api.js";
 import { Audit } from "./audit.js";
 import { loadResults } from "./checks.js";
 import { Cluster } from "./cluster.js";
-import { $, askForToken, drawSignIn, listenToDialogs, showToast } from "./controls.js";
+import { $, askForToken, drawSignIn, listenToDialogs, redraw, showToast } from "./controls.js";
 import { InstanceDialog, openInstance } from "./instance.js";
 import { Events } from "./events.js";
 import { Watch } from "./watch.js";
@@ -14,7 +15,7 @@ import { Hosts } from "./hosts.js";
 import { Keys } from "./keys.js";
 import * as list from "./list.js";
 import { members, Registry, rowsOf } from "./registry.js";
-import { go, listenToRoute, pageOf, route, syncDialog } from "./route.js";
+import { go, hashOf, listenToRoute, pageOf, route, syncDialog } from "./route.js";
 import { Rows } from "./rows.js";
 import { drawPolicy, loadSelection } from "./selection.js";
 import * as services from "./services.js";
@@ -23,6 +24,7 @@ import * as status from "./status.js";
 import { loadSites, loadSyncs } from "./syncs.js";
 import { element, printable } from "./text.js";
 import { Tokens } from "./tokens.js";
+import { editCallers, editSplit } from "./traffic.js";
 
 const TICK_MS = 1000;
 const SILENT_MS = 40_000; // the node sends a line at least every 15 s, so a connection this quiet is dead
@@ -65,7 +67,9 @@ const index = new Rows($("services").querySelector(".scroll"), $("services").que
 
 // State
 
-let scope = {}; // the namespace or service that is watched, if the token cannot read everything
+let scope = {}; // the namespace or service that is watched, if the user chose one or the token cannot read everything
+let readsAll = false;
+let namespaces = []; // to choose from, if the token can read everything
 let watch = newWatch();
 
 function newWatch() {
@@ -88,6 +92,11 @@ function newWatch() {
     live: (live, error) => {
       link.lastLineAt = performance.now();
       [link.live, link.error] = [live, error ?? null];
+      if (live && !view.scope && !readsAll) {
+        readsAll = true;
+        followScope();
+        loadCluster();
+      }
       if (live && link.unreachable) loadCluster();
       if (error instanceof ApiError && error.status === 403 && !scope.service) narrow(error).catch(() => {});
       draw();
@@ -115,21 +124,32 @@ function scopeInUrl(names) {
   return names.find((name) => `${wanted}/`.startsWith(`${name}/`));
 }
 
-/** Start again with another token, or with the scope NAMESPACE or NAMESPACE/SERVICE. */
-function restart(name = "") {
+/** Watch the scope that the URL asks for. */
+function followScope() {
+  const wanted = readsAll ? route.query.scope ?? "" : scopeInUrl([...$("scope").options].map((option) => option.value));
+  if (wanted !== undefined && wanted !== view.scope) restart(wanted);
+}
+
+function tokenChanged() {
+  [readsAll, namespaces] = [false, []];
+  Object.assign($("scope"), { length: 0, stamp: null, title: "" });
+  recheckAccess();
+  drawSignIn();
+  restart("");
+}
+
+/** Start again with the scope NAMESPACE, NAMESPACE/SERVICE or "". */
+function restart(name) {
   const [namespace, service] = name.split("/");
   watch.stop();
   scope = service ? { namespace, service } : namespace ? { namespace } : {};
-  view.scope = $("scope").value = name;
-  if (!name) $("scope").replaceChildren();
-  $("scope").hidden = !name;
+  view.scope = name;
   registry = new Registry();
   events.all = [];
   link.error = null;
   watch = newWatch();
   watch.start();
   draw();
-  drawSignIn();
   loadCluster();
   reloadPage();
 }
@@ -174,6 +194,7 @@ const loadCluster = serialized(async () => {
     [link.unreachable, link.at] = [false, now()];
     if (since !== null && node.revision > since) loadEvents();
     await loadSyncs();
+    if (readsAll) namespaces = await fetchAll("api/v1/namespaces", "namespaces");
   } catch (error) {
     link.unreachable = !(error instanceof ApiError);
     if (error.status === 401) drawSignIn("Invalid token");
@@ -281,12 +302,14 @@ function navigated(before) {
   searching = false;
   document.body.dataset.page = page;
   for (const section of document.querySelectorAll("main > section")) section.hidden = pageOf(`/${section.id}`) !== page;
-  for (const each of $("pages").children) each.ariaCurrent = pageOf(each.hash.slice(1)) === page ? "page" : null;
+  for (const each of $("pages").children) {
+    const [target] = each.hash.slice(1).split("?");
+    [each.href, each.ariaCurrent] = [hashOf(target), pageOf(target) === page ? "page" : null];
+  }
   $("find").placeholder = pages[page]?.placeholder ?? PLACEHOLDER;
   if ($("find").value !== (query.q ?? "")) $("find").value = query.q ?? "";
   if (atServices()) Object.assign(view, { selected: path, find: (query.q ?? "").toLowerCase(), show: status.filterOf(query.show) });
-  const wanted = scopeInUrl([...$("scope").options].map((option) => option.value));
-  if (wanted && wanted !== view.scope) restart(wanted);
+  followScope();
   if (path !== before.path) showView("instances");
   if (listOf(route) !== listOf(before)) (pages[page]?.table ?? table).toTop();
   if (cluster.status) cluster.draw(cluster.status); // its links include the URL
@@ -307,7 +330,23 @@ function draw() {
   });
 }
 
+function drawScope() {
+  const names = [...new Set(["", ...namespaces, view.scope])];
+  if (readsAll) redraw($("scope"), names, () => names.map((name) => new Option(printable(name) || "All namespaces", name)));
+  if ($("scope").value !== view.scope) $("scope").value = view.scope;
+  $("scope").hidden = !$("scope").length;
+}
+
+function drawServiceActions() {
+  const service = registry.services.get(view.selected);
+  $("service-actions").hidden = !service || Boolean(service.site) || service.settings?.type === "external";
+  if ($("service-actions").hidden) return;
+  for (const id of ["service-split", "service-callers"]) guard($(id), { permission: "operate", services: [service.key] });
+}
+
 function drawNow() {
+  drawScope();
+  drawServiceActions();
   const rows = rowsOf(registry, view);
   drawPolicy(registry, view);
   table.set(rows);
@@ -344,14 +383,16 @@ function tick() {
 }
 
 function listen() {
-  listenToDialogs(restart);
+  listenToDialogs(tokenChanged);
   document.addEventListener("close", reloadPage, true); // a dialog may have changed the list
   document.addEventListener("visibilitychange", () => (document.hidden ? watch.stop() : (watch.start(), loadCluster())));
   $("find").addEventListener("input", search);
   $("show").addEventListener("click", ({ target }) => target.dataset.show && go({ show: target.dataset.show.replace("all", "") }));
   $("table").querySelector(".scroll").addEventListener("scrollend", loadSelections);
   $("views").addEventListener("click", ({ target }) => target.dataset.view && showView(target.dataset.view));
-  $("scope").addEventListener("change", () => go({ scope: $("scope").value }, { path: atServices() ? "" : route.path }));
+  $("scope").addEventListener("change", () => go({ scope: $("scope").value, instance: "" }, { path: atServices() ? "" : route.path }));
+  $("service-split").addEventListener("click", () => editSplit(registry.services.get(view.selected)));
+  $("service-callers").addEventListener("click", () => editCallers(registry.services.get(view.selected), registry, view.scope));
   $("token").addEventListener("click", () => askForToken());
   document.addEventListener("keydown", (event) => {
     if (event.key !== "/" || event.target.matches("input, select") || document.querySelector("dialog[open]")) return;

@@ -33,9 +33,9 @@ function absentOf(callers, registry, scope) {
 }
 
 /** Return the lines that list the `callers` of a service and its `problems`. Both are empty if it is not in the mesh. */
-export function meshOf(service, registry, scope) {
+export function meshOf(service, registry, scope, allowed = service?.settings?.allow_from ?? []) {
   if (!service || service.site) return { callers: [], problems: [] };
-  const [allowed, { meshed, reachable, bare, mixed }] = [service.settings?.allow_from ?? [], portsOf(service)];
+  const { meshed, reachable, bare, mixed } = portsOf(service);
   if (!allowed.length && !meshed) return { callers: [], problems: [] };
   const callers = allowed.length ? [] : [`Nobody: its sidecars refuse every caller once they have contact with a leader. Run: discovery service set ${service.key} --allow-from CALLER`];
   for (let start = 0; start < allowed.length; start += LINE_ENTRIES) callers.push(allowed.slice(start, start + LINE_ENTRIES).join(", "));

@@ -10,9 +10,9 @@ let listener = () => {};
 
 export const pageOf = (path) => PAGES.find((page) => path === `/${page}`) ?? "services";
 
-/** Return the URL fragment of a path and its parameters. Empty ones are omitted. */
+/** Return the URL fragment of a path and its parameters. Empty ones are omitted, and the chosen namespace is kept. */
 export function hashOf(path, query = {}) {
-  const text = String(new URLSearchParams(Object.entries(query).filter(([, value]) => value))).replaceAll("%2F", "/");
+  const text = String(new URLSearchParams(Object.entries({ scope: route.query.scope, ...query }).filter(([, value]) => value))).replaceAll("%2F", "/");
   return `#${path}${text && `?${text}`}`;
 }
 

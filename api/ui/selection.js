@@ -13,7 +13,7 @@ const IDS_CHARS_MAX = 6000; // the IDs go in the URL
 const LIST = new Intl.ListFormat("en-GB");
 const EXCLUSIONS = { split: "no share", priority: "standby", locality: "farther tier" };
 
-const percent = (value) => (value > 0 && value < 0.01 ? "<0.01%" : `${Number(value.toFixed(2))}%`);
+export const percent = (value) => (value > 0 && value < 0.01 ? "<0.01%" : `${Number(value.toFixed(2))}%`);
 
 /** Describe each rule in the settings of a service. The list is empty if it has no policy. */
 export function rulesOf(service) {

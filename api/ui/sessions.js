@@ -1,12 +1,13 @@
 // The page of Consul sessions, and a dialog with the keys that one has locked.
 
+import { guard } from "./access.js";
 import { fetchJson } from "./api.js";
-import { $, confirmAction, drawDetails, link, showToast } from "./controls.js";
+import { $, button, confirmAction, drawDetails, link, showToast } from "./controls.js";
 import { listKeys, loadKey } from "./editor.js";
 import { hashOf } from "./route.js";
 import { Table } from "./table.js";
 import { printable, span } from "./text.js";
-import { decode, nameOf } from "./values.js";
+import { CONSUL_KV, decode, nameOf } from "./values.js";
 
 const LOCKS_MAX = 20;
 const COLUMNS = { name: "Name", id: "Session", owner: "Node", checks: "Checks", behavior: "Behavior", state: "TTL" };
@@ -41,6 +42,7 @@ export class Sessions {
     const session = this.table.find(id);
     if (!session) return undefined;
     const locks = loadLocks(id).catch((error) => [`Cannot read them: ${error.message}`]);
+    const action = guard(button("Destroy…", () => confirmDestruction(session), true), { permission: "register", keys: [`${CONSUL_KV}*`] });
     return drawDetails(session.Name || "Session", [
       ["ID", [id]],
       ["Node", [link(printable(session.Node), hashOf("/hosts", { open: session.Node }))]],
@@ -48,7 +50,7 @@ export class Sessions {
       ["TTL", [session.TTL || "none"]],
       ["Lock delay", [span(session.LockDelay / 1e9)]],
       ["Behavior", [session.Behavior]],
-    ], { action: ["Destroy…", () => confirmDestruction(session)], pending: ["Locks", locks] });
+    ], { action, pending: ["Locks", locks] });
   }
 }
 

@@ -2,6 +2,7 @@
 
 import { ApiError, node } from "./api.js";
 import { $, askForToken, button, link, redraw } from "./controls.js";
+import { hashOf } from "./route.js";
 import { clock, count, element, many, setText, printable } from "./text.js";
 
 const DOWN_NAMED = 3;
@@ -63,7 +64,7 @@ function summary(registry) {
 
 /** Name the services without a ready instance, which is the most urgent problem. */
 function drawDown(services) {
-  const named = services.slice(0, DOWN_NAMED).map(({ key, title, namespace }) => [namespace === "default" ? title : key, `#${key}`]);
+  const named = services.slice(0, DOWN_NAMED).map(({ key, title, namespace }) => [namespace === "default" ? title : key, hashOf(key)]);
   const more = services.length > DOWN_NAMED ? ` and ${many(services.length - DOWN_NAMED, "more service")}` : "";
   redraw($("down"), [named, more], () =>
     (named.length ? [...named.flatMap((each, place) => [place ? ", " : "No ready instance in ", link(...each)]), more] : []));

@@ -1,10 +1,12 @@
 // The page of tokens: list, create and revoke. A new secret exists only in its dialog, until that is closed.
 
-import { fetchJson, now } from "./api.js";
-import { $, confirmAction, drawDetails, protect, showToast, submit } from "./controls.js";
+import { guard } from "./access.js";
+import { fetchAll, fetchJson, now } from "./api.js";
+import { $, button, confirmAction, drawDetails, protect, showToast, submit } from "./controls.js";
 import { Table } from "./table.js";
 import { dateOf, many, printable, setText, span } from "./text.js";
 
+const OPERATE = { permission: "operate" };
 const COLUMNS = { name: "Token", rules: "Rules", creator: "Created by", created: "Created", state: "Expires" };
 
 const secondsTo = (time) => (Date.parse(time) - now()) / 1000;
@@ -16,16 +18,6 @@ function cellsOf(item) {
   const overlaps = oldSecretsOf(item).map((secret) => (secret.expires ? `old secret ends ${inTime(secret.expires)}` : "old secret still valid"));
   const expiry = [item.state === "expiring" ? `soon, ${inTime(item.expires)}` : inTime(item.expires), ...overlaps].join(" · ");
   return [item.name, item.allow.join(" · "), item.creator ?? "", dateOf(item.created), expiry];
-}
-
-async function fetchTokens() {
-  const all = [];
-  for (let after = ""; after !== undefined; ) {
-    const page = await fetchJson(`api/v1/tokens${after && `?after=${encodeURIComponent(after)}`}`);
-    all.push(...page.tokens);
-    after = page.next;
-  }
-  return all;
 }
 
 export class Tokens {
@@ -53,14 +45,13 @@ export class Tokens {
 
   /** Load the tokens and display them, those that need attention first. */
   async read() {
+    guard($("tokens-new"), OPERATE);
     try {
-      const all = (await fetchTokens()).sort((first, second) => (stateOf(first) === "good") - (stateOf(second) === "good"));
+      const all = (await fetchAll("api/v1/tokens", "tokens")).sort((first, second) => (stateOf(first) === "good") - (stateOf(second) === "good"));
       const expiring = all.filter((item) => item.state === "expiring").length;
       this.table.search(all, "token", `${many(all.length, "token")}.${expiring ? ` ${many(expiring, "expires", "expire")} soon.` : ""}`);
     } catch (error) {
       this.table.fail(error, "Managing tokens needs a token with the rule “operate”.");
-    } finally {
-      $("tokens-new").hidden = this.table.denied;
     }
   }
 
@@ -72,7 +63,7 @@ export class Tokens {
       ["Created", [`${dateOf(item.created)}${item.creator ? ` by ${item.creator}` : ""}`]],
       ["Expires", [when(item.expires)]],
       ["Old secrets", oldSecretsOf(item).map((secret) => `Valid until ${secret.expires ? when(secret.expires) : "it is retired"}`)],
-    ], { action: ["Revoke…", () => this.#confirmRevocation(item)] });
+    ], { action: guard(button("Revoke…", () => this.#confirmRevocation(item), true), OPERATE) });
   }
 
   #confirmRevocation({ name }) {

@@ -25,7 +25,7 @@ def window() -> Iterator[Any]:
     program, options = require_tool("chromium", "chromium"), ["--disable-gpu", "--disable-software-rasterizer"]
     with require_package("playwright.sync_api").sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=program, args=options)
-        context = browser.new_context(viewport={"width": 1280, "height": 800})
+        context = browser.new_context(viewport={"width": 1280, "height": 800}, ignore_https_errors=True)
         context.set_default_timeout(WAIT_MS)
         context.new_page()  # keeps the window open between tests
         yield context

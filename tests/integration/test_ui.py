@@ -170,6 +170,22 @@ def test_action_does_not_affect_a_replacement_without_a_lease(page: Any, node: N
     page.expected_errors.append("status of 412")
 
 
+@pytest.mark.long
+def test_drain_works_with_a_node_that_rejects_its_condition(page: Any, node: Node) -> None:
+    """A node of release 0.8.0 treats ``if_revision`` like any unknown parameter."""
+    rejection = node.request("PUT", "namespaces/default/services/old/instances/old-0/status?unknown=1", {}).body
+    body = rejection.replace(b"unknown", b"if_revision", 1)
+    page.route("**/status?if_revision=*", lambda route: route.fulfill(status=400, body=body))
+    node.register("old", "old-0", "10.0.0.9", ttl=None)
+    page.evaluate("location.hash = 'default/old?instance=default/old/old-0'")
+    page.get_by_role("button", name="Drain…").click()
+    page.locator("#confirm-text", has_text="This is the last ready instance").wait_for()
+    page.get_by_role("button", name="Drain", exact=True).click()
+    page.locator("#toast", has_text="old-0 is draining").wait_for()
+    assert node.query("old.default").addresses == []
+    page.expected_errors.append("status of 400")
+
+
 def ui_status(page: Any, cluster: dict[str, Any], stale_ms: int) -> list[str]:
     """Return the connection state and the alert text that the UI displays for a cluster status."""
     status = {"members": [], "braked": 0} | cluster
@@ -313,6 +329,7 @@ def test_hostile_keys_and_values_are_rendered_as_text(page: Any, node: Node) -> 
     page.locator("#table .row").first.wait_for()
 
 
+@pytest.mark.long
 def test_hosts_page_lists_agents_and_renders_their_metadata_as_text(page: Any, node: Node) -> None:
     edge = {"name": "web-7", "address": "10.0.0.7", "role": "edge", "meta": {"rack": HOSTILE[0]}}
     assert node.request("PUT", "agents/web-7", edge).status == 200
@@ -472,6 +489,7 @@ def test_axe_finds_no_accessibility_violation(page: Any, node: Node, width: int,
     assert violations() == []
 
 
+@pytest.mark.long
 def test_token_prompt_names_the_missing_permission(blank_page: Any, tmp_path: Path) -> None:
     page = blank_page
     with running_node(tmp_path, options=["--http-anonymous", "none"]) as node:
@@ -492,11 +510,11 @@ def test_token_prompt_names_the_missing_permission(blank_page: Any, tmp_path: Pa
         use(tokens["reader"])
         row(page, "db-0").wait_for()
         row(page, "web-0").click()
-        page.get_by_role("button", name="Drain…").click()
-        page.get_by_role("button", name="Drain", exact=True).click()
-        page.locator("#confirm-error", has_text="does not have permission to register service shop/web").wait_for()
-        page.get_by_role("button", name="Use another token…").click()
+        page.get_by_role("button", name="Drain…", disabled=True).wait_for()
+        refusal = page.locator(".refusal", has_text="does not have the permission “register” on the service shop/web")
+        refusal.get_by_role("button", name="Use another token…").click()
         use(tokens["owner"])
+        page.get_by_role("button", name="Drain…").click()
         page.get_by_role("button", name="Drain", exact=True).click()
         page.locator("#toast", has_text="web-0 is draining").wait_for()
         page.keyboard.press("Escape")

@@ -124,6 +124,7 @@ def test_selection_is_displayed_and_follows_changes(page: Any, node: Node, audit
     assert "eu/a" in page.locator("#instance-facts").inner_text()
 
 
+@pytest.mark.long
 def test_callers_and_what_keeps_them_out_are_displayed(page: Any, node: Node, audit: Audit) -> None:
     def shows(text: str) -> str:
         page.locator("#policy", has_text=text).wait_for()
@@ -145,6 +146,7 @@ def test_callers_and_what_keeps_them_out_are_displayed(page: Any, node: Node, au
     page.locator("#policy").wait_for(state="hidden")
 
 
+@pytest.mark.long
 def test_failover_syncs_and_mirrored_instances_are_displayed(page: Any, node: Node, audit: Audit) -> None:
     path, stale_key = "namespaces/default/services/roam", "kv/sync/cluster/east/stale"
     node.register("roam", "r-0", "10.0.6.1", status="not_ready", ttl=None)
@@ -181,7 +183,7 @@ def test_key_is_created_edited_and_deleted_through_an_edge(page: Any, node: Node
     key, path = f"app/{MARKUP} 100%?#", "app/%3Cimg%20src=x%20onerror=alert(1)%3E%20100%25%3F%23"
     page.goto(f"{edge.url}/ui#/keys?q=app/")
     click(page, "New key…")
-    page.get_by_label("Name").first.fill(key)
+    page.get_by_label("Name", exact=True).first.fill(key)
     page.locator("#key-text").fill(f"Zürich\n{HOSTILE}")
     audit("key-new")
     save(page)
@@ -208,10 +210,10 @@ def test_key_is_created_edited_and_deleted_through_an_edge(page: Any, node: Node
 @pytest.mark.parametrize(
     ("before", "added"),
     [
-        pytest.param(b"a\r\nb\r\n", b"x\r\ny", id="crlf"),
+        pytest.param(b"a\r\nb\r\n", b"x\r\ny", id="crlf", marks=pytest.mark.long),
         pytest.param(BOM + b"a\r\n", b"x\r\ny", id="bom-crlf"),
-        pytest.param(BOM + BOM + b"\n\t a \n", b"x\ny", id="two-boms"),
-        pytest.param("ü😀\u2028\x1b\n".encode() * 9000, b"x\ny", id="longer-than-the-preview"),
+        pytest.param(BOM + BOM + b"\n\t a \n", b"x\ny", id="two-boms", marks=pytest.mark.long),
+        pytest.param("ü😀\u2028\x1b\n".encode() * 9000, b"x\ny", id="longer-than-the-preview", marks=pytest.mark.long),
         pytest.param(b'{"flags":1,"lock_index":0,"session":""}\n', b"x\ny", id="like-a-consul-header"),
     ],
 )
@@ -222,6 +224,7 @@ def test_edit_preserves_every_other_byte(page: Any, node: Node, before: bytes, a
     assert value(node, "exact") == before + added
 
 
+@pytest.mark.long
 def test_value_that_the_editor_would_change_is_read_only(page: Any, node: Node) -> None:
     cases = [(b"\xff\xfea", "binary"), (b"a\0b", "binary"), (b"a\r\nb\n", "mixed"), (b"a\rb", "CR line ends")]
     for number, (data, reason) in enumerate(cases):
@@ -308,6 +311,7 @@ def test_new_consul_key_is_read_back_exactly(page: Any, node: Node) -> None:
     assert node.request("GET", "/v1/kv/50%2525off?raw").body == text.encode()
 
 
+@pytest.mark.long
 def test_folders_of_both_apis_are_paged_and_in_the_url(page: Any, node: Node) -> None:
     stored = [f"{'consul/kv/' * (number % 2)}tree/many/{number:03}" for number in range(410)]
     stored += ["tree/same", "consul/kv/tree/same", "consul/kv/tree/50%25 &+/#?", "consul/check/web/x"]
@@ -446,6 +450,7 @@ def test_token_is_created_shown_once_and_revoked_through_an_edge(
     forgive(page, 400)
 
 
+@pytest.mark.long
 def test_audit_trail_is_filtered_and_paged_through_an_edge(page: Any, node: Node, edge: Edge) -> None:
     puts = [{"put": {"key": f"trail/{number:03}", "value_base64": ""}} for number in range(101)]
     node.request("POST", "txn", {"then": puts})
@@ -497,17 +502,18 @@ def test_pages_name_the_missing_permission(page: Any, tmp_path: Path, audit: Aud
         reader = node.request("POST", "tokens", {"name": "app", "allow": ["read:key:app/*"]}, headers=headers).json()
         page.goto(f"{node.url}/ui#/tokens")
         page.locator("#tokens-summary", has_text="needs a token with the rule “operate”").wait_for()
-        assert page.locator("#tokens-new").is_hidden()
+        page.get_by_role("button", name="New token…", disabled=True).wait_for()
         audit("tokens-denied")
         page.locator("#tokens-summary").get_by_role("button").click()
         use(reader["token"])
         wait_for_texts(page.locator("#token"), "app")
-        edit_key(page, node, "app/a", "2")
+        open_key(page, node, "app/a")
         node.request("PUT", "kv/app/ab", b"", headers=headers)
         page.locator("#keys .key", has_text="ab").wait_for()  # the list is live although the watch is refused
-        click(page, "Save")
-        page.locator("#key-error", has_text="does not have permission").get_by_role("button").click()
+        page.locator("#key-actions .refusal", has_text="does not have the permission").get_by_role("button").click()
         use(operator)
+        click(page, "Edit")
+        page.locator("#key-text").fill("12")
         save(page)
         assert node.request("GET", "kv/app/a", headers=headers).body == b"12"
         assert page.locator("#token").inner_text() == operator.partition(".")[0]
@@ -553,7 +559,7 @@ def test_consul_name_and_check_output_are_shown_through_an_edge(
     page.locator("#table .instance[data-status=critical]").click()
     assert page.url.endswith("#?q=status%3Acritical+my_&instance=default/my-service-b7067a67/my-1")
     page.reload()
-    wait_for_texts(page.locator("#instance-actions button"), "Drain…", "Deregister…")
+    wait_for_texts(page.locator("#instance-actions button"), "Drain…", "Deregister…", "Change weight…")
     page.locator("#instance-checks .check").first.wait_for()
     first = page.locator("#instance-checks .check").first
     assert first.locator("b, .status, pre").all_inner_texts() == ["queue", "critical", f"full {ESCAPED}\nline 2"]
@@ -565,6 +571,7 @@ def test_consul_name_and_check_output_are_shown_through_an_edge(
     page.locator("#table .explained").wait_for(state="detached")
 
 
+@pytest.mark.long
 def test_native_check_and_failure_are_under_their_headings(page: Any, node: Node, audit: Audit) -> None:
     check = {"type": "http", "path": "/missing", "interval": "1s"}
     node.register("web", "web-0", "127.0.0.1", ports={"http": node.http_port}, checks=[check])
@@ -583,6 +590,7 @@ def test_native_check_and_failure_are_under_their_headings(page: Any, node: Node
     page.locator("#instance-checks [data-status=critical] pre", has_text="404").wait_for()
 
 
+@pytest.mark.long
 def test_condition_of_a_host_is_shown_with_its_remedy(page: Any, node: Node) -> None:
     registration = node.request("PUT", "agents/shop-1", {"address": "10.0.9.2"}).json()["registration"]
     condition = {"name": "engine", "what": f"cannot reach {MARKUP}", "remedy": "start the engine"}

@@ -195,6 +195,22 @@ async def test_status_is_kept_when_a_replacement_omits_it(client: Any) -> None:
     assert (await client.request("PUT", f"{FIRST}?lease={holder}", body)).json["status"] == "draining"
 
 
+@pytest.mark.parametrize("level", [12, 13])
+@pytest.mark.parametrize("api", ["native", "consul"])
+async def test_status_is_set_only_at_the_given_revision(client: Any, registry: Any, api: str, level: int) -> None:
+    registry.level = level
+    if api == "native":
+        await client.request("PUT", f"{WEB}/instances/a", {"address": "10.0.0.1"})
+    else:
+        service = {"Service": "web", "ID": "a"}
+        await client.request("PUT", "/v1/catalog/register", {"Node": "h", "Address": "10.0.0.1", "Service": service})
+    [instance] = (await client.request("GET", f"{WEB}/instances")).json["instances"]
+    path = f"{WEB}/instances/{instance['id']}/status?if_revision={instance['revision']}"
+    assert (await client.request("PUT", path, {"status": "maintenance"})).status == 200
+    assert (await client.request("PUT", path, {"status": "draining"})).status == 412
+    assert (await client.request("GET", f"{WEB}/instances/{instance['id']}")).json["status"] == "maintenance"
+
+
 async def test_heartbeat_returns_the_ttl(client: Any) -> None:
     await client.request("PUT", FIRST, BODY)
     await client.request("PUT", f"{WEB}/instances/fixed", {"address": "10.0.0.8", "ttl": None})

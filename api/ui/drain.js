@@ -1,0 +1,99 @@
+// Drain and undrain a whole host, as `discovery drain --host` and `discovery undrain --host` do.
+
+import { whoami } from "./access.js";
+import { ApiError, fetchAll, setStatus } from "./api.js";
+import { openChange } from "./change.js";
+import { isMirrored, siteOf } from "./syncs.js";
+import { count, many, printable } from "./text.js";
+
+/** A drain is set again on a draining instance, because its own client may have set that status and could end it. */
+export const DRAIN = {
+  label: "Drain",
+  status: "draining",
+  done: "drained",
+  applies: (status) => status !== "maintenance",
+  help: "The host's instances are removed from DNS immediately. They stay registered, and open connections are not affected.",
+};
+export const UNDRAIN = {
+  label: "Undrain",
+  status: "ready",
+  done: "no longer drained",
+  applies: (status) => status === "draining",
+  help: "The host's draining instances are added to DNS again, unless a check is critical.",
+};
+
+const serviceOf = (instance) => `${instance.namespace}/${instance.service}`;
+const nameOf = (instance) => `${serviceOf(instance)}/${instance.id}`;
+const readyOf = (instances) => instances.filter((instance) => instance.status === "ready").length;
+
+/** Return whether a drain can concern an instance. Other sites may use the same addresses. */
+export const isDrainable = (instance) => serviceOf(instance) !== "system/discovery" && !siteOf(instance.namespace);
+
+/** Return whether an instance names the host, or names none and has the address of the host's agent. */
+function isOn(host, instance) {
+  const named = instance.host || instance.node;
+  if (instance.addresses.includes(host.name.toLowerCase())) return true;
+  return named ? named.toLowerCase() === host.name.toLowerCase() : Boolean(host.status) && instance.addresses.includes(host.address);
+}
+
+/** Return the instances to change (`targets`), those on the host that are `left` as they are, and the effect on `services`. */
+async function loadPlan(host, action) {
+  const all = (await fetchAll("api/v1/instances", "instances", { consistency: "strong" })).filter(isDrainable);
+  const isTarget = (each) => isOn(host, each) && !isMirrored(each) && action.applies(each.status);
+  const byService = Map.groupBy(all, serviceOf);
+  const targets = all.filter(isTarget);
+  const services = [...Map.groupBy(targets, serviceOf)].map(([name, changed]) => {
+    const before = readyOf(byService.get(name));
+    return { name, changed, before, after: before + (action === DRAIN ? -readyOf(changed) : changed.length) };
+  });
+  const left = all.filter((each) => !isTarget(each) && (isOn(host, each) || each.addresses.includes(host.address)));
+  return { targets, left, services, down: services.filter(({ after }) => !after).map(({ name }) => name) };
+}
+
+async function previewPlan(host, action, { targets, left, services, down }) {
+  const reasonOf = (each) => (isMirrored(each) ? "mirrored" : isOn(host, each) ? each.status.replace("_", " ") : "only shares its address");
+  const readsAll = (await whoami()).everywhere.includes("read");
+  return {
+    head: ["Service", "Instances", "Ready now", action === DRAIN ? "Afterward" : "Afterward, at most"],
+    rows: services.map(({ name, changed, before, after }) => [name, changed.map(({ id }) => id).join(", "), count(before), count(after)]),
+    warnings: down.length ? [`No ready instance is left in ${down.join(", ")}.`] : [],
+    notes: [
+      !targets.length && `There is no instance to ${action.label.toLowerCase()}.`,
+      left.length && `Not changed: ${left.map((each) => `${nameOf(each)} (${reasonOf(each)})`).join(", ")}.`,
+      !readsAll && "Instances that your token may not read are neither listed nor changed.",
+    ].filter(Boolean),
+    isEmpty: !targets.length,
+  };
+}
+
+/** Apply the plan that the user has seen, unless it would now change other instances or leave other services down. */
+async function applyPlan(host, action, seen) {
+  const stampOf = ({ targets, down }) => JSON.stringify([targets.map((each) => [nameOf(each), each.created_revision, each.lease?.id, each.status]), down]);
+  const plan = await loadPlan(host, action);
+  let done = 0;
+  try {
+    if (stampOf(plan) !== stampOf(seen)) throw new ApiError(412, {});
+    for (const each of plan.targets) {
+      await setStatus(each, action.status);
+      done += 1;
+    }
+  } catch (error) {
+    const progress = `${count(done)} of ${many(seen.targets.length, "instance")} changed.`;
+    if (error.status === 404) error.status = 412; // it was deregistered
+    error.conflict = `Stopped, because the instances have changed in the meantime: ${progress} Review the effect again.`;
+    if (error instanceof ApiError) error.message = `${progress} ${error.message}`;
+    throw error;
+  }
+  return `${many(done, "instance")} on ${printable(host.name)} ${done === 1 ? "is" : "are"} ${action.done}.`;
+}
+
+export function changeHost(host, action) {
+  openChange({
+    title: `${action.label} ${printable(host.name)}?`,
+    label: action.label,
+    help: action.help,
+    load: () => loadPlan(host, action),
+    preview: (plan) => previewPlan(host, action, plan),
+    save: (plan) => applyPlan(host, action, plan),
+  });
+}

@@ -1,0 +1,129 @@
+// Changes to the traffic of a service: its split, its allowed callers and the weight of an instance.
+
+import { fetchJson, pathOf, servicePathOf } from "./api.js";
+import { InputError, openChange } from "./change.js";
+import { meshOf } from "./mesh.js";
+import { percent } from "./selection.js";
+import { count, many, printable } from "./text.js";
+
+const TAGS_MAX = 12;
+const CALLER = /^[\w-]+(\/([\w-]+|\*))?$/;
+
+const linesOf = (text) => text.split("\n").map((line) => line.trim()).filter(Boolean);
+const selectionOf = (namespace, service, query) =>
+  fetchJson(`${servicePathOf(namespace, service)}/selection?${new URLSearchParams({ limit: 1, ...query })}`);
+
+/** Return the part of a change that loads a resource, and writes it back with `fieldsOf(text)` if it still has that revision. */
+function editing(path, fieldsOf, message) {
+  return {
+    label: "Save",
+    load: () => fetchJson(`${path}?consistency=strong`),
+    save: (base, text) => fetchJson(`${path}?if_revision=${base.revision}`, { method: "PUT", body: { ...base, ...fieldsOf(text) } }).then(() => message),
+  };
+}
+
+function parseSplit(text) {
+  const shares = new Map();
+  for (const line of linesOf(text)) {
+    const [, tag, share] = line.match(/^(.+?)\s*=\s*(\d+(?:\.\d\d?)?)%?$/s) ?? [];
+    if (!tag) throw new InputError(`“${printable(line)}” must be TAG=PERCENT with at most two decimals, such as v1=90.`);
+    if (shares.has(tag)) throw new InputError(`The tag “${printable(tag)}” is given twice.`);
+    shares.set(tag, Number(share));
+  }
+  const total = percent([...shares.values()].reduce((sum, share) => sum + share, 0));
+  if (shares.size && total !== "100%") throw new InputError(`The shares add up to ${total}, not 100%.`);
+  return Object.fromEntries(shares);
+}
+
+async function previewSplit({ namespace, name, split: stored }, text) {
+  const split = parseSplit(text);
+  const [before, after] = await Promise.all([stored, split].map((each) => selectionOf(namespace, name, { split: JSON.stringify(each) })));
+  const groupOf = ({ groups }, tag) => groups.find((group) => group.tag === tag);
+  const shareOf = (group) => (group ? `${percent(group.percent)} to ${many(group.size, "instance")}` : "0%");
+  const tags = new Set([...[...before.groups, ...after.groups].map((group) => group.tag), ...Object.keys(split)]);
+  return {
+    head: ["Tag", "Traffic now", "Afterward"],
+    rows: [...tags].map((tag) => [tag ?? "(any tag)", shareOf(groupOf(before, tag)), shareOf(groupOf(after, tag))]),
+    warnings: Object.keys(split).filter((tag) => split[tag] && !groupOf(after, tag))
+      .map((tag) => `No ready instance serves the tag “${tag}”, so it does not get its ${percent(split[tag])}.`),
+    notes: after.steps.map((step) => step.detail),
+  };
+}
+
+export function editSplit(service) {
+  const tags = [...new Set([...service.live.values()].flatMap((instance) => instance.tags))].sort();
+  openChange({
+    ...editing(servicePathOf(service.namespace, service.name), (text) => ({ split: parseSplit(text) }), `The split of ${service.title} is saved.`),
+    title: `Split of ${service.title}`,
+    field: "TAG=PERCENT, one per line",
+    help: `Leave it empty for no split. Tags in use: ${printable(tags.slice(0, TAGS_MAX).join(", ")) || "none"}${tags.length > TAGS_MAX ? ", …" : "."}`,
+    textOf: ({ split }) => Object.entries(split).map(([tag, share]) => `${tag}=${share}`).join("\n"),
+    preview: previewSplit,
+  });
+}
+
+/** `scope` is the watched part of the registry, whose services the effect can name. */
+export function editCallers(service, registry, scope) {
+  const parse = (text) => linesOf(text.toLowerCase().replaceAll(",", "\n")).map((entry) => {
+    if (!CALLER.test(entry)) throw new InputError(`“${printable(entry)}” must be SERVICE, NAMESPACE/SERVICE or NAMESPACE/*.`);
+    return entry.includes("/") ? entry : `${service.namespace}/${entry}`;
+  });
+  const accessOf = (entries, name) => (entries.includes(name) || entries.includes(name.replace(/\/.*/, "/*")) ? "allowed" : "refused");
+  const preview = ({ allow_from: before }, text) => {
+    const after = parse(text);
+    const rows = [...new Set([...before, ...after, ...registry.services.keys()])].sort()
+      .map((name) => [name, accessOf(before, name), accessOf(after, name)]).filter(([, now, then]) => now !== then);
+    const losers = rows.filter(([, now]) => now === "allowed").map(([name]) => name);
+    return {
+      head: ["Caller", "Now", "Afterward"],
+      rows,
+      warnings: losers.length ? [`These callers lose access: ${losers.join(", ")}.`] : [],
+      notes: [...(rows.length ? [] : ["No caller gains or loses access."]), ...meshOf(service, registry, scope, after).problems],
+    };
+  };
+  openChange({
+    ...editing(servicePathOf(service.namespace, service.name), (text) => ({ allow_from: parse(text) }), `The allowed callers of ${service.title} are saved.`),
+    title: `Allowed callers of ${service.title}`,
+    field: "Callers, one per line",
+    help: "Each is SERVICE, NAMESPACE/SERVICE or NAMESPACE/*. The service's sidecars refuse all other callers.",
+    textOf: (base) => base.allow_from.join("\n"),
+    preview,
+  });
+}
+
+/** Return why a weight that is set here would not last, or "". */
+export function weightObstacleOf({ lease, consul, node, meta }) {
+  const remedy = "would undo a weight that is set here. Change it in";
+  if (meta["container.id"]) return `The registration of its container ${remedy} the label discovery.weight.`;
+  if (consul || node) return `Its agent ${remedy} its Consul registration or service file.`;
+  return lease ? `Its client registers it again after a restart or a lost lease, which ${remedy} the client, as with discovery run --weight.` : "";
+}
+
+function parseWeight(text) {
+  if (!/^\d+$/.test(text.trim())) throw new InputError("The weight must be a whole number, such as 10.");
+  return Number(text);
+}
+
+async function previewWeight(base, text) {
+  if (weightObstacleOf(base)) throw new InputError(weightObstacleOf(base)); // it has been replaced
+  const weights = [base.weight, parseWeight(text)];
+  const selections = await Promise.all(weights.map((weight) => selectionOf(base.namespace, base.service, { id: base.id, weight })));
+  const shares = selections.map(({ site, outcomes }) => (site ? 0 : outcomes[0]?.percent ?? 0));
+  return {
+    head: ["Instance", "Now", "Afterward"],
+    rows: [["Weight", ...weights.map(count)], ["Share of the traffic", ...shares.map(percent)]],
+    warnings: shares.some(Boolean) ? [] : ["It gets no traffic with either weight."],
+  };
+}
+
+export function editWeight(instance) {
+  openChange({
+    ...editing(pathOf(instance), (text) => ({ weight: parseWeight(text) }), `The weight of ${printable(instance.id)} is saved.`),
+    title: `Weight of ${printable(instance.id)}`,
+    field: "Weight",
+    rows: 1,
+    help: "SRV records, the Python client and Envoy follow weights. A and AAAA answers do so only if the service has use_weight.",
+    textOf: (base) => String(base.weight),
+    preview: previewWeight,
+  });
+}
