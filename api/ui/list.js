@@ -1,6 +1,6 @@
 // The rows of the instance table: a service, a live instance with its remaining lease, or a failed one with the reason.
 
-import { now } from "./api.js";
+import { fetchJson, now } from "./api.js";
 import { problemOf } from "./checks.js";
 import { labelOf, reasonOf } from "./events.js";
 import { stateOf } from "./registry.js";
@@ -10,6 +10,7 @@ import { count, element, setText, printable, span } from "./text.js";
 
 const LATE_FRACTION = 0.5; // of the TTL remains; a healthy client has sent two heartbeats by then
 const CRITICAL_FRACTION = 0.2;
+const LEASES_MAX = 30; // per request, because the names go in the URL
 
 const cell = (name, ...children) => {
   const node = element(`span.${name}`, ...children);
@@ -57,6 +58,23 @@ export function formatEndpoint(instance) {
 export function remaining(instance) {
   if (!instance.left) return null;
   return Math.max(0, instance.left.seconds - (performance.now() - instance.left.at) / 1000);
+}
+
+/** Refresh the remaining lease times of the instances in these rows. */
+export async function loadLeases(rows, registry) {
+  const seen = rows.filter((row) => row.instance?.lease).map((row) => row.instance);
+  const batches = [...Map.groupBy(seen, (instance) => instance.namespace)].flatMap(([namespace, all]) =>
+    Array.from({ length: Math.ceil(all.length / LEASES_MAX) }, (_, part) =>
+      [namespace, all.slice(part * LEASES_MAX, (part + 1) * LEASES_MAX)]));
+  for (const [namespace, instances] of batches) {
+    const names = instances.map((each) => `${each.service}/${each.id}`).join();
+    const { leases } = await fetchJson(`api/v1/namespaces/${namespace}/leases?instances=${names}`);
+    const at = performance.now();
+    for (const { service, id, remaining } of leases) {
+      const instance = registry.services.get(`${namespace}/${service}`)?.live.get(id);
+      if (instance) instance.left = remaining === null ? null : { seconds: remaining, at };
+    }
+  }
 }
 
 function fillInstance(target, instance, service) {
@@ -118,6 +136,6 @@ function dnsOf(service) {
 /** Summarize the health of a service. */
 function health(service) {
   const size = service.size;
-  if (!size) return service.missing ? "all failed" : service.settings?.type === "external" ? "external" : "no instances";
+  if (!size) return service.down ? "all failed" : service.settings?.type === "external" ? "external" : "no instances";
   return service.ready === size ? `${count(size)} ready` : `${service.ready} of ${size} ready`;
 }

@@ -2,19 +2,19 @@
 // The UI is plain ES modules without third-party code or a build step, so that it works offline and needs no upkeep.
 // The node's content security policy requires trusted types, so inserting HTML raises an error.
 
-import { guard, recheckAccess } from "./access.js";
+import { recheckAccess } from "./access.js";
 import { ApiError, fetchAll, fetchJson, node, now, open } from "./api.js";
 import { Audit } from "./audit.js";
 import { loadResults } from "./checks.js";
 import { Cluster } from "./cluster.js";
-import { $, askForToken, drawSignIn, listenToDialogs, redraw, showToast } from "./controls.js";
+import { $, askForToken, drawSignIn, listenToDialogs, showToast } from "./controls.js";
 import { InstanceDialog, openInstance } from "./instance.js";
 import { Events } from "./events.js";
 import { Watch } from "./watch.js";
 import { Hosts } from "./hosts.js";
 import { Keys } from "./keys.js";
 import * as list from "./list.js";
-import { members, Registry, rowsOf } from "./registry.js";
+import { isFailure, members, Registry, rowsOf } from "./registry.js";
 import { go, hashOf, listenToRoute, pageOf, route, syncDialog } from "./route.js";
 import { Rows } from "./rows.js";
 import { drawPolicy, loadSelection } from "./selection.js";
@@ -34,7 +34,6 @@ const DIALOG_RESULTS_MS = 1500; // how long check results are reused
 const ROW_RESULTS_MS = 5000;
 const SELECTION_PAUSE_MS = 200;
 const SELECTION_PAUSE_FACTOR = 4; // times the duration of the request, to limit the load from a large service
-const LEASES_MAX = 30; // per request, because the names go in the URL
 
 const view = { selected: "", find: "", show: "all", scope: "" };
 // The connection to the node. `at` is the time of its last cluster status.
@@ -85,6 +84,7 @@ function newWatch() {
         [registry, reloading, since] = [reloading, null, null];
         if (route.page === "hosts") reloadPage();
         syncDialogs();
+        loadOutages();
       }
       if (registry.synced && lines.some((line) => line.kind !== "progress")) loadEvents();
       draw();
@@ -178,11 +178,18 @@ const loadEvents = serialized(async () => {
     since = Number(response.headers.get("X-Registry-Revision"));
     events.add(newEvents);
     for (const event of newEvents) registry.applyEvent(event, now());
+    if (newEvents.some(isFailure)) loadOutages();
     draw();
   } catch (error) {
     if (error instanceof ApiError && error.status === 410) since = null;
     throw error;
   }
+});
+
+const loadOutages = serialized(async () => {
+  const { services: all } = await fetchJson("api/v1/outages");
+  registry.setOutages(all.filter((each) => !view.scope || `${each.namespace}/${each.service}/`.startsWith(`${view.scope}/`)));
+  draw();
 });
 
 const loadCluster = serialized(async () => {
@@ -193,6 +200,7 @@ const loadCluster = serialized(async () => {
     members.ids = new Set(current.members.map((member) => member.id));
     [link.unreachable, link.at] = [false, now()];
     if (since !== null && node.revision > since) loadEvents();
+    if (link.live) loadOutages();
     await loadSyncs();
     if (readsAll) namespaces = await fetchAll("api/v1/namespaces", "namespaces");
   } catch (error) {
@@ -247,22 +255,7 @@ const loadSelections = serialized(async () => {
   await new Promise((resolve) => setTimeout(resolve, pauseMs));
 });
 
-/** Refresh the remaining lease times of the visible instances. */
-const loadLeases = serialized(async () => {
-  const seen = table.seen.filter((row) => row.instance?.lease).map((row) => row.instance);
-  const batches = [...Map.groupBy(seen, (instance) => instance.namespace)].flatMap(([namespace, all]) =>
-    Array.from({ length: Math.ceil(all.length / LEASES_MAX) }, (_, part) =>
-      [namespace, all.slice(part * LEASES_MAX, (part + 1) * LEASES_MAX)]));
-  for (const [namespace, instances] of batches) {
-    const names = instances.map((each) => `${each.service}/${each.id}`).join();
-    const { leases } = await fetchJson(`api/v1/namespaces/${namespace}/leases?instances=${names}`);
-    const at = performance.now();
-    for (const { service, id, remaining } of leases) {
-      const instance = registry.services.get(`${namespace}/${service}`)?.live.get(id);
-      if (instance) instance.left = remaining === null ? null : { seconds: remaining, at };
-    }
-  }
-});
+const loadLeases = serialized(() => list.loadLeases(table.seen, registry));
 
 // User input
 
@@ -330,23 +323,9 @@ function draw() {
   });
 }
 
-function drawScope() {
-  const names = [...new Set(["", ...namespaces, view.scope])];
-  if (readsAll) redraw($("scope"), names, () => names.map((name) => new Option(printable(name) || "All namespaces", name)));
-  if ($("scope").value !== view.scope) $("scope").value = view.scope;
-  $("scope").hidden = !$("scope").length;
-}
-
-function drawServiceActions() {
-  const service = registry.services.get(view.selected);
-  $("service-actions").hidden = !service || Boolean(service.site) || service.settings?.type === "external";
-  if ($("service-actions").hidden) return;
-  for (const id of ["service-split", "service-callers"]) guard($(id), { permission: "operate", services: [service.key] });
-}
-
 function drawNow() {
-  drawScope();
-  drawServiceActions();
+  status.drawScope(view.scope, readsAll && namespaces);
+  services.drawActions(registry.services.get(view.selected));
   const rows = rowsOf(registry, view);
   drawPolicy(registry, view);
   table.set(rows);
@@ -393,6 +372,7 @@ function listen() {
   $("scope").addEventListener("change", () => go({ scope: $("scope").value, instance: "" }, { path: atServices() ? "" : route.path }));
   $("service-split").addEventListener("click", () => editSplit(registry.services.get(view.selected)));
   $("service-callers").addEventListener("click", () => editCallers(registry.services.get(view.selected), registry, view.scope));
+  $("service-dismiss").addEventListener("click", () => services.confirmDismissal(registry.services.get(view.selected), loadOutages));
   $("token").addEventListener("click", () => askForToken());
   document.addEventListener("keydown", (event) => {
     if (event.key !== "/" || event.target.matches("input, select") || document.querySelector("dialog[open]")) return;

@@ -45,6 +45,7 @@ class Service extends Counts {
   live = new Map();
   dead = new Map();
   settings = null;
+  outage = null; // its entry in the cluster's list of outages
   changes = 0; // counts the lines of the watch
   selection = null; // the last result of its policy
   meshPorts = null; // its instances by their kinds of ports
@@ -95,9 +96,9 @@ class Service extends Counts {
     return this.dead.size && this.missed.length;
   }
 
-  /** Whether it should have a ready instance, but has none. */
+  /** Whether it should have a ready instance, but has none. Only the cluster knows whether the others were lost. */
   get down() {
-    return !this.ready && Boolean(this.size || this.missing);
+    return !this.ready && (this.critical > 0 || this.outage?.state === "down");
   }
 
   /** How much attention it needs, from 0 for the most. */
@@ -106,7 +107,7 @@ class Service extends Counts {
   }
 
   get empty() {
-    return !this.live.size && !this.settings && !this.dead.size;
+    return !this.live.size && !this.settings && !this.dead.size && !this.outage;
   }
 }
 
@@ -155,6 +156,13 @@ export class Registry extends Counts {
       service.dead.delete(event.id); // keeps the map in time order
       service.dead.set(event.id, event);
     }
+  }
+
+  /** Replace the outages. A service that has lost all its instances stays listed while it has one. */
+  setOutages(outages) {
+    for (const service of this.services.values()) service.outage = null;
+    for (const outage of outages) this.service(outage.namespace, outage.service).outage = outage;
+    for (const service of this.services.values()) this.#removeIfEmpty(service);
   }
 
   /** Forget old failures, and return whether there were any. */
@@ -226,7 +234,7 @@ export function rowsOf(registry, { selected, find, show }) {
     const live = service.sorted.filter((item) => (show === "all" || show === stateOf(item)) && fits(item));
     if (service.critical) live.sort((first, second) => (stateOf(second) === "critical") - (stateOf(first) === "critical"));
     const dead = (show === "all" || show === "failed") && service.dead.size ? service.missed.filter(fits) : [];
-    const bare = !service.live.size && !service.dead.size && show === "all" && terms.every((word) => `${service.key} ${names}`.includes(word));
+    const bare = !service.live.size && !service.dead.size && (show === "all" || (show === "failed" && service.down)) && terms.every((word) => `${service.key} ${names}`.includes(word));
     if (!live.length && !dead.length && !bare) continue;
     rows.push({ key: service.key, service });
     for (const event of dead) rows.push({ key: `${service.key}/${event.id} ${event.revision}`, service, event });

@@ -1,11 +1,36 @@
-// The sidebar: each service with its health, for navigating a large registry.
+// The sidebar: each service with its health, for navigating a large registry. Also the buttons of the selected service.
 
-import { count, element, setText } from "./text.js";
+import { guard } from "./access.js";
+import { fetchJson, servicePathOf } from "./api.js";
+import { $, confirmAction, showToast } from "./controls.js";
+import { count, element, many, setText } from "./text.js";
 
 /** Return the rows for all services, or for those that match the search. */
 export function rowsOf(registry, view, found) {
   const some = view.find && !view.selected ? found.filter((row) => !row.instance && !row.event).map((row) => row.service) : registry.urgent;
   return [{ key: "", registry }, ...some.map((service) => ({ key: service.key, service }))];
+}
+
+/** Display the buttons of the selected service, if there is one. */
+export function drawActions(service) {
+  $("service-actions").hidden = !service || Boolean(service.site) || service.settings?.type === "external";
+  if ($("service-actions").hidden) return;
+  $("service-dismiss").hidden = !service.outage?.lost;
+  for (const control of $("service-actions").querySelectorAll(":scope > button")) guard(control, { permission: "operate", services: [service.key] });
+}
+
+/** Ask whether to forget the lost instances of a service, and call `done` if they are. */
+export function confirmDismissal({ namespace, name, title, outage }, done) {
+  confirmAction({
+    title: `Dismiss ${many(outage.lost, "lost instance")} of ${title}?`,
+    text: "They no longer count as an outage, here, in “discovery status” or in alerts. The service keeps its settings and its other instances.",
+    label: "Dismiss",
+    run: async () => {
+      await fetchJson(`${servicePathOf(namespace, name)}/lost`, { method: "DELETE" });
+      showToast(`The lost instances of ${title} are dismissed.`);
+      done();
+    },
+  });
 }
 
 export function make() {

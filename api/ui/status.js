@@ -70,6 +70,14 @@ function drawDown(services) {
     (named.length ? [...named.flatMap((each, place) => [place ? ", " : "No ready instance in ", link(...each)]), more] : []));
 }
 
+/** Display the chosen scope. `namespaces` are the choices of a token that can read everything, and otherwise false. */
+export function drawScope(scope, namespaces) {
+  const names = [...new Set(["", ...(namespaces || []), scope])];
+  if (namespaces) redraw($("scope"), names, () => names.map((name) => new Option(printable(name) || "All namespaces", name)));
+  if ($("scope").value !== scope) $("scope").value = scope;
+  $("scope").hidden = !$("scope").length;
+}
+
 export function drawNotice(state, { error, registry, cluster }) {
   setText($("live"), STATE_LABELS[state]);
   $("live").dataset.state = document.body.dataset.link = state;

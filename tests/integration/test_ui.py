@@ -218,6 +218,7 @@ def test_services_are_sorted_and_counted_by_health(page: Any) -> None:
         members.ids = new Set(["n2"]);
         const expiry = { kind: "expired", namespace: "system", service: "discovery", time: "2000-01-01" };
         for (const id of ["n2", "removed"]) registry.applyEvent({ ...expiry, id }, 0);
+        registry.setOutages([{ namespace: "system", service: "discovery", state: "down" }]);
         const { size, ready, warning, critical, drained, missing } = registry;
         const found = (find) => rowsOf(registry, { find, show: "all" }).filter((row) => row.instance).length;
         return {
@@ -524,6 +525,7 @@ def test_token_prompt_names_the_missing_permission(blank_page: Any, tmp_path: Pa
         use(node.create_token("two", "read:shop/db", "read:shop/web"))
         page.locator("#summary", has_text="shop/db: 1 instance is ready").wait_for()
         page.goto(f"{node.url}/ui#shop/web")  # a link selects the scope
-        page.locator("#down", has_text="No ready instance in shop/web").wait_for()
+        page.locator("#summary", has_text="shop/web: 0 of 1 instance is ready").wait_for()
+        assert page.locator("#down").inner_text() == ""  # a drain is no outage
         page.goto("about:blank")
     page.expected_errors.append("Failed to load resource: the server responded")

@@ -337,6 +337,7 @@ def test_namespace_survives_a_reload_and_ids_are_readable(page: Any, node: Host,
     page.locator("#summary", has_text="wide: All 5").wait_for()
     assert page.get_by_label("Namespace").input_value() == "wide"
     page.locator("#table .share", has_text="no share").wait_for()
+    page.locator("#table .lease", has_text="min").wait_for()
     cut = "(cells) => cells.filter((cell) => cell.scrollWidth > cell.clientWidth).map((cell) => cell.textContent)"
     cells = page.locator("#table .instance :is(.name, .address, .lease)")
     assert cells.evaluate_all(cut) == []
@@ -346,3 +347,23 @@ def test_namespace_survives_a_reload_and_ids_are_readable(page: Any, node: Host,
     page.locator("#find").fill("wide")
     assert cells.evaluate_all(cut) == []
     page.screenshot(path=tmp_path / "all-1366.png")
+
+
+@pytest.mark.long
+def test_service_that_lost_its_last_instance_is_listed_until_dismissed(page: Any, node: Host, reader: str) -> None:
+    for service, reason in {"crashed": "container_died", "retired": "deregistered"}.items():
+        node.register(service, "only", "10.4.0.1", "lost", ttl=3600)
+        node.request("DELETE", f"namespaces/lost/services/{service}/instances/only?reason={reason}")
+    page.route("**/api/v1/events*", lambda route: route.fulfill(json={"events": []}))  # as if they were old
+    sign_in(page, node.url, reader, "lost/crashed?scope=lost")
+    page.locator("#summary", has_text="lost:").wait_for()
+    page.locator("#table .service", has_text="all failed").wait_for()
+    assert page.locator("#down").inner_text() == "No ready instance in lost/crashed"
+    assert_refused(page, "Dismiss…", "“operate” on the service lost/crashed")
+
+    sign_in(page, node.url, node.token, "lost/crashed?scope=lost")
+    click(page, "Dismiss…")
+    page.locator("#confirm-title", has_text="Dismiss 1 lost instance of crashed?").wait_for()
+    click(page, "Dismiss")
+    page.locator("#services .entry", has_text="crashed").wait_for(state="detached")
+    assert b"crashed" not in node.request("GET", "outages").body
