@@ -19,7 +19,7 @@ from harness.cluster.nodes import Cluster
 from harness.containers.agents import ContainerEnv, running_agent
 from harness.containers.engine_api import EngineError
 from harness.containers.engine_base import Container
-from harness.containers.engines import docker, podman
+from harness.containers.engines import Docker, docker, podman
 from harness.waiting import eventually
 
 PrintResult = Callable[[str], None]
@@ -349,3 +349,26 @@ def test_mass_kill_latency(env: ContainerEnv, print_result: PrintResult) -> None
     elapsed_s = env.wait_gone("many") - killed
     print_result(f"{env.engine.kind}: {len(pids)} killed at once: gone from three nodes after {elapsed_s:.3f} s")
     assert elapsed_s <= 10 * KILL_LATENCY_S_MAX
+
+
+@pytest.mark.long
+def test_killed_container_leaves_its_service_down_but_a_stopped_one_does_not(env: ContainerEnv, nodes: Cluster) -> None:
+    traps = {"clean": "exit 0"}
+    if isinstance(env.engine, Docker):  # Podman does not report that a stop was requested
+        traps |= {"hasty": "exit 1", "stubborn": ""}
+    killed = env.run("killed")
+    loop = "while :; do sleep 1 & wait; done"
+    stopped = [env.run(name, "sh", "-c", f"trap '{trap}' TERM; {loop}") for name, trap in traps.items()]
+    env.wait_resolvable(killed, *stopped)
+
+    killed.kill()
+    for container in stopped:
+        container.stop()
+
+    for name in ("killed", *traps):
+        env.wait_for_event(name, "container_died")
+
+    def down() -> set[str]:
+        return {each["service"] for each in nodes.leader().request("GET", "outages").json()["services"]}
+
+    eventually(lambda: down() & {"killed", *traps} == {"killed"}, 30, "only the outage of killed")

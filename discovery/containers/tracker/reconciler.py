@@ -38,7 +38,7 @@ from discovery.containers.tracker.registrar import REGISTRY_ERRORS, Registrar
 from discovery.containers.tracker.tasks import BackgroundTasks, wait_for_event
 from discovery.containers.tracker.telemetry import ID_TAKEN, REJECTED_BY_REGISTRY, Telemetry
 from discovery.retry.backoff import retry_delay_s
-from discovery.traffic.health import hold_of
+from discovery.traffic.health import STOP_REQUESTED, hold_of, is_failure
 
 logger: Final = logging.getLogger(__name__)
 
@@ -49,6 +49,7 @@ REJECTED_RETRY_S: Final = 5.0  # well within the default TTL, because the instan
 LAST_RENEWAL_TIMEOUT_S: Final = 1.0
 CONCURRENT_REQUESTS_MAX: Final = 64
 PREDECESSORS_MAX: Final = 16
+CRASHES_MAX: Final = 1_000  # containers whose exit the engine may yet report as a requested stop
 _SHORT_ID: Final = re.compile(r"[0-9a-f]{12}")
 _CONTAINER_HOST: Final = re.compile(r"[0-9a-f]{12}(-[0-9a-f]{8})?")  # the default host name of a tracker in a container
 
@@ -99,11 +100,15 @@ class Reconciler:
         self._start_task = tasks.start
         self._wakeups: dict[Key, asyncio.Event] = {}  # one per key that has a running task
         self._renewals: dict[Key, Renewal] = {}
+        self._crashed: dict[str, list[tuple[Key, str]]] = {}  # by container, its last instances and their leases
         self._schedule_changed = asyncio.Event()  # set when a heartbeat is scheduled
         self._request_slots = asyncio.Semaphore(CONCURRENT_REQUESTS_MAX)
 
     def set_claims(self, container: str, claims: Sequence[Claim], cause: Cause = NO_CAUSE) -> None:
         """Replace a container's claims. Returns immediately; the registry is updated in the background."""
+        self._crashed.pop(container, None)
+        if is_failure(cause.reason, cause.detail):
+            self._note_crash(container)
         for key in self.planner.set_claims(container, claims, cause):
             for rejected in self.planner.rejected_claims(key):
                 owner = self.planner.owner(key)
@@ -111,6 +116,25 @@ class Reconciler:
                 message = f"instance id {key[2]} of service {key[1]} is in use by running container {owner.name}"
                 self._report_refusal(rejected, ID_TAKEN, message)
             self._trigger(key)
+
+    def _note_crash(self, container: str) -> None:
+        held = ((key, self.planner.registered.get(key)) for key in self.planner.keys_of(container))
+        self._crashed[container] = [
+            (key, each.lease) for key, each in held if each and each.lease and each.container == container
+        ]
+        if len(self._crashed) > CRASHES_MAX:
+            del self._crashed[next(iter(self._crashed))]
+
+    async def report_stop(self, container: str) -> None:
+        """Tell the registry that an apparent crash was a requested stop, so that it counts no lost instance.
+
+        The engine says so only after the exit, and the deregistration must not wait for that.
+        """
+        for key, lease in self._crashed.pop(container, ()):
+            query = {"lease": lease, "reason": DIED, "detail": f"exited{STOP_REQUESTED}"}
+            with contextlib.suppress(*REGISTRY_ERRORS):  # an operator can still dismiss the loss
+                async with self._request_slots:
+                    await self._client.send("DELETE", instance_path(key), query)
 
     def _trigger(self, key: Key) -> None:
         if key in self._wakeups:

@@ -79,6 +79,7 @@ class EngineWatcher:
         self.synced = False
         self._failures = 0
         self._checker = ClaimChecker(reconciler, options.host, telemetry, tasks)
+        self._reconciler = reconciler
         self._options = options
         self._telemetry = telemetry
         self._on_resync = on_resync
@@ -88,6 +89,7 @@ class EngineWatcher:
         self._watches: dict[str, tuple[tuple[str, int], pidfd.ProcessWatch]] = {}
         self._exited: dict[str, tuple[str, int]] = {}  # incarnations that exited; the engine may not know yet
         self._stopping: dict[str, tuple[tuple[str, int], float]] = {}  # incarnation, and when its draining ends
+        self._stopped: set[str] = set()  # running containers for which the engine sent a "stop" event
         self._oom: set[str] = set()  # containers for which the engine sent an "oom" event
         self._start_task = tasks.start
         self._inspecting: set[str] = set()
@@ -167,6 +169,12 @@ class EngineWatcher:
                 if event.id in guest.network_owners:
                     self._schedule_inspection(guest.id)
         container = self.running.get(event.id)
+        if action == "stop" and container is None:
+            self._start_task(self._reconciler.report_stop(event.id))
+        elif action == "stop":
+            self._stopped.add(event.id)
+        elif action == "start":
+            self._stopped.discard(event.id)
         if container is None and event.id not in self._inspecting:
             if event.attributes is None:
                 return
@@ -439,7 +447,10 @@ class EngineWatcher:
     def _deregister(self, container: Container, source: str, detail: str) -> None:
         self._oom.discard(container.id)
         incarnation, until = self._stopping.pop(container.id, (None, 0.0))
-        was_stopped = incarnation == container.incarnation and asyncio.get_running_loop().time() < until + DRAIN_S_MIN
+        was_stopped = container.id in self._stopped or (
+            incarnation == container.incarnation and asyncio.get_running_loop().time() < until + DRAIN_S_MIN
+        )
+        self._stopped.discard(container.id)
         if was_stopped and is_failure(DIED, detail):  # it may have exited before the registry learned of its drain
             detail += STOP_REQUESTED
         self._telemetry.container_died(self.engine.path, source, container.name, detail)

@@ -32,7 +32,7 @@ from discovery.store.apply.quotas import Growth, fits_any_registration
 from discovery.store.tables.catalog import ServiceState
 from discovery.store.tables.departures import INVOLUNTARY
 from discovery.store.tables.drains import Drain
-from discovery.traffic import placement
+from discovery.traffic import health, placement
 
 
 def register(ctx: ApplyContext, command: Register) -> Result:
@@ -279,7 +279,9 @@ def deregister(ctx: ApplyContext, command: Deregister) -> Result:
         return refusal
     if record is None:
         ctx.tables.drains.discard(names)
-        if ctx.level >= feature_levels.CONVERGENCE and command.reason not in INVOLUNTARY:
+        if ctx.level >= feature_levels.LOSSES and command.detail.endswith(health.STOP_REQUESTED):
+            ctx.tables.losses.on_put(names[:2], ctx.wall_ms, is_new=True, is_ready=False)  # it was not lost after all
+        elif ctx.level >= feature_levels.CONVERGENCE and command.reason not in INVOLUNTARY:
             ctx.tables.departures.on_missing(*names, ctx.departure_revision)
         return ctx.written(dns=ctx.tables.catalog.index(ctx.tables.log.floor, *names))
     ctx.remove_instance(record, command.reason, None, command.detail)

@@ -59,6 +59,15 @@ def test_only_a_failure_leaves_the_service_down(log, reason, detail, expected):
     assert state(log) == expected
 
 
+def test_late_report_of_a_requested_stop_cancels_the_loss(log):
+    log.register()
+    log.deregister(reason="container_died", detail="exit 1; container web")
+    log.deregister(reason="container_died", detail="exit 1; container web")
+    assert state(log) == "down"
+    log.deregister(reason="container_died", detail="exited; it was told to stop")
+    assert state(log) == "absent"
+
+
 def test_revoked_lease_is_no_loss(log):
     log(Revoke(log.register().instance.lease))
     assert state(log) == "absent"
