@@ -45,6 +45,9 @@ export const nameOf = (instance) => (stateOf(instance) === "drained" ? instance.
 /** Return the ID that its users know. The registry derives another one for a Consul ID that is not unique or valid. */
 export const titleOf = ({ id, consul }) => (consul && consul.id !== id ? `${consul.id} · ${consul.node}` : id);
 
+/** Return the length of the longest ID in the rows, for the width of its column. */
+export const longestId = (rows) => rows.reduce((chars, { instance, event }) => Math.max(chars, titleOf(instance ?? event ?? { id: "" }).length), 0);
+
 /** Format the first address and port, followed by the number of other ports. */
 export function formatEndpoint(instance) {
   const [address] = instance.addresses;

@@ -329,6 +329,7 @@ function drawNow() {
   const rows = rowsOf(registry, view);
   drawPolicy(registry, view);
   table.set(rows);
+  $("table").style.setProperty("--id-chars", list.longestId(rows));
   index.set(services.rowsOf(registry, view, rows));
   $("table").ariaRowCount = String(rows.length + 1);
   const state = status.stateOf(link, registry, cluster);

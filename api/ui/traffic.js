@@ -72,7 +72,7 @@ export function editCallers(service, registry, scope) {
   const preview = ({ allow_from: before }, text) => {
     const after = parse(text);
     const rows = [...new Set([...before, ...after, ...registry.services.keys()])].sort()
-      .map((name) => [name, accessOf(before, name), accessOf(after, name)]).filter(([, now, then]) => now !== then);
+      .map((name) => [name.replace(/(.*)\/\*$/, "any other service in $1"), accessOf(before, name), accessOf(after, name)]).filter(([, now, then]) => now !== then);
     const losers = rows.filter(([, now]) => now === "allowed").map(([name]) => name);
     return {
       head: ["Caller", "Now", "Afterward"],

@@ -120,7 +120,8 @@ def operate(page: Any, node: Host, namespace: str, host: str, look: Audit = lamb
     confirm(page)
 
     edit(page, "Change callers…", "cart")
-    text = effect(page, *([f"{namespace}/{name}", "allowed", "refused"] for name in ("*", "db", "web")))
+    losers = [f"any other service in {namespace}", f"{namespace}/db", f"{namespace}/web"]
+    text = effect(page, *([name, "allowed", "refused"] for name in losers))
     assert "lose access" in text
     look("callers")
     confirm(page)
