@@ -237,6 +237,21 @@ _API_ROUTES: Final = (
         },
     ),
     Route(
+        "weight",
+        _INSTANCE + "/weight",
+        {
+            "PUT": Endpoint(
+                instance_status.put_weight,
+                "write",
+                _IF_REVISION,
+                _JSON_BYTES_MAX,
+                body=requests.SET_WEIGHT,
+                responses={200: views.InstanceView},
+                permission="register",
+            )
+        },
+    ),
+    Route(
         "registrations",
         "/api/v1/registrations",
         {

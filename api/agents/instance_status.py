@@ -1,4 +1,4 @@
-"""Set the status of an instance or remove it, whichever API registered it.
+"""Set the status or the weight of an instance, or remove it, whichever API registered it.
 
 The status of a Consul service follows from its checks. An operator can only put a hold on it, or take the hold off.
 The checks of a native instance decide too: an operator cannot make it ready while they fail.
@@ -21,8 +21,8 @@ from discovery.api.schema import codec, requests
 from discovery.catalog.planner import CatalogPlan
 from discovery.catalog.reader import CatalogReader
 from discovery.catalog.writer import CatalogWriter
-from discovery.command import Batch, Guards, SetStatus, Written
-from discovery.errors import NotFound, Overloaded, PreconditionFailed, RegistryError
+from discovery.command import Batch, Guards, Register, SetStatus, Written
+from discovery.errors import Conflict, NotFound, Overloaded, PreconditionFailed, RegistryError
 from discovery.keys import consul_names
 from discovery.keys.consul_records import ServiceRecord
 from discovery.traffic import health
@@ -45,6 +45,31 @@ async def put(call: Call) -> web.StreamResponse:
         return await _response(call, command, await _set_hold(call, command, record))
     write = partial(_resume, call) if await _is_resumed(call, command) else call.write
     return await _response(call, command, await write(command))
+
+
+async def put_weight(call: Call) -> web.StreamResponse:
+    """Set the weight of a native instance, until its client registers it again."""
+    namespace, service, id = requests.names(*(call.parameters[name] for name in ("namespace", "service", "id")))
+    weight, revision = requests.SET_WEIGHT.read(call.body)["weight"], call.number("if_revision")
+    await call.registry.barrier()
+    record = call.store.instance(namespace, service, id)
+    if record is None:
+        raise NotFound(f"no instance {id} of {service}: register it first")
+    is_consul = namespace == consul_names.NAMESPACE and CatalogReader(call.store, ()).record(id, service) is not None
+    if is_consul or record.spec.is_mirrored:
+        source = "its Consul registration or service file" if is_consul else "the source of its sync"
+        raise Conflict(f"the weight of {id} comes from {source}: change it there")
+    command = Register(
+        replace(record.spec, weight=weight),
+        status_given=False,
+        ttl_ms=None,
+        ttl_given=True,
+        join=record.lease,
+        holder=record.lease,  # so that an operator's drain stays
+        new_lease=0,
+        if_revision=record.mod_revision if revision is None else revision,
+    )
+    return await instances.status_response(call, await call.write(command))
 
 
 async def delete(call: Call) -> web.StreamResponse:

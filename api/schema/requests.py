@@ -219,6 +219,7 @@ INSTANCE: Final = Body(
     },
 )
 SET_STATUS: Final = Body({"status": Field(STATUS, required=True)})
+SET_WEIGHT: Final = Body({"weight": Field(integer_range(0, validation.UINT16_MAX), required=True)})
 SERVICE: Final = Body(
     {
         "type": Field(choice("headless", "virtual", "external")),

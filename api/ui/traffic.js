@@ -13,12 +13,12 @@ const linesOf = (text) => text.split("\n").map((line) => line.trim()).filter(Boo
 const selectionOf = (namespace, service, query) =>
   fetchJson(`${servicePathOf(namespace, service)}/selection?${new URLSearchParams({ limit: 1, ...query })}`);
 
-/** Return the part of a change that loads a resource, and writes it back with `fieldsOf(text)` if it still has that revision. */
-function editing(path, fieldsOf, message) {
+/** Return the part of a change that loads a resource, and writes `bodyOf(text, base)` to `target` if it still has that revision. */
+function editing(path, bodyOf, message, target = path) {
   return {
     label: "Save",
     load: () => fetchJson(`${path}?consistency=strong`),
-    save: (base, text) => fetchJson(`${path}?if_revision=${base.revision}`, { method: "PUT", body: { ...base, ...fieldsOf(text) } }).then(() => message),
+    save: (base, text) => fetchJson(`${target}?if_revision=${base.revision}`, { method: "PUT", body: bodyOf(text, base) }).then(() => message),
   };
 }
 
@@ -53,7 +53,7 @@ async function previewSplit({ namespace, name, split: stored }, text) {
 export function editSplit(service) {
   const tags = [...new Set([...service.live.values()].flatMap((instance) => instance.tags))].sort();
   openChange({
-    ...editing(servicePathOf(service.namespace, service.name), (text) => ({ split: parseSplit(text) }), `The split of ${service.title} is saved.`),
+    ...editing(servicePathOf(service.namespace, service.name), (text, base) => ({ ...base, split: parseSplit(text) }), `The split of ${service.title} is saved.`),
     title: `Split of ${service.title}`,
     field: "TAG=PERCENT, one per line",
     help: `Leave it empty for no split. Tags in use: ${printable(tags.slice(0, TAGS_MAX).join(", ")) || "none"}${tags.length > TAGS_MAX ? ", …" : "."}`,
@@ -82,7 +82,7 @@ export function editCallers(service, registry, scope) {
     };
   };
   openChange({
-    ...editing(servicePathOf(service.namespace, service.name), (text) => ({ allow_from: parse(text) }), `The allowed callers of ${service.title} are saved.`),
+    ...editing(servicePathOf(service.namespace, service.name), (text, base) => ({ ...base, allow_from: parse(text) }), `The allowed callers of ${service.title} are saved.`),
     title: `Allowed callers of ${service.title}`,
     field: "Callers, one per line",
     help: "Each is SERVICE, NAMESPACE/SERVICE or NAMESPACE/*. The service's sidecars refuse all other callers.",
@@ -91,13 +91,8 @@ export function editCallers(service, registry, scope) {
   });
 }
 
-/** Return why a weight that is set here would not last, or "". */
-export function weightObstacleOf({ lease, consul, node, meta }) {
-  const remedy = "would undo a weight that is set here. Change it in";
-  if (meta["container.id"]) return `The registration of its container ${remedy} the label discovery.weight.`;
-  if (consul || node) return `Its agent ${remedy} its Consul registration or service file.`;
-  return lease ? `Its client registers it again after a restart or a lost lease, which ${remedy} the client, as with discovery run --weight.` : "";
-}
+/** Return why the weight of an instance cannot be changed here, or "". */
+export const weightObstacleOf = ({ consul, node }) => (consul || node ? "Its weight comes from its Consul registration or service file. Change it there." : "");
 
 function parseWeight(text) {
   if (!/^\d+$/.test(text.trim())) throw new InputError("The weight must be a whole number, such as 10.");
@@ -105,7 +100,7 @@ function parseWeight(text) {
 }
 
 async function previewWeight(base, text) {
-  if (weightObstacleOf(base)) throw new InputError(weightObstacleOf(base)); // it has been replaced
+  const source = base.meta["container.id"] ? "the label discovery.weight" : "its client, as with discovery run --weight";
   const weights = [base.weight, parseWeight(text)];
   const selections = await Promise.all(weights.map((weight) => selectionOf(base.namespace, base.service, { id: base.id, weight })));
   const shares = selections.map(({ site, outcomes }) => (site ? 0 : outcomes[0]?.percent ?? 0));
@@ -113,12 +108,13 @@ async function previewWeight(base, text) {
     head: ["Instance", "Now", "Afterward"],
     rows: [["Weight", ...weights.map(count)], ["Share of the traffic", ...shares.map(percent)]],
     warnings: shares.some(Boolean) ? [] : ["It gets no traffic with either weight."],
+    notes: base.lease ? [`The weight lasts until the instance is registered again, as after a restart. To keep it, also set it in ${source}.`] : [],
   };
 }
 
 export function editWeight(instance) {
   openChange({
-    ...editing(pathOf(instance), (text) => ({ weight: parseWeight(text) }), `The weight of ${printable(instance.id)} is saved.`),
+    ...editing(pathOf(instance), (text) => ({ weight: parseWeight(text) }), `The weight of ${printable(instance.id)} is saved.`, `${pathOf(instance)}/weight`),
     title: `Weight of ${printable(instance.id)}`,
     field: "Weight",
     rows: 1,

@@ -8,10 +8,11 @@ from typing import Any
 
 import pytest
 
+from discovery.client import Client
 from harness.cluster.cli import run_cli
 from harness.cluster.installations import Host
 from harness.cluster.secured import SecuredCluster
-from harness.waiting import eventually
+from harness.waiting import eventually, throughout
 
 pytestmark = pytest.mark.system
 
@@ -288,15 +289,28 @@ def test_host_drain_agrees_with_the_command_line_and_refuses_an_outdated_plan(pa
 
 
 @pytest.mark.long
-def test_weight_is_not_offered_if_a_client_would_undo_it(page: Any, node: Host) -> None:
-    node.register("owned", "leased", "10.2.0.1", ttl=3600)
-    node.register("owned", "box", "10.2.0.2", meta={"container.id": "abc"}, ttl=None)
+def test_weight_of_a_consul_service_is_not_offered(page: Any, node: Host) -> None:
     node.request("PUT", "/v1/agent/service/register", {"Name": "owned", "ID": "consul"})
-    sign_in(page, node.url, node.token, "default/owned")
-    for id, reason in {"leased": "a lost lease", "box": "discovery.weight", "consul": "Consul registration"}.items():
-        visit(page, f"default/owned?instance=default/owned/{id}")
-        page.locator("#instance-name", has_text=id).wait_for()
-        assert_refused(page, "Change weight…", reason)
+    sign_in(page, node.url, node.token, "default/owned?instance=default/owned/consul")
+    page.locator("#instance-name", has_text="consul").wait_for()
+    assert_refused(page, "Change weight…", "Consul registration")
+
+
+@pytest.mark.long
+def test_weight_of_a_running_client_outlasts_its_heartbeats(page: Any, secured: SecuredCluster) -> None:
+    edge, path = secured.edge, "default/services/leased/instances/a"
+    with Client(edge.url, token=edge.token) as client, client.register("leased", id="a", port=80, ttl=2):
+        lease = read(secured.node, path)["lease"]["id"]
+        sign_in(page, edge.url, edge.token, "default/leased?instance=default/leased/a")
+
+        edit(page, "Change weight…", "4")
+        assert "until the instance is registered again" in effect(
+            page, ["Weight", "1", "4"], ["Share of the traffic", "100%", "100%"]
+        )
+        confirm(page)
+
+        throughout(lambda: read(secured.node, path)["weight"] == 4, 5)
+        assert read(secured.node, path)["lease"]["id"] == lease
 
 
 @pytest.mark.long

@@ -211,6 +211,32 @@ async def test_status_is_set_only_at_the_given_revision(client: Any, registry: A
     assert (await client.request("GET", f"{WEB}/instances/{instance['id']}")).json["status"] == "maintenance"
 
 
+async def test_weight_changes_nothing_else(client: Any) -> None:
+    lease = (await client.request("PUT", FIRST, BODY)).json["lease"]["id"]
+    await client.request("PUT", f"{FIRST}/status", {"status": "draining"})
+    before = (await client.request("GET", FIRST)).json
+
+    after = (await client.request("PUT", f"{FIRST}/weight?if_revision={before['revision']}", {"weight": 7})).json
+
+    assert after["weight"] == 7
+    assert after["lease"]["id"] == lease
+    assert {name for name in before if before[name] != after[name]} <= {"weight", "revision", "lease"}
+    assert (await client.request("PUT", f"{FIRST}/status?lease={lease}", {"status": "ready"})).json[
+        "status"
+    ] == "draining"
+    assert (await client.request("PUT", f"{FIRST}/status", {"status": "ready"})).json["status"] == "ready"
+
+
+async def test_weight_is_refused_if_it_would_overwrite_a_change_or_not_last(client: Any) -> None:
+    revision = (await client.request("PUT", FIRST, BODY)).json["revision"]
+    await client.request("PUT", "/v1/agent/service/register", {"Name": "web", "ID": "consul"})
+
+    assert (await client.request("PUT", f"{FIRST}/weight?if_revision={revision - 1}", {"weight": 2})).status == 412
+    assert (await client.request("PUT", f"{FIRST}/weight", {"weight": -1})).status == 400
+    assert (await client.request("PUT", f"{WEB}/instances/nobody/weight", {"weight": 2})).status == 404
+    assert (await client.request("PUT", f"{WEB}/instances/consul/weight", {"weight": 2})).status == 409
+
+
 async def test_heartbeat_returns_the_ttl(client: Any) -> None:
     await client.request("PUT", FIRST, BODY)
     await client.request("PUT", f"{WEB}/instances/fixed", {"address": "10.0.0.8", "ttl": None})
