@@ -8,17 +8,18 @@ from typing import Literal
 import msgspec
 from aiohttp import web
 
+from discovery.access.acl import EVERYTHING
 from discovery.api.http import read_budget
 from discovery.api.request.context import JSON, Call
 from discovery.api.request.pagination import SLICE, in_slices
 from discovery.api.schema import codec, requests, views
 from discovery.command import Dismiss
 from discovery.model import STATUSES
-from discovery.registry.outages import ServiceHealth, Survey, is_surveyed
+from discovery.registry.outages import STATES, ServiceHealth, Survey, is_surveyed
 
 
 class Outage(msgspec.Struct):
-    """A service that is down or degraded, with its instances by status.
+    """A service that is down, degraded or drained, with its instances by status.
 
     Args:
         lost: the instances that expired or crashed, and have not been replaced.
@@ -27,7 +28,7 @@ class Outage(msgspec.Struct):
 
     namespace: str
     service: str
-    state: Literal["down", "degraded"]
+    state: Literal["down", "degraded", "drained"]
     ready: int
     not_ready: int
     draining: int
@@ -37,11 +38,16 @@ class Outage(msgspec.Struct):
 
 
 class Outages(msgspec.Struct):
-    """The worst services, those that are down first. ``down`` and ``degraded`` also count those beyond the limit."""
+    """The worst services, those that are down first. The totals also count those beyond the limit.
+
+    ``is_partial`` means that the client may not read all services, so others may be down too.
+    """
 
     services: list[Outage]
     down: int
     degraded: int
+    drained: int
+    is_partial: bool
 
 
 async def _survey(call: Call) -> Survey:
@@ -56,14 +62,14 @@ async def _survey(call: Call) -> Survey:
 
 
 async def list_all(call: Call) -> web.Response:
-    """List the services that are down or degraded."""
+    """List the services that are down, degraded or drained."""
     await read_budget.wait_in_lane("outages")
     survey = await _survey(call)
     services = [_view(health) async for health in in_slices(survey.worst()) if health.state != "ok"]
-    services.sort(key=lambda outage: (outage.state != "down", outage.namespace, outage.service))
-    return call.app.respond(
-        200, codec.encode(Outages(services, survey.totals["down"], survey.totals["degraded"])), JSON
-    )
+    services.sort(key=lambda outage: (STATES.index(outage.state), outage.namespace, outage.service))
+    totals, is_partial = survey.totals, not call.access.allows("read", EVERYTHING)
+    body = Outages(services, totals["down"], totals["degraded"], totals["drained"], is_partial)
+    return call.app.respond(200, codec.encode(body), JSON)
 
 
 def _view(health: ServiceHealth) -> Outage:

@@ -6,20 +6,23 @@ import { openChange } from "./change.js";
 import { isMirrored, siteOf } from "./syncs.js";
 import { count, many, printable } from "./text.js";
 
-/** A drain is set again on a draining instance, because its own client may have set that status and could end it. */
+/**
+ * A drain is set again on a draining instance, because its own client may have set that status and could end it.
+ * An instance that only a request can make ready is left out, because undraining it would be such a request.
+ */
 export const DRAIN = {
   label: "Drain",
   status: "draining",
   done: "drained",
-  applies: (status) => status !== "maintenance",
+  applies: ({ status, lease, checks, node }) => (status === "not_ready" ? Boolean(lease || checks?.length || node) : status !== "maintenance"),
   help: "The host's instances are removed from DNS immediately. They stay registered, and open connections are not affected.",
 };
 export const UNDRAIN = {
   label: "Undrain",
   status: "ready",
   done: "no longer drained",
-  applies: (status) => status === "draining",
-  help: "The host's draining instances are added to DNS again, unless a check is critical.",
+  applies: ({ status }) => status === "draining",
+  help: "All draining instances of the host return to DNS, whoever has drained them, unless a check is critical.",
 };
 
 const serviceOf = (instance) => `${instance.namespace}/${instance.service}`;
@@ -39,7 +42,7 @@ function isOn(host, instance) {
 /** Return the instances to change (`targets`), those on the host that are `left` as they are, and the effect on `services`. */
 async function loadPlan(host, action) {
   const all = (await fetchAll("api/v1/instances", "instances", { consistency: "strong" })).filter(isDrainable);
-  const isTarget = (each) => isOn(host, each) && !isMirrored(each) && action.applies(each.status);
+  const isTarget = (each) => isOn(host, each) && !isMirrored(each) && action.applies(each);
   const byService = Map.groupBy(all, serviceOf);
   const targets = all.filter(isTarget);
   const services = [...Map.groupBy(targets, serviceOf)].map(([name, changed]) => {

@@ -1,6 +1,6 @@
 // The page of hosts: one row for each agent and each other node of the Consul catalog, and a dialog with its checks and instances.
 
-import { guard } from "./access.js";
+import { guard, whoami } from "./access.js";
 import { ApiError, fetchJson } from "./api.js";
 import { drawChecks } from "./checks.js";
 import { $, button, confirmAction, drawFacts, redraw, showToast } from "./controls.js";
@@ -104,8 +104,11 @@ export class Hosts {
     } catch (error) {
       return this.table.fail(error);
     }
-    assignInstances(hosts, this.#services());
     const agents = hosts.filter((host) => host.role !== CATALOG);
+    if (!agents.length && !(await whoami()).everywhere.includes("read")) {
+      return this.table.fail(new ApiError(403, { detail: "This token may not list the hosts. That needs “read” on the namespace default." }));
+    }
+    assignInstances(hosts, this.#services());
     const alive = `${count(agents.filter((agent) => agent.status === "alive").length)} of ${many(agents.length, "agent")} alive`;
     const others = hosts.length > agents.length ? `, and ${many(hosts.length - agents.length, "catalog node")} without an agent` : "";
     this.table.search(hosts.sort((first, second) => urgencyOf(first) - urgencyOf(second) || ORDER.compare(first.name, second.name)), "host", `${alive}${others}.`);

@@ -147,8 +147,8 @@ function headlineOf(item) {
   return `${state}, lease TTL ${span(item.lease.ttl)}${left}`;
 }
 
-function checkOf({ type, address, port, path, service, instance, interval }) {
-  if (type === "alias") return `alias of ${[service, instance].filter(Boolean).join("/")}`;
+function checkOf({ type, target, address = target, port, path, service, alias, interval }) {
+  if (type === "alias") return `alias of ${Object.values(alias).join("/")}`;
   return `${type} ${address.includes(":") ? `[${address}]` : address}:${port}${path ?? ""}${service ? ` ${service}` : ""} every ${span(interval)}`;
 }
 

@@ -24,7 +24,7 @@ function editing(path, bodyOf, message, target = path) {
 
 function parseSplit(text) {
   const shares = new Map();
-  for (const line of linesOf(text)) {
+  for (const line of linesOf(text.replace(/(=\s*[\d.]+%?)[ ,]+/g, "$1\n"))) { // also several on one line
     const [, tag, share] = line.match(/^(.+?)\s*=\s*(\d+(?:\.\d\d?)?)%?$/s) ?? [];
     if (!tag) throw new InputError(`“${printable(line)}” must be TAG=PERCENT with at most two decimals, such as v1=90.`);
     if (shares.has(tag)) throw new InputError(`The tag “${printable(tag)}” is given twice.`);

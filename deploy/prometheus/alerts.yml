@@ -341,7 +341,10 @@ groups:
           page: docs/operations.md#services-that-are-down
 
       - alert: DiscoveryServicesOmitted
-        expr: sum by (job) (discovery_services_omitted{state!="ok"} and on (job, instance) discovery:newest_node) > 0
+        expr: |
+          sum by (job) (
+            discovery_services_omitted{state=~"down|degraded"} and on (job, instance) discovery:newest_node
+          ) > 0
         for: 20s
         labels: { severity: warning }
         annotations:
@@ -355,6 +358,6 @@ groups:
         for: 20s
         labels: { severity: warning }
         annotations:
-          summary: "The edge {{ $labels.host }} of {{ $labels.job }} has failed, so the services of its host are out of DNS"
+          summary: "The edge {{ $labels.host }} of {{ $labels.job }} has failed, so its containers and Consul services are out of DNS"
           action: Start the edge. If its host is gone, run `discovery members remove {{ $labels.host }}`.
           page: docs/operations.md#services-that-are-down

@@ -9,6 +9,8 @@ import logging
 import os
 import random
 import socket
+import sys
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -35,6 +37,7 @@ from discovery.client.worker_state import WorkerState
 from discovery.security import client_tls
 from discovery.syntax import inputs
 from discovery.system import host, user_files
+from discovery.traffic.health import COMMAND_FAILED
 
 logger: Final = logging.getLogger("discovery.client")
 
@@ -300,7 +303,9 @@ class BaseRegistration(Owned):
     def _leave(self) -> None:
         if self._guard is not None:
             self._guard.close()
-        self._state.leave()
+        # Without a main thread the interpreter is exiting, and has printed any uncaught exception.
+        error = sys.exception() if threading.main_thread().is_alive() else getattr(sys, "last_value", None)
+        self._state.leave(detail=f"{COMMAND_FAILED}: {type(error).__name__}" if isinstance(error, Exception) else "")
 
     @property
     def state(self) -> Phase:

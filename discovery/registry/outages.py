@@ -14,8 +14,8 @@ from discovery.naming import sites
 from discovery.store.tables.catalog import ServiceState
 from discovery.store.tables.losses import Loss
 
-State = Literal["down", "degraded", "ok"]
-STATES: Final[tuple[State, ...]] = ("down", "degraded", "ok")  # from worst to best
+State = Literal["down", "degraded", "drained", "ok"]
+STATES: Final[tuple[State, ...]] = ("down", "degraded", "drained", "ok")  # from worst to best
 _ESCAPES: Final = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 
 
@@ -51,7 +51,7 @@ class Survey:
         counts = {"ready": service.ready}
         if service.ready < len(service.instances):
             counts |= Counter([record.spec.status for record in service.instances.values()])
-        state: State = "ok"
+        state: State = "ok" if service.ready else "drained"
         if loss or "not_ready" in counts:
             serves_unready = service.record is not None and service.record.spec.publish_not_ready
             state = "degraded" if service.ready or (serves_unready and "not_ready" in counts) else "down"
@@ -72,7 +72,7 @@ class Survey:
         yield _header("discovery_services_omitted", "Services without series of their own, because of the limit.")
         for state, total in self.totals.items():
             yield f'discovery_services_omitted{{state="{state}"}} {total - shown[state]}\n'
-        yield _header("discovery_service_state", "1 for a service that is down or degraded.")
+        yield _header("discovery_service_state", "1 for a service that is down, degraded or drained.")
         for health in worst:
             if health.state != "ok":
                 yield f'discovery_service_state{{{_labels(health)},state="{health.state}"}} 1\n'

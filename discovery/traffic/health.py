@@ -15,7 +15,7 @@ CHECK_STATUSES: Final[tuple[CheckStatus, ...]] = ("passing", "warning", "critica
 Hold = Literal["draining", "maintenance"]
 """A status that keeps an instance out of service until whoever set it ends it."""
 COMMAND_FAILED: Final = "the command failed"
-"""The start of the ``detail`` with which ``discovery run`` deregisters an application that has crashed."""
+"""The start of the ``detail`` with which ``discovery run`` and the Python client report a crash."""
 WAS_FAILING: Final = "its check was failing"
 """The ``detail`` of a deregistration if no earlier event shows that failure, because a drain has hidden it."""
 STOP_REQUESTED: Final = "; it was told to stop"

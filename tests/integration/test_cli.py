@@ -158,6 +158,25 @@ def test_operator_finds_the_cause_and_drains_a_host(node: Node, shop: None) -> N
     assert discovery(node, "undrain", "--host", "h2") == "shop/cart/b: draining -> ready\n"
 
 
+def test_undraining_a_host_does_not_make_an_unready_instance_ready(node: Node) -> None:
+    node.register("parked", "a", "10.0.0.9", host="h9", status="not_ready", ttl=None)
+
+    assert "unchanged" in discovery(node, "drain", "--host", "h9")
+    discovery(node, "undrain", "--host", "h9")
+
+    assert as_json(node, "instances", "parked")["instances"][0]["status"] == "not_ready"
+
+
+def test_command_that_crashes_leaves_its_service_down(agent: Node) -> None:
+    name = f"crash-{agent.id}"
+    wait = f"until {PROGRAM} instances {name} | grep -q ready; do sleep 0.1; done"
+
+    subprocess.run([PROGRAM, "run", name, "--port", "80", "--", "sh", "-c", f"{wait}; exit 3"], check=False)
+
+    listed = as_json(agent, "status")["outages"]["services"]
+    assert [each["state"] for each in listed if each["service"] == name] == ["down"]
+
+
 def on_terminal(*arguments: str, typed: str = "", **variables: str) -> str:
     """Run a command on a pseudo-terminal, and return what that shows."""
     screen, terminal = pty.openpty()

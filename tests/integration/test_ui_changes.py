@@ -379,6 +379,32 @@ def test_service_that_lost_its_last_instance_is_listed_until_dismissed(page: Any
     sign_in(page, node.url, node.token, "lost/crashed?scope=lost")
     click(page, "Dismiss…")
     page.locator("#confirm-title", has_text="Dismiss 1 lost instance of crashed?").wait_for()
+    node.register("crashed", "a", "10.4.0.2", "lost", ttl=3600)
+    node.register("crashed", "b", "10.4.0.3", "lost", ttl=3600)
+    node.request("DELETE", "namespaces/lost/services/crashed/instances/a?reason=container_died")
+    node.request("DELETE", "namespaces/lost/services/crashed/instances/b?reason=container_died")
+    click(page, "Dismiss")
+    page.locator("#confirm-error", has_text="has lost 2 instances").wait_for()
     click(page, "Dismiss")
     page.locator("#services .entry", has_text="crashed").wait_for(state="detached")
     assert b"crashed" not in node.request("GET", "outages").body
+
+
+@pytest.mark.long
+def test_checks_with_a_target_or_an_alias_are_shown(page: Any, node: Host) -> None:
+    checks = [{"type": "tcp", "target": "127.0.0.1", "port": 9}, {"type": "alias", "alias": {"namespace": "default", "service": "db"}}]
+    node.register("probed", "a", "10.5.0.1", checks=checks, ttl=None)
+
+    sign_in(page, node.url, node.token, "default/probed?instance=default/probed/a")
+
+    page.get_by_text("tcp 127.0.0.1:9 every").wait_for()
+    page.get_by_text("alias of default/db").wait_for()
+
+
+@pytest.mark.long
+def test_hosts_page_says_that_a_token_may_not_list_them(page: Any, node: Host) -> None:
+    node.register("web", "a", "10.6.0.1", "team", ttl=None)
+
+    sign_in(page, node.url, node.create_token("team", "operate:team"), "/hosts")
+
+    page.get_by_text("may not list the hosts").wait_for()

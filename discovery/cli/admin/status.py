@@ -23,13 +23,15 @@ from discovery.client.http import API, Client, Response, Unreachable
 
 PATH: Final = f"{API}cluster"
 NODE_TIMEOUT_S: Final = 3.0  # per request, so that a hung node does not delay the report
+OUTAGE_STATES: Final = ("down", "degraded", "drained")
 ROWS_MAX: Final = 20  # services or hosts in the text; --json has more
 EPILOG: Final = """\
 Checks reachability, readiness, leadership, fault tolerance, disks, certificates, tokens, backups, quotas, versions,
 clocks, DNS workers, edges, eviction brakes, and each host's container tracker and last reload. A problem needs action
 now; advice can wait. A certificate is advice 30 days before it expires, and a problem 7 days before.
 
-Also lists the services that are down or degraded, and the hosts that have failed. Services do not affect the exit code.
+Also lists the services that are down, degraded or drained, and the hosts that have failed. Services do not affect the
+exit code.
 
 Exit codes: 0 healthy, with or without advice; 1 there is a problem, or no server is reachable.
 
@@ -181,25 +183,34 @@ def _format_status(view: ClusterView, findings: Sequence[Finding]) -> str:
 
 
 def _format_outages(view: ClusterView) -> list[str]:
-    """Format the worst services and the next commands, or nothing if no service is down or degraded."""
+    """Format the worst services and the next commands, and say what cannot be checked."""
+    level = view.cluster.get("level") or 0
     if view.outages is None:
-        is_expected = (view.cluster.get("level") or 0) >= feature_levels.LOSSES
-        return ["services: not checked, because no node listed them for this client"] if is_expected else []
-    down, degraded, shown = view.outages["down"], view.outages["degraded"], view.outages["services"][:ROWS_MAX]
+        failure = "services: not checked, because this server did not list them\n-> use --server with a node of 0.9.0"
+        return [failure] if level >= feature_levels.SITES else []
+    notes = (
+        [] if level >= feature_levels.LOSSES else ["services: lost instances are not counted until all nodes run 0.9.0"]
+    )
+    if view.outages.get("is_partial"):
+        notes.append("services: only those that this token may read are checked")
+    if not view.cluster["leader"]:
+        notes.append("services: their states may be out of date, because this node has no leader")
+    totals, shown = {state: view.outages[state] for state in OUTAGE_STATES}, view.outages["services"][:ROWS_MAX]
     if not shown:
-        return []
+        return notes
     names = [f"{each['namespace']}/{each['service']}" for each in shown]
     rows = [
         (name, each["state"], each["ready"], each["not_ready"], each["lost"])
         for name, each in zip(names, shown, strict=True)
     ]
-    lines = [f"services: {down:,} down, {degraded:,} degraded", output.table(SERVICE_HEADINGS, rows)]
-    if more := down + degraded - len(shown):
+    summary = ", ".join(f"{total:,} {state}" for state, total in totals.items() if total)
+    lines = [f"services: {summary}", output.table(SERVICE_HEADINGS, rows)]
+    if more := sum(totals.values()) - len(shown):
         lines.append(f"and {more:,} more; --json and the metrics name the worst {limits.SURVEY_SERVICES_MAX:,}")
     lines.append(output.row([f"-> run `discovery explain {names[0]}` for the cause"]))
     if lost := next((name for name, each in zip(names, shown, strict=True) if each["lost"]), None):
         lines.append(output.row([f"-> if lost instances will not come back, run `discovery service dismiss {lost}`"]))
-    return ["\n".join(lines)]
+    return ["\n".join(lines), *notes]
 
 
 def _format_failed_hosts(view: ClusterView) -> list[str]:

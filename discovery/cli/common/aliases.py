@@ -45,6 +45,8 @@ def expand(words: Sequence[str], *, is_terminal: bool) -> list[str]:
     first, second, third, *_ = *words, "", "", ""
     if first in _TAKE_A_NAME and not is_terminal and third[:1] in ("", "-"):
         return list(words)
+    if (first, second) == ("get", "services") and third[:1] in ("", "-"):  # as in kubectl
+        return list(words[1:])
     if command := command_for(first, second) or command_for(second, first):
         return [*command.split(), *words[2:]]
     return ["services", *words[1:]] if _VERBS.get(first) == 0 and second[:1] in ("", "-") else list(words)

@@ -30,7 +30,7 @@ _CAUSES: Final = {
     "consul_maintenance": ("in maintenance", "On its host, run: consul maint -disable -service=SERVICE_ID"),
     "node_maintenance": ("on a node in maintenance", "On that host, run: consul maint -disable"),
     "agent_failed": ("on a failed agent", "Start the node or edge on that host. discovery status lists the agents."),
-    "check_failing": ("failing a check", "Fix the service, or the target of the check. It returns when that passes."),
+    "check_failing": ("failing a check", "Fix the service or its check. It is back in DNS once the check passes."),
     "ttl_check_expired": ("failing a TTL check", "Report a result within each TTL: PUT /v1/agent/check/pass/CHECK_ID"),
     "check_pending": (
         "waiting for a check to pass",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -14,6 +15,7 @@ from discovery.dns.protocol import name as dns_name
 from discovery.naming import sites
 from discovery.traffic import health
 
+_HOLD: Final = re.compile(r"status .*(draining|maintenance)")  # the event of a hold says nothing about checks
 LISTED_MAX: Final = 20
 REMOVALS: Final = frozenset({"expired", "revoked", "container_died", "check_failed", "drained", "deregistered"})
 _PRIORITY: Final = {"not_ready": 0, "maintenance": 1, "draining": 2, "ready": 3}
@@ -218,7 +220,7 @@ def _why_not_ready(instance: Json, checks: list[Json], failing: list[Json], even
         return cause, f"fails a check: {_describe(failing[0])}"
     if not instance.get("checks"):
         return "not_ready", "was set to not_ready"
-    events = [event for event in events if event["id"] == instance["id"]]
+    events = [event for event in events if event["id"] == instance["id"] and not _HOLD.match(event["detail"] or "")]
     if events and events[-1]["kind"] == "check_failed":
         return "check_failing", f"fails a check: {events[-1]['detail']}"
     agent = next((check["agent"] for check in checks if check["agent"]), None)

@@ -66,13 +66,19 @@ def drain(**selection: Any) -> None:
     _change("draining", None, **selection)
 
 
-@click.command(cls=Command)
+@click.command(
+    cls=Command,
+    epilog="""\b
+Examples:
+  discovery undrain web web-0
+  discovery undrain --host worker-1""",
+)
 @resume_status
 @selection_options
 def undrain(status: str, **selection: Any) -> None:
     """Put drained instances back into DNS.
 
-    Only instances with the status draining are changed.
+    Only instances with the status draining are changed. One whose checks fail stays out of DNS until they pass.
     """
     _change(status, "draining", **selection)
 
@@ -129,7 +135,7 @@ def _change(
                 skipped += 1
                 output.warn(output.row([f"{name} was skipped: the sync {instance['mirror']['sync']} mirrors it"]))
                 continue
-            if not applies(before, status, ends):
+            if not applies(before, status, ends) or (selection["host"] and _is_parked(instance)):
                 remedy = f"; end it with `{_ENDED_BY[before]} {name}`" if before in _ENDED_BY else ""
                 results.append(instance)
                 line = f"{name}: {before}, unchanged{remedy}"
@@ -152,6 +158,13 @@ def _change(
         output.fail("no instance matches", hint="`discovery instances` lists them")
     if as_json:
         output.print_json({"instances": results})
+
+
+def _is_parked(instance: Mapping[str, Any]) -> bool:
+    """Return whether only a request can make an instance ready. The end of a hold would be such a request."""
+    return instance["status"] == "not_ready" and not (
+        instance["lease"] or instance.get("checks") or instance.get("node")
+    )
 
 
 def _service_of(instance: Mapping[str, Any]) -> targets.Service:

@@ -176,6 +176,8 @@ def _confirm(prefix: str, stored: str, connection: dict[str, Any]) -> None:
     if keys:
         of_consul = sum(key.startswith(consul_names.KV) for key in keys)
         counted = f"{len(keys)} {'keys' if keys[1:] else 'key'}" + (f" ({of_consul} of Consul)" if of_consul else "")
+        if records := sum(key.startswith(consul_names.ALL) for key in keys) - of_consul:
+            output.warn(f"{records} of these keys hold the agents, services, checks and settings of the cluster")
         click.confirm(f"Delete {counted} with the prefix {prefix!r}?", abort=True, err=True)
 
 

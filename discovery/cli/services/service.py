@@ -244,7 +244,7 @@ def split_(
             report = split.report(str(target), view, list(_instances(client, target, failure)))
     _print_split(target, view, report, as_json)
     previous = before.get("split", {})
-    if previous != view.get("split", {}) and (report.warnings or clear):
+    if previous != view.get("split", {}) and (report.warnings or clear or not as_json):
         output.note(f"the split has changed; to undo that, run: {split.command_line(str(target), previous)}")
 
 
@@ -324,7 +324,8 @@ def _print_split(target: targets.Service, view: View, report: split.Report, as_j
 def delete(name: str, namespace: str, as_json: bool, **connection: Any) -> None:
     """Delete the settings of a service that has no instances.
 
-    Its allow_from must be empty. Also succeeds if the service does not exist, and says so.
+    Its allow_from must be empty. Also succeeds if the service does not exist, and says so. To end the report of a
+    service that is down, use `discovery service dismiss`.
     """
     target = targets.service(name, namespace)
     with http.Client(**connection) as client:
@@ -341,6 +342,7 @@ def delete(name: str, namespace: str, as_json: bool, **connection: Any) -> None:
         click.echo(f"deleted the settings of {target}")
     else:
         output.note(f"nothing to delete: {target} does not exist")
+        output.hint(f"if it is reported as down, run `discovery service dismiss {target}`")
 
 
 @service.command()
@@ -356,10 +358,12 @@ def dismiss(name: str, namespace: str, as_json: bool, **connection: Any) -> None
     target = targets.service(name, namespace)
     with http.Client(**connection) as client:
         before = options.send(client, "GET", http.path("outages"))
+        if before.status == HTTPStatus.NOT_FOUND:
+            output.fail(f"{before.server} does not count lost instances", hint="upgrade that server")
         output.require_success(options.send(client, "DELETE", f"{target.path()}/lost"))
     listed = output.require_success(before).json()
     lost = {f"{each['namespace']}/{each['service']}": each["lost"] for each in listed["services"]}
-    is_complete = len(lost) == listed["down"] + listed["degraded"]
+    is_complete = len(lost) == listed["down"] + listed["degraded"] + listed["drained"]
     if as_json:
         output.print_json({"dismissed": str(target)})
     elif is_complete and not lost.get(str(target)):

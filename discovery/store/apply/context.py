@@ -172,10 +172,10 @@ class ApplyContext:
         """Remove an instance. The caller must detach or drop its lease."""
         spec = record.spec
         size = self._catalog.remove_instance(record, self.revision)
-        self.tables.drains.on_removal((spec.namespace, spec.service, spec.id), kind, self.time_ms)
-        self.record_departure(spec, kind)
         if self.level >= feature_levels.LOSSES:
             self._record_loss(spec, kind, detail)
+        self.tables.drains.on_removal((spec.namespace, spec.service, spec.id), kind, self.time_ms)
+        self.record_departure(spec, kind)
         if self._ledger.owners:
             self._ledger.remove(("instances", spec.namespace, spec.service), spec.id, size)
             if self._catalog.find(spec.namespace, spec.service) is None:
@@ -190,7 +190,10 @@ class ApplyContext:
         """Count a removed instance as lost if it failed in service. Removing the last one on purpose ends all loss."""
         key = (spec.namespace, spec.service)
         state = self._catalog.find(*key)
-        if health.is_failure(kind, detail) and not health.hold_of(spec.status):
+        is_drained = bool(health.hold_of(spec.status))
+        if detail.startswith(health.COMMAND_FAILED):  # its own client drains it after the crash
+            is_drained = self.tables.drains.get((*key, spec.id)) is not None
+        if health.is_failure(kind, detail) and not is_drained:
             self.tables.losses.on_failure(key, self.wall_ms, is_down=state is None or not state.ready)
         elif state is None or not state.instances:
             self.tables.losses.forget(key)

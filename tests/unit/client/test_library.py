@@ -300,6 +300,25 @@ print(*[name for name, module in sys.modules.items() if module])
 """
 
 
+@pytest.mark.parametrize(
+    ("program", "is_failure"),
+    [
+        ("with client, client.register('web', port=80): raise OSError", True),
+        ("client.register('web', port=80); raise OSError", True),
+        ("with client, client.register('web', port=80): raise KeyboardInterrupt", False),
+        ("client.register('web', port=80); raise SystemExit", False),
+    ],
+)
+def test_uncaught_exception_is_reported_as_a_failure(server: Any, program: str, is_failure: bool) -> None:
+    server.respond_with((200, {**VIEW, "id": "a", "lease": {"id": "1", "ttl": 60}}))
+    start = f"from discovery.client import Client; client = Client({server.url!r})"
+
+    subprocess.run([sys.executable, "-c", f"{start}\n{program}"], capture_output=True, check=False)
+
+    assert server.requests[-1].method == "DELETE"
+    assert ("OSError" in server.requests[-1].path) == is_failure
+
+
 def test_client_needs_no_unix_or_server_module_and_deregisters_at_exit(server: Any) -> None:
     server.respond_with((200, {"lease": {"id": "1", "ttl": 60}}))
     modules = subprocess.check_output([sys.executable, "-c", WITHOUT_UNIX, server.url], text=True).split()

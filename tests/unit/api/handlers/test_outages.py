@@ -47,7 +47,19 @@ async def test_lost_service_stays_at_zero_until_it_is_dismissed(client):
     assert (await client.request("DELETE", "/api/v1/namespaces/shop/services/cart/lost")).status == 204
 
     assert await series(client, "service_instances") == {}
-    assert (await client.request("GET", "/api/v1/outages")).json == {"services": [], "down": 0, "degraded": 0}
+    assert (await client.request("GET", "/api/v1/outages")).json["services"] == []
+
+
+async def test_service_with_only_drained_instances_is_listed_but_not_down(client):
+    await add(client, "shop/cart", "draining")
+    await add(client, "shop/web", "draining")
+    await add(client, "shop/web", "ready", "b")
+
+    listed = (await client.request("GET", "/api/v1/outages")).json
+
+    assert [each["service"] for each in listed["services"]] == ["cart"]
+    assert listed["services"][0]["state"] == "drained"
+    assert listed["down"] == 0
 
 
 async def test_worst_services_come_first_within_the_limit(client, monkeypatch):
@@ -58,8 +70,8 @@ async def test_worst_services_come_first_within_the_limit(client, monkeypatch):
     await crash(client, "default/lost")
 
     assert await series(client, "service_state") == {"default lost down": 1}
-    assert await series(client, "services") == {"down": 1, "degraded": 1, "ok": 1}
-    assert await series(client, "services_omitted") == {"down": 0, "degraded": 1, "ok": 1}
+    assert await series(client, "services") == {"down": 1, "degraded": 1, "drained": 0, "ok": 1}
+    assert await series(client, "services_omitted") == {"down": 0, "degraded": 1, "drained": 0, "ok": 1}
 
 
 async def test_limited_token_sees_only_its_services_and_cannot_dismiss(registry, client):
@@ -72,6 +84,7 @@ async def test_limited_token_sees_only_its_services_and_cannot_dismiss(registry,
     async with serving(registry, "none") as secured:
         assert await series(secured, "service_state", headers) == {"shop cart down": 1}
         assert (await secured.request("GET", "/api/v1/outages", headers=headers)).json["down"] == 1
+        assert (await secured.request("GET", "/api/v1/outages", headers=headers)).json["is_partial"]
         for path in ("/metrics", "/v1/agent/metrics", "/api/v1/outages"):
             assert b"vault" not in (await secured.request("GET", path, headers=headers)).body
             assert b"vault" not in (await secured.request("GET", path)).body

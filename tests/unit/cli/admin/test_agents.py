@@ -18,7 +18,7 @@ def agent(name, role="edge", status="alive", lag=0):
 
 
 AGENTS = [agent("n1", "node"), agent("web-1", lag=3), agent("web-2", status="failed", lag=None)]
-NO_OUTAGES = (200, {"syncs": []}), (200, {"services": [], "down": 0, "degraded": 0})
+NO_OUTAGES = (200, {"syncs": []}), (200, {"services": [], "down": 0, "degraded": 0, "drained": 0})
 
 
 def test_members_lists_edges_with_their_lag(cli, server):

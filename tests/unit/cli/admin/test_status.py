@@ -156,13 +156,29 @@ def test_status_lists_down_services_and_failing_syncs_without_failing(
     cart = {"namespace": "shop", "service": "cart", "state": "down", "ready": 0, "not_ready": 0, "lost": 2}
     date = {"Date": formatdate()}
     probe = [(200, alone), (200, {}, date), (200, alone), (200, METRICS)]
-    lists = [{"agents": []}, {"syncs": [sync]}, {"services": [cart], "down": 1, "degraded": 4}]
+    lists = [{"agents": []}, {"syncs": [sync]}, {"services": [cart], "down": 1, "degraded": 3, "drained": 1}]
     server.respond_with(*probe, *((200, body) for body in lists))
     result = cli("status")
     assert result.exit_code == 0, result.output
     assert "has a failing sync, consul/old: cannot write web\n         -> run `discovery sync status`" in result.stdout
     assert result.stdout.endswith("advice; 1 service is down\n")
-    assert "services: 1 down, 4 degraded\n" in result.stdout
+    assert "services: 1 down, 3 degraded, 1 drained\n" in result.stdout
     assert "shop/cart  down   0      0          2\nand 4 more" in result.stdout
     assert "`discovery explain shop/cart`" in result.stdout
     assert "`discovery service dismiss shop/cart`" in result.stdout
+
+
+@pytest.mark.parametrize(
+    ("outages", "line"),
+    [
+        ((404, {}), "services: not checked, because"),
+        ((200, {"services": [], "down": 0, "degraded": 0, "drained": 0}), "services: lost instances are not counted"),
+        ((200, {"services": [], "down": 0, "degraded": 0, "drained": 0, "is_partial": True}), "this token may read"),
+    ],
+)
+def test_status_says_what_it_cannot_check_during_an_upgrade(cli, server, cluster_status, outages, line):
+    alone = cluster_status | {"leader": "n1", "level": 12, "members": cluster_status["members"][:1]}
+    probe = [(200, alone), (200, {}, {"Date": formatdate()}), (200, alone), (200, METRICS)]
+    server.respond_with(*probe, (200, {"agents": []}), (200, {"syncs": []}), outages)
+
+    assert line in cli("status").stdout

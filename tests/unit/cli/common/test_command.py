@@ -170,6 +170,7 @@ def test_typo_suggests_the_command(cli, line: str, meant: str) -> None:
         ("services ls", "services"),
         ("list", "services"),
         ("list namespaces", "namespaces"),
+        ("get services", "services"),
         ("get service web", "service show web"),
         ("service --timeout 3 get web", "service show web"),
         ("--timeout 3 service rm web", "service delete web"),

@@ -11,6 +11,7 @@ import pytest
 from discovery.cli.explain import collect, instances, target, text
 from discovery.cli.explain.diagnosis import diagnose
 from discovery.cli.explain.facts import Facts, Gap, Host, Lookup
+from discovery.cli.explain.instances import why
 from discovery.model import STATUSES
 
 ZONE = "cluster.local"
@@ -114,6 +115,19 @@ def test_verdict_names_why_the_only_instance_is_out_of_dns(member, checks, code,
     (finding,) = explanation.findings
     assert (explanation.resolves, finding.severity, finding.code) == (False, "error", code)
     assert phrase in explanation.verdict
+
+
+def test_failure_of_a_check_at_another_agent_outlasts_a_drain():
+    events = [
+        {"id": "a", "kind": "check_failed", "detail": "status 503"},
+        {"id": "a", "kind": "updated", "detail": "status not_ready -> draining"},
+        {"id": "a", "kind": "updated", "detail": "status draining -> not_ready"},
+    ]
+    member = instance(status="not_ready", checks=[{}])
+
+    _, reason = why(member, {"checks": [check(status="unknown")]}, events)
+
+    assert reason == "fails a check: status 503"
 
 
 def test_check_below_its_failure_threshold_is_shown_as_failing():

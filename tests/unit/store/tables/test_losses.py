@@ -77,9 +77,17 @@ def test_revoked_lease_is_no_loss(log):
 def test_drained_instance_is_no_outage_even_if_it_expires(log, status):
     log.register()
     log(SetStatus("default", "web", "web-0", status))
-    assert state(log) == "ok"
+    assert state(log) == "drained"
     expire(log)
     assert state(log) == "absent"
+
+
+@pytest.mark.parametrize(("is_own_drain", "expected"), [(True, "down"), (False, "absent")])
+def test_crashed_command_is_lost_unless_an_operator_had_drained_it(log, is_own_drain, expected):
+    lease = log.register().instance.lease
+    log(SetStatus("default", "web", "web-0", "draining", holder=lease if is_own_drain else 0))
+    log.deregister(detail="the command failed: exit status 3")
+    assert state(log) == expected
 
 
 def test_partial_loss_degrades_until_it_is_replaced_or_old(log):
