@@ -17,7 +17,7 @@ let timer = 0;
  *
  * - `load()`: a promise of the current state, and `textOf(state)`, the text that stands for it;
  * - `preview(state, text)`: a promise of `{ head, rows, warnings, notes, isEmpty }`;
- * - `save(state, text)`: a promise of the message of success. It fails with the status 412 if the state is outdated.
+ * - `save(state, text, isCanceled)`: a promise of the message of success. It fails with the status 412 if the state is outdated.
  */
 export function openChange(change) {
   session = { change, base: null, initial: "" };
@@ -80,7 +80,7 @@ async function save() {
   const current = session;
   $("change-text").readOnly = true; // text typed meanwhile would be lost
   try {
-    showToast(await current.change.save(current.base, $("change-text").value));
+    showToast(await current.change.save(current.base, $("change-text").value, () => current !== session));
     if (current === session) close();
   } catch (error) {
     if (current !== session) return showToast(`${current.change.title}: the change was not confirmed. Check the current state.`);

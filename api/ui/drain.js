@@ -70,13 +70,14 @@ async function previewPlan(host, action, { targets, left, services, down }) {
 }
 
 /** Apply the plan that the user has seen, unless it would now change other instances or leave other services down. */
-async function applyPlan(host, action, seen) {
+async function applyPlan(host, action, seen, isCanceled) {
   const stampOf = ({ targets, down }) => JSON.stringify([targets.map((each) => [nameOf(each), each.created_revision, each.lease?.id, each.status]), down]);
   const plan = await loadPlan(host, action);
   let done = 0;
   try {
     if (stampOf(plan) !== stampOf(seen)) throw new ApiError(412, {});
     for (const each of plan.targets) {
+      if (isCanceled()) return `Canceled: ${count(done)} of ${many(plan.targets.length, "instance")} changed.`;
       await setStatus(each, action.status);
       done += 1;
     }
@@ -97,6 +98,6 @@ export function changeHost(host, action) {
     help: action.help,
     load: () => loadPlan(host, action),
     preview: (plan) => previewPlan(host, action, plan),
-    save: (plan) => applyPlan(host, action, plan),
+    save: (plan, _, isCanceled) => applyPlan(host, action, plan, isCanceled),
   });
 }

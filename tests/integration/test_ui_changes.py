@@ -392,7 +392,10 @@ def test_service_that_lost_its_last_instance_is_listed_until_dismissed(page: Any
 
 @pytest.mark.long
 def test_checks_with_a_target_or_an_alias_are_shown(page: Any, node: Host) -> None:
-    checks = [{"type": "tcp", "target": "127.0.0.1", "port": 9}, {"type": "alias", "alias": {"namespace": "default", "service": "db"}}]
+    checks = [
+        {"type": "tcp", "target": "127.0.0.1", "port": 9},
+        {"type": "alias", "alias": {"namespace": "default", "service": "db"}},
+    ]
     node.register("probed", "a", "10.5.0.1", checks=checks, ttl=None)
 
     sign_in(page, node.url, node.token, "default/probed?instance=default/probed/a")
@@ -408,3 +411,22 @@ def test_hosts_page_says_that_a_token_may_not_list_them(page: Any, node: Host) -
     sign_in(page, node.url, node.create_token("team", "operate:team"), "/hosts")
 
     page.get_by_text("may not list the hosts").wait_for()
+
+
+@pytest.mark.long
+def test_cancel_stops_the_drain_of_a_host(page: Any, node: Host) -> None:
+    for id in "abc":
+        node.register("slow", id, "10.7.0.1", host="n1", ttl=None)
+    held = []
+    page.route("**/services/slow/instances/a/status*", lambda route: held.append(route))
+    sign_in(page, node.url, node.token, "/hosts?open=n1")
+    click(page, "Drain host…")
+    click(page, "Drain")
+    eventually(lambda: page.wait_for_timeout(50) or held, what="the first request")
+
+    page.locator("#change-cancel").click()
+    held[0].continue_()
+
+    page.get_by_text("Canceled:").wait_for()
+    listed = read(node, "default/services/slow/instances")["instances"]
+    assert [each["status"] for each in listed] == ["draining", "ready", "ready"]
