@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from http import HTTPStatus
 from typing import Any, Final
@@ -244,7 +245,7 @@ def split_(
             report = split.report(str(target), view, list(_instances(client, target, failure)))
     _print_split(target, view, report, as_json)
     previous = before.get("split", {})
-    if previous != view.get("split", {}) and (report.warnings or clear or not as_json):
+    if previous != view.get("split", {}) and (report.warnings or clear or sys.stderr.isatty()):
         output.note(f"the split has changed; to undo that, run: {split.command_line(str(target), previous)}")
 
 

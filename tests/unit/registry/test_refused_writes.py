@@ -60,6 +60,7 @@ REQUESTS = [
     ("DELETE", f"{INSTANCE}?lease=$lease", None),
     ("PUT", f"{INSTANCE}/heartbeat?lease=$lease", None),
     ("PUT", f"{INSTANCE}/status?visible=cluster", {"status": "draining"}),
+    ("PUT", f"{INSTANCE}/weight", {"weight": 2}),
     ("POST", "/api/v1/heartbeats", {"instances": [["default", "web", "i1"], ["default", "db", "i1"]]}),
     ("POST", "/api/v1/registrations", {"instances": [{"namespace": "a", "service": "web", "id": "i1", "body": {}}]}),
     ("PUT", "/api/v1/leases/$lease", None),
