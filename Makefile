@@ -121,7 +121,7 @@ simulate: $(STAMP)
 	$(BIN)/python -m harness.sim.runner --nodes 5 --seeds $(SEEDS)
 	$(BIN)/python -m harness.sim.agents --seeds $(SEEDS)
 
-bench: $(STAMP) clients $(CLIENTS)/bin/consul
+bench: $(STAMP) clients $(CLIENTS)/bin/consul $(CLIENTS)/bin/eureka-client.jar $(CLIENTS)/bin/eureka-server.jar
 	@tests/install-packages bench
 	for name in $(BENCHMARKS); do $(BIN)/python tests/bench/bench_$$name.py $(if $(PAGE),--page $(PAGE)) || exit; done
 
@@ -195,7 +195,7 @@ $(CLIENTS_STAMP): | packages
 
 # Programs from conda-forge, programs that were written for Consul, and gRPC clients. Only the long tests use the slow builds.
 programs: $(CLIENTS)/bin/consul $(CLIENTS)/bin/consul-go-client $(CLIENTS)/newest
-SLOW_PROGRAMS := envoy-oldest nomad consul-template orders.jar grpc-client.jar grpc-go-client grpc-node-client
+SLOW_PROGRAMS := envoy-oldest nomad consul-template orders.jar eureka-client.jar eureka-server.jar grpc-client.jar grpc-go-client grpc-node-client
 slow-programs: $(addprefix $(CLIENTS)/bin/,$(SLOW_PROGRAMS)) $(CLIENTS)/kubernetes-crds
 
 $(CLIENTS)/bin/consul: requirements/conda.txt
@@ -204,6 +204,8 @@ $(CLIENTS)/bin/nomad: requirements/conda-slow.txt
 $(CLIENTS)/bin/consul-go-client: $(wildcard tests/drills/programs/go/*)
 $(CLIENTS)/bin/consul-template: $(wildcard requirements/consul-template/*)
 $(CLIENTS)/bin/orders.jar: $(shell find tests/drills/programs/spring -type f 2>/dev/null)
+$(CLIENTS)/bin/eureka-client.jar: $(shell find tests/drills/programs/eureka/client -type f 2>/dev/null)
+$(CLIENTS)/bin/eureka-server.jar: $(shell find tests/drills/programs/eureka/server -type f 2>/dev/null)
 $(CLIENTS)/bin/grpc-client.jar: $(shell find tests/drills/programs/grpc/java -type f 2>/dev/null)
 $(CLIENTS)/bin/grpc-go-client: $(wildcard tests/drills/programs/grpc/go/*)
 $(CLIENTS)/bin/grpc-node-client: $(wildcard tests/drills/programs/grpc/node/*)
