@@ -48,6 +48,8 @@ class Host(Protocol):
     @property
     def clock(self) -> Callable[[], float]: ...
     @property
+    def is_edge(self) -> bool: ...
+    @property
     def is_cut_off(self) -> bool: ...
     @property
     def is_settled(self) -> bool: ...
@@ -299,6 +301,8 @@ async def _heartbeat(host: Host, handler: Handler, call: Call) -> web.StreamResp
         if not await _is_restored(host, call, error.status):
             raise
     else:
+        if response.status < 300 and host.is_edge and _is_local(call):  # the client may have logged in again
+            host.adopt_token(Name.of_instance(*_location(call)), request_token(call))
         if response.status < 300 or not await _is_restored(host, call, response.status):
             return response
     try:
@@ -319,7 +323,11 @@ async def _heartbeats(host: Host, handler: Handler, call: Call) -> web.StreamRes
     _require_waiting_client(host, call)
     started_s = host.clock()
     try:
-        return await handler(call)
+        response = await handler(call)
+        if response.status < 300 and host.is_edge and _is_local(call):
+            for namespace, service, id, _ in instances.read_batch(call.store, call.body)[0]:
+                host.adopt_token(Name.of_instance(namespace, service, id), request_token(call))
+        return response
     finally:
         if not host.is_settled:
             with contextlib.suppress(InvalidInput):

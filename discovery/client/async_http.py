@@ -22,7 +22,8 @@ import msgspec
 from yarl import URL
 
 from discovery.client import protocol
-from discovery.client.protocol import Request, Stream
+from discovery.client.login import Login
+from discovery.client.protocol import Request, Sleep, Stream
 from discovery.client.protocol import Unreachable as Unreachable
 from discovery.client.protocol import instance_path as instance_path
 from discovery.client.servers import to_list
@@ -90,13 +91,13 @@ class AsyncClient:
 
     Args:
         servers: URLs, or a list that other clients may share.
-        token: a bearer token, or empty.
+        token: a bearer token, a login that provides one, or empty.
         token_file: a token file that is read for every request, or empty.
         tls_context: returns the TLS context, once.
     """
 
     def __init__(
-        self, servers: Sequence[str] | ServerList, token: str = "", token_file: str = "",
+        self, servers: Sequence[str] | ServerList, token: str | Login = "", token_file: str = "",
         tls_context: Callable[[], ssl.SSLContext] = client_tls.context,
     ) -> None:  # fmt: skip
         self._servers = to_list(servers)
@@ -154,10 +155,23 @@ class AsyncClient:
         Args:
             expect_json: also fail over if a successful response has a body that is not a JSON object.
         """
+
+        async def perform(step: Request | Sleep | str) -> protocol.Response | None:
+            if isinstance(step, Sleep):
+                return await asyncio.sleep(step.seconds, None)
+            if isinstance(step, Request):
+                return await self._send("", step, expect_json=True)
+            return await self._send(step, request, expect_json)
+
+        if isinstance(self._token, Login):
+            return await protocol.drive_async(self._token.authorize(request.timeout_s or TIMEOUT_S), perform)
+        return await self._send(self._token, request, expect_json)
+
+    async def _send(self, token: str, request: Request | Stream, expect_json: bool) -> protocol.Response:
         reasons = []
         for url in self._servers.attempts():
             try:
-                response = await self._exchange(url, request)
+                response = await self._exchange(token, url, request)
                 if expect_json and response.ok and response.body and not isinstance(_decode(response).value, dict):
                     raise aiohttp.ClientPayloadError("the response is not a JSON object; is this a discovery server?")
                 if response.status not in FAILOVER_STATUSES:
@@ -170,35 +184,36 @@ class AsyncClient:
         self.reachable = False
         raise Unreachable("; ".join(reasons))
 
-    def _current_token(self) -> str:
+    def _reread(self, token: str) -> str:
         if self._token_file:
-            self._token = client_tls.read_token(self._token_file, self._token)
-        return self._token
+            self._token = token = client_tls.read_token(self._token_file, token)
+        return token
 
-    def _headers(self) -> dict[str, str]:
-        return self._servers.request_headers() | ({"Authorization": f"Bearer {self._token}"} if self._token else {})
+    def _headers(self, token: str) -> dict[str, str]:
+        return self._servers.request_headers() | ({"Authorization": f"Bearer {token}"} if token else {})
 
-    async def _exchange(self, url: str, request: Request | Stream) -> protocol.Response:
+    async def _exchange(self, token: str, url: str, request: Request | Stream) -> protocol.Response:
         """Send a request to one server.
 
         If an edge (a read-only replica) redirects it to a node with 307, repeat it there, with the token. Also
         repeat it if the token file has changed since it was sent, as happens when the daemon that writes it restarts.
         """
-        sent_with = self._current_token()
-        response = await self._request(url, url, request)
-        if response.status == HTTPStatus.UNAUTHORIZED and sent_with != self._current_token():
-            response = await self._request(url, url, request)
+        token = sent_with = self._reread(token)
+        response = await self._request(token, url, url, request)
+        if response.status == HTTPStatus.UNAUTHORIZED and (token := self._reread(token)) != sent_with:
+            response = await self._request(token, url, url, request)
         if response.status == HTTPStatus.TEMPORARY_REDIRECT:
-            return await self._request(url, redirect_origin(url, response.headers.get("location", "")), request)
+            node = redirect_origin(url, response.headers.get("location", ""))
+            return await self._request(token, url, node, request)
         return response
 
-    async def _request(self, server: str, url: str, request: Request | Stream) -> protocol.Response:
+    async def _request(self, token: str, server: str, url: str, request: Request | Stream) -> protocol.Response:
         """Send a request to ``url`` on behalf of ``server``. aiohttp follows no redirect: it would drop the token."""
         timeout_s = request.timeout_s or (FAILOVER_TIMEOUT_S if len(self._servers.regular) > 1 else TIMEOUT_S)
         plain = request if isinstance(request, Request) else Request("GET", request.path)
         async with asyncio.timeout(timeout_s) as timeout, self._open().request(
             plain.method, URL(url + plain.path, encoded=True), data=plain.body, allow_redirects=False,
-            headers={**plain.headers, **self._headers()},
+            headers={**plain.headers, **self._headers(token)},
             timeout=aiohttp.ClientTimeout(sock_connect=min(CONNECT_TIMEOUT_S, timeout_s)),
         ) as response:  # fmt: skip
             headers = {name.lower(): value for name, value in response.headers.items()}

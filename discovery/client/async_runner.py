@@ -5,11 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
-from typing import cast
 
 from discovery.client.async_http import AsyncClient
 from discovery.client.errors import ClientClosed
-from discovery.client.protocol import Operation, Request, Response, Sleep, Stream, T, Unreachable
+from discovery.client.protocol import Operation, Request, Response, Sleep, Stream, T, drive_async
 
 
 class AsyncRunner:
@@ -25,7 +24,7 @@ class AsyncRunner:
         """Run an operation in a new task, and call ``then`` when it ends or is stopped."""
         if self._stopped:
             raise ClientClosed("the client is closed")
-        task = asyncio.create_task(self._drive(operation), name=name)
+        task = asyncio.create_task(drive_async(operation, self._perform), name=name)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         task.add_done_callback(lambda _: then())
@@ -55,20 +54,6 @@ class AsyncRunner:
                 await asyncio.wait(self._tasks)
         finally:
             await self._transport.close()
-
-    async def _drive(self, operation: Operation[T]) -> T:
-        with contextlib.closing(operation):
-            try:
-                step = next(operation)
-                while True:
-                    try:
-                        response = await self._perform(step)
-                    except Unreachable as error:
-                        step = operation.throw(error)
-                    else:
-                        step = operation.send(response)
-            except StopIteration as end:
-                return cast(T, end.value)
 
     async def _perform(self, step: Request | Stream | Sleep) -> Response | None:
         if isinstance(step, Sleep):

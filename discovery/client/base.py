@@ -36,7 +36,7 @@ from discovery.client.worker_file import WorkerFile
 from discovery.client.worker_state import WorkerState
 from discovery.security import client_tls
 from discovery.syntax import inputs
-from discovery.system import host, user_files
+from discovery.system import host
 from discovery.traffic.health import COMMAND_FAILED
 
 logger: Final = logging.getLogger("discovery.client")
@@ -210,6 +210,7 @@ class BaseClient:
         servers: one or more server URLs. The client learns the cluster's members from them.
         token: an API token.
         token_file: a file with the token. It is read for every request, so the token can be rotated.
+        jwt_file: a file with a platform's JWT. The client logs in with it, and renews the token that it gets.
         ca_file: the CA certificates that HTTPS servers are verified with, instead of the system's. It is read for
             every new connection, so the CA can be rotated.
         namespace: the namespace of calls that name none.
@@ -225,6 +226,7 @@ class BaseClient:
         *,
         token: str = "",
         token_file: str | os.PathLike[str] | None = None,
+        jwt_file: str | os.PathLike[str] | None = None,
         ca_file: str | os.PathLike[str] | None = None,
         namespace: str = "default",
         timeout: Duration = TIMEOUT_S,
@@ -234,14 +236,14 @@ class BaseClient:
             raise errors.InvalidArgument(f"timeout must be more than 0 and at most {TIMEOUT_S_MAX:g} seconds")
         servers = split_servers(servers)
         try:
-            settings = profile.resolve(servers, token=token, token_file=token_file, ca_file=ca_file)
-            self._token = user_files.read_token(settings.token_file) if settings.token_file else settings.token
+            settings = profile.resolve(servers, token=token, token_file=token_file, jwt_file=jwt_file, ca_file=ca_file)
+            self._token = settings.credentials(functools.partial(logger.warning, "login: %s"))
             self._tls_context = functools.cache(functools.partial(client_tls.context, settings.ca_file))
             if settings.ca_file or any(url.startswith("https:") for url in settings.servers):
                 self._tls_context().refresh()
         except (ValueError, OSError) as error:
             raise errors.InvalidArgument(str(error)) from error
-        if not self._token.isascii() or not self._token.isprintable():
+        if not settings.token.isascii() or not settings.token.isprintable():
             raise errors.InvalidArgument("the token must contain only printable ASCII characters")
         self.servers = settings.servers
         # Workers that start at different times must agree on this, although the servers of a profile change.

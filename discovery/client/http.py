@@ -14,6 +14,7 @@ import http.client
 import json
 import socket
 import ssl
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -21,11 +22,12 @@ from typing import BinaryIO, Final, Self
 from urllib.parse import urlsplit
 
 from discovery.client import forks
+from discovery.client.login import Login
 from discovery.client.protocol import API as API
 from discovery.client.protocol import ENCODING_ERRORS as ENCODING_ERRORS
+from discovery.client.protocol import Request, Sleep, content_type, drive, new_idempotency_key
 from discovery.client.protocol import Response as Response
 from discovery.client.protocol import Unreachable as Unreachable
-from discovery.client.protocol import content_type, new_idempotency_key
 from discovery.client.protocol import path as path
 from discovery.client.protocol import with_query as with_query
 from discovery.client.servers import DEFAULT_SERVER as DEFAULT_SERVER
@@ -172,7 +174,7 @@ class Client:
 
     Args:
         servers: URLs, or a list that other clients may share.
-        token: a bearer token, or empty.
+        token: a bearer token, a login that provides one, or empty.
         token_file: a token file that is read for every request, so that the token can be rotated.
         tls_context: returns the TLS context for each new HTTPS connection.
         only: the one server of the list to use, or empty.
@@ -182,7 +184,7 @@ class Client:
     """
 
     servers: Sequence[str] | ServerList
-    token: str = field(default="", repr=False)
+    token: str | Login = field(default="", repr=False)
     timeout_s: float = TIMEOUT_S
     token_file: Path | None = None
     tls_context: ContextFactory = client_tls.context
@@ -229,16 +231,36 @@ class Client:
         Raises:
             Unreachable: no server responded.
         """
+        limit_s = timeout_s or self.timeout_s
+
+        def perform(step: Request | Sleep | str) -> Response | None:
+            if isinstance(step, str):
+                return self._send(step, method, path, body, headers, limit_s, failover_on, read_body)
+            if isinstance(step, Request):
+                return self._send("", step.method, step.path, step.body, None, step.timeout_s or limit_s)
+            if self._aborted:
+                raise Unreachable("the request was aborted")
+            time.sleep(step.seconds)
+            return None
+
+        if isinstance(self.token, Login):
+            return drive(self.token.authorize(limit_s), perform)
+        if self.token_file is not None:
+            self.token = client_tls.read_token(self.token_file, self.token)
+        return self._send(self.token, method, path, body, headers, limit_s, failover_on, read_body)
+
+    def _send(
+        self, token: str, method: str, path: str, body: Body, headers: Mapping[str, str] | None, timeout_s: float,
+        failover_on: frozenset[int] = FAILOVER_STATUSES, read_body: BodyReader = http.client.HTTPResponse.read,
+    ) -> Response:  # fmt: skip
         request_headers = {**self.server_list.request_headers(), **(headers or {})}
         if body is not None:
             request_headers["Content-Type"] = content_type(path)
-        if self.token_file is not None:
-            self.token = client_tls.read_token(self.token_file, self.token)
-        if self.token:
-            request_headers["Authorization"] = f"Bearer {self.token}"
+        if token:
+            request_headers["Authorization"] = f"Bearer {token}"
         last_error: Response | None = None
         reasons = []
-        arguments = (method, path, body, request_headers, timeout_s or self.timeout_s, read_body)
+        arguments = (method, path, body, request_headers, timeout_s, read_body)
         for url in [self.only] if self.only else self.server_list.attempts():
             connection = self._connection(url, url)
             try:

@@ -10,13 +10,13 @@ from __future__ import annotations
 import dataclasses
 import json
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from discovery.client import known_cluster
+from discovery.client import known_cluster, login
 from discovery.client.servers import DEFAULT_SERVER, server_url, split_servers
 from discovery.security import client_tls
 from discovery.system import atomic_file, user_files
@@ -25,6 +25,7 @@ VARIABLE: Final = "DISCOVERY_PROFILE"
 SERVER_VARIABLE: Final = "DISCOVERY_SERVER"
 TOKEN_VARIABLE: Final = "DISCOVERY_TOKEN"  # noqa: S105
 TOKEN_FILE_VARIABLE: Final = "DISCOVERY_TOKEN_FILE"  # noqa: S105
+JWT_FILE_VARIABLE: Final = "DISCOVERY_JWT_FILE"
 SYSTEM_PATH: Final = Path("/etc/discovery/client.toml")
 _KEYS: Final = ("servers", "ca_file", "token_file")
 _LOOPBACK: Final = ("localhost", "127.0.0.1", "::1")
@@ -46,7 +47,7 @@ class Profile:
 
 @dataclass(frozen=True)
 class ConnectionSettings:
-    """The connection settings of a client. At most one of ``token`` and ``token_file`` is set.
+    """The connection settings of a client. At most one of ``token``, ``token_file`` and ``jwt_file`` is set.
 
     Attributes:
         token_note: the reason why the profile's token is not used, to show after a 401 or 403; or empty.
@@ -59,6 +60,14 @@ class ConnectionSettings:
     token: str = field(default="", repr=False)
     token_note: str = ""
     login_profile: Path | None = None
+    jwt_file: Path | None = None
+
+    def credentials(self, log: Callable[[str], object]) -> str | login.Login:
+        """Return the token, or a new login that reports to ``log``. Raises InvalidFile."""
+        if self.jwt_file is not None:
+            login.read_jwt(self.jwt_file)
+            return login.Login(self.jwt_file, log)
+        return user_files.read_token(self.token_file) if self.token_file else self.token
 
 
 def user_path(environ: Mapping[str, str] = os.environ) -> Path:
@@ -134,11 +143,13 @@ def resolve(
     *,
     token: str = "",
     token_file: str | os.PathLike[str] | None = None,
+    jwt_file: str | os.PathLike[str] | None = None,
     ca_file: str | os.PathLike[str] | None = None,
     environ: Mapping[str, str] = os.environ,
 ) -> ConnectionSettings:
     """Return the connection settings. Each comes from the arguments, or else the environment, or else the profile.
 
+    Among the arguments, and among the variables, a token file precedes a JWT file, which precedes a token.
     The profile's token is used only if every server is in the profile, and its CA file only if at least one is.
 
     Raises:
@@ -155,9 +166,12 @@ def resolve(
         ca = profile.ca_file
     is_login = path and len(foreign) < len(urls) and profile.ca_file and _is_login(path, profile.ca_file)
     settings = ConnectionSettings(urls, ca, login_profile=path if is_login else None)
-    for text, file in ((token, token_file), (environ.get(TOKEN_VARIABLE, ""), environ.get(TOKEN_FILE_VARIABLE))):
+    variables = environ.get(TOKEN_VARIABLE, ""), environ.get(TOKEN_FILE_VARIABLE), environ.get(JWT_FILE_VARIABLE)
+    for text, file, jwt in ((token, token_file, jwt_file), variables):
         if file:
             return dataclasses.replace(settings, token_file=_path(file))
+        if jwt:
+            return dataclasses.replace(settings, jwt_file=_path(jwt))
         if text.strip():
             return dataclasses.replace(settings, token=text.strip())
     if profile.token_file is None:

@@ -6,11 +6,12 @@ returns its result. A runner performs each of these and sends back the response,
 
 from __future__ import annotations
 
+import contextlib
 import json
 import uuid
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Awaitable, Callable, Generator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar, cast
 from urllib.parse import quote, urlencode
 
 API: Final = "/api/v1/"
@@ -20,6 +21,7 @@ LINE_BYTES_MAX: Final = 4 * 1024 * 1024  # of one line in a stream; a value of 5
 _CLIENT_NAME: Final = uuid.uuid4().hex[:12]
 
 T = TypeVar("T")
+Step = TypeVar("Step")
 Clock: TypeAlias = Callable[[], float]
 
 
@@ -88,6 +90,38 @@ class Sleep:
 
 
 Operation: TypeAlias = Generator[Request | Stream | Sleep, Any, T]
+
+
+def drive(operation: Generator[Step, Any, T], perform: Callable[[Step], Response | None]) -> T:
+    """Run an operation to its end and return its result."""
+    with contextlib.closing(operation):
+        try:
+            step = next(operation)
+            while True:
+                try:
+                    response = perform(step)
+                except Unreachable as error:
+                    step = operation.throw(error)
+                else:
+                    step = operation.send(response)
+        except StopIteration as end:
+            return cast(T, end.value)
+
+
+async def drive_async(operation: Generator[Step, Any, T], perform: Callable[[Step], Awaitable[Response | None]]) -> T:
+    """Like :func:`drive`, with asyncio."""
+    with contextlib.closing(operation):
+        try:
+            step = next(operation)
+            while True:
+                try:
+                    response = await perform(step)
+                except Unreachable as error:
+                    step = operation.throw(error)
+                else:
+                    step = operation.send(response)
+        except StopIteration as end:
+            return cast(T, end.value)
 
 
 def path(*segments: str) -> str:

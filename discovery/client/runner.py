@@ -6,11 +6,12 @@ import contextlib
 import http.client
 import threading
 from collections.abc import Callable, Mapping
-from typing import Protocol, cast
+from typing import Protocol
 
 from discovery.client.errors import ClientClosed
 from discovery.client.http import Client
 from discovery.client.protocol import LINE_BYTES_MAX, Operation, Request, Response, Sleep, Stream, T, Unreachable
+from discovery.client.protocol import drive as drive
 
 
 class Sender(Protocol):
@@ -26,22 +27,6 @@ class Sender(Protocol):
         timeout_s: float | None = None,
     ) -> Response:
         """Send a request to the first server that can serve it. Raises Unreachable."""
-
-
-def drive(operation: Operation[T], perform: Callable[[Request | Stream | Sleep], Response | None]) -> T:
-    """Run an operation to its end and return its result."""
-    with contextlib.closing(operation):
-        try:
-            step = next(operation)
-            while True:
-                try:
-                    response = perform(step)
-                except Unreachable as error:
-                    step = operation.throw(error)
-                else:
-                    step = operation.send(response)
-        except StopIteration as end:
-            return cast(T, end.value)
 
 
 def perform(sender: Sender, wakeup: threading.Event, step: Request | Stream | Sleep) -> Response | None:

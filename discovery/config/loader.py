@@ -27,7 +27,7 @@ __all__ = ["BY_KEY", "OPTIONS", "Config", "Option", "load"]
 CONFIG_VARIABLE: Final = "DISCOVERY_CONFIG"
 _OTHER_VARIABLES: Final = (
     "CONFIG", "TOKEN", "TOKEN_FILE", "PROFILE", "SERVER", "NAMESPACE", "CA_FILE", "CERT_FILE", "KEY_FILE", "ENGINE",
-    "CONTAINERS_DIR", "SERVICE",
+    "CONTAINERS_DIR", "SERVICE", "JWT_FILE",
 )  # fmt: skip
 _KNOWN_VARIABLES: Final = frozenset(
     {name for option in OPTIONS for name in option.variables} | {f"DISCOVERY_{name}" for name in _OTHER_VARIABLES}

@@ -16,7 +16,7 @@ from discovery.access import token_lifecycle
 from discovery.api.agents import vouchers
 from discovery.api.agents.entries import Name
 from discovery.api.request.token_index import TokenIndex
-from discovery.errors import ClientError
+from discovery.errors import ClientError, Forbidden
 from discovery.model import Token
 from discovery.store import Store
 
@@ -82,6 +82,17 @@ class ClientTokens:
         if known is not None and hmac.compare_digest(known.encode(errors="replace"), token.encode(errors="replace")):
             return True
         return self._has_voucher_for(name, token)
+
+    def is_outdated(self, name: Name, token: str) -> bool:
+        """Return whether an entry has no token, or one other than ``token`` that has expired or was revoked."""
+        if known := self._tokens.get(name):
+            return known != token and self._valid(known) is None and self._valid(token) is not None
+        try:
+            if voucher := self._vouchers.get(name):
+                vouchers.token_of(self._store(), voucher)
+        except Forbidden:
+            return True
+        return name not in self
 
     def accept(self, name: Name, token: str) -> bool:
         """Note the token of an entry's client, and return whether that is news."""

@@ -195,6 +195,11 @@ class Host:
     # Background tasks
 
     @property
+    def is_edge(self) -> bool:
+        """Whether the agent is an edge, which cannot check the tokens of its clients while it is cut off."""
+        return self._own_token is not None
+
+    @property
     def _is_stale(self) -> bool:
         return self._state.staleness_ms() >= limits.STALE_AFTER_S * 1000
 
@@ -428,8 +433,8 @@ class Host:
             self._is_unsaved.set()
 
     def adopt_token(self, name: Name, token: str) -> None:
-        """Note a token that the registry has accepted for an entry, unless that of its registration is known."""
-        if name in self.record.items and name not in self.tokens:
+        """Note a token that the registry has accepted for an entry, unless that of its registration still works."""
+        if name in self.record.items and self.tokens.is_outdated(name, token):
             self._accept_token(name, token)
 
     def registered(self, name: Name, token: str, at_s: float) -> None:

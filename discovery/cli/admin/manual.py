@@ -71,7 +71,8 @@ Client commands do not read the configuration file. An edge also uses the last t
 | --- | --- | --- | --- |
 | `DISCOVERY_SERVER` | `--server` | `http://127.0.0.1:8500` | Server URLs, separated by commas and tried in order |
 | `DISCOVERY_TOKEN_FILE` | `--token-file` | none | File with an API token |
-| `DISCOVERY_TOKEN` | | none | The token itself. A token file takes precedence |
+| `DISCOVERY_JWT_FILE` | `--jwt-file` | none | File with a JWT to log in with. A token file takes precedence |
+| `DISCOVERY_TOKEN` | | none | The token itself. Both files take precedence |
 | `DISCOVERY_PROFILE` | | `~/.config/discovery/client.toml`, then `/etc/discovery/client.toml` | Profile; empty: none |
 | `DISCOVERY_CA_FILE` | `--ca-file` | the system's CAs | CA certificate file used to verify HTTPS servers |
 | `DISCOVERY_CERT_FILE` | | none | Client certificate, for servers that set `http.client_ca` |

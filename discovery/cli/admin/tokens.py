@@ -427,7 +427,7 @@ def _get(node: Client, target: str) -> Any:
 
 
 def _profile_file(servers: Sequence[str]) -> Path | None:
-    hidden = (profile.TOKEN_VARIABLE, profile.TOKEN_FILE_VARIABLE)
+    hidden = (profile.TOKEN_VARIABLE, profile.TOKEN_FILE_VARIABLE, profile.JWT_FILE_VARIABLE)
     environ = {variable: value for variable, value in os.environ.items() if variable not in hidden}
     return profile.resolve(servers, environ=environ).token_file
 

@@ -14,9 +14,11 @@ from discovery.cli.common import aliases
 Sections = Mapping[str, Sequence[str]]
 """Help headings in display order, each with the flags or command names listed under it."""
 
-CONNECTION_SECTION: Final[Sections] = {"Connection options": ("--server", "--ca-file", "--token-file", "--timeout")}
+CONNECTION_SECTION: Final[Sections] = {
+    "Connection options": ("--server", "--ca-file", "--token-file", "--jwt-file", "--timeout")
+}
 CONTEXT_SETTINGS: Final = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
-_LEADING_OPTIONS: Final = {"--server": 2, "--ca-file": 2, "--token-file": 2, "--timeout": 2, "--json": 1}
+_LEADING_OPTIONS: Final = {**dict.fromkeys(CONNECTION_SECTION["Connection options"], 2), "--json": 1}
 """The options that may precede a command's name, each with the number of arguments that it occupies."""
 
 

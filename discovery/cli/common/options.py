@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final, TypeVar, cast
 
@@ -20,6 +21,8 @@ from discovery.cli.common import output
 from discovery.client import http, profile
 from discovery.client.follower import Follower
 from discovery.client.http import API, DEFAULT_SERVER, TIMEOUT_S, Client, InvalidServer, Response, Unreachable
+from discovery.client.login import Login
+from discovery.client.servers import to_list
 from discovery.security import client_tls
 from discovery.syntax import inputs
 from discovery.system import own_address, user_files
@@ -27,6 +30,10 @@ from discovery.system import own_address, user_files
 Callback = TypeVar("Callback", bound=Callable[..., Any])
 
 _SETTINGS: Final = "discovery.settings"
+_CREDENTIALS: Final = "discovery.credentials"
+_JWT_FILE: Final = "discovery.jwt_file"
+LOGIN_WAIT_S: Final = 3.0  # for each server, before a daemon starts without a token
+LOGOUT_TIMEOUT_S: Final = 0.5
 COMPLETION_TIMEOUT_S: Final = 1.0
 
 
@@ -150,8 +157,15 @@ ca_file = click.option(
 )  # fmt: skip
 
 
+_jwt_file = click.option(
+    "--jwt-file", type=UserPath(path_type=Path, readable=False), metavar="FILE", expose_value=False,
+    callback=lambda ctx, _, value: ctx.meta.update({_JWT_FILE: value}),
+    help="File with a platform's JWT to log in with, in place of a token  [default: $DISCOVERY_JWT_FILE]",
+)  # fmt: skip
+
+
 def servers(command: Callback) -> Callback:
-    """Add ``--server``, ``--token-file`` and ``--ca-file``. The command receives ``servers`` and ``token``.
+    """Add ``--server``, ``--ca-file`` and the options for a token. The command receives ``servers`` and ``token``.
 
     The environment and the client profile supply what the flags do not.
     """
@@ -161,14 +175,16 @@ def servers(command: Callback) -> Callback:
 def servers_with_token_file(command: Callback) -> Callback:
     """Like :func:`servers`, for a process that may outlive its token. It receives ``token_file`` instead.
 
-    If that is ``None``, the command must use :func:`fixed_token`.
+    If that is ``None``, the command must use :func:`credentials`.
     """
     return _connection_options(command, "token_file")
 
 
-def fixed_token() -> str:
-    """Return ``$DISCOVERY_TOKEN`` if the current command uses it, otherwise an empty string."""
-    return str(click.get_current_context().meta[_SETTINGS].token)
+def credentials(log: Callable[[str], object] = output.warn) -> str | Login:
+    """Return the current command's ``$DISCOVERY_TOKEN``, or its login, which then reports to ``log``."""
+    if isinstance(token := click.get_current_context().meta[_CREDENTIALS], Login):
+        token.log = log
+    return cast(str | Login, token)
 
 
 def token_file_in_use() -> Path | None:
@@ -183,6 +199,9 @@ def _connection_options(command: Callback, token_parameter: str) -> Callback:
         if context.invoked_subcommand is None:  # a subcommand has its own settings
             settings = _resolve_settings(context, values["servers"], values[token_parameter])
             token = _read_token(context, settings)
+            context.meta[_CREDENTIALS] = "" if settings.token_file else token
+            if isinstance(token, Login):
+                token = _log_in(context, settings, token, can_wait=token_parameter != "token")  # noqa: S105
             values["servers"] = list(settings.servers)
             values[token_parameter] = token if token_parameter == "token" else settings.token_file  # noqa: S105
             if token_parameter == "token_file" and settings.token_file and not token:  # noqa: S105
@@ -194,7 +213,7 @@ def _connection_options(command: Callback, token_parameter: str) -> Callback:
     decorated = click.option(
         "--token-file", token_parameter, type=UserPath(path_type=Path, readable=False), metavar="FILE",
         help="File with an API token  [default: $DISCOVERY_TOKEN_FILE, $DISCOVERY_TOKEN or the profile]",
-    )(cast(Callback, with_settings))  # fmt: skip
+    )(_jwt_file(cast(Callback, with_settings)))  # fmt: skip
     return click.option(
         "--server", "servers", multiple=True, envvar="DISCOVERY_SERVER", metavar="URL",
         help="Server URL or HOST[:PORT] (repeatable; tried in order)  "
@@ -207,7 +226,7 @@ def _resolve_settings(
 ) -> profile.ConnectionSettings:
     """Combine the flags with the environment and the profile, and put the CA file into effect."""
     try:
-        settings = profile.resolve(urls, token_file=token_file)
+        settings = profile.resolve(urls, token_file=token_file, jwt_file=context.meta.get(_JWT_FILE))
     except InvalidServer as error:
         raise click.BadParameter(str(error), context, param_hint="'--server'") from error
     except ValueError as error:
@@ -236,15 +255,38 @@ def _following(path: Path) -> Iterator[None]:
             )
 
 
-def _read_token(context: click.Context, settings: profile.ConnectionSettings) -> str:
-    if settings.token_file is None:
+def _log_in(context: click.Context, settings: profile.ConnectionSettings, login: Login, *, can_wait: bool) -> str:
+    """Return a token, and log out when the command ends. Exit on a refusal, and in an outage unless ``can_wait``."""
+    shared = to_list(settings.servers)
+    timeout_s = LOGIN_WAIT_S if can_wait else context.params.get("timeout_s", TIMEOUT_S)
+
+    def log_out() -> None:
+        with contextlib.suppress(Unreachable), Client(shared, login.token, LOGOUT_TIMEOUT_S) as last:
+            if login.token:
+                last.send("POST", "/v1/acl/logout")
+
+    context.call_on_close(log_out)
+    with Client(shared, login, timeout_s) as first:
+        try:
+            if (response := first.get("/healthz")).status == HTTPStatus.UNAUTHORIZED:  # a login precedes any request
+                output.require_success(response, "`discovery issuers list` shows the trusted issuers and their rules")
+        except Unreachable as error:
+            if not can_wait:
+                output.fail(str(error))
+    return login.token
+
+
+def _read_token(context: click.Context, settings: profile.ConnectionSettings) -> str | Login:
+    if settings.token_file is None and settings.jwt_file is None:
         if not settings.token.isascii() or not settings.token.isprintable() or " " in settings.token:
             raise click.UsageError(f"{profile.TOKEN_VARIABLE} must contain one token and nothing else", context)
         return settings.token
     try:
-        token = user_files.read_token(settings.token_file)
+        token = settings.credentials(output.warn)
     except user_files.InvalidFile as error:
-        raise click.UsageError(f"token file {error}", context) from error
+        raise click.UsageError(f"{'JWT' if settings.jwt_file else 'token'} file {error}", context) from error
+    if isinstance(token, Login):
+        return token
     if not token:  # not an error: `tokens bootstrap > FILE` empties FILE before it runs
         context.meta[output.TOKEN_NOTE] = f"the token file {settings.token_file} is empty, so no token was sent"
     elif host_tokens.is_of_edge(token):

@@ -119,10 +119,12 @@ def agent(
         output.fail(
             f"--host-address {host_address!r} {error}", code=1 if isinstance(error, own_address.NoAddress) else 2
         )
+    token = options.credentials()
     settings = TrackerSettings(
         engines=urls, servers=tuple(servers) or (DEFAULT_SERVER,), host=host or default_host(),
         host_address=host_address, network=network, namespace=namespace, ttl_s=ttl_s, listen=listen,
-        token=options.fixed_token(), token_file=str(token_file or ""), log_format=log_format, log_level=log_level,
+        token=token if isinstance(token, str) else "", jwt_file="" if isinstance(token, str) else str(token.file),
+        token_file=str(token_file or ""), log_format=log_format, log_level=log_level,
         compose=compose, registrator=registrator, registrator_internal=registrator_internal,
         registrator_strict=registrator_strict, learns=True,
     )  # fmt: skip

@@ -25,6 +25,7 @@ from discovery.cli.mesh.envoy_config import COMMAND_HOSTS, LOOPBACK
 from discovery.cli.mesh.plan import Plan, Upstream
 from discovery.client import errors, http
 from discovery.client.cache_state import CacheState
+from discovery.client.login import Login
 from discovery.client.operations import Operations
 from discovery.client.protocol import Operation, Sleep
 from discovery.client.runner import Runner
@@ -191,6 +192,8 @@ class Sidecar:
             return ""
         upstreams = {_following(upstream.service): upstream.service for upstream in self._plan.upstreams.values()}
         rules = [f"register:{self._plan.service}", *(f"read:{service}" for service in upstreams.values())]
+        if isinstance(self._connect().token, Login):
+            return f"\nThe rules of the JWT's issuer must grant {' and '.join(rules)}."
         command = f"discovery tokens create NAME --allow {' --allow '.join(rules)}"
         advice = f"a token under an unused NAME with `{command} > FILE`, and pass --token-file FILE."
         if what in upstreams and isinstance(error, errors.Forbidden):

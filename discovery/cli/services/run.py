@@ -144,7 +144,7 @@ def run(
     target, instance_id = targets.instance_or_service(service, instance_id, namespace)
     name = instance_id or defaults.default_id(fields["ports"])
     _validate_instance(target.name, target.namespace, name, ttl, fields)
-    client = RegisteringClient(to_list(servers, learns=True), options.fixed_token(), token_file=token_file)
+    client = RegisteringClient(to_list(servers, learns=True), options.credentials(_log), token_file=token_file)
     sidecar: Sidecar | None = None
     checked = {**fields, "addresses": []} if mesh else fields
     checks = _parse_checks(

@@ -63,7 +63,7 @@ def watch(
         changes = (kv_space.as_consul(change) for _, change in group)
         show([(f"{json.dumps(change)}\n".encode(), change) for change in changes])
 
-    client = Client(to_list(servers, learns=True), options.fixed_token(), token_file=token_file)
+    client = Client(to_list(servers, learns=True), options.credentials(), token_file=token_file)
     stream = Watch(client, query, since, show_consul if consul else show)
     try:
         stream.run()

@@ -192,7 +192,8 @@ def sync_options(*, keep_stale: str = "1h") -> Decorator:
             if log_level != "debug":
                 logging.getLogger("httpx2").setLevel(logging.WARNING)  # it logs every request
             shared = to_list(servers, learns=True)
-            connect = functools.partial(Client, shared, options.fixed_token(), token_file=token_file)
+            token = options.credentials(logging.getLogger(__name__).warning)
+            connect = functools.partial(Client, shared, token, token_file=token_file)
             settings = RunSettings(ttl_s, keep_stale_s, once or dry_run, dry_run)
             command(common=SyncOptions(settings, listen, connect), **values)
 

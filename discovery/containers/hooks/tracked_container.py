@@ -58,7 +58,7 @@ class ClientPool:
         clients: dict[profile.ConnectionSettings, Client] = self._local.__dict__.setdefault("clients", {})
         if settings not in clients:
             try:
-                token = user_files.read_token(settings.token_file) if settings.token_file else settings.token
+                token = settings.credentials(lambda _: None)  # each registration logs its own failures
             except user_files.InvalidFile as error:
                 raise Unreachable(f"cannot read the token file: {error}") from error
             shared = self._servers.setdefault(settings.servers, to_list(settings.servers, learns=True))

@@ -19,6 +19,7 @@ class TrackerSettings(msgspec.Struct, frozen=True, omit_defaults=True):
         listen: ``HOST:PORT`` for ``/metrics``, ``/healthz`` and ``/events``; empty disables the listener.
         token: the bearer token for the servers.
         token_file: a file with the token. It is read for every request, so the token can be rotated.
+        jwt_file: a file with a JWT to log in with, in place of a token.
         compose: whether Compose services are registered without labels.
         registrator: whether Registrator's variables and labels are read.
         registrator_internal: the same, with exposed ports and container addresses instead of published ones.
@@ -47,3 +48,4 @@ class TrackerSettings(msgspec.Struct, frozen=True, omit_defaults=True):
     registrator_strict: bool = False
     ca_file: str = ""
     report_socket: str = ""
+    jwt_file: str = ""

@@ -14,6 +14,7 @@ import signal
 import socket
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -21,6 +22,7 @@ from aiohttp import web
 
 from discovery import conditions
 from discovery.client.async_http import AsyncClient
+from discovery.client.login import Login
 from discovery.client.servers import to_list
 from discovery.containers.model import address, desired
 from discovery.containers.model.selection import Sources
@@ -55,9 +57,8 @@ class Tracker:
         self._ready_reported = self._has_swept = False
         self._telemetry = Telemetry()
         servers = to_list(settings.servers, learns=settings.learns)
-        self._client = AsyncClient(
-            servers, settings.token, settings.token_file, partial(client_tls.context, settings.ca_file)
-        )
+        token = Login(Path(settings.jwt_file), logger.warning) if settings.jwt_file else settings.token
+        self._client = AsyncClient(servers, token, settings.token_file, partial(client_tls.context, settings.ca_file))
         self._tasks = BackgroundTasks()
         self._reconciler = Reconciler(self._client, settings.host, self._telemetry, self._tasks)
         options = desired.Options(

@@ -16,6 +16,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from discovery.client.http import BodyReader, Client, ContextFactory
+from discovery.client.login import Login
 from discovery.client.problem import format_problem, printable
 from discovery.client.protocol import Response, Unreachable, path, with_query
 from discovery.client.servers import to_list
@@ -74,7 +75,7 @@ class Remote:
     """
 
     def __init__(
-        self, urls: Sequence[str] | ServerList, token: str = "", token_file: Path | None = None,
+        self, urls: Sequence[str] | ServerList, token: str | Login = "", token_file: Path | None = None,
         tls_context: ContextFactory = client_tls.context, is_source: bool = False,
     ) -> None:  # fmt: skip
         self.servers: Final = to_list(urls, learns=True)
@@ -93,7 +94,7 @@ class Remote:
 
     def client(self, url: str, timeout_s: float = TIMEOUT_S) -> Client:
         """Return a new client of one server."""
-        if self._token_file is not None:
+        if self._token_file is not None and isinstance(self._token, str):
             self._token = client_tls.read_token(self._token_file, self._token)
         return Client(self.servers, self._token, timeout_s, self._token_file, self._tls_context, only=url)
 

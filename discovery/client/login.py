@@ -1,0 +1,138 @@
+"""Exchange a platform's JWT for a token, and renew that token. The transports perform the requests.
+
+A login precedes the request that needs it, so there is no thread or task to restart after a fork. All times are
+intervals on the monotonic clock. If that clock stands still while the host is suspended, a 401 causes the login.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import math
+import threading
+import time
+from collections.abc import Callable, Generator
+from http import HTTPStatus
+from pathlib import Path
+from typing import Any, Final
+
+from discovery.client import errors, forks
+from discovery.client.problem import printable
+from discovery.client.protocol import Clock, Request, Response, Sleep, Unreachable, path
+from discovery.retry.backoff import retry_delay_s
+from discovery.system import user_files
+
+TIMEOUT_S: Final = 3.0  # for each server: at most this while the token works, and at least this otherwise
+TIMEOUT_S_MAX: Final = 15.0
+REFUSED_RETRY_S_MIN: Final = 1.0
+REFUSED_RETRY_S_MAX: Final = 10.0
+POLL_S: Final = 0.02  # while another thread or task logs in
+
+
+def read_jwt(file: Path) -> str:
+    """Return the JWT in a file. Raises InvalidFile, without the content."""
+    if not (jwt := user_files.read_token(file)):
+        raise user_files.InvalidFile(file, "is empty")
+    return jwt
+
+
+class Login:
+    """The token of a workload. All its transports, threads and tasks share one, and one of them logs in at a time.
+
+    Args:
+        file: has the JWT. It is read for each login, because the platform replaces it.
+        log: receives a message when logins begin to fail, and when they succeed again.
+    """
+
+    def __init__(self, file: Path, log: Callable[[str], object], clock: Clock = time.monotonic) -> None:
+        self.file: Final = file.absolute()  # a server may change its directory
+        self.log = log
+        self.token = ""
+        self._clock: Final = clock
+        self._busy: Final = forks.PerProcess(threading.Lock)
+        self._renew_at = self._retry_at = -math.inf
+        self._failure: Response | str = ""  # of the last login: a refusal, or the reason why there was no decision
+        self._failures = 0
+        self._replacements = 0  # consecutive logins that a 401 has caused
+
+    def authorize(self, timeout_s: float) -> Generator[Request | Sleep | str, Any, Response]:
+        """Have the transport send its request with each token that is yielded, and return the response.
+
+        A :class:`Request` that is yielded is a login, which must carry no token. If a login is refused, the response
+        is a 401 that says why. If no server can decide on it, raises Unreachable: an outage is not a revocation.
+        """
+        yield from self._refresh(timeout_s)
+        if token := self.token:
+            response: Response = yield token
+            if response.status != HTTPStatus.UNAUTHORIZED:
+                return response
+            yield from self._refresh(timeout_s, rejected=token)
+            if not self._failure:  # a renewal may have extended the same token
+                response = yield self.token
+                return response
+        if isinstance(failure := self._failure, str):
+            raise Unreachable(failure)
+        return failure
+
+    def _refresh(self, timeout_s: float, rejected: str = "") -> Generator[Request | Sleep, Any, None]:
+        """Log in if that is due. A caller with a usable token neither waits for another's login nor beyond its timeout.
+
+        Args:
+            rejected: a token that a server has just refused.
+        """
+        busy = self._busy.get()
+        while self._clock() >= (self._retry_at if rejected == self.token else self._renew_at):
+            is_usable = rejected != self.token
+            limit_s = min(timeout_s, TIMEOUT_S) if is_usable else min(max(timeout_s, TIMEOUT_S), TIMEOUT_S_MAX)
+            if busy.acquire(blocking=False):
+                try:
+                    return (yield from self._log_in(limit_s, rejected))
+                finally:
+                    busy.release()
+            if is_usable:
+                return
+            yield Sleep(POLL_S)
+
+    def _log_in(self, timeout_s: float, rejected: str) -> Generator[Request, Response, None]:
+        started, jwt = self._clock(), ""
+        try:
+            jwt = read_jwt(self.file)
+            body = {"jwt": jwt} | ({"token": self.token} if self.token else {})
+            response = yield Request("POST", path("login"), json.dumps(body).encode(), timeout_s=timeout_s)
+            if not response.ok:
+                reason = _reason(response).replace(jwt, "[redacted]")
+                return self._fail(reason, "" if errors.is_temporary(response) else response.server)
+            with errors.parsing(response):
+                grant = response.json()
+                self.token, self._renew_at = str(grant["token"]), started + float(grant["renew_after"])
+        except (Unreachable, user_files.InvalidFile, errors.UnexpectedResponse) as error:
+            return self._fail(str(error).replace(jwt, "[redacted]") if jwt else str(error))
+        if self._failure:
+            self.log(f"logged in with the JWT in {self.file}")
+        self._failure, self._failures = "", 0
+        self._replacements = self._replacements + 1 if rejected else 0
+        self._retry_at = self._clock() + _refusal_delay_s(self._replacements)  # a server may reject every new token
+
+    def _fail(self, reason: str, refused_by: str = "") -> None:
+        """Record a failure. Every refusal becomes a 401, because a caller would take a 404 for its own resource's."""
+        text = f"cannot log in with the JWT in {self.file}: {reason}"
+        refusal = Response(HTTPStatus.UNAUTHORIZED, {}, json.dumps({"detail": text}).encode(), refused_by)
+        failure = refusal if refused_by else text
+        if self.token and (not self._failure or type(failure) is not type(self._failure)):
+            self.log(f"{text}; retrying")
+        self._failure, self._failures = failure, self._failures + 1
+        delay_s = _refusal_delay_s(self._failures) if refused_by else retry_delay_s(self._failures)
+        self._renew_at = self._retry_at = self._clock() + delay_s
+
+
+def _refusal_delay_s(count: int) -> float:
+    return retry_delay_s(count, REFUSED_RETRY_S_MAX, min_s=REFUSED_RETRY_S_MIN)
+
+
+def _reason(response: Response) -> str:
+    """Return the server's reason, without the invalid values that it may quote."""
+    if response.status == HTTPStatus.NOT_FOUND:
+        return "this server has no login; upgrade it to release 0.9.0 or newer"
+    with contextlib.suppress(ValueError, LookupError, TypeError):
+        return printable(response.json()["detail"])
+    return f"{response.server} responded with status {response.status}"
