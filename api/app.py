@@ -39,6 +39,8 @@ from discovery.api.http.server import Connection, Runner, Server, client_of
 from discovery.api.identity import routes as identity
 from discovery.api.join.authority import Authority
 from discovery.api.local_clients import Host, with_record
+from discovery.api.login import consul as consul_login
+from discovery.api.login.exchange import Logins
 from discovery.api.request import blocking, member_news
 from discovery.api.request.candidate_cache import CandidateCache
 from discovery.api.request.coalescing import Coalescer
@@ -141,6 +143,7 @@ class App:
         self.definition_errors: Final = settings.definition_errors
         self.authority: Final = settings.authority
         self.signing: Final = identity.Signing(registry, settings.certificate_names)
+        self.logins: Final = Logins(registry)
         self.anonymous: Final = settings.anonymous
         self.allowed: Final = settings.allowed
         self.bodies: Final = Uploads()
@@ -180,7 +183,7 @@ class App:
         }
         self._callers: Final = callers.Callers(now)
         self._rate_limiter: Final = RateLimiter(settings.rate_limit) if settings.rate_limit else None
-        routes: Iterable[Route] = (*ROUTES, *consul.ROUTES)
+        routes: Iterable[Route] = (*ROUTES, *consul.ROUTES, *consul_login.ROUTES)
         self._key_reads: KeyReads | None = None
         if self.link is not None:
             forwarder = Forwarder(self.link, registry, settings.anonymous, self.authorizer, settings.own)
@@ -527,6 +530,7 @@ def make_app(
     server = Server(app.handle, app)
     app.attach(server, streams)
     server.on_shutdown.append(app.signing.audit.close)
+    server.on_shutdown.append(app.logins.key_urls.close)
     if app.link is not None:
         server.on_shutdown.append(app.link.upstream.close)
     return server

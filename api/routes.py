@@ -34,6 +34,7 @@ from discovery.api.handlers import (
 )
 from discovery.api.identity import routes as identity
 from discovery.api.join import routes as join
+from discovery.api.login import routes as login
 from discovery.api.request.context import BYTES, JSON
 from discovery.api.request.pagination import PAGE_QUERY
 from discovery.api.request.router import Endpoint, Route
@@ -558,6 +559,7 @@ _API_ROUTES: Final = (
     *feed.ROUTES,
     *tokens.ROUTES,
     whoami.ROUTE,
+    *login.ROUTES,
     *audit.ROUTES,
     *join.ROUTES,
     *rotations.ROUTES,

@@ -12,6 +12,7 @@ from typing import Any, Final
 from aiohttp import web
 
 import discovery
+from discovery.access.acl import FULL
 from discovery.api.consul.protocol.filter import parse
 from discovery.api.consul.protocol.filter_fields import MEMBER
 from discovery.api.consul.protocol.request import ConsulRequest, local_address
@@ -208,5 +209,7 @@ async def coordinate_datacenters(request: ConsulRequest) -> web.Response:
 
 
 async def acl(request: ConsulRequest) -> web.Response:
-    """Reject ``/v1/acl/…`` with the response that clients expect from a Consul without ACLs."""
-    reject("ACL support disabled", 401)
+    """Reject ``/v1/acl/…`` with the status by which clients recognize a Consul without ACLs."""
+    if request.call.access is FULL:  # no token was checked
+        reject("ACL support disabled", 401)
+    reject("This part of Consul's ACL API is not implemented: see docs/security.md for what replaces it", 401)

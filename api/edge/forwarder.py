@@ -62,7 +62,10 @@ HONOR_IDEMPOTENCY_KEY: Final = frozenset(
     {"service", "instance", "registrations", "status", "leases", "lease", "kv", "txn"}
 )
 BACKUPS: Final = frozenset({"snapshot", "consul_snapshot"})
-TOKENS: Final = frozenset({"tokens", "token", "token_rotate", "token_retire", "token_extend"})
+TOKENS: Final = frozenset({
+    "tokens", "token", "token_rotate", "token_retire", "token_extend", "login", "issuer", "consul_acl_login",
+    "consul_acl_logout",
+})  # fmt: skip
 _AGENT_SCOPED: Final = ("consul_agent_service", "consul_agent_check", "consul_agent_maintenance")
 _CREDENTIALS: Final = (hdrs.AUTHORIZATION.lower(), ANONYMOUS.lower())
 _NOT_RELAYED: Final = frozenset(

@@ -17,7 +17,7 @@ from discovery.model import Group
 
 NODE_ONLY_READS: Final = frozenset({"lease", "quotas", "agents", "outages", "whoami"})
 """Routes whose data only nodes have."""
-NODE_ONLY_PREFIX: Final = "consul_operator_"
+NODE_ONLY_PREFIXES: Final = ("consul_operator_", "consul_acl_", "login")
 LOCAL_WRITES: Final = frozenset({"consul_agent_reload", "consul_agent_join", "consul_agent_leave"})
 """Routes that are about the process that receives them."""
 
@@ -50,7 +50,7 @@ def is_forwarded(route: Route, endpoint: Endpoint) -> bool:
     """Return whether only a node can serve the endpoint."""
     if route.name in LOCAL_WRITES:
         return False
-    node_only = route.name in NODE_ONLY_READS or route.name.startswith(NODE_ONLY_PREFIX)
+    node_only = route.name in NODE_ONLY_READS or route.name.startswith(NODE_ONLY_PREFIXES)
     return node_only or endpoint.permission in ("register", "operate")
 
 

@@ -247,9 +247,13 @@ async def revoke_value(call: Call) -> web.StreamResponse:
 
 async def list_tokens(call: Call) -> web.StreamResponse:
     """List tokens, without their secrets."""
-    store = call.store
+    store, now_ms = call.store, _now_ms(call)
     page = page_of(call)
-    by_name = {token.name: token for token in store.tokens()}
+    by_name = {  # the token of a login is meant to expire, and the next new token removes it
+        token.name: token
+        for token in store.tokens()
+        if not (token_lifecycle.is_expired(token, now_ms) and token_lifecycle.login_issuer(token.name))
+    }
     names, next_after = await take_page(names_after(list(by_name), page.after), page.limit, str)
     items = [_token_view(call, by_name[name]) for name in names]
     return call.read_response(views.page("tokens", items, next_after, store.revision), store.revision, store.revision)

@@ -7,6 +7,7 @@ own, and an edge of any release can hold it as a token of that name. All times a
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from typing import Final, Literal
 
@@ -22,6 +23,7 @@ SHORT_LIFETIME_MS: Final = 24 * 3_600_000
 """A token with at most this lifetime is meant to expire."""
 NOTICE_MS_MAX: Final = 30 * 24 * 3_600_000
 _SEPARATOR: Final = "~"
+_LOGIN_NAME: Final = re.compile(r"jwt-(.+)-[0-9a-f]{12}-[0-9a-f]{8}")
 _CLOCK_SKEW_MS: Final = 60_000  # the leader sets the start of a lifetime, and the receiving node its end
 
 
@@ -143,6 +145,11 @@ def state(token: Token, now_ms: float) -> State:
 def is_for_joining(token: Token) -> bool:
     """Return whether a token is the one inside a join token."""
     return all(rule.startswith("register:system/join-") for rule in token.rules)
+
+
+def login_issuer(name: str) -> str:
+    """Return the issuer in the name of a token from a login with a JWT, or an empty string for any other token."""
+    return match[1] if (match := _LOGIN_NAME.fullmatch(name)) else ""
 
 
 def supersedes(live: Token, saved: Token) -> bool:

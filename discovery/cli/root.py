@@ -97,6 +97,7 @@ COMMANDS: Final = {
         "certs": "discovery.cli.admin.certs:certs",
         "secret": "discovery.cli.admin.rotate:secret",
         "tokens": "discovery.cli.admin.tokens:tokens",
+        "issuers": "discovery.cli.admin.issuers:issuers",
         "audit": "discovery.cli.admin.audit:audit",
     },
     "Other": {

@@ -1,0 +1,91 @@
+"""The issuers that the cluster trusts, and their tokens.
+
+An issuer is a reserved key, so only an operator can write it, and backups hold it. A token's name says which issuer and
+subject it belongs to.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+from collections.abc import Collection
+from typing import Final
+
+import msgspec
+
+from discovery.access import token_lifecycle
+from discovery.api.login import rules
+from discovery.api.request.context import Call
+from discovery.command import DropToken
+from discovery.keys import consul_names
+from discovery.store import Store
+
+PREFIX: Final = f"{consul_names.ALL}issuer/"
+_REVOCATIONS_AT_ONCE: Final = 16
+
+
+class Issuer(msgspec.Struct, frozen=True):
+    """A trusted issuer. This is a stored format.
+
+    Args:
+        issuer: the claim ``iss`` of its JWTs.
+        keys: see :func:`.jwts.public_keys`. With ``keys_url``, they are the last ones that a node fetched.
+    """
+
+    name: str
+    issuer: str
+    audience: str
+    allow: tuple[str, ...]
+    ttl_ms: int
+    keys: str = "[]"
+    keys_url: str = ""
+    keys_ca: str = ""
+
+
+_decode: Final = msgspec.json.Decoder(Issuer).decode
+
+
+def find(store: Store, name: str) -> Issuer | None:
+    """Return the issuer with a name. A key that an operator has overwritten with something else is none."""
+    if (record := store.key(PREFIX + name)) is not None:
+        with contextlib.suppress(msgspec.MsgspecError, ValueError):
+            return issuer if (issuer := _decode(record.value)).name == name else None
+    return None
+
+
+def find_all(store: Store) -> list[Issuer]:
+    """Return the issuers, ordered by name."""
+    return list(filter(None, (find(store, key.removeprefix(PREFIX)) for key, _ in store.keys(PREFIX))))
+
+
+def withdrawn(old: Issuer, new: Issuer | None) -> set[str]:
+    """Return the rules that no longer hold after a change."""
+    is_same = new is not None and (new.issuer, new.audience) == (old.issuer, old.audience)
+    return set(old.allow).difference(new.allow if new and is_same else ())
+
+
+def token_prefix(issuer: Issuer, subject: str) -> str:
+    """Return the start of the names of a subject's tokens; see :func:`token_lifecycle.login_issuer`."""
+    digest = hashlib.sha256(repr((issuer.issuer, subject)).encode()).hexdigest()
+    return f"jwt-{issuer.name}-{digest[:12]}-"
+
+
+async def revoke(call: Call, name: str, granted_by: Collection[str] | None = None) -> int:
+    """Revoke an issuer's tokens, and return their number. Raises RegistryError.
+
+    Args:
+        granted_by: revoke only the tokens that never expire and may have a permission from one of these rules.
+    """
+    tokens = [token for token in call.store.tokens() if token_lifecycle.login_issuer(token.name) == name]
+    if granted_by is not None:
+        tokens = [
+            token
+            for token in tokens
+            if not token.expires_ms
+            and any(rules.may_have_granted(rule, permission) for rule in granted_by for permission in token.rules)
+        ]
+    for start in range(0, len(tokens), _REVOCATIONS_AT_ONCE):
+        batch = tokens[start : start + _REVOCATIONS_AT_ONCE]
+        await asyncio.gather(*(call.registry.write(DropToken(token.name), actor=call.actor) for token in batch))
+    return len(tokens)

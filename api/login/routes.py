@@ -1,0 +1,188 @@
+"""The native routes: the login, and the operator's list of issuers."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from typing import Final
+
+import msgspec
+from aiohttp import hdrs, web
+
+from discovery import feature_levels, limits
+from discovery.api.handlers import topics
+from discovery.api.login import issuers, jwts, key_urls, rules
+from discovery.api.login.exchange import app_of
+from discovery.api.login.issuers import Issuer
+from discovery.api.request.context import JSON, VISIBLE, Call
+from discovery.api.request.router import Endpoint, Route
+from discovery.api.schema import codec, views
+from discovery.api.schema.requests import LABEL
+from discovery.api.schema.types import DURATION, TEXT, Body, Field, Kind, list_of, nullable
+from discovery.command import Delete, Put
+from discovery.errors import Conflict, NotFound
+from discovery.lease.leadership import require_level
+from discovery.registry import audit
+from discovery.registry.clocks import cluster_time
+
+TTL_MS_DEFAULT: Final = 3_600_000
+HEADERS: Final[dict[str, str]] = {hdrs.CACHE_CONTROL: "no-store", VISIBLE: "true"}
+
+
+def _unquoted(field: str, value: object) -> str:
+    if not isinstance(value, str):
+        codec.reject(field, "must be a string")  # never echo a secret
+    return value
+
+
+_SECRET: Final = Kind(_unquoted, {"type": "string"})
+LOGIN: Final = Body(
+    {
+        "jwt": Field(_SECRET, "A JWT from a trusted issuer", required=True),
+        "token": Field(nullable(_SECRET), "The token from an earlier login, to extend it"),
+    }
+)
+ISSUER: Final = Body(
+    {
+        "issuer": Field(TEXT, "The claim iss of the JWTs", required=True),
+        "audience": Field(TEXT, "A value that their claim aud must have", required=True),
+        "allow": Field(list_of(TEXT, limits.TOKEN_RULES_MAX), "Rules such as register:{namespace}", required=True),
+        "ttl": Field(DURATION, "The lifetime of a token; 1h by default"),
+        "keys": Field(_SECRET, "The issuer's public keys, as a JWKS or in PEM"),
+        "keys_url": Field(TEXT, "The HTTPS URL of its JWKS, instead of keys"),
+        "keys_ca": Field(_SECRET, "The CA certificates of that URL in PEM; by default those of the system"),
+    }
+)
+
+
+class Login(msgspec.Struct):
+    """A token. Send it with a fresh JWT after ``renew_after``. Both durations are in seconds from now."""
+
+    token: str
+    name: str
+    allow: tuple[str, ...]
+    expires: str | None
+    expires_after: float
+    renew_after: float
+
+
+class IssuerView(msgspec.Struct):
+    """A trusted issuer. ``key_ids`` has an item for each of its keys, which is null if the key has no ID."""
+
+    name: str
+    issuer: str
+    audience: str
+    allow: tuple[str, ...]
+    ttl: float
+    key_ids: list[str | None]
+    keys_url: str | None
+
+
+class Issuers(msgspec.Struct):
+    """The trusted issuers."""
+
+    issuers: list[IssuerView]
+
+
+class RemovedIssuer(msgspec.Struct):
+    """The number of tokens that were revoked with an issuer."""
+
+    revoked: int
+
+
+async def login(call: Call) -> web.StreamResponse:
+    """Exchange a JWT for a token, or extend the token of an earlier login."""
+    fields = LOGIN.read(call.body)
+    text, token = await app_of(call).logins.log_in(call, fields["jwt"], current=fields.get("token") or "")
+    left_s = round(max(0.0, token.expires_ms / 1000 - cluster_time(call.registry)), 3)
+    body = Login(text, token.name, token.rules, views.timestamp(token.expires_ms), left_s, left_s / 2)
+    return call.app.respond(200, codec.encode(body), JSON, HEADERS)
+
+
+def _view(issuer: Issuer) -> IssuerView:
+    ids, ttl = [key.get("kid") for key in json.loads(issuer.keys)], issuer.ttl_ms / 1000
+    return IssuerView(issuer.name, issuer.issuer, issuer.audience, issuer.allow, ttl, ids, issuer.keys_url or None)
+
+
+async def list_issuers(call: Call) -> web.StreamResponse:
+    """List the trusted issuers of JWTs."""
+    store = call.store
+    return call.read_response(Issuers(list(map(_view, issuers.find_all(store)))), store.revision, store.revision)
+
+
+def _read_issuer(call: Call) -> Issuer:
+    """Return the issuer in a request, with its keys as they were given. Raises InvalidInput."""
+    name, fields = LABEL.read("name", call.parameters["name"]), dict(ISSUER.read(call.body))
+    issuer = Issuer(name, allow=tuple(fields.pop("allow")), ttl_ms=fields.pop("ttl", TTL_MS_DEFAULT), **fields)
+    if len(name) > limits.ISSUER_NAME_CHARS_MAX:
+        codec.reject("name", f"must have at most {limits.ISSUER_NAME_CHARS_MAX} characters", name)
+    for field in ("issuer", "audience", "allow"):
+        if not getattr(issuer, field):
+            codec.reject(field, "must not be empty")
+    codec.reject_all(codec.field_error("allow", fault, rule) for rule in issuer.allow if (fault := rules.fault(rule)))
+    if not limits.LEASE_TTL_MS_MIN <= issuer.ttl_ms <= limits.LOGIN_TTL_MS_MAX:
+        codec.reject("ttl", "must be 1s..24h", codec.seconds(issuer.ttl_ms))
+    if ("keys" in fields) == ("keys_url" in fields):
+        codec.reject("body", "must have either keys or keys_url")
+    if "keys_url" in fields and (not issuer.keys_url.startswith("https://") or "@" in issuer.keys_url.split("/")[2]):
+        codec.reject("keys_url", "must be an https:// URL without credentials")
+    if issuer.keys_ca and (not issuer.keys_url or "PRIVATE KEY" in issuer.keys_ca):
+        codec.reject("keys_ca", "must hold only certificates, and needs keys_url")
+    return issuer
+
+
+async def _keys(new: Issuer, old: Issuer | None) -> str:
+    """Return the keys to store. An outage of the issuer does not keep an operator from changing its rules."""
+    try:
+        return await (key_urls.fetch(new) if new.keys_url else asyncio.to_thread(jwts.public_keys, new.keys))
+    except ValueError as error:
+        if old is not None and new.keys_url and (old.keys_url, old.keys_ca) == (new.keys_url, new.keys_ca):
+            return old.keys
+        codec.reject("keys_url" if new.keys_url else "keys", f"cannot be used: {error}")
+
+
+async def put_issuer(call: Call) -> web.StreamResponse:
+    """Trust an issuer of JWTs, or replace its settings."""
+    new = _read_issuer(call)
+    await call.registry.barrier()
+    require_level(call.registry.status(), feature_levels.CONVERGENCE)
+    new = msgspec.structs.replace(new, keys=await _keys(new, issuers.find(call.store, new.name)))
+    if (old := issuers.find(call.store, new.name)) is None and len(issuers.find_all(call.store)) >= limits.ISSUERS_MAX:
+        raise Conflict(f"the cluster already trusts {limits.ISSUERS_MAX} issuers; remove one first")
+    withdrawn = issuers.withdrawn(old, new) if old else ()
+    await issuers.revoke(call, new.name, withdrawn)  # first, because a repeated request no longer sees the old rules
+    result = await call.write(Put(issuers.PREFIX + new.name, msgspec.json.encode(new)))
+    await issuers.revoke(call, new.name, withdrawn)
+    detail = f"iss {new.issuer}; aud {new.audience}; keys {new.keys_url or 'given'}; allow {','.join(new.allow)}"
+    await audit.note(
+        call.registry, call.actor, "setting", "changed" if old else "created", f"issuer {new.name}", detail
+    )
+    return await call.write_response(result, 200 if old else 201, _view(new))
+
+
+async def delete_issuer(call: Call) -> web.StreamResponse:
+    """Stop trusting an issuer, and revoke its tokens. After a failure, repeat the request to revoke the rest."""
+    name = LABEL.read("name", call.parameters["name"])
+    if deleted := (await call.write(Delete(issuers.PREFIX + name))).deleted:
+        await audit.note(call.registry, call.actor, "setting", "deleted", f"issuer {name}")
+    if not (revoked := await issuers.revoke(call, name)) and not deleted:
+        raise NotFound(f"no issuer {name}; see `discovery issuers list`")
+    return call.app.respond(200, codec.encode(RemovedIssuer(revoked)), JSON, HEADERS)
+
+
+_LOGIN: Final = Endpoint(
+    login, "write", body_max=limits.LOGIN_BYTES_MAX, body=LOGIN, responses={200: Login}, permission="open"
+)
+_LIST: Final = Endpoint(
+    list_issuers, "read", topic=topics.anything, responses={200: Issuers}, permission="operate", scope="all"
+)
+_PUT: Final = Endpoint(
+    put_issuer, "write", body_max=limits.ISSUER_KEYS_BYTES_MAX, body=ISSUER,
+    responses={200: IssuerView, 201: IssuerView}, permission="operate", scope="all",
+)  # fmt: skip
+_DELETE: Final = Endpoint(delete_issuer, "write", responses={200: RemovedIssuer}, permission="operate", scope="all")
+ROUTES: Final = (
+    Route("login", "/api/v1/login", {"POST": _LOGIN}),
+    Route("issuers", "/api/v1/issuers", {"GET": _LIST}),
+    Route("issuer", "/api/v1/issuers/{name}", {"PUT": _PUT, "DELETE": _DELETE}),
+)
