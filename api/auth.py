@@ -8,6 +8,7 @@ handlers use them: percent-decoded once, and in lower case if they are labels.
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
 import logging
 import time
@@ -44,6 +45,7 @@ DENIAL_LOG_CHARS_MAX: Final = 1_000  # a reason quotes names from the body befor
 RECHECK_INTERVAL_S: Final = 2.0  # how often the tokens of open watches are checked
 CATCH_UP_INTERVAL_S: Final = 0.05  # limits the load that unknown tokens can put on the leader
 CONSUL_PREFIX: Final = "/v1/"
+BASIC_PREFIX: Final = "/eureka/"  # its clients can send a token only as the password in a URL
 _BACKUP_ROUTES: Final = ("snapshot", "consul_snapshot")
 _TOKEN_PATHS: Final = ("/api/v1/tokens/", "/v1/acl/")
 _CONSUL_TOKEN: Final = istr("X-Consul-Token")
@@ -313,7 +315,20 @@ def request_token(call: Call) -> str:
         return text
     if call.request.raw_path.startswith(CONSUL_PREFIX):
         return headers.get(_CONSUL_TOKEN, "") or (_consul_request(call).param("token") if call.raw_query else "")
-    return ""
+    return (
+        _basic_password(headers.get(hdrs.AUTHORIZATION, "")) if call.request.raw_path.startswith(BASIC_PREFIX) else ""
+    )
+
+
+def _basic_password(authorization: str) -> str:
+    """Return the password in an ``Authorization`` header, or an empty string (RFC 7617). Raises BadRequest."""
+    scheme, _, encoded = authorization.partition(" ")
+    if scheme.lower() != "basic":
+        return ""
+    try:
+        return base64.b64decode(encoded.strip(), validate=True).decode().partition(":")[2]
+    except ValueError:
+        raise BadRequest("the credentials in the header Authorization must be USER:TOKEN in base64") from None
 
 
 def bearer_token(authorization: str) -> str:

@@ -364,9 +364,13 @@ _WRAPPERS: Final[dict[tuple[str, str], Wrapper]] = {
     ("PUT", "heartbeat"): _heartbeat,
     ("POST", "heartbeats"): _heartbeats,
     ("DELETE", "instance"): _deregister_instance,
+    ("POST", "eureka_app"): _register_instance,
+    ("PUT", "eureka_instance"): _heartbeat,
+    ("DELETE", "eureka_instance"): _deregister_instance,
 }
 _DEREGISTRATIONS: Final[dict[tuple[str, str], Callable[[Call], set[Name]]]] = {
     ("DELETE", "instance"): _named_in_path,
+    ("DELETE", "eureka_instance"): _named_in_path,
     ("PUT", "consul_agent_service_deregister"): lambda call: {Name("service", call.parameters["id"])},
     ("PUT", "consul_catalog_deregister"): _named_in_catalog_request,
     ("POST", "consul_catalog_deregister"): _named_in_catalog_request,
@@ -377,6 +381,7 @@ _WITHDRAWALS: Final = frozenset(
     {
         *_DEREGISTRATIONS,
         ("DELETE", "lease"),
+        ("PUT", "eureka_status"),
         *(("PUT", name) for name in ("status", "consul_agent_maintenance", "consul_agent_service_maintenance")),
     }
 )

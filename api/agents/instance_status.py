@@ -40,11 +40,16 @@ async def put(call: Call) -> web.StreamResponse:
         command = await _conditional(call, command, revision)
     if call.flag("keep_drain"):
         await _require_drain_to_last(call, command)
+    return await _response(call, command, await set_status(call, command))
+
+
+async def set_status(call: Call, command: SetStatus) -> Written:
+    """Apply a status in the way that the instance's kind requires."""
     record = await _consul_service(call, command)
     if record is not None:
-        return await _response(call, command, await _set_hold(call, command, record))
+        return await _set_hold(call, command, record)
     write = partial(_resume, call) if await _is_resumed(call, command) else call.write
-    return await _response(call, command, await write(command))
+    return await write(command)
 
 
 async def put_weight(call: Call) -> web.StreamResponse:

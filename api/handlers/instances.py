@@ -26,7 +26,7 @@ from discovery.api.schema.types import Body, Field, Kind, list_of
 from discovery.catalog.check_definition import require_own_targets, targets_are_limited
 from discovery.command import Deregister, DeregisterReason, Register, Written
 from discovery.errors import FieldError, HolderConflict, NotFound
-from discovery.keys import sync_keys
+from discovery.keys import consul_names, sync_keys
 from discovery.lease.heartbeats import Beat, Records
 from discovery.lease.ids import new_lease_id
 from discovery.model import Instance, InstanceRecord, Lease
@@ -39,6 +39,7 @@ LIST_QUERY: Final = frozenset({"status", "tag", "meta"})
 REASONS: Final[tuple[DeregisterReason, ...]] = get_args(DeregisterReason)
 DELETE_QUERY: Final = frozenset({"lease", "if_revision", "reason", "detail"})
 PAGED_QUERY: Final = LIST_QUERY | PAGE_QUERY | {"consul"}  # with any of these, a list is not cached
+OTHER_NAMES_META: Final = frozenset({"eureka.vipAddress", "eureka.secureVipAddress"})
 _BATCH_ITEM_SCHEMA: Final = {"type": "array", "items": {"type": "string"}, "minItems": 3, "maxItems": 4}
 BATCH: Final = Body(
     {
@@ -109,6 +110,8 @@ async def register_command(
         instance = _admit_checks(call, registration.instance)
     if instance.checks is not None and targets_are_limited(call.store, call.access):
         require_own_targets((check.target for check in instance.checks.items), instance.addresses)
+    if instance.meta:
+        _authorize_other_names(call, instance)
     command = Register(
         instance=_place(call, instance, registration, is_resubmission=is_resubmission),
         status_given=registration.status_given,
@@ -123,6 +126,14 @@ async def register_command(
     if type(call.access) is EdgeAccess and containers.authorize_service(call, target):
         await containers.require_own_registration(call, command)
     return command
+
+
+def _authorize_other_names(call: Call, spec: Instance) -> None:
+    """Require the permission for each service whose calls the instance attracts through its metadata."""
+    for key, names in spec.meta:
+        if key in OTHER_NAMES_META:
+            for name in names.split(","):
+                call.require("register", AccessTarget(spec.namespace, consul_names.labels(name.strip())[-1]))
 
 
 def _authorize_mirror(call: Call, namespace: str, sync: str) -> None:
