@@ -28,6 +28,7 @@ from discovery.api.consul import routes as consul
 from discovery.api.edge.forwarder import Forwarder, Link
 from discovery.api.edge.routes import KeyReads, edge_routes, is_key_read
 from discovery.api.edge.upstream import Upstream
+from discovery.api.eureka import routes as eureka
 from discovery.api.http import problem, read_budget
 from discovery.api.http.body import Uploads, read_body
 from discovery.api.http.chunked import Transfers, is_large
@@ -73,7 +74,7 @@ _NODE: Final = istr("X-Registry-Node")
 _NOSNIFF: Final = istr("X-Content-Type-Options")
 _CSP: Final = istr("Content-Security-Policy")
 _ABSOLUTE: Final = re.compile(r"https?://([^/?#]*)(.*)", re.IGNORECASE)
-_API_PREFIXES: Final = ("/api/v1/", consul.PREFIX)
+_API_PREFIXES: Final = ("/api/v1/", consul.PREFIX, eureka.PREFIX)
 _VERSIONS: Final = (HttpVersion11, HttpVersion10)
 _ELECTION_MS: Final = 500
 _CONSISTENCY: Final = frozenset({"consistency"})
@@ -183,7 +184,7 @@ class App:
         }
         self._callers: Final = callers.Callers(now)
         self._rate_limiter: Final = RateLimiter(settings.rate_limit) if settings.rate_limit else None
-        routes: Iterable[Route] = (*ROUTES, *consul.ROUTES, *consul_login.ROUTES)
+        routes: Iterable[Route] = (*ROUTES, *consul.ROUTES, *eureka.ROUTES, *consul_login.ROUTES)
         self._key_reads: KeyReads | None = None
         if self.link is not None:
             forwarder = Forwarder(self.link, registry, settings.anonymous, self.authorizer, settings.own)
@@ -191,7 +192,7 @@ class App:
             self._key_reads = KeyReads(registry, forwarder)
         if settings.host is not None:
             routes = with_record(routes, settings.host)
-        self._router: Final = Router(map(audited, routes))
+        self._router: Final = Router(map(audited, eureka.translated(routes)))
         self._now: Final = now
 
     # Requests

@@ -54,7 +54,7 @@ BLOCKING_READS_MAX: Final = IN_FLIGHT_MAX * 3 // 4  # leaves connections for wri
 
 RENEWALS: Final = frozenset({
     ("PUT", "heartbeat"), ("POST", "heartbeats"), ("PUT", "lease"), ("POST", "renewals"), ("PUT", "agent_heartbeat"),
-    ("PUT", "consul_session_renew"), ("POST", "identity"),
+    ("PUT", "consul_session_renew"), ("POST", "identity"), ("PUT", "eureka_instance"),
 })  # fmt: skip
 """Requests that change no state that an edge has."""
 CHECK_UPDATES: Final = frozenset(f"consul_agent_check_{verb}" for verb in ("pass", "warn", "fail", "update"))

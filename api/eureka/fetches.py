@@ -1,0 +1,149 @@
+"""Eureka's reads: the full list, the delta, and the lookups by application, instance and virtual address."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import Final
+from weakref import WeakKeyDictionary
+
+import msgspec
+from aiohttp import hdrs, web
+
+from discovery import limits
+from discovery.access.acl import AccessTarget, permission_error
+from discovery.api.eureka import formats, mapping
+from discovery.api.eureka.listing import Entry, Listing
+from discovery.api.http.compression import Compressor, accepts_gzip
+from discovery.api.request.context import JSON, Application, Call
+from discovery.api.request.pagination import in_slices
+from discovery.errors import NotFound
+from discovery.keys import consul_names
+from discovery.registry.sized_cache import SizedCache
+
+XML: Final = "application/xml"
+LARGE_BYTES: Final = 1024 * 1024  # about 1,000 instances
+LARGE_REUSE_S: Final = 2.0  # so that a stream of changes does not rebuild a large response for every client
+
+Build = Callable[[Call, Listing, bool], Awaitable[bytes]]
+"""Returns the body of a read, in XML if the last argument is true. Raises NotFound."""
+
+
+class _Cached(msgspec.Struct, frozen=True, gc=False):
+    """A response, which is valid while its listing has ``stamp``, and in any case until ``reuse_until_s``."""
+
+    stamp: object
+    reuse_until_s: float
+    body: bytes
+    headers: Mapping[str, str]
+
+
+class _Caches:
+    """The caches of a node or edge."""
+
+    def __init__(self) -> None:
+        self._listings: Final = SizedCache[str, Listing](limits.EUREKA_LISTINGS_BYTES_MAX, copies=2)
+        self._responses: Final = SizedCache[object, _Cached](limits.EUREKA_RESPONSES_BYTES_MAX, copies=4)
+        self._compressor: Final = Compressor()
+
+    async def respond(self, build: Build, call: Call) -> web.StreamResponse:
+        """Return the response to a read. Clients share it only if they may read the same services."""
+        namespace, access, request = call.parameters["namespace"], call.access, call.request
+        if not access.allows_any_in("read", namespace):
+            raise permission_error(access, "read", AccessTarget(namespace))
+        view = "" if access.allows("read", AccessTarget(namespace)) else access.view
+        is_xml = "json" not in request.headers.get(hdrs.ACCEPT, "")
+        key = (build, *call.parameters.values(), view, is_xml, request.method == "GET" and accepts_gzip(request))
+        listing = self._listings.get(namespace) or Listing(call.app, namespace)
+        self._listings.put(namespace, listing, listing.size)
+        async with listing.lock:  # identical requests wait for the first, and find its response
+            await listing.refresh(time.monotonic())
+            cached = self._responses.get(key)
+            if cached is None or (cached.stamp is not listing.stamp and time.monotonic() >= cached.reuse_until_s):
+                cached = await self._finish(request, listing, await build(call, listing, is_xml))
+                self._responses.put(key, cached, len(cached.body) + len(request.raw_path) + 500)
+        call.app.recheck_token(call)
+        return call.app.respond(200, cached.body, XML if is_xml else JSON, cached.headers)
+
+    async def _finish(self, request: web.BaseRequest, listing: Listing, body: bytes) -> _Cached:
+        response = web.Response(body=body)
+        await self._compressor.compress(request, response)
+        assert isinstance(response.body, bytes)
+        reuse_s = LARGE_REUSE_S if len(body) > LARGE_BYTES else 0.0
+        headers = {**response.headers, hdrs.VARY: "Accept, Accept-Encoding"}
+        return _Cached(listing.stamp, time.monotonic() + reuse_s, response.body, headers)
+
+
+_caches: Final[WeakKeyDictionary[Application, _Caches]] = WeakKeyDictionary()
+
+
+async def respond(build: Build, call: Call) -> web.StreamResponse:
+    """Serve a read. The first one creates the server's caches."""
+    return await (_caches.get(call.app) or _caches.setdefault(call.app, _Caches())).respond(build, call)
+
+
+def _readable(call: Call, listing: Listing, services: Iterable[str]) -> list[Entry]:
+    """Return the entries of those of the services that the client may read."""
+    namespace = call.parameters["namespace"]
+    allowed = [listing.services.get(service, {}) for service in services if call.can_read(namespace, service)]
+    return [entry for entries in allowed for entry in entries.values()]
+
+
+async def _applications(entries: Iterable[Entry], is_xml: bool) -> list[bytes]:
+    by_app: dict[str, list[bytes]] = {}
+    async for entry in in_slices(entries):
+        by_app.setdefault(entry.app, []).append(entry.encoded(is_xml))
+    return [formats.application(app, items, is_xml) async for app, items in in_slices(by_app.items())]
+
+
+async def _list(listing: Listing, entries: list[Entry], is_xml: bool) -> bytes:
+    counts = Counter([entry.status for entry in entries])
+    return formats.applications(listing.revision, counts, await _applications(entries, is_xml), is_xml)
+
+
+async def everything(call: Call, listing: Listing, is_xml: bool) -> bytes:
+    """List all instances."""
+    return await _list(listing, _readable(call, listing, listing.services), is_xml)
+
+
+async def delta(call: Call, listing: Listing, is_xml: bool) -> bytes:
+    """List the instances that changed recently, with the counts of all instances."""
+    namespace, counts = call.parameters["namespace"], Counter[str]()
+    async for (service, status), count in in_slices(listing.counts.items()):
+        if call.can_read(namespace, service):
+            counts[status] += count
+    recent = in_slices(listing.recent.values())
+    entries = [entry async for _, entry in recent if call.can_read(namespace, entry.record.spec.service)]
+    # The Java client adopts a new application with all its instances, and removes only those that it visits later.
+    entries.sort(key=lambda entry: entry.action == "DELETED")
+    return formats.applications(listing.revision, counts, await _applications(entries, is_xml), is_xml)
+
+
+async def by_vip(field: str, call: Call, listing: Listing, is_xml: bool) -> bytes:
+    """List the instances that have a virtual address in ``field``."""
+    entries = [
+        entry
+        async for entry in in_slices(_readable(call, listing, listing.services))
+        if call.parameters["vip"] in mapping.vips(entry.app, entry.record)[field].split(",")
+    ]
+    return await _list(listing, entries, is_xml)
+
+
+async def application(call: Call, listing: Listing, is_xml: bool) -> bytes:
+    """List the instances of an application."""
+    app = call.parameters["app"].upper()
+    entries = [entry for entry in _readable(call, listing, consul_names.labels(app)) if entry.app == app]
+    if not entries:
+        raise NotFound("no such application")
+    return formats.as_root(b"application", (await _applications(entries, is_xml))[0], is_xml)
+
+
+async def instance(call: Call, listing: Listing, is_xml: bool) -> bytes:
+    """Get an instance by its ID, in the application in the path or else in any."""
+    parameters = call.parameters
+    for service in consul_names.labels(parameters["app"]) if "app" in parameters else listing.services:
+        entry = listing.services.get(service, {}).get(parameters["id"])
+        if entry is not None and call.can_read(parameters["namespace"], service):
+            return formats.as_root(b"instance", entry.encoded(is_xml), is_xml)
+    raise NotFound("no such instance")

@@ -1,0 +1,147 @@
+"""The instances of one namespace as Eureka clients see them, and those that changed recently.
+
+A client does not say what it has. It applies a *delta*, which has everything that changed in the last three minutes,
+and fetches the full list if its counts by status then differ from the server's. Equal counts can hide a missed change,
+so a delta must never omit one. Deltas therefore come from the store's change log, which is the same on every node and
+edge and survives a restart. If that log is too short, as after a restore, every instance counts as changed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from collections import Counter, OrderedDict
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from discovery.api.eureka import formats, mapping
+from discovery.api.request.context import Application
+from discovery.api.request.pagination import in_slices
+from discovery.model import Instance, InstanceRecord
+from discovery.store import Store
+
+DELTA_S: Final = 180.0  # as in Eureka
+_ENTRY_BYTES: Final = 3_000  # with both encodings
+
+
+class Entry(msgspec.Struct, gc=False):
+    """One version of an instance, with its Eureka names. Each encoding is built when it is first needed."""
+
+    record: InstanceRecord
+    app: str
+    id: str
+    status: str
+    ttl_ms: int
+    action: str
+    json: bytes = b""
+    xml: bytes = b""
+
+    def encoded(self, is_xml: bool) -> bytes:
+        """Return the instance as an item of a list."""
+        if is_xml:
+            self.xml = self.xml or self._encode(formats.xml_name)
+            return self.xml
+        self.json = self.json or self._encode(None)
+        return self.json
+
+    def _encode(self, xml_name: Callable[[str], str] | None) -> bytes:
+        document = mapping.document(self.record, self.app, self.id, self.ttl_ms, self.action, xml_name)
+        return formats.instance(document, xml_name is not None)
+
+
+class Listing:
+    """A copy of a namespace that catches up when it is read. Hold ``lock`` to refresh or read it.
+
+    Attributes:
+        services: the entries by service and instance ID.
+        counts: the number of entries by service and status.
+        recent: the entries of a delta by service, application and ID, each with the time of its change; oldest first.
+        revision: the revision of the last change.
+        stamp: is replaced whenever the content of a list or a delta changes.
+    """
+
+    def __init__(self, app: Application, namespace: str) -> None:
+        self._app: Final[Application] = weakref.proxy(app)
+        self._namespace: Final = namespace
+        self._source: tuple[weakref.ref[Store], str] | None = None
+        self._seen = 0  # the store's revision at the last refresh
+        self.lock: Final = asyncio.Lock()
+        self.services: Final[dict[str, dict[str, Entry]]] = {}
+        self.counts: Final[Counter[tuple[str, str]]] = Counter()
+        self.recent: Final[OrderedDict[tuple[str, str, str], tuple[float, Entry]]] = OrderedDict()
+        self.revision = 0
+        self.stamp = object()
+        self.size = _ENTRY_BYTES
+
+    async def refresh(self, now_s: float) -> None:
+        """Catch up with the store, at a cost that depends on what has changed."""
+        store = self._app.registry.store
+        source, revision, log_ms = (weakref.ref(store), store.history), store.revision, store.time_ms
+        is_continued = source == self._source and self._seen >= store.floor
+        groups = store.changes_since(self._seen if is_continued else store.floor)
+
+        def changed_s(time_ms: int) -> float:
+            return now_s - (log_ms - time_ms) / 1000  # never too early, because log time stands still between writes
+
+        self._source = None  # until this has finished, in case it is cancelled
+        if not is_continued:
+            await self._rescan(store, changed_s(groups[0].time_ms) if groups else now_s)
+        async for group in in_slices(groups):
+            for change in group.changes:
+                if change.resource == "instance" and change.namespace == self._namespace:
+                    record = change.record if isinstance(change.record, InstanceRecord) else None
+                    self._replace(change.service, change.name, record, changed_s(group.time_ms))
+                    self.revision = max(self.revision, group.revision)
+        self._source, self._seen = source, revision
+        while self.recent and next(iter(self.recent.values()))[0] < now_s - DELTA_S:
+            self.recent.popitem(last=False)
+            self.stamp = object()
+
+    async def _rescan(self, store: Store, changed_s: float) -> None:
+        """Load every instance. What happened before the change log begins is unknown, so all count as changed then."""
+        records: dict[tuple[str, str], InstanceRecord | None]
+        records = {(service, id): None for service, entries in self.services.items() for id in entries}
+        for service in store.services(self._namespace):
+            records |= {(service, id): record for id, record in store.instances(self._namespace, service).items()}
+        self.revision, self.stamp = store.floor, object()
+        async for (service, id), record in in_slices(records.items()):
+            self._replace(service, id, record, changed_s)
+
+    def _replace(self, service: str, id: str, record: InstanceRecord | None, changed_s: float) -> None:
+        entries = self.services.setdefault(service, {})
+        old = entries.pop(id, None)
+        if old is not None:
+            self._count(old, -1)
+        elif record is None:  # it was registered before the change log begins, and only its names matter
+            old = self._entry(InstanceRecord(Instance(self._namespace, service, id, ("127.0.0.1",)), 0, 0, 0, 0))
+        if old is not None:  # a new entry with the same Eureka names replaces this
+            self._note(Entry(old.record, old.app, old.id, old.status, old.ttl_ms, "DELETED"), changed_s)
+        if record is not None:
+            new = entries[id] = self._entry(record)
+            self._count(new, 1)
+            self._note(new, changed_s)
+        if not entries:
+            del self.services[service]
+
+    def _entry(self, record: InstanceRecord) -> Entry:
+        spec, meta = record.spec, dict(record.spec.meta)
+        consul = self._app.consul_view(spec) if "-" in spec.service else None  # only a label with a digest needs it
+        app, id = mapping.names(spec, meta, consul.name if consul else "")
+        lease = self._app.registry.store.brief_lease(record.lease)
+        action = "ADDED" if record.version == 1 else "MODIFIED"
+        return Entry(record, app, id, mapping.shown_status(spec, meta), lease.ttl_ms if lease else 0, action)
+
+    def _count(self, entry: Entry, step: int) -> None:
+        key = (entry.record.spec.service, entry.status)
+        self.counts[key] += step
+        self.size += step * _ENTRY_BYTES
+        if not self.counts[key]:
+            del self.counts[key]
+
+    def _note(self, entry: Entry, changed_s: float) -> None:
+        key = (entry.record.spec.service, entry.app, entry.id)
+        earlier_s, _ = self.recent.pop(key, (changed_s, None))
+        self.recent[key] = (max(changed_s, earlier_s), entry)
+        self.stamp = object()

@@ -1,0 +1,208 @@
+"""Route table of the Eureka API, and its writes.
+
+:func:`translated` gives each request the path parameters of the native API. An edge's forwarding and an agent's record
+of its local clients then treat it like a native request.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from functools import partial
+from typing import Final
+from urllib.parse import parse_qsl
+
+from aiohttp import hdrs, web
+from msgspec.structs import replace
+
+from discovery import limits, validation
+from discovery.access.acl import AccessTarget
+from discovery.api.agents import instance_status
+from discovery.api.eureka import fetches, formats, mapping
+from discovery.api.handlers import instances
+from discovery.api.http.body import read_body
+from discovery.api.request.context import Call
+from discovery.api.request.router import Endpoint, Route
+from discovery.api.schema import codec, requests
+from discovery.command import Command, Deregister, Register, SetStatus, Written
+from discovery.errors import Conflict, NotFound, PreconditionFailed, Unavailable
+from discovery.keys import consul_names
+from discovery.model import InstanceRecord
+
+PREFIX: Final = "/eureka/"
+_BASES: Final = (PREFIX, PREFIX + "v2/", PREFIX + "namespaces/{namespace}/")
+_LOST_LEASE: Final = 1  # a drain outlasts a lease only for a registration that names one, and any will do
+_METADATA_ATTEMPTS: Final = 5
+
+Handler = Callable[[Call], Awaitable[web.StreamResponse]]
+
+
+def _location(call: Call) -> tuple[str, str, str]:
+    return call.parameters["namespace"], call.parameters["service"], call.parameters["id"]
+
+
+def _query(call: Call) -> dict[str, str]:
+    return dict(parse_qsl(call.raw_query, keep_blank_values=True))
+
+
+def _registration(call: Call) -> mapping.Registration:
+    is_xml = "xml" in call.request.headers.get(hdrs.CONTENT_TYPE, "")
+    document = formats.parse_xml(call.body) if is_xml else codec.decode_json(call.body)
+    return mapping.registration(call.parameters["app"], document)
+
+
+async def _apply(call: Call, command: Command) -> Written:
+    result = await call.write(command)
+    await call.registry.visible(result)
+    return result
+
+
+async def _current(call: Call) -> InstanceRecord:
+    await call.registry.barrier()
+    record = call.store.instance(*_location(call))
+    if record is None:
+        raise NotFound("no such instance")
+    return record
+
+
+async def register(call: Call) -> web.StreamResponse:
+    """Register an instance. The client counts as the holder of its lease, so an operator's drain stays."""
+    _, body, is_drained = _registration(call)
+    registration = requests.decoded_registration(*_location(call), body, lambda: call.caller)
+    await call.registry.barrier()
+    record = call.store.instance(*_location(call))
+    command = await instances.register_command(call, registration, (record and record.lease) or _LOST_LEASE, None)
+    if record is not None and record.lease and mapping.DIRTY in (stored := dict(record.spec.meta)):
+        meta = body["meta"]
+        if 0 < mapping.dirty_ms(meta) < mapping.dirty_ms(stored):  # a later registration has overtaken this one
+            command = replace(command, instance=record.spec, status_given=False)
+        elif meta | {mapping.DIRTY: stored[mapping.DIRTY]} == stored:  # a new timestamp alone must wake no watcher
+            command = replace(command, instance=replace(command.instance, meta=record.spec.meta))
+    if is_drained and (record is None or call.store.drain(record.spec) is None):
+        await call.write(replace(command, instance=replace(command.instance, status="draining")))  # never in DNS
+        await _apply(call, SetStatus(*_location(call), "draining"))
+    else:
+        await _apply(call, command)
+    return call.app.respond(204, None, "")
+
+
+async def heartbeat(call: Call) -> web.StreamResponse:
+    """Renew the lease of an instance. A 404 makes the client register again."""
+    query = _query(call)
+    dirty_ms = mapping.number("lastDirtyTimestamp", query.get("lastDirtyTimestamp"))
+    if (await call.registry.heartbeat([(*_location(call), 0)])).missing:
+        raise NotFound("no such instance")
+    if (record := call.store.instance(*_location(call))) is not None:
+        meta = dict(record.spec.meta)
+        known = (None, mapping.reported_status(meta), mapping.shown_status(record.spec, meta))
+        if mapping.DIRTY not in meta or (dirty_ms > mapping.dirty_ms(meta) and query.get("status") not in known):
+            raise NotFound("the client's latest registration is missing")
+    return call.app.respond(200, None, "")
+
+
+async def cancel(call: Call) -> web.StreamResponse:
+    """Deregister an instance."""
+    if not (await _apply(call, Deregister(*_location(call)))).deleted:
+        raise NotFound("no such instance")
+    return call.app.respond(200, None, "")
+
+
+async def override(call: Call) -> web.StreamResponse:
+    """Set the status as an operator: ``UP`` ends a drain, and any other status starts one."""
+    is_up = mapping.status_name("value", _query(call).get("value", "")) == "UP"
+    return await _set_status(call, SetStatus(*_location(call), "ready" if is_up else "draining"))
+
+
+async def end_override(call: Call) -> web.StreamResponse:
+    """Return to the status that the instance's own client has reported."""
+    record = await _current(call)
+    meta, command = dict(record.spec.meta), SetStatus(*_location(call), "ready")
+    if mapping.DIRTY in meta and call.store.drain(record.spec) is None:
+        command = replace(command, status=mapping.STATUSES[mapping.reported_status(meta)], holder=record.lease)
+    return await _set_status(call, command)
+
+
+async def _set_status(call: Call, command: SetStatus) -> web.StreamResponse:
+    await call.registry.visible(await instance_status.set_status(call, command))
+    return call.app.respond(200, None, "")
+
+
+async def update_metadata(call: Call) -> web.StreamResponse:
+    """Add the query's pairs to the metadata, until the instance's client registers it again."""
+    pairs = mapping.user_meta(_query(call))
+    for _ in range(_METADATA_ATTEMPTS):
+        record = await _current(call)
+        meta = dict(record.spec.meta)
+        if mapping.DIRTY not in meta or record.spec.is_mirrored:
+            raise Conflict("this instance was not registered by a Eureka client: change its metadata at its source")
+        spec = replace(record.spec, meta=tuple(sorted((meta | pairs).items())))
+        codec.reject_all(validation.meta(spec.meta))
+        lease = record.lease
+        command = Register(spec, False, None, True, join=lease, holder=lease, new_lease=0)
+        try:
+            await _apply(call, replace(command, if_revision=record.mod_revision))
+        except PreconditionFailed:
+            continue
+        return call.app.respond(200, None, "")
+    raise Unavailable("the instance keeps changing, and its metadata was not updated; retry")
+
+
+def _read(build: fetches.Build) -> Endpoint:
+    return Endpoint(partial(fetches.respond, build), "plain", permission="read", scope="each")
+
+
+def _write(handler: Handler) -> Endpoint:
+    return Endpoint(handler, "plain", permission="register", scope="each")
+
+
+_PATHS: Final = (
+    ("apps", "apps", {"GET": _read(fetches.everything)}),
+    ("apps", "apps/", {"GET": _read(fetches.everything)}),
+    ("delta", "apps/delta", {"GET": _read(fetches.delta)}),
+    ("app", "apps/{app}", {"GET": _read(fetches.application), "POST": _write(register)}),
+    (
+        "instance",
+        "apps/{app}/{id}",
+        {"GET": _read(fetches.instance), "PUT": _write(heartbeat), "DELETE": _write(cancel)},
+    ),
+    ("status", "apps/{app}/{id}/status", {"PUT": _write(override), "DELETE": _write(end_override)}),
+    ("metadata", "apps/{app}/{id}/metadata", {"PUT": _write(update_metadata)}),
+    ("instances", "instances/{id}", {"GET": _read(fetches.instance)}),
+    ("vips", "vips/{vip}", {"GET": _read(partial(fetches.by_vip, "vipAddress"))}),
+    ("svips", "svips/{vip}", {"GET": _read(partial(fetches.by_vip, "secureVipAddress"))}),
+)
+ROUTES: Final = tuple(
+    Route(f"eureka_{name}", base + path, methods) for base in _BASES for name, path, methods in _PATHS
+)
+"""The server must pass these through :func:`translated`, which also authorizes the writes."""
+
+
+def translated(all_routes: Iterable[Route]) -> Iterator[Route]:
+    """Yield the routes, with the outermost wrapper around the handlers of the Eureka API."""
+    for route in all_routes:
+        if route.pattern.startswith(PREFIX):
+            methods = route.methods.items()
+            wrapped = {name: replace(each, handler=partial(_handle, each.handler)) for name, each in methods}
+            yield replace(route, methods=wrapped)
+        else:
+            yield route
+
+
+async def _handle(handler: Handler, call: Call) -> web.StreamResponse:
+    """Translate the names in a request, authorize it if it writes, and run its handler."""
+    parameters = call.parameters
+    namespace = parameters["namespace"] = requests.name("namespace", parameters.get("namespace", "default"))
+    if "id" in parameters:
+        parameters["id"] = consul_names.plain_id(parameters["id"])
+    if call.request.method not in ("GET", "HEAD"):
+        parameters["service"] = mapping.service_of(parameters["app"])
+        call.require("register", AccessTarget(namespace, parameters["service"]))
+        call.body = await read_body(call.app.bodies, call.request, limits.HTTP_BODY_BYTES_MAX)
+        if "id" not in parameters:
+            parameters["id"] = _registration(call).id
+    try:
+        response = await handler(call)
+    except NotFound:
+        return call.app.respond(404, None, "")  # Spring would try to parse a body as an instance
+    if response.status == 404 and isinstance(response, web.Response) and response.body:
+        raise Unavailable("the node behind this edge has no Eureka API: upgrade all nodes to release 0.9.0 or later")
+    return response
