@@ -43,7 +43,7 @@ class _Caches:
     """The caches of a node or edge."""
 
     def __init__(self) -> None:
-        self._listings: Final = SizedCache[str, Listing](limits.EUREKA_LISTINGS_BYTES_MAX, copies=2)
+        self._listings: Final = SizedCache[str, Listing](limits.EUREKA_NAMESPACES_MAX)
         self._responses: Final = SizedCache[object, _Cached](limits.EUREKA_RESPONSES_BYTES_MAX, copies=4)
         self._compressor: Final = Compressor()
 
@@ -56,7 +56,7 @@ class _Caches:
         is_xml = "json" not in request.headers.get(hdrs.ACCEPT, "")
         key = (build, *call.parameters.values(), view, is_xml, request.method == "GET" and accepts_gzip(request))
         listing = self._listings.get(namespace) or Listing(call.app, namespace)
-        self._listings.put(namespace, listing, listing.size)
+        self._listings.put(namespace, listing, 1)  # together they are bounded by the number of instances
         async with listing.lock:  # identical requests wait for the first, and find its response
             await listing.refresh(time.monotonic())
             cached = self._responses.get(key)

@@ -2,8 +2,9 @@
 
 A client does not say what it has. It applies a *delta*, which has everything that changed in the last three minutes,
 and fetches the full list if its counts by status then differ from the server's. Equal counts can hide a missed change,
-so a delta must never omit one. Deltas therefore come from the store's change log, which is the same on every node and
-edge and survives a restart. If that log is too short, as after a restore, every instance counts as changed.
+so a delta must never omit one. The three minutes therefore start when this listing learns of a change, because its
+clients cannot have known it earlier. After a restart or a restore, nothing is known about what they have. Every
+instance then counts as changed, and so does every removal in the store's change log.
 """
 
 from __future__ import annotations
@@ -23,7 +24,6 @@ from discovery.model import Instance, InstanceRecord
 from discovery.store import Store
 
 DELTA_S: Final = 180.0  # as in Eureka
-_ENTRY_BYTES: Final = 3_000  # with both encodings
 
 
 class Entry(msgspec.Struct, gc=False):
@@ -73,26 +73,21 @@ class Listing:
         self.recent: Final[OrderedDict[tuple[str, str, str], tuple[float, Entry]]] = OrderedDict()
         self.revision = 0
         self.stamp = object()
-        self.size = _ENTRY_BYTES
 
     async def refresh(self, now_s: float) -> None:
         """Catch up with the store, at a cost that depends on what has changed."""
         store = self._app.registry.store
-        source, revision, log_ms = (weakref.ref(store), store.history), store.revision, store.time_ms
+        source, revision = (weakref.ref(store), store.history), store.revision
         is_continued = source == self._source and self._seen >= store.floor
         groups = store.changes_since(self._seen if is_continued else store.floor)
-
-        def changed_s(time_ms: int) -> float:
-            return now_s - (log_ms - time_ms) / 1000  # never too early, because log time stands still between writes
-
         self._source = None  # until this has finished, in case it is cancelled
         if not is_continued:
-            await self._rescan(store, changed_s(groups[0].time_ms) if groups else now_s)
+            await self._rescan(store, now_s)
         async for group in in_slices(groups):
             for change in group.changes:
                 if change.resource == "instance" and change.namespace == self._namespace:
                     record = change.record if isinstance(change.record, InstanceRecord) else None
-                    self._replace(change.service, change.name, record, changed_s(group.time_ms))
+                    self._replace(change.service, change.name, record, now_s)
                     self.revision = max(self.revision, group.revision)
         self._source, self._seen = source, revision
         while self.recent and next(iter(self.recent.values()))[0] < now_s - DELTA_S:
@@ -100,7 +95,7 @@ class Listing:
             self.stamp = object()
 
     async def _rescan(self, store: Store, changed_s: float) -> None:
-        """Load every instance. What happened before the change log begins is unknown, so all count as changed then."""
+        """Load every instance, and remove those that the store no longer has."""
         records: dict[tuple[str, str], InstanceRecord | None]
         records = {(service, id): None for service, entries in self.services.items() for id in entries}
         for service in store.services(self._namespace):
@@ -136,12 +131,11 @@ class Listing:
     def _count(self, entry: Entry, step: int) -> None:
         key = (entry.record.spec.service, entry.status)
         self.counts[key] += step
-        self.size += step * _ENTRY_BYTES
         if not self.counts[key]:
             del self.counts[key]
 
     def _note(self, entry: Entry, changed_s: float) -> None:
         key = (entry.record.spec.service, entry.app, entry.id)
-        earlier_s, _ = self.recent.pop(key, (changed_s, None))
-        self.recent[key] = (max(changed_s, earlier_s), entry)
+        self.recent[key] = (changed_s, entry)
+        self.recent.move_to_end(key)
         self.stamp = object()

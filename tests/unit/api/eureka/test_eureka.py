@@ -390,16 +390,16 @@ async def test_delta_lists_deletions_last(client):
     assert [item["actionType"] for item in (await fetch(client, "apps/delta"))[1].values()] == ["ADDED", "DELETED"]
 
 
-async def test_delta_of_restarted_node_has_a_replacement(client, registry, pass_time):
-    await register(client, "old")
+async def test_delta_has_a_replacement_from_a_long_outage(client, registry, pass_time):
     await register(client, "my id", "A.B")
     _, known = await fetch(client)
-    pass_time(listing.DELTA_S + 1)
     await client.request("DELETE", "/eureka/apps/A.B/my%20id")
     await register(client, "new")
+    pass_time(listing.DELTA_S + 1)
+    await register(client, "later")
+    await apply_delta(client, dict(known))
     registry.store = Store.load(registry.store.snapshot().chunks())
     async with serving(registry) as restarted:
-        assert ("ORDERS", "old") not in (await fetch(restarted, "apps/delta"))[1]
         await apply_delta(restarted, known)
 
 
