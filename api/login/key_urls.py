@@ -27,9 +27,9 @@ MAX_AGE_S: Final = 300.0  # so that a key that the issuer withdraws stops workin
 
 async def fetch(issuer: Issuer) -> str:
     """Return the keys at an issuer's URL. Raises ValueError with the reason."""
-    body = b""
+    body, ca = b"", issuer.keys_ca.encode("ascii", "ignore").decode()  # ssl rejects other characters, even in comments
     try:
-        context = await asyncio.to_thread(ssl.create_default_context, cadata=issuer.keys_ca or None)
+        context = await asyncio.to_thread(ssl.create_default_context, cadata=ca if issuer.keys_ca else None)
         async with (
             asyncio.timeout(TIMEOUT_S),
             aiohttp.ClientSession() as session,

@@ -404,6 +404,13 @@ async def test_new_key_is_fetched_when_a_jwt_needs_it(node, operator, key_server
     assert (await log_in(node)).status == 401
 
 
+async def test_ca_file_may_have_comments_in_any_script(operator, key_server):
+    settings = key_server.settings | {
+        "keys_ca": f"# F\u0151tan\u00fas\u00edtv\u00e1ny\n{key_server.settings['keys_ca']}"
+    }
+    assert (await trust(operator, **settings)).status == 200
+
+
 async def test_withdrawn_key_stops_working(node, operator, key_server, monkeypatch):
     await trust(operator, **key_server.settings)
     assert (await log_in(node)).status == 200
