@@ -29,7 +29,7 @@ install = PYTHONSAFEPATH= $(if $(HAVE_UV),uv pip install --python $(1)/bin/pytho
 
 SEEDS ?= 1..200
 PARTS ?= $(LONG_PARTS)
-BENCHMARKS ?= consul http xds mesh calls slow_disk dns scale agents sync
+BENCHMARKS ?= consul http xds mesh calls slow_disk eureka dns scale agents sync
 SOAK_MINUTES ?= 120
 PROCFILE ?= Procfile
 # pytest-xdist workers. Tests that start processes mostly wait, so they get more workers than there are cores.

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from discovery.api.consul.routes import ROUTES as CONSUL_ROUTES
+from discovery.api.eureka.routes import ROUTES as EUREKA_ROUTES
 from discovery.api.login.consul import ROUTES as LOGIN_ROUTES
 from discovery.api.request.router import Route
 from discovery.api.routes import ROUTES
@@ -30,7 +31,7 @@ def _listing(routes: Iterable[Route]) -> str:
 
 def with_routes(page: str) -> str:
     """Return the page with the current routes after its marker."""
-    apis = {"Native API": ROUTES, "Consul API": (*CONSUL_ROUTES, *LOGIN_ROUTES)}
+    apis = {"Native API": ROUTES, "Consul API": (*CONSUL_ROUTES, *LOGIN_ROUTES), "Eureka API": EUREKA_ROUTES}
     sections = (f"\n## {title}\n\n```\n{_listing(routes)}\n```\n" for title, routes in apis.items())
     return page[: page.index(_MARKER)] + _MARKER + "".join(sections)
 
