@@ -1,9 +1,10 @@
-"""Count the calls that fail when a provider is killed, frozen or deployed, beside Consul. Run by ``make bench``.
+"""Count the calls that fail when a provider is killed, frozen or deployed, beside Consul and Eureka.
 
-docs/internals/benchmarks.md describes the method.
+``make bench`` runs it. docs/internals/benchmarks.md describes the method.
 
-    bench_calls.py                              run everything (about 7 minutes) and print the tables
+    bench_calls.py                              run everything (about 14 minutes) and print the tables
     bench_calls.py Killed                       run only the events with these prefixes
+    bench_calls.py Eureka                       run only the Spring applications, which have their own table
     bench_calls.py --page docs/performance.md   also put the headline rows on that page
 """
 
@@ -21,10 +22,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from harness.bench import steady_calls
+from harness.bench import eureka_calls, steady_calls
 from harness.bench.consul_run import DRAIN_S, TTL_S
 from harness.bench.report import Report
-from harness.bench.runner import parse_options, program_version, progress, publishing
+from harness.bench.runner import Options, parse_options, program_version, progress, publishing
 from harness.bench.steady_calls import CONSUL_HTTP_PORT, CONSUL_URL, WAYS, Outcome
 from harness.cluster.mesh import TIMEOUT_S, Mesh, descendants, mesh_cluster
 from harness.cluster.processes import children
@@ -148,18 +149,22 @@ class Damage(NamedTuple):
     last_s: float
 
 
+def damage_to(calls: list[Outcome], started: float) -> Damage:
+    """Return the damage to the calls that followed an event. Exits if the caller could not keep its rate."""
+    if (late_s := max(call.late_s for call in calls)) > LATE_MAX_S:
+        raise SystemExit(f"cannot keep the rate: a call started {late_s:.1f} s late; use a machine that is idle")
+    failed = [call.started - started for call in calls if not call.provider]
+    return Damage(len(calls), len(failed), max(failed, default=0.0))
+
+
 def measure(traffic: Traffic, event: str, victim: Provider) -> dict[str, Damage]:
     """Cause an event, and return its damage to each way of calling."""
     started = time.monotonic()
     EVENTS[event](traffic, victim)
     time.sleep(SETTLE_S)
     outcomes, damages = traffic.since(started), {}
-    if (late_s := max(outcome.late_s for outcome in outcomes)) > LATE_MAX_S:
-        raise SystemExit(f"cannot keep the rate: a call started {late_s:.1f} s late; use a machine that is idle")
     for way in WAYS:
-        calls = [outcome for outcome in outcomes if outcome.way == way]
-        failed = [outcome.started - started for outcome in calls if not outcome.provider]
-        damages[way] = Damage(len(calls), len(failed), max(failed, default=0.0))
+        damages[way] = damage_to([outcome for outcome in outcomes if outcome.way == way], started)
         progress(f"{event} {victim.host.name}", f"{way}: {damages[way]}")
     return damages
 
@@ -210,8 +215,7 @@ def start_callers(mesh: Mesh) -> Path:
     return log
 
 
-def main() -> None:
-    options = parse_options("The benchmark of failed calls.", EVENTS)
+def compare_with_consul(options: Options) -> None:
     versions = (("consul", "version"), ("envoy", "--version"))
     report = Report(program_version(require_client(name), flag) for name, flag in versions)
     with (
@@ -235,6 +239,28 @@ def main() -> None:
                 cells[way][event] = summary([damages[way] for damages in rounds])
         for row in cells.values():
             report.headline(row)
+
+
+def compare_with_eureka(options: Options) -> None:
+    report = Report([eureka_calls.server_version()])
+    with publishing("spring", report, options.page), tempfile.TemporaryDirectory() as folder:
+        outcomes = eureka_calls.measure(Path(folder))
+        report.table("Spring", "registry", "event", "calls", "failed", "seconds until the last one")
+        for registry, label in ((eureka_calls.OURS, "Spring"), (eureka_calls.THEIRS, f"{report.programs[0]}: Spring")):
+            row = {"Caller": f"{label} `@LoadBalanced`"}
+            for event in EVENTS:
+                damage = damage_to(outcomes[registry, event], 0.0)
+                report.row("Spring", registry, event, f"{damage.calls:,}", str(damage.failed), f"{damage.last_s:.1f}")
+                row[event] = summary([damage])
+            report.headline(row)
+
+
+def main() -> None:
+    options = parse_options("The benchmark of failed calls.", [*EVENTS, "Eureka"])
+    if any(map(options.selects, EVENTS)):
+        compare_with_consul(options)
+    if options.selects("Eureka"):
+        compare_with_eureka(options)
 
 
 if __name__ == "__main__":

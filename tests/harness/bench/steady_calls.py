@@ -1,7 +1,7 @@
 """Call a service at a steady rate, and print a line for each call that ends.
 
-``python -m harness.bench.steady_calls WAY`` runs on the caller's machine until it is killed. A call starts when it is
-due, even if earlier ones hang, as the requests of independent users do.
+``python -m harness.bench.steady_calls WAY`` runs on the caller's machine until it is killed. ``WAY`` is a key of
+:data:`WAYS`, or a URL. A call starts when it is due, even if earlier ones hang, as independent users' requests do.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ async def _measure(way: str, send: Send, method: str, due: float) -> None:
 async def _main(way: str) -> None:
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(100))
     async with contextlib.AsyncExitStack() as stack, asyncio.TaskGroup() as calls:
-        send, due = await _sender(WAYS[way], stack), time.monotonic()
+        send, due = await _sender(WAYS.get(way, way), stack), time.monotonic()
         for method in itertools.cycle(("GET", "POST")):
             due += 1 / CALLS_PER_S
             await asyncio.sleep(due - time.monotonic())

@@ -110,6 +110,6 @@ def test_results_replace_only_those_of_the_same_benchmark() -> None:
 
 def test_performance_page_has_the_markers_of_every_benchmark() -> None:
     scripts = (ROOT / "tests/bench").glob("bench_*.py")
-    benchmarks = [re.findall(r'publishing\("([^"]+)"', script.read_text())[0] for script in scripts]
+    benchmarks = [name for script in scripts for name in re.findall(r'publishing\("([^"]+)"', script.read_text())]
     assert sorted(re.findall(r"<!-- (.+) results begin -->", PAGE.read_text())) == sorted(benchmarks)
     assert all("new results" in insert_results(PAGE.read_text(), name, "new results") for name in benchmarks)

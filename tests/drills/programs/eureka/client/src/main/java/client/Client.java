@@ -6,6 +6,7 @@ import java.time.Duration;
 import java.util.List;
 import org.springframework.boot.SpringApplication;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
+import org.springframework.boot.http.client.ClientHttpRequestFactoryBuilder;
 import org.springframework.boot.web.client.RestTemplateBuilder;
 import org.springframework.cloud.client.discovery.DiscoveryClient;
 import org.springframework.cloud.client.loadbalancer.LoadBalanced;
@@ -26,7 +27,8 @@ public class Client {
     @Bean
     @LoadBalanced
     RestTemplate restTemplate(RestTemplateBuilder builder) {
-        return builder.connectTimeout(TIMEOUT).readTimeout(TIMEOUT).build();
+        // With a bounded pool of connections, calls to a frozen provider would queue until they hold every thread.
+        return builder.requestFactoryBuilder(ClientHttpRequestFactoryBuilder.simple()).connectTimeout(TIMEOUT).readTimeout(TIMEOUT).build();
     }
 
     @RestController

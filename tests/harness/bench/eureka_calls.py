@@ -1,0 +1,155 @@
+"""The calls of Spring applications after a provider is killed, frozen or deployed, with discovery and with Eureka.
+
+At the default settings, an event takes minutes to settle. Each therefore has its own service, and all happen at once.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import re
+import signal
+import sys
+import threading
+import time
+import zipfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import requests
+
+from harness.bench.runner import progress
+from harness.bench.steady_calls import Outcome
+from harness.cluster.mesh import Mesh, inside, mesh_cluster
+from harness.cluster.requirements import require_client
+from harness.cluster.setup_hosts import Machine
+from harness.eureka.differential import registration
+from harness.eureka.programs import SERVER_PORT, START_S, Program, eureka_server, name_hosts, spring_app
+from harness.waiting import eventually
+
+OURS, THEIRS = "discovery", "Eureka"
+EVENTS: Final = ("Killed", "Frozen", "Deployed")
+PORTS: Final = {case: port for port, case in enumerate(itertools.product((OURS, THEIRS), EVENTS), 8080)}
+CALLER_PORTS: Final = {OURS: 9000, THEIRS: 9001}
+BYSTANDERS: Final = 100
+HEARTBEAT_S: Final = 30
+CACHES_S: Final = 95  # Eureka's responses, the client's registry and the load balancer's list
+EVENT_MAX_S: Final = 2 * 90 + 60 + CACHES_S + 15  # Eureka evicts after twice the lease, once a minute
+QUIET_S: Final = 8
+Case = tuple[str, str]
+"""A registry and an event."""
+
+
+def server_version() -> str:
+    """Return the name and version of the Eureka server."""
+    with zipfile.ZipFile(require_client("eureka-server.jar")) as jar:
+        [version] = re.findall(r"eureka-core-([\d.]+)\.jar", " ".join(jar.namelist()))
+    return f"Eureka {version}"
+
+
+@contextlib.contextmanager
+def _bystanders(host: Machine, urls: list[str]) -> Iterator[None]:
+    """Keep other instances registered. Without them, Eureka's self-preservation would never evict the victims."""
+    done = threading.Event()
+
+    def renew() -> None:
+        due = time.monotonic()
+        for number in itertools.cycle(range(1, BYSTANDERS + 1)):
+            body = registration(number)
+            for url in urls:
+                if not requests.put(f"{url}apps/ORDERS/{body['instance']['instanceId']}", timeout=60).ok:
+                    requests.post(f"{url}apps/ORDERS", json=body, timeout=60).raise_for_status()
+            due += HEARTBEAT_S / BYSTANDERS
+            if done.wait(due - time.monotonic()):
+                return
+
+    thread = threading.Thread(target=renew)
+    with inside(host):
+        thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
+
+
+class _Site:
+    """Three providers for each case on the first three edges, and a caller for each registry on the last."""
+
+    def __init__(self, mesh: Mesh) -> None:
+        *self._hosts, self.home = mesh.edges
+        token = mesh.token("register:default").read_text().strip()
+        self.urls = {
+            OURS: f"http://eureka:{token}@localhost:8500/eureka/",
+            THEIRS: f"http://{mesh.spares[0].address}:{SERVER_PORT}/eureka/",
+        }
+        self._log = mesh.folder / "calls"
+        self._ways = {f"http://{self.home.address}:{CALLER_PORTS[r]}/call/{e.lower()}": (r, e) for r, e in PORTS}
+        self._providers: dict[Case, list[Program]] = {}
+
+    def _provider(self, case: Case, host: Machine) -> Program:
+        return spring_app(host, case[1].lower(), PORTS[case], self.urls[case[0]])
+
+    def start(self) -> None:
+        """Start all applications, and wait until the steady calls reach every provider and none fails."""
+        for case in PORTS:
+            self._providers[case] = [self._provider(case, host) for host in self._hosts]
+            for provider in self._providers[case]:
+                provider.wait_ready()
+        for registry, port in CALLER_PORTS.items():
+            caller = spring_app(self.home, "caller", port, self.urls[registry]).wait_ready()
+            for event in EVENTS:
+                eventually(lambda: caller.count(event.lower()) == len(self._hosts), START_S, poll_s=0.3)  # noqa: B023
+        self._log.touch()
+        for way in self._ways:
+            self.home.start(f"exec {sys.executable} -m harness.bench.steady_calls {way} >> {self._log}", "callers.log")
+        eventually(self.is_quiet, START_S, "calls without a failure", poll_s=0.3)
+
+    def since(self, started: float) -> dict[Case, list[Outcome]]:
+        """Return the calls that started after this time and have ended. Their times count from it."""
+        found: dict[Case, list[Outcome]] = {case: [] for case in PORTS}
+        for line in self._log.read_text().split("\n")[:-1]:
+            if (outcome := Outcome(*json.loads(line))).started >= started:
+                found[self._ways[outcome.way]].append(outcome._replace(started=outcome.started - started))
+        return found
+
+    def is_quiet(self) -> bool:
+        """Return whether every case has had calls for the last seconds, and none of them failed."""
+        recent = self.since(time.monotonic() - QUIET_S).values()
+        return all(calls and calls[0].started < 1 and all(call.provider for call in calls) for calls in recent)
+
+    def cause_events(self) -> None:
+        """Kill and freeze one provider each for good, and restart the deployed providers in turn."""
+        for registry in self.urls:
+            self._providers[registry, "Killed"][0].send_signal(signal.SIGKILL)
+            self._providers[registry, "Frozen"][0].send_signal(signal.SIGSTOP)
+        deployed = [(registry, "Deployed") for registry in self.urls]
+        for number, host in enumerate(self._hosts):
+            for case in deployed:
+                self._providers[case][number].send_signal(signal.SIGTERM)
+            for case in deployed:
+                self._providers[case][number].wait_stopped()
+                self._providers[case][number] = self._provider(case, host)
+            for case in deployed:
+                self._providers[case][number].wait_ready()
+
+
+def measure(folder: Path) -> dict[Case, list[Outcome]]:
+    """Cause the events, and return the calls from then until none fails, with times that count from the events."""
+    with mesh_cluster(folder, nodes=3, edges=4, spares=1) as mesh:
+        name_hosts([*mesh.edges, *mesh.spares])
+        eureka_server(mesh.spares[0]).wait_ready()
+        site = _Site(mesh)
+        with _bystanders(site.home, list(site.urls.values())):
+            site.start()
+            progress("Eureka", "the calls are steady; causing the events")
+            started = time.monotonic()
+            site.cause_events()
+            time.sleep(CACHES_S)
+            while not site.is_quiet():
+                if time.monotonic() > started + EVENT_MAX_S:
+                    raise SystemExit(f"calls still fail {EVENT_MAX_S} s after the events; use a machine that is idle")
+                time.sleep(QUIET_S / 2)
+            return site.since(started)

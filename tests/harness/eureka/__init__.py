@@ -1,0 +1,1 @@
+"""Eureka's own server and clients, on machines in network namespaces."""
