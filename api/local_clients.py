@@ -323,11 +323,7 @@ async def _heartbeats(host: Host, handler: Handler, call: Call) -> web.StreamRes
     _require_waiting_client(host, call)
     started_s = host.clock()
     try:
-        response = await handler(call)
-        if response.status < 300 and host.is_edge and _is_local(call):
-            for namespace, service, id, _ in instances.read_batch(call.store, call.body)[0]:
-                host.adopt_token(Name.of_instance(namespace, service, id), request_token(call))
-        return response
+        return await handler(call)
     finally:
         if not host.is_settled:
             with contextlib.suppress(InvalidInput):

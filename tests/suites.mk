@@ -17,7 +17,7 @@ ORDERED_FILES := $(SLOW_FILES) $(filter-out $(SLOW_FILES),$(PROCESS_FILES))
 LONG_PARTS := properties fleet hosts maintenance faults load containers engines systemd kubernetes kubelets consul migration grpc mesh calls guides features
 LONG_fleet := $(call files,drills,fleet)
 LONG_hosts := $(call files,drills,agents checks edge_hosts partitioned_hosts restore sites drill*)
-LONG_maintenance := $(call files,drills,client_files host_changes host_identity identities join_renewal rejoin rotation stranded_edges year)
+LONG_maintenance := $(call files,drills,client_files host_changes host_identity identities join_renewal login rejoin rotation stranded_edges year)
 LONG_faults := $(call files,drills,clocks* disk* expiry_bound failover host_faults linearizable membership network_faults power_loss recover* slow_links watches)
 LONG_load := $(call files,drills,edge_load first_use mass_expiry read_storm stall transfer_ttls visibility watch_load) \
 	$(call files,integration,disk_bound dns_floods dns_transfer dns_worker quotas raft*)

@@ -237,7 +237,7 @@ class BaseClient:
         servers = split_servers(servers)
         try:
             settings = profile.resolve(servers, token=token, token_file=token_file, jwt_file=jwt_file, ca_file=ca_file)
-            self._token = settings.credentials(functools.partial(logger.warning, "login: %s"))
+            self._token = settings.credentials(lambda text: logger.warning("login with a JWT: %s", text))
             self._tls_context = functools.cache(functools.partial(client_tls.context, settings.ca_file))
             if settings.ca_file or any(url.startswith("https:") for url in settings.servers):
                 self._tls_context().refresh()

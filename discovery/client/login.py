@@ -134,5 +134,5 @@ def _reason(response: Response) -> str:
     if response.status == HTTPStatus.NOT_FOUND:
         return "this server has no login; upgrade it to release 0.9.0 or newer"
     with contextlib.suppress(ValueError, LookupError, TypeError):
-        return printable(response.json()["detail"])
+        return printable(response.json()["detail"]).removeprefix("cannot log in: ")
     return f"{response.server} responded with status {response.status}"

@@ -14,14 +14,21 @@ import pytest
 from harness.cluster.debian_hosts import OUTSIDE_ADDRESS, OUTSIDE_NAME, Host, code_blocks
 from harness.dev.tree import ROOT
 from harness.kubernetes.kubelets import IMAGE, running_kubernetes
-from harness.waiting import eventually
+from harness.waiting import eventually, throughout
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
 PAGE = "deploy/kubernetes.md"
+LOGIN_GUIDE = "guides/login.md"
+LIFETIME_S = 10
 ZONE = "svc.discovery.internal"
 TIMEOUT_S = 300
 IN_NODE = "kubectl -n discovery exec discovery-0 -- discovery"
+# The hosts have only the image, so the operator's command runs in a node's pod, with a copy of the keys.
+OPERATOR_COMMAND = """discovery() {
+    kubectl -n discovery exec -i discovery-0 -- sh -c 'cd /dev/shm; cat > jwks.json; discovery "$@"' sh "$@" \\
+        --token-file /var/lib/discovery/operator-token < jwks.json
+}"""
 API_SERVICE, API_ADDRESS = "kubernetes.default.svc.cluster.local", "10.96.0.1"
 STEADY_REQUESTS = Path(__file__).with_name("programs") / "steady_requests.py"
 
@@ -110,6 +117,30 @@ def test_cname_loop_through_coredns_ends(k1: Host) -> None:
     assert "status: SERVFAIL" in dig(k1, f"back.default.{ZONE}")
     wait_for_name(k1, f"kubernetes.default.{ZONE}", k1.address)
     assert coredns_queries(k1) - before < 200
+
+
+def test_pod_registers_only_its_own_service_with_its_projected_token(k1: Host) -> None:
+    trust = code_blocks(LOGIN_GUIDE, "Example")[0].replace("--audience", f"--ttl {LIFETIME_S} --audience")
+    k1.output(f"{OPERATOR_COMMAND}\n{trust}")
+    manifest = code_blocks(LOGIN_GUIDE, "Kubernetes", "yaml")[0].replace("image: discovery", f"image: {IMAGE}")
+    k1.output("kubectl create namespace shop; kubectl apply --filename -", manifest)
+    k1.output(f"kubectl -n shop wait --for condition=Ready pod/web --timeout {TIMEOUT_S}s", timeout_s=TIMEOUT_S)
+    pod_address = k1.output("kubectl -n shop get pod web -o jsonpath='{.status.podIP}'")
+    wait_for_name(k1, f"web.shop.{ZONE}", pod_address)
+
+    in_pod = "kubectl -n shop exec web -- discovery"
+    for service in ("shop/payments", "default/web"):
+        refused = k1.shell(f"{in_pod} register {service} --address {pod_address}")
+        assert refused.returncode == 1
+        assert "(403 from" in refused.stderr
+    default_token = "/var/run/secrets/kubernetes.io/serviceaccount/token"
+    assert "audience" in k1.shell(f"{in_pod} whoami --jwt-file {default_token}").stderr.lower()
+
+    throughout(lambda: pod_address in dig(k1, f"web.shop.{ZONE}"), 3 * LIFETIME_S, "the registration")
+    assert k1.output("kubectl -n shop logs web").count("discovery run:") == 1  # "registered as"
+    k1.output("kubectl -n shop delete pod web")
+    assert pod_address not in dig(k1, f"web.shop.{ZONE}")
+    assert "jwt-" not in k1.output(f"{IN_NODE} tokens list --token-file operator-token")
 
 
 def test_rolling_update_fails_no_request(k1: Host) -> None:

@@ -14,16 +14,19 @@ from pathlib import Path
 
 import pytest
 
+from harness.cluster.debian_hosts import code_blocks
 from harness.cluster.dns_query import query_dns
 from harness.cluster.requirements import require_client, require_tool
 from harness.cluster.setup_hosts import Machine, join_commands, machines
 from harness.consul.daemons import Daemon, start_consul, start_edge, stop_joined_edge
 from harness.consul.nomad import Nomad
-from harness.waiting import HOLD_POLL_S, eventually
+from harness.waiting import HOLD_POLL_S, eventually, throughout
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 WAIT_S = 120  # Nomad compares its services with the agent's every 30 s
 SPARE = "--data-dir /var/lib/discovery/spare --http 127.0.0.1:8510 --dns 127.0.0.1:8610"
+LOGIN_GUIDE = "guides/login.md"
+LIFETIME_S = 10
 USUAL = "--http 127.0.0.1:8500 --dns 127.0.0.1:8600"
 
 
@@ -100,6 +103,40 @@ def test_job_at_an_edge_follows_its_check_through_a_cut_and_a_restart(tmp_path: 
             wait_for_dns([node], shop=is_healthy)
         nomad.command("job stop -detach shop")
         eventually(lambda: not json.loads(node.output("discovery instances shop --json"))["instances"], WAIT_S)
+
+
+def login_tokens(node: Machine) -> list[dict]:
+    tokens = json.loads(node.output("discovery tokens list --json"))["tokens"]
+    return [token for token in tokens if token["name"].startswith("jwt-")]
+
+
+def test_job_with_an_identity_logs_in_outlives_the_lifetime_and_logs_out(tmp_path: Path) -> None:
+    require_tool("curl", "curl")
+    with machines(tmp_path, ["n1", "web1"]) as (node, host):
+        host.output(join_commands(node.output("discovery init"))[1])
+        config = code_blocks(LOGIN_GUIDE, "Nomad", "hcl")[0].replace('"1h"', f'"{LIFETIME_S}s"')
+        nomad = Nomad(host, create_token(node), config)
+        trust = f"{code_blocks(LOGIN_GUIDE, 'Nomad')[0].strip()} --ttl {LIFETIME_S}"
+        host.output(f"set -e; export DISCOVERY_TOKEN_FILE={node.folder}/etc/discovery/operator.token\n{trust}")
+
+        nomad.run("shop")
+        wait_for_dns([node], shop=True)
+        (token,) = login_tokens(node)
+        assert token["allow"] == ["register:default/shop"]
+
+        throughout(lambda: resolves(node, "shop"), 2 * LIFETIME_S, "the service")
+        (instance,) = json.loads(node.output("discovery instances shop --json"))["instances"]
+        node.output(f"discovery deregister shop {instance['id']}")
+        wait_for_dns([node], shop=True)  # Nomad registers it again, with the job's token
+        for is_healthy in (False, True):
+            nomad.set_health("shop", is_healthy=is_healthy)
+            wait_for_dns([node], shop=is_healthy)
+        assert [each["name"] for each in login_tokens(node)] == [token["name"]]
+
+        nomad.command("job stop -detach shop")
+        eventually(lambda: not login_tokens(node), WAIT_S, "the logout")
+        eventually(lambda: not json.loads(node.output("discovery instances shop --json"))["instances"], WAIT_S)
+        assert not re.findall(r".*\[(?:WARN|ERROR)\].*consul.*", nomad.log())
 
 
 def test_tasks_keep_their_checks_through_a_handover_and_back(tmp_path: Path) -> None:

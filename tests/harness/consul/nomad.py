@@ -75,14 +75,17 @@ class Nomad:
 
     Args:
         consul_token: the token for the agent on port 8500.
+        config: more configuration.
     """
 
-    def __init__(self, machine: Machine, consul_token: str) -> None:
+    def __init__(self, machine: Machine, consul_token: str, config: str = "") -> None:
         self._machine = machine
         self._program = require_client("nomad")
         (machine.folder / "lib/healthy").mkdir()
         (machine.folder / "home/nomad.hcl").write_text(_CONFIG)
-        machine.start(f"CONSUL_HTTP_TOKEN={consul_token} exec {self._program} agent -config nomad.hcl", "nomad.log")
+        (machine.folder / "home/more.hcl").write_text(config)
+        files = "-config nomad.hcl -config more.hcl" if config else "-config nomad.hcl"
+        machine.start(f"CONSUL_HTTP_TOKEN={consul_token} exec {self._program} agent {files}", "nomad.log")
         eventually(lambda: self.node()["Status"] == "ready", TIMEOUT_S, "the start of Nomad")
 
     def command(self, arguments: str) -> str:
