@@ -75,6 +75,7 @@ _NOSNIFF: Final = istr("X-Content-Type-Options")
 _CSP: Final = istr("Content-Security-Policy")
 _ABSOLUTE: Final = re.compile(r"https?://([^/?#]*)(.*)", re.IGNORECASE)
 _API_PREFIXES: Final = ("/api/v1/", consul.PREFIX, eureka.PREFIX)
+_SERIALIZED: Final = (consul.PREFIX, eureka.PREFIX)  # the native handlers serialize their own responses
 _VERSIONS: Final = (HttpVersion11, HttpVersion10)
 _ELECTION_MS: Final = 500
 _CONSISTENCY: Final = frozenset({"consistency"})
@@ -262,8 +263,7 @@ class App:
         endpoint = route.methods.get("GET" if method == "HEAD" else method)
         if endpoint is None or (endpoint.kind == "stream" and method == "HEAD"):
             return self._other_method(request, route)
-        is_consul = route.pattern.startswith(consul.PREFIX)
-        if is_consul:  # before an edge forwards the request, or an agent accepts it without a quorum
+        if route.pattern.startswith(consul.PREFIX):  # before an edge forwards it, or an agent accepts it alone
             consul.check_supported(route.pattern, query, request.headers)
         if self.registry.removal and route.pattern.startswith(_API_PREFIXES):
             raise Unavailable(self.registry.removal)
@@ -309,7 +309,7 @@ class App:
             self.member_news.add(request, call.access, response)
         if endpoint.permission == "read" and method != "HEAD" and is_large(response):
             return await self.transfers.send(request, response)
-        return self._serialized(request, response) if is_consul else response
+        return self._serialized(request, response) if route.pattern.startswith(_SERIALIZED) else response
 
     def _serialized(self, request: web.BaseRequest, response: web.StreamResponse) -> web.StreamResponse:
         """Serialize a small 200 response, which is cheaper than letting aiohttp send it. Return any other as it is."""

@@ -24,7 +24,7 @@ from discovery.registry.sized_cache import SizedCache
 
 XML: Final = "application/xml"
 LARGE_BYTES: Final = 1024 * 1024  # about 1,000 instances
-LARGE_REUSE_S: Final = 2.0  # so that a stream of changes does not rebuild a large response for every client
+LARGE_REUSE_S: Final = 5.0  # so that a stream of changes does not rebuild a large response for every client
 
 Build = Callable[[Call, Listing, bool], Awaitable[bytes]]
 """Returns the body of a read, in XML if the last argument is true. Raises NotFound."""

@@ -96,7 +96,9 @@ async def heartbeat(call: Call) -> web.StreamResponse:
         known = (None, mapping.reported_status(meta), mapping.shown_status(record.spec, meta))
         if mapping.DIRTY not in meta or (dirty_ms > mapping.dirty_ms(meta) and query.get("status") not in known):
             raise NotFound("the client's latest registration is missing")
-    return call.app.respond(200, None, "")
+    response = call.app.respond(200, None, "")
+    response.body = b""  # lets the server serialize it, which is cheaper
+    return response
 
 
 async def cancel(call: Call) -> web.StreamResponse:

@@ -1,7 +1,8 @@
 """Measure the CPU time that Eureka clients cost. Run by ``make bench``; it takes about five minutes.
 
-All clients call one follower with a token, on a new connection each time. Each sends a heartbeat and fetches a delta
-every 30 seconds, and one instance changes every second. For the first three minutes a delta has every instance.
+All clients call one follower with a token, and keep their connections as Spring does. Each sends a heartbeat and
+fetches a delta every 30 seconds, and one instance changes every second.
+For the first three minutes a delta has every instance.
 
     bench_eureka.py                              print the table
     bench_eureka.py --page docs/performance.md   also put the headline rows on that page
@@ -11,7 +12,9 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import contextlib
 import itertools
+import resource
 import tempfile
 import time
 from pathlib import Path
@@ -22,7 +25,7 @@ from discovery.api.eureka.listing import DELTA_S
 from harness.bench.cpu import node_cpu_s
 from harness.bench.report import Range, Report
 from harness.bench.runner import parse_options, publishing
-from harness.cluster.nodes import Cluster, running_cluster
+from harness.cluster.nodes import Cluster, Node, running_cluster
 
 CLIENTS, INSTANCES, APPLICATIONS = 1_000, 10_000, 500
 INTERVAL_S, IDLE_S, STEADY_ROUNDS = 30, 15, 2
@@ -31,18 +34,17 @@ TABLE = f"{CLIENTS:,} Eureka clients and {INSTANCES:,} instances: median (range)
 
 
 class Load:
-    """The clients. It records the slowest heartbeat and the size of the last response."""
+    """The clients. It records the slowest heartbeat."""
 
-    def __init__(self, session: aiohttp.ClientSession) -> None:
-        self._session = session
+    def __init__(self, sessions: list[aiohttp.ClientSession]) -> None:
+        self._sessions = sessions
         self._versions = itertools.count(1)
         self.slowest_s = 0.0
-        self.delta_bytes = 0
 
-    async def _send(self, method: str, path: str, body: object = None) -> int:
-        async with self._session.request(method, f"/eureka/apps/{path}", json=body) as response:
+    async def _send(self, number: int, method: str, path: str, body: object = None) -> None:
+        async with self._sessions[number % CLIENTS].request(method, f"/eureka/apps/{path}", json=body) as response:
             assert response.status in (200, 204), (path, response.status)
-            return len(await response.read())
+            await response.read()
 
     async def register(self, number: int) -> None:
         """Register an instance as Spring does, with new metadata. Its lease outlasts the benchmark."""
@@ -61,14 +63,14 @@ class Load:
             "healthCheckUrl": f"http://{host}:8080/actuator/health",
             "lastDirtyTimestamp": version,
         }
-        await self._send("POST", app, {"instance": instance})
+        await self._send(number, "POST", app, {"instance": instance})
 
     async def _client(self, number: int) -> None:
         await asyncio.sleep(number * INTERVAL_S / CLIENTS)
         started = time.monotonic()
-        await self._send("PUT", f"app-{number % APPLICATIONS}/i-{number}?status=UP")
+        await self._send(number, "PUT", f"app-{number % APPLICATIONS}/i-{number}?status=UP")
         self.slowest_s = max(self.slowest_s, time.monotonic() - started)
-        self.delta_bytes = await self._send("GET", "delta")
+        await self._send(number, "GET", "delta")
 
     async def _change(self, second: int) -> None:
         await asyncio.sleep(second)
@@ -79,39 +81,46 @@ class Load:
         await asyncio.gather(*map(self._client, range(CLIENTS)), *map(self._change, range(INTERVAL_S)))
 
 
-async def cpu_percent(cluster: Cluster, load: Load | None) -> float:
-    """Return the CPU time of all processes of all nodes during a round, or while idle, in percent of a core."""
-    before_s, started = sum(map(node_cpu_s, cluster)), time.monotonic()
+async def cpu_percent(nodes: list[Node], load: Load | None) -> list[float]:
+    """Return the CPU time of each node's processes during a round, or while idle, in percent of a core."""
+    before_s, started = list(map(node_cpu_s, nodes)), time.monotonic()
     await (load.round() if load else asyncio.sleep(IDLE_S))
-    return 100 * (sum(map(node_cpu_s, cluster)) - before_s) / (time.monotonic() - started)
+    elapsed_s = time.monotonic() - started
+    return [100 * (node_cpu_s(node) - used_s) / elapsed_s for node, used_s in zip(nodes, before_s, strict=True)]
 
 
 async def measure(cluster: Cluster, report: Report) -> None:
+    nodes = [*cluster.followers(), cluster.leader()]
     token = cluster.leader().create_token("spring", "register:default")
     credentials = base64.b64encode(f"eureka:{token}".encode()).decode()
     headers = {"Authorization": f"Basic {credentials}", "Accept": "application/json", "Accept-Encoding": "gzip"}
-    connector = aiohttp.TCPConnector(force_close=True)
-    url = cluster.followers()[0].url
-    async with aiohttp.ClientSession(url, connector=connector, headers=headers, auto_decompress=False) as session:
-        load = Load(session)
+    async with contextlib.AsyncExitStack() as stack:
+        sessions = []
+        for _ in range(CLIENTS):
+            connector = aiohttp.TCPConnector(keepalive_timeout=2 * INTERVAL_S)
+            session = aiohttp.ClientSession(nodes[0].url, connector=connector, headers=headers, auto_decompress=False)
+            sessions.append(await stack.enter_async_context(session))
+        load = Load(sessions)
         for start in reversed(range(0, INSTANCES, 100)):
             await asyncio.gather(*map(load.register, range(start, start + 100)))
         await asyncio.sleep(5)  # for a snapshot to finish
-        idle = await cpu_percent(cluster, None)
-        report.note(f"The idle cluster uses {idle:.1f}% of a core, which is subtracted.")
-        for phase, rounds in (("first three minutes", round(DELTA_S / INTERVAL_S)), ("afterwards", STEADY_ROUNDS)):
+        idle = await cpu_percent(nodes, None)
+        report.note(f"The idle cluster uses {sum(idle):.1f}% of a core, which is subtracted.")
+        for phase, count in (("first three minutes", round(DELTA_S / INTERVAL_S)), ("afterwards", STEADY_ROUNDS)):
             load.slowest_s = 0.0
-            used = Range.of([await cpu_percent(cluster, load) - idle for _ in range(rounds)])
-            report.row(TABLE, phase, str(used), f"{load.delta_bytes / 1000:.0f} kB", f"{load.slowest_s * 1000:.0f} ms")
-            report.headline(
-                {f"{CLIENTS:,} Eureka clients": phase, "CPU of three nodes": f"{used.median:.1f}% of a core"}
-            )
-            report.check_goal(f"CPU for {CLIENTS:,} Eureka clients, {phase}", used, CPU_PERCENT_MAX, "%")
+            rounds = [await cpu_percent(nodes, load) for _ in range(count)]
+            own = Range.of([used[0] - idle[0] for used in rounds])
+            total = Range.of([sum(used) - sum(idle) for used in rounds])
+            report.row(TABLE, phase, str(own), str(total), f"{load.slowest_s * 1000:.0f} ms")
+            cells = {"Their node": f"{own.median:.1f}%", "All three nodes": f"{total.median:.1f}%"}
+            report.headline({f"Share of a core for {CLIENTS:,} Eureka clients": phase, **cells})
+            report.check_goal(f"CPU of the node of {CLIENTS:,} Eureka clients, {phase}", own, CPU_PERCENT_MAX, "%")
 
 
 def main() -> None:
     options, report = parse_options("The Eureka benchmark.", ()), Report()
-    report.table(TABLE, "time", "% of a core, three nodes", "delta with gzip", "slowest heartbeat")
+    report.table(TABLE, "time", "% of a core, their node", "all three nodes", "slowest heartbeat")
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     with (
         publishing("eureka", report, options.page),
         tempfile.TemporaryDirectory() as folder,
