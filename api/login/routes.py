@@ -144,6 +144,9 @@ async def _keys(new: Issuer, old: Issuer | None) -> str:
 async def put_issuer(call: Call) -> web.StreamResponse:
     """Trust an issuer of JWTs, or replace its settings."""
     new = _read_issuer(call)
+    for header in (hdrs.IF_MATCH, hdrs.IF_NONE_MATCH):  # the write must not be refused once tokens are revoked
+        if header in call.request.headers:
+            codec.reject(str(header), "is not supported here")
     await call.registry.barrier()
     require_level(call.registry.status(), feature_levels.CONVERGENCE)
     new = msgspec.structs.replace(new, keys=await _keys(new, issuers.find(call.store, new.name)))
@@ -151,7 +154,7 @@ async def put_issuer(call: Call) -> web.StreamResponse:
         raise Conflict(f"the cluster already trusts {limits.ISSUERS_MAX} issuers; remove one first")
     withdrawn = issuers.withdrawn(old, new) if old else ()
     await issuers.revoke(call, new.name, withdrawn)  # first, because a repeated request no longer sees the old rules
-    result = await call.write(Put(issuers.PREFIX + new.name, msgspec.json.encode(new)))
+    result = await call.registry.write(Put(issuers.PREFIX + new.name, msgspec.json.encode(new)), actor=call.actor)
     await issuers.revoke(call, new.name, withdrawn)
     detail = f"iss {new.issuer}; aud {new.audience}; keys {new.keys_url or 'given'}; allow {','.join(new.allow)}"
     await audit.note(

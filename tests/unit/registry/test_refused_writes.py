@@ -26,6 +26,7 @@ from discovery.dns.zone.settings import DnsSettings
 from discovery.feed import frames
 from discovery.node.dns_updates import UpdateHandler
 from discovery.security import tokens
+from harness.jwts import Signer
 from harness.scale import scaled
 from harness.waiting import until
 
@@ -76,6 +77,8 @@ REQUESTS = [
     *(("POST", f"/api/v1/tokens/spare/{action}", {"overlap": "1h"}) for action in ("rotate", "retire", "extend")),
     ("DELETE", "/api/v1/tokens/spare", None),
     ("POST", "/api/v1/revocations", {"token": "spare.secret"}),
+    ("PUT", "/api/v1/issuers/web", {"issuer": "a", "audience": "b", "allow": ["read:{sub}"], "keys": Signer().pem}),
+    ("DELETE", "/api/v1/issuers/web", None),
     ("PUT", "/api/v1/snapshot", "not a backup"),
     ("PUT", "/v1/agent/service/deregister/w1", None),
     ("PUT", "/v1/agent/service/maintenance/w1?enable=true&reason=r", None),

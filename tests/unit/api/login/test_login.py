@@ -351,6 +351,13 @@ async def test_token_of_a_nomad_allocation_lasts_until_its_rule_is_removed(node,
     assert await register(node, login["SecretID"]) == 401
 
 
+async def test_refused_change_of_an_issuer_revokes_nothing(node, operator):
+    token = (await consul_login(node, SIGNER.sign(nomad_allocation_id="1"))).json["SecretID"]
+    operator.headers["If-None-Match"] = "*"
+    assert (await trust(operator, allow=["read"])).status >= 400
+    assert await register(node, token) == 201
+
+
 async def test_rest_of_the_acl_api_says_that_it_is_not_implemented(operator):
     response = await operator.request("GET", "/v1/acl/tokens")
     assert response.status == 401
