@@ -33,6 +33,7 @@ OURS, THEIRS = "discovery", "Eureka"
 EVENTS: Final = ("Killed", "Frozen", "Deployed")
 PORTS: Final = {case: port for port, case in enumerate(itertools.product((OURS, THEIRS), EVENTS), 8080)}
 CALLER_PORTS: Final = {OURS: 9000, THEIRS: 9001}
+CALLS_PER_S: Final = 3  # for each of the six cases, whose calls pass through two JVMs
 BYSTANDERS: Final = 100
 HEARTBEAT_S: Final = 30
 CACHES_S: Final = 95  # Eureka's responses, the client's registry and the load balancer's list
@@ -104,8 +105,9 @@ class _Site:
                 eventually(lambda: caller.count(event.lower()) == len(self._hosts), START_S, poll_s=0.3)  # noqa: B023
         self._log.touch()
         for way in self._ways:
-            self.home.start(f"exec {sys.executable} -m harness.bench.steady_calls {way} >> {self._log}", "callers.log")
-        eventually(self.is_quiet, START_S, "calls without a failure", poll_s=0.3)
+            command = f"{sys.executable} -m harness.bench.steady_calls {way} {CALLS_PER_S}"
+            self.home.start(f"exec {command} >> {self._log}", "callers.log")
+        eventually(self.is_quiet, CACHES_S, "calls without a failure, which need an idle machine", poll_s=0.3)
 
     def since(self, started: float) -> dict[Case, list[Outcome]]:
         """Return the calls that started after this time and have ended. Their times count from it."""

@@ -1,6 +1,6 @@
 """Call a service at a steady rate, and print a line for each call that ends.
 
-``python -m harness.bench.steady_calls WAY`` runs on the caller's machine until it is killed. ``WAY`` is a key of
+``python -m harness.bench.steady_calls WAY [RATE]`` runs on the caller's machine until it is killed. ``WAY`` is a key of
 :data:`WAYS`, or a URL. A call starts when it is due, even if earlier ones hang, as independent users' requests do.
 """
 
@@ -99,15 +99,15 @@ async def _measure(way: str, send: Send, method: str, due: float) -> None:
     os.write(1, f"{json.dumps(Outcome(way, started, provider, started - due))}\n".encode())
 
 
-async def _main(way: str) -> None:
+async def _main(way: str, calls_per_s: float = CALLS_PER_S) -> None:
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(100))
     async with contextlib.AsyncExitStack() as stack, asyncio.TaskGroup() as calls:
         send, due = await _sender(WAYS.get(way, way), stack), time.monotonic()
         for method in itertools.cycle(("GET", "POST")):
-            due += 1 / CALLS_PER_S
+            due += 1 / calls_per_s
             await asyncio.sleep(due - time.monotonic())
             calls.create_task(_measure(way, send, method, due))
 
 
 if __name__ == "__main__":
-    asyncio.run(_main(sys.argv[1]))
+    asyncio.run(_main(sys.argv[1], *map(float, sys.argv[2:])))
