@@ -16,9 +16,9 @@ from discovery.access.acl import AccessTarget, permission_error
 from discovery.api.eureka import formats, mapping
 from discovery.api.eureka.listing import Entry, Listing
 from discovery.api.http.compression import Compressor, accepts_gzip
-from discovery.api.request.context import JSON, Application, Call
+from discovery.api.request.context import JSON, STALENESS, Application, Call
 from discovery.api.request.pagination import in_slices
-from discovery.errors import NotFound
+from discovery.errors import NotFound, Unavailable
 from discovery.keys import consul_names
 from discovery.registry.sized_cache import SizedCache
 
@@ -52,6 +52,12 @@ class _Caches:
         namespace, access, request = call.parameters["namespace"], call.access, call.request
         if not access.allows_any_in("read", namespace):
             raise permission_error(access, "read", AccessTarget(namespace))
+        staleness_ms = call.registry.staleness_ms()
+        if build is delta and staleness_ms >= limits.STALE_AFTER_S * 1000:
+            # A client then keeps its list and tries its next server. With a delta it would stay at this one.
+            raise Unavailable(
+                "this server has lost contact with the leader, so it knows no recent changes; try another"
+            )
         view = "" if access.allows("read", AccessTarget(namespace)) else access.view
         is_xml = "json" not in request.headers.get(hdrs.ACCEPT, "")
         key = (build, *call.parameters.values(), view, is_xml, request.method == "GET" and accepts_gzip(request))
@@ -64,7 +70,9 @@ class _Caches:
                 cached = await self._finish(request, listing, await build(call, listing, is_xml))
                 self._responses.put(key, cached, len(cached.body) + len(request.raw_path) + 500)
         call.app.recheck_token(call)
-        return call.app.respond(200, cached.body, XML if is_xml else JSON, cached.headers)
+        return call.app.respond(
+            200, cached.body, XML if is_xml else JSON, {**cached.headers, STALENESS: str(staleness_ms)}
+        )
 
     async def _finish(self, request: web.BaseRequest, listing: Listing, body: bytes) -> _Cached:
         response = web.Response(body=body)

@@ -383,6 +383,13 @@ async def test_delta_has_only_recent_changes(client, registry, pass_time):
     assert await fetch(client, "apps/delta") == ("STARTING_1_UP_1_", {})
 
 
+async def test_stale_server_refuses_deltas_and_marks_its_list(client, registry):
+    registry.stale_ms = 5000
+
+    assert (await client.request("GET", "/eureka/apps/delta")).status == 503
+    assert (await client.request("GET", "/eureka/apps")).headers["X-Registry-Staleness-Ms"] == "5000"
+
+
 async def test_delta_lists_deletions_last(client):
     await register(client, "one")
     await client.request("DELETE", ONE)
