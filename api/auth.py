@@ -176,6 +176,8 @@ class Authorizer:
         token = self._index.verify(text) or await self._verify_after_catch_up(text)
         name, now_ms = token.name, self._wall_clock() * 1000
         if token_lifecycle.is_expired(token, now_ms):
+            if token_lifecycle.login_issuer(name):
+                raise Unauthorized(f"token {name} has expired: log in again with a current JWT")
             raise Unauthorized(
                 f"token {token_lifecycle.name_of(name)} has expired, or this secret was replaced: use its newest "
                 "secret, or ask an operator to run `discovery tokens rotate` or `discovery tokens extend`"

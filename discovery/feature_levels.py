@@ -78,6 +78,8 @@ DEPARTURES: Final = 13
 """Departures have a revision, and backups hold them. A restore keeps those of the instances that its backup lacks."""
 LOSSES: Final = 13
 """The state counts the instances that each service has lost, and an operator can dismiss them."""
+ISSUERS: Final = 13
+"""A restore keeps the cluster's issuers of JWTs."""
 REMINDERS: Final = 13
 """On each new connection, a node tells its peer how much of the log it has seen that peer hold."""
 CONDITIONAL_STATUS: Final = 13

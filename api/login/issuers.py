@@ -1,7 +1,7 @@
 """The issuers that the cluster trusts, and their tokens.
 
-An issuer is a reserved key, so only an operator can write it, and backups hold it. A token's name says which issuer and
-subject it belongs to.
+An issuer is a reserved key, so only an operator can write it, and backups hold it. A restore keeps the cluster's own
+version, so a removed issuer leaves an empty key. A token's name says which issuer and subject it belongs to.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from discovery.command import DropToken
 from discovery.keys import consul_names
 from discovery.store import Store
 
-PREFIX: Final = f"{consul_names.ALL}issuer/"
+PREFIX: Final = consul_names.ISSUERS
 _REVOCATIONS_AT_ONCE: Final = 16
 
 

@@ -40,6 +40,8 @@ async def fetch(issuer: Issuer) -> str:
             async for chunk in response.content.iter_any():
                 if len(body := body + chunk) > limits.ISSUER_KEYS_BYTES_MAX:
                     raise ValueError(f"the response has more than {limits.ISSUER_KEYS_BYTES_MAX} bytes")
+    except aiohttp.ClientConnectorError as error:  # its own text has the repr of the TLS context
+        raise ValueError(f"cannot connect: {error.os_error}") from None
     except (aiohttp.ClientError, OSError) as error:
         raise ValueError(str(error) or f"no response within {TIMEOUT_S:g} s") from None
     return await asyncio.to_thread(jwts.public_keys, body.decode(errors="replace"))

@@ -19,7 +19,7 @@ from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, views
 from discovery.api.schema.requests import LABEL
 from discovery.api.schema.types import DURATION, TEXT, Body, Field, Kind, list_of, nullable
-from discovery.command import Delete, Put
+from discovery.command import Put
 from discovery.errors import Conflict, NotFound
 from discovery.lease.leadership import require_level
 from discovery.registry import audit
@@ -76,6 +76,7 @@ class IssuerView(msgspec.Struct):
     ttl: float
     key_ids: list[str | None]
     keys_url: str | None
+    revoked: int | msgspec.UnsetType = msgspec.UNSET  # in the response to a change
 
 
 class Issuers(msgspec.Struct):
@@ -153,20 +154,22 @@ async def put_issuer(call: Call) -> web.StreamResponse:
     if (old := issuers.find(call.store, new.name)) is None and len(issuers.find_all(call.store)) >= limits.ISSUERS_MAX:
         raise Conflict(f"the cluster already trusts {limits.ISSUERS_MAX} issuers; remove one first")
     withdrawn = issuers.withdrawn(old, new) if old else ()
-    await issuers.revoke(call, new.name, withdrawn)  # first, because a repeated request no longer sees the old rules
+    revoked = await issuers.revoke(call, new.name, withdrawn)  # first, because a retry no longer sees the old rules
     result = await call.registry.write(Put(issuers.PREFIX + new.name, msgspec.json.encode(new)), actor=call.actor)
-    await issuers.revoke(call, new.name, withdrawn)
+    revoked += await issuers.revoke(call, new.name, withdrawn)
     detail = f"iss {new.issuer}; aud {new.audience}; keys {new.keys_url or 'given'}; allow {','.join(new.allow)}"
     await audit.note(
         call.registry, call.actor, "setting", "changed" if old else "created", f"issuer {new.name}", detail
     )
-    return await call.write_response(result, 200 if old else 201, _view(new))
+    return await call.write_response(result, 200 if old else 201, msgspec.structs.replace(_view(new), revoked=revoked))
 
 
 async def delete_issuer(call: Call) -> web.StreamResponse:
     """Stop trusting an issuer, and revoke its tokens. After a failure, repeat the request to revoke the rest."""
     name = LABEL.read("name", call.parameters["name"])
-    if deleted := (await call.write(Delete(issuers.PREFIX + name))).deleted:
+    await call.registry.barrier()
+    if deleted := issuers.find(call.store, name) is not None:
+        await call.write(Put(issuers.PREFIX + name, b""))
         await audit.note(call.registry, call.actor, "setting", "deleted", f"issuer {name}")
     if not (revoked := await issuers.revoke(call, name)) and not deleted:
         raise NotFound(f"no issuer {name}; see `discovery issuers list`")

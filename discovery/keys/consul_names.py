@@ -49,6 +49,7 @@ DELAYS: Final = "consul/lock-delay/"
 EVENTS: Final = "consul/event/"
 QUERIES: Final = "consul/query/"  # prepared queries
 QUERY_GUARD: Final = "consul/query-count"  # a single key, rewritten with every prepared query to detect conflicts
+ISSUERS: Final = "consul/issuer/"  # the trusted issuers of JWTs; the value of a removed one is empty
 SETTINGS: Final = "consul/settings"  # a single key with the cluster settings
 
 

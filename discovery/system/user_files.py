@@ -23,6 +23,7 @@ from discovery.syntax import inputs
 
 STDIN: Final = "-"
 BLOCK_BYTES: Final = 256 * 1024
+_SECRET: Final = re.compile(r"eyJ[\w-]+\.eyJ[\w-]+\.[\w-]+|(?<=\.)[\w-]{43}\Z")  # a JWT or token in place of its file
 _TOML_POSITION: Final = re.compile(r" \(at line (\d+), column \d+\)\Z")
 _TOML_STRING: Final = r""""(?:\\.|[^"\\\n])*+"?|'[^'\n]*+'?"""
 _TOML_STRUCTURE: Final = re.compile(
@@ -38,7 +39,7 @@ class InvalidFile(ValueError):
     """A file is unreadable or malformed. The message is ``PATH: RULE`` or ``PATH:LINE: RULE``."""
 
     def __init__(self, path: UserPath, rule: str, line: int | None = None) -> None:
-        self.path, self.rule, self.line = os.fspath(path), rule, line
+        self.path, self.rule, self.line = _SECRET.sub("REDACTED", os.fspath(path)), rule, line
         super().__init__(f"{self.path}{'' if line is None else f':{line}'}: {rule}")
 
     @property

@@ -61,6 +61,8 @@ def add(
             raise click.UsageError(f"{file.name} contains a private key; pass only the public part")
     view = options.request("PUT", http.path("issuers", name), body, **connection).json()
     output.print_json(view) if as_json else click.echo(f"trusted the issuer {view['name']}")
+    if view["revoked"]:
+        output.warn(f"tokens revoked by this change: {view['revoked']}; restart the Nomad jobs that held them")
 
 
 @issuers.command("list")

@@ -281,6 +281,8 @@ def switch(ctx: ApplyContext, command: Switch) -> Result:
     if ctx.level >= feature_levels.DEPARTURES:
         _keep_departures(tables, fresh)
     _keep_tokens(tables, fresh, ctx.level)
+    if ctx.level >= feature_levels.ISSUERS:
+        _keep_issuers(tables, fresh)
     fresh.audit = audit.combine(fresh.audit, tables.audit)
     ctx.tables = fresh
     ctx.audit(
@@ -447,6 +449,13 @@ def _keep_removals(old: Tables, fresh: Tables) -> None:
             token = fresh.tokens.get(key.removeprefix(host_tokens.TOMBSTONES))
             if token is not None and host_tokens.is_host_token(token.name, token.rules):
                 del fresh.tokens[token.name]
+
+
+def _keep_issuers(old: Tables, fresh: Tables) -> None:
+    """Keep the cluster's issuers, as it keeps their tokens. The backup may have keys or rules that were withdrawn."""
+    for key in old.keys.with_prefix(consul_names.ISSUERS):
+        if (known := fresh.keys.records.get(key)) is None or not known.lease:
+            fresh.keys.put(key, KeyRecord(old.keys.records[key].value, 0, fresh.revision, fresh.revision, 1))
 
 
 def _drop_instance(tables: Tables, record: InstanceRecord) -> None:

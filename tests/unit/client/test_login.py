@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
@@ -12,7 +13,7 @@ from discovery import client as library
 from discovery.client import profile
 from discovery.client.async_http import AsyncClient
 from discovery.client.http import Client
-from discovery.client.login import REFUSED_RETRY_S_MAX, Login
+from discovery.client.login import REFUSED_RETRY_S_MAX, Login, read_jwt
 from discovery.client.protocol import Request, Unreachable
 
 JWT = "header.claims.signature"
@@ -205,3 +206,11 @@ def test_precedence(arguments, variables, uses_jwt):
     settings = profile.resolve(**arguments, environ={"DISCOVERY_PROFILE": "", **variables})
     assert bool(settings.jwt_file) == uses_jwt
     assert bool(settings.token or settings.token_file) != uses_jwt
+
+
+@pytest.mark.parametrize("secret", ["eyJhbGciOiJSUzI1NiJ9.eyJzdWIiOiJ3ZWIifQ.c2lnbmF0dXJl", "web." + "s" * 43])
+def test_secret_in_place_of_its_file_is_not_repeated(secret):
+    with pytest.raises(ValueError, match="REDACTED") as raised:
+        read_jwt(Path(secret))
+
+    assert secret not in str(raised.value)

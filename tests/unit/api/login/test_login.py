@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from discovery import limits
 from discovery.api.login import exchange, issuers, key_urls
-from discovery.command import Delete, PutToken, ReplaceToken
+from discovery.command import Delete, PutToken, ReplaceToken, Stage, Switch
 from discovery.security import tokens
 from harness.api.server import Client, bound_socket, serving
 from harness.cluster import certificates
@@ -66,6 +66,12 @@ async def consul_login(node, jwt=None, method="ci"):
 
 async def register(node, token, service="web"):
     return (await node.request("PUT", INSTANCE.format(service), {"address": "10.0.0.7"}, bearer(token))).status
+
+
+def restore(registry, saved):
+    registry.apply(Stage(5, 0, b"".join(saved.content()), saved.level(), True))
+    registry.apply(Switch(5, 1, "restored", saved.head.revision, 0, True))
+    assert registry.store.history == "restored"
 
 
 def token_names(registry):
@@ -349,6 +355,43 @@ async def test_token_of_a_nomad_allocation_lasts_until_its_rule_is_removed(node,
     assert await register(node, login["SecretID"]) == 201
     await trust(operator, allow=[f"{RULE} if sub=db"])
     assert await register(node, login["SecretID"]) == 401
+
+
+async def test_change_of_an_issuer_says_how_many_tokens_it_revoked(node, operator):
+    await consul_login(node, SIGNER.sign(nomad_allocation_id="1"))
+    assert (await trust(operator, audience="other")).json["revoked"] == 1
+
+
+@pytest.mark.parametrize("change", ["keys", "removal"])
+async def test_restore_does_not_undo_a_change_of_an_issuer(node, operator, registry, change):
+    saved = registry.store.snapshot()
+    if change == "keys":
+        await trust(operator, keys=Signer().jwks)
+    else:
+        await operator.request("DELETE", "/api/v1/issuers/ci")
+
+    restore(registry, saved)
+
+    assert (await log_in(node)).status == 401
+
+
+async def test_restore_keeps_a_later_issuer_and_adds_a_missing_one(operator, registry):
+    saved = registry.store.snapshot()
+    registry.apply(Delete(issuers.PREFIX + "ci"))
+    await trust(operator, "later")
+
+    restore(registry, saved)
+
+    assert [issuer.name for issuer in issuers.find_all(registry.store)] == ["ci", "later"]
+
+
+async def test_expired_token_advises_another_login(node, operator, registry):
+    login = (await log_in(node)).json
+    shift_expiry(registry, login["name"], -2 * 3_600_000)
+
+    response = await node.request("GET", "/api/v1/namespaces", None, bearer(login["token"]))
+
+    assert "log in again" in response.json["detail"]
 
 
 async def test_refused_change_of_an_issuer_revokes_nothing(node, operator):
