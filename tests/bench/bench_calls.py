@@ -2,7 +2,7 @@
 
 ``make bench`` runs it. docs/internals/benchmarks.md describes the method.
 
-    bench_calls.py                              run everything (about 14 minutes) and print the tables
+    bench_calls.py                              run everything (over 20 minutes) and print the tables
     bench_calls.py Killed                       run only the events with these prefixes
     bench_calls.py Eureka                       run only the Spring applications, which have their own table
     bench_calls.py --page docs/performance.md   also put the headline rows on that page
