@@ -31,6 +31,14 @@ class _Socket(ssl.SSLSocket):
         super().do_handshake(block)
         _check(self.getpeercert())
 
+    def recv(self, buflen: int = 1024, flags: int = 0) -> bytes:
+        try:
+            return super().recv(buflen, flags)
+        except ConnectionError:
+            if self.version() is None:  # older Pythons leak a socket that was reset before ``wrap_socket`` (gh-113280)
+                self.close()
+            raise
+
 
 def _check(certificate: dict[str, Any] | None) -> None:
     for kind, name in (certificate or {}).get("subjectAltName", ()):
