@@ -107,7 +107,8 @@ class _Site:
         for way in self._ways:
             command = f"{sys.executable} -m harness.bench.steady_calls {way} {CALLS_PER_S}"
             self.home.start(f"exec {command} >> {self._log}", "callers.log")
-        eventually(self.is_quiet, CACHES_S, "calls without a failure, which need an idle machine", poll_s=0.3)
+        time.sleep(QUIET_S)
+        eventually(lambda: not self.unsettled(), CACHES_S, "calls without a failure, on an idle machine", poll_s=0.3)
 
     def since(self, started: float) -> dict[Case, list[Outcome]]:
         """Return the calls that started after this time and have ended. Their times count from it."""
@@ -117,10 +118,10 @@ class _Site:
                 found[self._ways[outcome.way]].append(outcome._replace(started=outcome.started - started))
         return found
 
-    def is_quiet(self) -> bool:
-        """Return whether every case has had calls for the last seconds, and none of them failed."""
-        recent = self.since(time.monotonic() - QUIET_S).values()
-        return all(calls and calls[0].started < 1 and all(call.provider for call in calls) for calls in recent)
+    def unsettled(self) -> list[Case]:
+        """Return the cases in which a call of the last seconds has failed, or none has ended."""
+        recent = self.since(time.monotonic() - QUIET_S)
+        return [case for case, calls in recent.items() if not calls or not all(call.provider for call in calls)]
 
     def cause_events(self) -> None:
         """Kill and freeze one provider each for good, and restart the deployed providers in turn."""
@@ -150,7 +151,8 @@ def measure(folder: Path) -> dict[Case, list[Outcome]]:
             started = time.monotonic()
             site.cause_events()
             time.sleep(CACHES_S)
-            while not site.is_quiet():
+            while unsettled := site.unsettled():
+                progress("Eureka", f"after {time.monotonic() - started:.0f} s, calls still fail: {unsettled}")
                 if time.monotonic() > started + EVENT_MAX_S:
                     raise SystemExit(f"calls still fail {EVENT_MAX_S} s after the events; use a machine that is idle")
                 time.sleep(QUIET_S / 2)
