@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -92,6 +93,8 @@ class Machine:
     def power_off(self) -> None:
         """Kill all processes of the machine."""
         self._process.kill()
+        for process in self._started:
+            process.send_signal(signal.SIGCONT)  # nsenter stops itself when its child is frozen, and would not reap it
         for process in (self._process, *self._started):
             process.wait()
 
