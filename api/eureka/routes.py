@@ -6,6 +6,7 @@ of its local clients then treat it like a native request.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from typing import Final
@@ -31,6 +32,7 @@ from discovery.model import InstanceRecord
 PREFIX: Final = "/eureka/"
 _BASES: Final = (PREFIX, PREFIX + "v2/", PREFIX + "namespaces/{namespace}/")
 _LOST_LEASE: Final = 1  # a drain outlasts a lease only for a registration that names one, and any will do
+_HEARTBEAT_TICK_S: Final = 0.25  # heartbeats wait for the next tick, so that they share one request to the leader
 _METADATA_ATTEMPTS: Final = 5
 
 Handler = Callable[[Call], Awaitable[web.StreamResponse]]
@@ -89,6 +91,7 @@ async def heartbeat(call: Call) -> web.StreamResponse:
     """Renew the lease of an instance. A 404 makes the client register again."""
     query = _query(call)
     dirty_ms = mapping.number("lastDirtyTimestamp", query.get("lastDirtyTimestamp"))
+    await asyncio.sleep(_HEARTBEAT_TICK_S - asyncio.get_running_loop().time() % _HEARTBEAT_TICK_S)
     if (await call.registry.heartbeat([(*_location(call), 0)])).missing:
         raise NotFound("no such instance")
     if (record := call.store.instance(*_location(call))) is not None:

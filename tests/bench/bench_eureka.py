@@ -30,6 +30,7 @@ from harness.cluster.nodes import Cluster, Node, running_cluster
 CLIENTS, INSTANCES, APPLICATIONS = 1_000, 10_000, 500
 INTERVAL_S, IDLE_S, STEADY_ROUNDS = 30, 15, 2
 CPU_PERCENT_MAX = 10
+REMOTE = {"X-Registry-Client": "10.0.0.1 remote"}  # or the node would record all instances as those of its own host
 TABLE = f"{CLIENTS:,} Eureka clients and {INSTANCES:,} instances: median (range) of {INTERVAL_S} s rounds"
 
 
@@ -42,7 +43,8 @@ class Load:
         self.slowest_s = 0.0
 
     async def _send(self, number: int, method: str, path: str, body: object = None) -> None:
-        async with self._sessions[number % CLIENTS].request(method, f"/eureka/apps/{path}", json=body) as response:
+        session, headers = self._sessions[number % CLIENTS], REMOTE if body else {}
+        async with session.request(method, f"/eureka/apps/{path}", json=body, headers=headers) as response:
             assert response.status in (200, 204), (path, response.status)
             await response.read()
 
