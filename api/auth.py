@@ -135,6 +135,8 @@ class Authorizer:
         if endpoint.scope == "each":  # the handler checks each resource that it touches
             call.log_denial = self.log_denial
             if not access.allows_any(endpoint.permission):
+                if not text and call.request.raw_path.startswith(BASIC_PREFIX):
+                    raise Unauthorized("a token is required: make it the password in the URL (eureka:TOKEN@HOST)")
                 raise permission_error(access, endpoint.permission, "anything")
             return
         resources = _RESOURCES_BY_SCOPE[endpoint.scope](call)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
+from discovery import limits
 from discovery.api.schema import codec
 from discovery.keys import consul_names
 from discovery.model import Instance, InstanceRecord, Status
@@ -48,11 +49,9 @@ def status_name(field: str, value: object) -> str:
     return name
 
 
-def number(field: str, value: object, default: int = 0) -> int:
-    """Return a number, which Eureka clients also send as text. Raises InvalidInput."""
-    if value is None or value == "":
-        return default
-    return codec.decimal(field, str(value))
+def number(field: str, value: object, maximum: int = codec.INTEGER_MAX) -> int:
+    """Return a number, which Eureka clients also send as text, or 0 if there is none. Raises InvalidInput."""
+    return 0 if value is None or value == "" else codec.decimal(field, str(value), maximum=maximum)
 
 
 def user_meta(pairs: Mapping[str, object]) -> dict[str, str]:
@@ -139,7 +138,7 @@ def registration(app: str, document: object) -> Registration:
     meta[DIRTY] = str(number("lastDirtyTimestamp", fields.get("lastDirtyTimestamp")))
     if service_of(app) != app.lower():
         meta[consul_names.SPELLING_META] = app.lower()
-    ttl_s = number("durationInSecs", lease.get("durationInSecs")) or _DURATION_S
+    ttl_s = number("durationInSecs", lease.get("durationInSecs"), limits.LEASE_TTL_MS_MAX // 1000) or _DURATION_S
     body = {"address": address, "ports": ports, "ttl": ttl_s, "status": STATUSES[status], "meta": meta}
     return Registration(consul_names.plain_id(id), body, is_drained)
 

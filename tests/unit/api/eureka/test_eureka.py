@@ -511,6 +511,19 @@ async def test_basic_works_only_here_and_is_not_logged(registry, caplog):
     assert "wrong-secret" not in caplog.text
 
 
+async def test_missing_token_is_explained_for_a_eureka_client(registry):
+    async with serving(registry, "none") as node:
+        response = await node.request("GET", "/eureka/apps")
+    assert "password in the URL" in response.json["detail"]
+
+
+@pytest.mark.parametrize("seconds", [-1, 86_401])
+async def test_lease_out_of_range_is_refused_under_its_own_name(client, seconds):
+    response = await client.request("POST", APP, instance(leaseInfo={"durationInSecs": seconds}))
+    assert response.json["errors"][0]["field"] == "durationInSecs"
+    assert "0..86400" in response.json["detail"]
+
+
 async def test_edge_forwards_writes_and_serves_reads(registry):
     async with serving(registry, "none") as node, edge_of(registry, node) as edge:
         own = with_token(edge, registry, "orders", "register:default/orders")
