@@ -186,6 +186,8 @@ async def change(call: Call, name: str, changed: Callable[[Token, int], Token]) 
         require_level(call.registry.status(), feature_levels.CONVERGENCE)
         if (old := call.store.token(name)) is None:
             raise _not_found(name)
+        if token_lifecycle.login_issuer(name):
+            raise Conflict(f"{name} is from a login, and its client renews it: change its issuer's --ttl instead")
         new = changed(old, _now_ms(call))
         try:  # without the idempotency key, because a stored result would outlive a failed attempt
             result = await call.registry.write(ReplaceToken(old, new), actor=call.actor)

@@ -137,8 +137,12 @@ class Logins:
 
 
 async def _create(call: Call, issuer: Issuer, token: Token) -> None:
-    """Store a token. An operator who changed the issuer before this write did not see the token, so it is revoked."""
-    actor = act_as(call, issuer.name)
+    """Store a token. An operator who changed the issuer before this write did not see the token, so it is revoked.
+
+    A lost host never logs out, so the creator of a token without an expiry names it: :func:`.login_host`.
+    """
+    host = f"@{call.caller.agent}" if not token.expires_ms and call.caller.is_local else ""
+    actor = act_as(call, issuer.name + host)
     await call.registry.write(PutToken(token), actor=actor)
     if issuers.withdrawn(issuer, issuers.find(call.store, issuer.name)):
         await call.registry.write(DropToken(token.name), actor=actor)

@@ -115,7 +115,7 @@ def verify(text: str, keys: str, issuer: str, audience: str, now_s: float) -> di
                 text, key.public, key.algorithms, {"require": ["iss", "aud", "exp", "sub"]},
                 audience=audience, issuer=issuer, leeway=SKEW_S,
             )  # fmt: skip
-            if int(claims["exp"]) > now_s:  # the leeway is only for the start
+            if claims["exp"] > now_s:  # the leeway is only for the start
                 return claims
             raise jwt.ExpiredSignatureError
         except jwt.InvalidSignatureError:

@@ -152,6 +152,11 @@ def login_issuer(name: str) -> str:
     return match[1] if (match := _LOGIN_NAME.fullmatch(name)) else ""
 
 
+def login_host(token: Token) -> str:
+    """Return the agent with whose removal a token from a login ends, or an empty string if there is none."""
+    return token.creator.partition("@")[2] if login_issuer(token.name) else ""
+
+
 def supersedes(live: Token, saved: Token) -> bool:
     """Return whether a token is a later version of one in a backup. A restore must not undo a rotation."""
     return live.created_ms == saved.created_ms and (live.serial > saved.serial or live.digest == saved.digest)

@@ -232,8 +232,10 @@ async def remove(registry: CatalogBackend, name: str, actor: str, *, even_if_ali
     has_joined = host_removal.has_joined(registry.store, token)
     if is_node or not has_joined or (is_alive(registry.store, name) and not even_if_alive):
         await CatalogWriter(registry, actor).request(lambda catalog: plan_removal(catalog, name))
+        await host_removal.revoke_logins(registry, name, actor)
         return ""
     await host_removal.revoke(registry, token, actor)
+    await host_removal.revoke_logins(registry, name, actor)
     if agent is not None:
         await CatalogWriter(registry, actor).request(lambda catalog: catalog.remove_agent(name))
     return token

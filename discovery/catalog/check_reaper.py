@@ -26,6 +26,7 @@ from discovery.keys import consul_names
 from discovery.keys.consul_records import CheckRecord, ServiceRecord
 from discovery.model import Change, Group, InstanceRecord
 from discovery.raft.protocol.types import RaftStatus
+from discovery.registry import host_removal
 from discovery.registry.leader_loop import LeaderLoop, scan_keys
 from discovery.registry.service import Registry
 
@@ -214,6 +215,7 @@ class CheckReaper(LeaderLoop):
     async def _remove_agent(self, name: str) -> None:
         try:
             await self._writer().run(lambda catalog: agent_membership.plan_removal(catalog, name))
+            await host_removal.revoke_logins(self._registry, name, ACTOR)
             log.info("removed the failed agent %s with its local services", name)
         except (NotFound, Conflict):  # it was removed meanwhile, or is alive again
             self._agents.forget(name)

@@ -1,4 +1,4 @@
-"""Revoke the token of a host that is removed. See :mod:`discovery.access.host_tokens`."""
+"""Revoke the tokens of a host that is removed. See :mod:`discovery.access.host_tokens`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import time
 from typing import Final, Protocol
 
 from discovery import limits
-from discovery.access import host_tokens
+from discovery.access import host_tokens, token_lifecycle
 from discovery.command import Command, Delete, DropToken, Put, TxnDone, Written
 from discovery.errors import ClientError, Overloaded
 from discovery.raft.protocol.types import RaftStatus
@@ -55,6 +55,13 @@ async def revoke(registry: TokenRevoker, name: str, actor: str) -> None:
     # A member's removal shows before it is committed. After a later write it is either committed or undone.
     if _is_revocable(registry, name):
         await registry.write(DropToken(name), actor=actor)
+
+
+async def revoke_logins(registry: TokenRevoker, host: str, actor: str) -> None:
+    """Revoke the tokens that would last until a host's workloads log out. Raises ServerError."""
+    for token in registry.store.tokens():
+        if token_lifecycle.login_host(token) == host:
+            await registry.write(DropToken(token.name), actor=actor)
 
 
 def _is_revocable(registry: TokenRevoker, name: str) -> bool:

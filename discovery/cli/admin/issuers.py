@@ -61,6 +61,9 @@ def add(
             raise click.UsageError(f"{file.name} contains a private key; pass only the public part")
     view = options.request("PUT", http.path("issuers", name), body, **connection).json()
     output.print_json(view) if as_json else click.echo(f"trusted the issuer {view['name']}")
+    for rule in allow:
+        if rule.startswith("operate") and " if " not in rule:
+            output.warn(f"the rule {rule} makes every JWT for this audience an operator; add 'if CLAIM=VALUE' to it")
     if view["revoked"]:
         output.warn(f"tokens revoked by this change: {view['revoked']}; restart the Nomad jobs that held them")
 

@@ -15,11 +15,12 @@ from discovery import limits
 from discovery.catalog import agent_membership
 from discovery.catalog.agent_membership import REAP_AFTER_S
 from discovery.catalog.check_reaper import CheckReaper
-from discovery.command import Evict
+from discovery.command import Evict, PutToken
 from discovery.keys.agents import AgentInfo, liveness_key
 from discovery.keys.consul_records import NodeRecord
 from discovery.registry.agent_contacts import Lag
 from discovery.registry.name_claims import NameClaims
+from discovery.security import tokens
 from harness.scale import scaled
 from harness.waiting import until
 
@@ -269,6 +270,24 @@ async def test_failed_edge_is_reaped_after_three_days_despite_elections(client: 
     leader.now = REAP_AFTER_S
     await leader.settle()
     assert await statuses(client) == {"h5": "failed"}
+
+
+@pytest.mark.parametrize("by", ["operator", "reaper"])
+async def test_endless_logins_end_with_their_host(client: Any, registry: Any, leader: Leader, by: str) -> None:
+    names = {host: f"jwt-nomad-{'0' * 12}-0000000{host[1]}" for host in ("h4", "h5")}
+    for host, name in names.items():
+        await put_agent(client, host)
+        await registry.write(PutToken(tokens.generate(name, ("read",))[1]), actor=f"10.0.0.4 jwt:nomad@{host}")
+    await leader.fail("h4")
+    assert registry.store.token(names["h4"]) is not None
+
+    if by == "operator":
+        await client.request("DELETE", "/api/v1/agents/h4")
+    else:
+        leader.now = REAP_AFTER_S
+        await leader.settle()
+
+    assert [token.name for token in registry.store.tokens()] == [names["h5"]]
 
 
 async def test_failed_node_is_reaped_only_if_it_is_no_member(client: Any, registry: Any, leader: Leader) -> None:

@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives import serialization
 from msgspec.structs import replace
 
 from discovery import limits
+from discovery.access import token_lifecycle
 from discovery.api.login import exchange, issuers, key_urls
 from discovery.command import Delete, PutToken, ReplaceToken, Stage, Switch
 from discovery.security import tokens
@@ -135,6 +136,7 @@ REFUSED = {
     "no expiry": (lambda: SIGNER.sign(exp=None), 401, "no claim exp"),
     "no subject": (lambda: SIGNER.sign(sub=None), 401, "no claim sub"),
     "endless": (lambda: SIGNER.sign(exp=float("inf")), 401, "invalid claim"),
+    "expiry as text": (lambda: SIGNER.sign(exp=str(int(time.time()) + 600)), 401, "invalid claim"),
     "subject of another type": (lambda: SIGNER.sign(sub=["web"]), 401, "invalid claim"),
     "algorithm of another type": (lambda: f"{encoded({'alg': []})}.{encoded({})}.", 401, ""),
     "deeply nested": (lambda: f"{encoded({'alg': 'ES256'})}.{encoded(b'[' * 10_000)}.", 401, "not a JWT"),
@@ -355,6 +357,24 @@ async def test_token_of_a_nomad_allocation_lasts_until_its_rule_is_removed(node,
     assert await register(node, login["SecretID"]) == 201
     await trust(operator, allow=[f"{RULE} if sub=db"])
     assert await register(node, login["SecretID"]) == 401
+
+
+async def test_token_of_a_nomad_allocation_names_the_host_that_it_ends_with(node, operator, registry):
+    login = (await consul_login(node, SIGNER.sign(nomad_allocation_id="1"))).json
+    assert token_lifecycle.login_host(registry.store.token(login["AccessorID"])) == "n1"
+
+
+async def test_renewable_token_does_not_end_with_a_host(node, operator, registry):
+    login = (await consul_login(node)).json
+    assert token_lifecycle.login_host(registry.store.token(login["AccessorID"])) == ""
+
+
+@pytest.mark.parametrize("action", ["extend", "rotate"])
+async def test_operator_cannot_lengthen_a_login(node, operator, action):
+    name = (await log_in(node)).json["name"]
+    response = await operator.request("POST", f"/api/v1/tokens/{name}/{action}", {"ttl": "365d"})
+    assert response.status == 409
+    assert "is from a login" in response.json["detail"]
 
 
 async def test_change_of_an_issuer_says_how_many_tokens_it_revoked(node, operator):
