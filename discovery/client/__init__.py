@@ -6,7 +6,8 @@ needs only a few modules of this package.
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
+import sys
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -54,9 +55,15 @@ else:
     # Each module is searched before those that import it.
     _MODULES = ("errors", "instance", "operations", "service_state", "base", "sync_client")
 
+    def _lacks_extra(name: str) -> bool:
+        return name.startswith("Async") and not (sys.modules.get("aiohttp") or importlib.util.find_spec("aiohttp"))
+
     def __getattr__(name: str) -> object:
-        if name not in __all__:
+        if name not in _EXPORTED:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        if _lacks_extra(name):
+            command = f'{sys.executable} -m pip install "discovery-registry-client[asyncio]"'
+            raise ModuleNotFoundError(f"{name} needs aiohttp; install the extra with `{command}`", name="aiohttp")
         homes = ("async_client",) if name.startswith("Async") else _MODULES
         modules = (vars(importlib.import_module(f"{__name__}.{home}")) for home in homes)
         globals()[name] = next(names[name] for names in modules if name in names)
@@ -74,3 +81,6 @@ __all__ = [
     "RequestRejected", "RevisionMismatch", "Selection", "SelectionGroup", "ServiceRegistration", "Status",
     "Unauthorized", "Unavailable", "UnexpectedResponse",
 ]  # fmt: skip
+_EXPORTED = frozenset(__all__)
+if not TYPE_CHECKING and _lacks_extra("AsyncClient"):  # `import *` and `help` load every listed name
+    __all__ = [name for name in __all__ if not name.startswith("Async")]

@@ -12,13 +12,13 @@ import contextlib
 import json
 import ssl
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from http import HTTPStatus
 from types import TracebackType
 from typing import Any, Final, Self
 from urllib.parse import urlencode
 
 import aiohttp
-import msgspec
 from yarl import URL
 
 from discovery.client import protocol
@@ -38,7 +38,8 @@ PAGE_SIZE: Final = 1000
 API: Final = "/api/v1"
 
 
-class Response(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Response:
     """An HTTP response. ``value`` is its JSON body, or ``None`` if it has none."""
 
     status: int
