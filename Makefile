@@ -1,8 +1,9 @@
-# Every target does its own setup: it creates `.venv` from the hashed lock file and installs this tree in editable
-# mode. The setup runs again when the lock file changes. uv is used if it is installed, but is not required.
+# Every target does its own setup: it installs what it needs from the hashed lock files in `.venv`, and this tree in
+# editable mode. The setup runs again when a lock file changes. INSTALL=wheel installs the built wheel instead of the tree.
 
 SHELL := /bin/bash
-PYTHON ?= python3
+export PYTHON ?= python3
+INSTALL ?= editable
 VENV := .venv
 BIN := $(VENV)/bin
 PYTEST := $(BIN)/pytest
@@ -10,6 +11,8 @@ CLIENTS := .clients
 WHEELS := .wheels
 
 LOCK := requirements/dev.txt
+RUN_LOCK := requirements/run.txt
+UV_LOCK := requirements/uv.txt
 IMAGE_LOCK := requirements/image.txt
 CLIENTS_LOCK := requirements/clients.txt
 OLDEST_LOCK := requirements/oldest.txt
@@ -18,14 +21,14 @@ NPM_LOCK := requirements/npm/package-lock.json
 COMPILE := --universal --python-version 3.11 --generate-hashes --no-header --no-annotate --quiet
 
 digest = $(shell cat $(1) | sha256sum | cut -c1-16)
+UV_STAMP := $(VENV)/.uv-$(call digest,$(UV_LOCK))
+PACKAGES_STAMP := $(VENV)/.packages-$(call digest,$(RUN_LOCK) $(IMAGE_LOCK))
+RUN_STAMP := $(VENV)/.project-$(INSTALL)
 STAMP := $(VENV)/.installed-$(call digest,$(LOCK) $(RELEASED_LOCK))
 CLIENTS_STAMP := $(CLIENTS)/.installed-$(call digest,$(CLIENTS_LOCK) $(OLDEST_LOCK) $(NPM_LOCK))
-WHEELS_STAMP := $(WHEELS)/.fetched-$(call digest,requirements/run.txt $(IMAGE_LOCK))
+WHEELS_STAMP := $(WHEELS)/.fetched-$(call digest,$(RUN_LOCK) $(IMAGE_LOCK))
 
-# $(call install,VENV) installs packages into a virtual environment. PySyncObj's setup.py imports from its own
-# directory, so PYTHONSAFEPATH must be off while pip builds it.
-HAVE_UV := $(shell uv --version 2>/dev/null)
-install = PYTHONSAFEPATH= $(if $(HAVE_UV),uv pip install --python $(1)/bin/python,$(1)/bin/python -m pip install --disable-pip-version-check) --quiet --no-deps
+install = requirements/install $(1) --quiet
 
 SEEDS ?= 1..200
 PARTS ?= $(LONG_PARTS)
@@ -65,7 +68,7 @@ help:
 	@echo 'make lock         Update the lock files in requirements/ (needs uv and npm).'
 	@echo 'make clean        Remove all generated files.'
 
-run: $(STAMP)
+run: $(RUN_STAMP)
 	@PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/discovery dev --procfile $(PROCFILE)
 
 # Tests
@@ -146,10 +149,11 @@ pictures: $(STAMP) clients
 	$(BIN)/python -m harness.dev.screenshots docs/pictures
 
 lock:
-	uv pip compile $(COMPILE) --extra zookeeper pyproject.toml -o requirements/run.txt
-	uv pip compile $(COMPILE) --group dev --group build pyproject.toml -o $(LOCK)
+	uv pip compile $(COMPILE) --extra zookeeper pyproject.toml -o $(RUN_LOCK)
+	uv pip compile $(COMPILE) --group dev --group image pyproject.toml -o $(LOCK)
 	uv pip compile $(COMPILE) --group pyproject.toml:clients -o $(CLIENTS_LOCK)
 	uv pip compile $(COMPILE) --group pyproject.toml:image -c $(LOCK) -o $(IMAGE_LOCK)
+	uv pip compile $(COMPILE) --group pyproject.toml:uv -o $(UV_LOCK)
 	uv pip compile $(COMPILE) --group pyproject.toml:oldest --no-deps -o $(OLDEST_LOCK)
 	uv pip compile $(COMPILE) --group pyproject.toml:released --no-deps -o $(RELEASED_LOCK)
 	npm install --prefix requirements/npm --package-lock-only --ignore-scripts --omit-lockfile-registry-resolved --no-audit --no-fund
@@ -162,15 +166,39 @@ clean:
 
 # Setup
 
+# The source is compiled during the download. Otherwise each node of the first `make run` would compile it.
+$(UV_STAMP):
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is required. Select one with: make PYTHON=python3.12")'
+	@echo 'Creating $(VENV), and fetching the installer.' >&2
+	@test -x $(BIN)/python || $(PYTHON) -m venv --without-pip $(VENV)
+	@$(PYTHON) -m compileall -q discovery api dns & requirements/install && wait
+	@rm -f $(VENV)/.uv-* && touch $@
+
+$(PACKAGES_STAMP): | $(UV_STAMP)
+	@echo 'Installing the build tools.' >&2
+	@$(call install,$(VENV)) --require-hashes -r $(IMAGE_LOCK)
+	@echo 'Installing the run-time packages.' >&2
+	@requirements/install $(VENV) --no-build-isolation --require-hashes -r $(RUN_LOCK)
+	@rm -f $(VENV)/.packages-* && touch $@
+
+$(VENV)/.project-editable: $(PACKAGES_STAMP) pyproject.toml
+	@echo 'Installing discovery.' >&2
+	@$(call install,$(VENV)) --no-build-isolation -e .
+	@rm -f $(VENV)/.project-* && touch $@
+
+$(VENV)/.project-wheel: $(PACKAGES_STAMP) pyproject.toml $(shell find discovery api dns -type f ! -name '*.pyc')
+	@echo 'Building and installing the wheel.' >&2
+	@$(MAKE) --no-print-directory dist-python
+	@$(call install,$(VENV)) --force-reinstall dist/discovery-*.whl
+	@rm -f $(VENV)/.project-* && touch $@
+
 # harness.pth makes tests/harness importable as `harness`, also in the processes that tests start.
 # released/ holds the PySyncObj of the earlier releases, which the upgrade tests run.
-$(STAMP):
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is required. Select one with: make PYTHON=python3.12")'
-	@test -x $(BIN)/python || { echo 'Creating $(VENV). This takes about a minute.' >&2; $(PYTHON) -m venv $(VENV); }
+$(STAMP): | $(RUN_STAMP)
+	@echo 'Installing the test tools.' >&2
 	@$(call install,$(VENV)) --require-hashes -r $(LOCK)
-	@$(call install,$(VENV)) --no-build-isolation -e .
 	@rm -rf $(VENV)/released
-	@$(call install,$(VENV)) --require-hashes -r $(RELEASED_LOCK) --target $(VENV)/released
+	@$(call install,$(VENV)) --no-build-isolation --require-hashes -r $(RELEASED_LOCK) --target $(VENV)/released
 	@echo "$(CURDIR)/tests" >"$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/harness.pth"
 	@rm -f $(VENV)/.installed-* && touch $@
 
@@ -180,7 +208,7 @@ packages:
 # Third-party clients (Envoy, Caddy, gRPC, Patroni and others), and the oldest supported aiohttp.
 clients: $(CLIENTS_STAMP)
 
-$(CLIENTS_STAMP): | packages
+$(CLIENTS_STAMP): | packages $(UV_STAMP)
 	@test -x $(CLIENTS)/bin/python || $(PYTHON) -m venv $(CLIENTS)
 	@$(call install,$(CLIENTS)) --require-hashes -r $(CLIENTS_LOCK)
 	@rm -rf $(CLIENTS)/oldest
@@ -218,7 +246,7 @@ layers: $(STAMP) packages
 	@tests/install-layers
 
 # A virtual environment of the newest Python with the runtime packages.
-$(CLIENTS)/newest: requirements/run.txt $(CLIENTS)/bin/consul
+$(CLIENTS)/newest: $(RUN_LOCK) $(CLIENTS)/bin/consul | $(UV_STAMP)
 	@rm -rf $@
 	@if [ -x $(CLIENTS)/bin/python-newest ]; then \
 		$(CLIENTS)/bin/python-newest -m venv $@ && $(call install,$@) --require-hashes -r $< || { rm -rf $@; exit 1; }; \
@@ -230,5 +258,5 @@ wheels: $(WHEELS_STAMP)
 $(WHEELS_STAMP): $(STAMP)
 	@rm -rf $(WHEELS) && mkdir $(WHEELS)
 	@PYTHONSAFEPATH= $(BIN)/python -m pip download --quiet --disable-pip-version-check --require-hashes --no-deps --dest $(WHEELS) \
-		-r requirements/run.txt -r $(IMAGE_LOCK)
+		-r $(RUN_LOCK) -r $(IMAGE_LOCK)
 	@touch $@
