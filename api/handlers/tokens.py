@@ -187,7 +187,7 @@ async def change(call: Call, name: str, changed: Callable[[Token, int], Token]) 
         if (old := call.store.token(name)) is None:
             raise _not_found(name)
         if token_lifecycle.login_issuer(name):
-            raise Conflict(f"{name} is from a login, and its client renews it: change its issuer's --ttl instead")
+            raise Conflict(f"{name} is from a login, so its issuer sets its lifetime and it can only be revoked")
         new = changed(old, _now_ms(call))
         try:  # without the idempotency key, because a stored result would outlive a failed attempt
             result = await call.registry.write(ReplaceToken(old, new), actor=call.actor)
