@@ -47,7 +47,7 @@ export PYTHONSAFEPATH := 1
 # The tests start hundreds of processes. Without cached bytecode, each would take twice as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-setup test-system test-long check lint types coverage simulate bench soak fmt man protos pictures packages clients programs slow-programs layers wheels lock clean
+.PHONY: help run test test-setup test-system test-long check lint types coverage simulate bench soak fmt man protos pictures packages clients programs slow-programs layers wheels dist-python lock clean
 
 help:
 	@echo 'make run          Run three nodes and a sample service. Ctrl-C stops them. Data is in .run/.'
@@ -61,6 +61,7 @@ help:
 	@echo 'make simulate     Run the simulator. SEEDS=1..1000 sets a range, SEEDS=17 replays one seed.'
 	@echo 'make bench        Run the benchmarks. BENCHMARKS=dns selects some, PAGE=docs/performance.md publishes them.'
 	@echo 'make soak         Check that memory, descriptors and disk use level off under churn. SOAK_MINUTES is $(SOAK_MINUTES).'
+	@echo 'make dist-python  Build the sdist, and the wheels of the server and of the client, in dist/.'
 	@echo 'make fmt          Format the code and sort imports.'
 	@echo 'make man          Regenerate the man page and the references of options and permissions.'
 	@echo 'make protos       Extract the descriptors of the xDS messages from the package xds-protos.'
@@ -131,6 +132,11 @@ bench: $(STAMP) clients $(CLIENTS)/bin/consul $(CLIENTS)/bin/eureka-client.jar $
 soak: $(STAMP)
 	$(BIN)/python -m harness.soak.runner --minutes $(SOAK_MINUTES) $(if $(SOAK_RATE),--rate $(SOAK_RATE))
 
+# Packages
+
+dist-python: $(PACKAGES_STAMP)
+	@packaging/build-python $(BIN)/python dist
+
 # Generated files
 
 fmt: $(STAMP)
@@ -188,7 +194,7 @@ $(VENV)/.project-editable: $(PACKAGES_STAMP) pyproject.toml
 
 $(VENV)/.project-wheel: $(PACKAGES_STAMP) pyproject.toml $(shell find discovery api dns -type f ! -name '*.pyc')
 	@echo 'Building and installing the wheel.' >&2
-	@$(MAKE) --no-print-directory dist-python
+	@packaging/build-python $(BIN)/python dist >/dev/null
 	@$(call install,$(VENV)) --force-reinstall dist/discovery-*.whl
 	@rm -f $(VENV)/.project-* && touch $@
 
