@@ -18,8 +18,8 @@ def _warn_if_installed_twice() -> None:
         return
     records = (os.path.splitext(entry)[0].partition("-") for entry in entries if entry.endswith(".dist-info"))
     versions = {name: version for name, _, version in records}
-    server, client = versions.get("discovery"), versions.get("discovery_registry_client")
-    if server and client:
+    if "discovery" in versions and "discovery_registry_client" in versions:
+        server, client = versions["discovery"], versions["discovery_registry_client"]
         warnings.warn(
             f"discovery {server} and discovery-registry-client {client} are both installed, and overwrite each other's "
             f"files. Remove both with `{sys.executable} -m pip uninstall --yes discovery discovery-registry-client`, "
