@@ -47,7 +47,7 @@ export PYTHONSAFEPATH := 1
 # The tests start hundreds of processes. Without cached bytecode, each would take twice as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-setup test-system test-long check lint types coverage simulate bench soak fmt man protos pictures packages clients programs slow-programs layers wheels dist-python lock clean
+.PHONY: help run test test-setup test-system test-long check lint types coverage simulate bench soak fmt man manifests dist-chart protos pictures packages clients programs slow-programs layers wheels dist-python lock clean
 
 help:
 	@echo 'make run          Run three nodes and a sample service. Ctrl-C stops them. Data is in .run/.'
@@ -64,6 +64,8 @@ help:
 	@echo 'make dist-python  Build the sdist, and the wheels of the server and of the client, in dist/.'
 	@echo 'make fmt          Format the code and sort imports.'
 	@echo 'make man          Regenerate the man page and the references of options and permissions.'
+	@echo 'make manifests    Regenerate the plain Kubernetes manifests from the Helm chart.'
+	@echo 'make dist-chart   Package the Helm chart in dist/.'
 	@echo 'make protos       Extract the descriptors of the xDS messages from the package xds-protos.'
 	@echo 'make pictures     Regenerate the screenshots of the web UI.'
 	@echo 'make lock         Update the lock files in requirements/ (needs uv and npm).'
@@ -148,6 +150,12 @@ man: $(STAMP)
 	$(BIN)/discovery manual --configuration >docs/reference/configuration.md
 	$(BIN)/python -m harness.dev.permissions
 
+manifests: $(STAMP) $(CLIENTS)/bin/helm
+	$(BIN)/python -m harness.dev.manifests
+
+dist-chart: $(CLIENTS)/bin/helm
+	$< package deploy/helm/discovery --destination dist
+
 protos: $(STAMP)
 	$(BIN)/python -m harness.dev.protos api/envoy/xds/envoy.binpb
 
@@ -228,7 +236,7 @@ $(CLIENTS_STAMP): | packages $(UV_STAMP)
 	@rm -f $(CLIENTS)/.installed-* && touch $@
 
 # Programs from conda-forge, programs that were written for Consul, and gRPC clients. Only the long tests use the slow builds.
-programs: $(CLIENTS)/bin/consul $(CLIENTS)/bin/consul-go-client $(CLIENTS)/newest
+programs: $(CLIENTS)/bin/consul $(CLIENTS)/bin/helm $(CLIENTS)/bin/consul-go-client $(CLIENTS)/newest
 SLOW_PROGRAMS := envoy-oldest nomad consul-template orders.jar eureka-client.jar eureka-server.jar grpc-client.jar grpc-go-client grpc-node-client
 slow-programs: $(addprefix $(CLIENTS)/bin/,$(SLOW_PROGRAMS)) $(CLIENTS)/kubernetes-crds
 
@@ -246,6 +254,9 @@ $(CLIENTS)/bin/grpc-node-client: $(wildcard tests/drills/programs/grpc/node/*)
 $(CLIENTS)/kubernetes-crds: $(wildcard requirements/kubernetes-crds/*)
 $(addprefix $(CLIENTS)/bin/,consul consul-go-client $(SLOW_PROGRAMS)) $(CLIENTS)/kubernetes-crds: | packages
 	@tests/install-programs $(@F)
+
+$(CLIENTS)/bin/helm: requirements/conda-helm.txt
+	@tests/install-programs helm
 
 # The root file systems of the hosts that the long tests boot. The script skips those that are current.
 layers: $(STAMP) packages

@@ -1,3 +1,4 @@
+# Generated from deploy/helm by `make manifests`.
 # The permissions of `discovery sync kubernetes --export`. Apply this file in each exported namespace:
 #   kubectl apply --namespace shop --filename deploy/kubernetes/export.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -18,4 +19,4 @@ metadata:
   labels: { app.kubernetes.io/name: discovery, app.kubernetes.io/component: sync }
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: discovery-export }
 subjects:
-  - { kind: ServiceAccount, name: discovery-sync, namespace: discovery } # the account in sync.yaml
+  - { kind: ServiceAccount, name: discovery-sync, namespace: "discovery" } # the account in sync.yaml

@@ -1,4 +1,4 @@
-# Three nodes and the Kubernetes sync. docs/deploy/kubernetes.md has the steps, including the two Secrets.
+# Three nodes and the Kubernetes sync, without TLS. docs/deploy/kubernetes.md has the steps, including the two Secrets.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: discovery

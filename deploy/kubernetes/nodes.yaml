@@ -1,27 +1,75 @@
-# A cluster of three nodes. It needs the Secret discovery-cluster with the key "secret".
+# Generated from deploy/helm by `make manifests`.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: discovery
+  labels: { app.kubernetes.io/name: discovery, app.kubernetes.io/component: node }
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: { app.kubernetes.io/name: discovery, app.kubernetes.io/component: node }
+---
+# Gives each pod a stable name.
+apiVersion: v1
+kind: Service
+metadata:
+  name: discovery-peers
+  labels: { app.kubernetes.io/name: discovery, app.kubernetes.io/component: node }
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true # pods must find each other to become ready
+  selector: { app.kubernetes.io/name: discovery, app.kubernetes.io/component: node }
+  ports:
+    - { name: raft, port: 8300, targetPort: raft }
+    - { name: http, port: 8500, targetPort: http }
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: discovery
+  labels: { app.kubernetes.io/name: discovery, app.kubernetes.io/component: node }
+spec:
+  selector: { app.kubernetes.io/name: discovery, app.kubernetes.io/component: node }
+  ports:
+    - { name: http, port: 8500, targetPort: http }
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: discovery-dns
+  labels: { app.kubernetes.io/name: discovery, app.kubernetes.io/component: node }
+spec:
+  selector: { app.kubernetes.io/name: discovery, app.kubernetes.io/component: node }
+  ports:
+    - { name: dns, port: 53, targetPort: dns, protocol: UDP }
+    - { name: dns-tcp, port: 53, targetPort: dns-tcp }
+---
+# The nodes need the Secret discovery-cluster with the key "secret".
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: discovery
-  labels: &labels { app.kubernetes.io/name: discovery, app.kubernetes.io/component: node }
+  labels: { app.kubernetes.io/name: discovery, app.kubernetes.io/component: node }
 spec:
   replicas: 3 # must match DISCOVERY_PEERS
   serviceName: discovery-peers
-  podManagementPolicy: Parallel # the cluster forms only when all three run
-  selector: { matchLabels: *labels }
+  podManagementPolicy: Parallel # the cluster forms only when all nodes run
+  selector:
+    matchLabels: &node { app.kubernetes.io/name: discovery, app.kubernetes.io/component: node }
   template:
-    metadata: { labels: *labels }
+    metadata:
+      labels: *node
     spec:
       automountServiceAccountToken: false
-      enableServiceLinks: false # the Services below would add variables named DISCOVERY_*
+      enableServiceLinks: false # the Services would add variables named DISCOVERY_*
       terminationGracePeriodSeconds: 30 # the preStop hook takes 5 s, and shutdown at most 23 s
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
-            - { topologyKey: kubernetes.io/hostname, labelSelector: { matchLabels: *labels } }
+            - { topologyKey: kubernetes.io/hostname, labelSelector: { matchLabels: *node } }
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
-              podAffinityTerm: { topologyKey: topology.kubernetes.io/zone, labelSelector: { matchLabels: *labels } }
+              podAffinityTerm: { topologyKey: topology.kubernetes.io/zone, labelSelector: { matchLabels: *node } }
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532
@@ -31,7 +79,7 @@ spec:
         seccompProfile: { type: RuntimeDefault }
       containers:
         - name: discovery
-          image: discovery
+          image: "discovery:latest"
           args: [serve]
           env:
             - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
@@ -40,16 +88,15 @@ spec:
             - { name: SERVICES, value: "$(POD_NAMESPACE).svc.cluster.local" }
             - { name: PEERS, value: "discovery-peers.$(SERVICES)" }
             - { name: DISCOVERY_ID, value: "$(POD_NAME)" }
-            - { name: DISCOVERY_ZONE, value: discovery.internal } # Kubernetes owns cluster.local
+            - { name: DISCOVERY_ZONE, value: "discovery.internal" }
             # Members know each other by name, because a pod's address changes.
-            - name: DISCOVERY_PEERS
-              value: "discovery-0=discovery-0.$(PEERS):8300,discovery-1=discovery-1.$(PEERS):8300,discovery-2=discovery-2.$(PEERS):8300"
+            - { name: DISCOVERY_PEERS, value: "discovery-0=discovery-0.$(PEERS):8300,discovery-1=discovery-1.$(PEERS):8300,discovery-2=discovery-2.$(PEERS):8300" }
             - { name: DISCOVERY_RAFT, value: "0.0.0.0:8300" }
             - { name: DISCOVERY_RAFT_ADVERTISE, value: "$(POD_NAME).$(PEERS):8300" }
             - { name: DISCOVERY_RAFT_SECRET_FILE, value: /run/secrets/discovery/secret }
             - { name: DISCOVERY_HTTP, value: "0.0.0.0:8500" }
             - { name: DISCOVERY_HTTP_ADVERTISE, value: "http://$(POD_NAME).$(PEERS):8500" }
-            # The last entry is for clients with a cached address that another of these pods has taken over.
+            # *.$(PEERS) is for clients with a cached address that another of these pods has taken over.
             - name: DISCOVERY_HTTP_HOSTS
               value: "discovery,discovery.$(POD_NAMESPACE),discovery.$(POD_NAMESPACE).svc,discovery.$(SERVICES),*.$(PEERS)"
             - { name: DISCOVERY_HTTP_ANONYMOUS, value: none } # every API request needs a token
@@ -83,7 +130,9 @@ spec:
           lifecycle:
             preStop: { sleep: { seconds: 5 } } # keep serving until kube-proxy has removed the pod from the Services
           resources:
-            requests: { cpu: 250m, memory: 512Mi }
+            requests:
+              cpu: 250m
+              memory: 512Mi
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -94,51 +143,8 @@ spec:
       volumes:
         - { name: secret, secret: { secretName: discovery-cluster, defaultMode: 0440 } }
   volumeClaimTemplates:
-    - metadata: { name: data }
+    - metadata:
+        name: data
       spec:
         accessModes: [ReadWriteOnce]
         resources: { requests: { storage: 5Gi } }
----
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: discovery
-  labels: &labels { app.kubernetes.io/name: discovery, app.kubernetes.io/component: node }
-spec:
-  maxUnavailable: 1
-  selector: { matchLabels: *labels }
----
-# Gives each pod a stable name.
-apiVersion: v1
-kind: Service
-metadata:
-  name: discovery-peers
-  labels: &labels { app.kubernetes.io/name: discovery, app.kubernetes.io/component: node }
-spec:
-  clusterIP: None
-  publishNotReadyAddresses: true # pods must find each other to become ready
-  selector: *labels
-  ports:
-    - { name: raft, port: 8300, targetPort: raft }
-    - { name: http, port: 8500, targetPort: http }
----
-apiVersion: v1
-kind: Service
-metadata:
-  name: discovery
-  labels: &labels { app.kubernetes.io/name: discovery, app.kubernetes.io/component: node }
-spec:
-  selector: *labels
-  ports:
-    - { name: http, port: 8500, targetPort: http }
----
-apiVersion: v1
-kind: Service
-metadata:
-  name: discovery-dns
-  labels: &labels { app.kubernetes.io/name: discovery, app.kubernetes.io/component: node }
-spec:
-  selector: *labels
-  ports:
-    - { name: dns, port: 53, targetPort: dns, protocol: UDP }
-    - { name: dns-tcp, port: 53, targetPort: dns-tcp }

@@ -1,4 +1,15 @@
-# Two replicas of the Kubernetes sync. They need the Secret discovery-sync with an API token in the key "token".
+# Generated from deploy/helm by `make manifests`.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: discovery-sync
+  labels: { app.kubernetes.io/name: discovery, app.kubernetes.io/component: sync }
+spec:
+  maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow # a registry outage must not block the draining of hosts
+  selector:
+    matchLabels: { app.kubernetes.io/name: discovery, app.kubernetes.io/component: sync }
+---
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -21,26 +32,28 @@ metadata:
   labels: { app.kubernetes.io/name: discovery, app.kubernetes.io/component: sync }
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: discovery-sync }
 subjects:
-  - { kind: ServiceAccount, name: discovery-sync } # kustomize adds the namespace
+  - { kind: ServiceAccount, name: discovery-sync }
 ---
+# The sync needs the Secret discovery-sync with an API token in the key "token".
 apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: discovery-sync
-  labels: &labels { app.kubernetes.io/name: discovery, app.kubernetes.io/component: sync }
+  labels: { app.kubernetes.io/name: discovery, app.kubernetes.io/component: sync }
 spec:
   replicas: 2
-  selector: { matchLabels: *labels }
+  selector:
+    matchLabels: &sync { app.kubernetes.io/name: discovery, app.kubernetes.io/component: sync }
   template:
-    metadata: { labels: *labels }
+    metadata: { labels: *sync }
     spec:
       serviceAccountName: discovery-sync
-      enableServiceLinks: false
+      enableServiceLinks: false # the Services would add variables named DISCOVERY_*
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
-              podAffinityTerm: { topologyKey: kubernetes.io/hostname, labelSelector: { matchLabels: *labels } }
+              podAffinityTerm: { topologyKey: kubernetes.io/hostname, labelSelector: { matchLabels: *sync } }
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532
@@ -49,7 +62,7 @@ spec:
         seccompProfile: { type: RuntimeDefault }
       containers:
         - name: sync
-          image: discovery
+          image: "discovery:latest"
           args:
             - sync
             - kubernetes
@@ -59,8 +72,7 @@ spec:
           env:
             - { name: POD_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
             - { name: PEERS, value: "discovery-peers.$(POD_NAMESPACE).svc.cluster.local" }
-            - name: DISCOVERY_SERVER
-              value: "http://discovery-0.$(PEERS):8500,http://discovery-1.$(PEERS):8500,http://discovery-2.$(PEERS):8500"
+            - { name: DISCOVERY_SERVER, value: "http://discovery-0.$(PEERS):8500,http://discovery-1.$(PEERS):8500,http://discovery-2.$(PEERS):8500" }
           ports:
             - { name: http, containerPort: 8502 }
           readinessProbe:
@@ -71,7 +83,9 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 6
           resources:
-            requests: { cpu: 50m, memory: 128Mi }
+            requests:
+              cpu: 50m
+              memory: 128Mi
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -80,13 +94,3 @@ spec:
             - { name: token, mountPath: /run/secrets/discovery, readOnly: true }
       volumes:
         - { name: token, secret: { secretName: discovery-sync, defaultMode: 0440 } }
----
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: discovery-sync
-  labels: &labels { app.kubernetes.io/name: discovery, app.kubernetes.io/component: sync }
-spec:
-  maxUnavailable: 1
-  unhealthyPodEvictionPolicy: AlwaysAllow # a registry outage must not block the draining of hosts
-  selector: { matchLabels: *labels }

@@ -2,42 +2,46 @@
 
 from __future__ import annotations
 
-import json
 import re
-import shlex
 import textwrap
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from harness.cluster.debian_hosts import OUTSIDE_ADDRESS, OUTSIDE_NAME, Host, code_blocks
 from harness.dev.tree import ROOT
 from harness.kubernetes.kubelets import IMAGE, running_kubernetes
+from harness.kubernetes.manual import (
+    IN_NODE,
+    PAGE,
+    ZONE,
+    dig,
+    edit_corefile,
+    no_failed_request,
+    start_client,
+    wait_for_name,
+    wait_until_healthy,
+)
 from harness.waiting import eventually, throughout
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 
-PAGE = "deploy/kubernetes.md"
 LOGIN_GUIDE = "guides/login.md"
 LIFETIME_S = 10
-ZONE = "svc.discovery.internal"
 TIMEOUT_S = 300
-IN_NODE = "kubectl -n discovery exec discovery-0 -- discovery"
 # The hosts have only the image, so the operator's command runs in a node's pod, with a copy of the keys.
 OPERATOR_COMMAND = """discovery() {
     kubectl -n discovery exec -i discovery-0 -- sh -c 'cd /dev/shm; cat > jwks.json; discovery "$@"' sh "$@" \\
         --token-file /var/lib/discovery/operator-token < jwks.json
 }"""
 API_SERVICE, API_ADDRESS = "kubernetes.default.svc.cluster.local", "10.96.0.1"
-STEADY_REQUESTS = Path(__file__).with_name("programs") / "steady_requests.py"
 
 
 @pytest.fixture(scope="module")
 def k1(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
     """Install the manifests, start the pod ``client``, and return the host of the control plane."""
     with running_kubernetes(tmp_path_factory.mktemp("kubelets")) as (k1, _, _):
-        k1.output(f"kubectl run client --image {IMAGE} --command -- python3 -c 'import signal; signal.pause()'")
+        start_client(k1)
         install(k1)
         edit_corefile(k1)
         k1.output("kubectl -n discovery rollout status deployment/discovery-sync")
@@ -46,37 +50,10 @@ def k1(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
 
 
 def install(k1: Host) -> None:
-    """Run the commands in the numbered steps of the section "Install"."""
-    section = (ROOT / "docs" / PAGE).read_text().partition("\n## Install\n")[2].partition("\n## ")[0]
+    """Run the commands in the numbered steps of the section "Plain manifests"."""
+    section = (ROOT / "docs" / PAGE).read_text().partition("\n## Plain manifests\n")[2].partition("\n## ")[0]
     for block in re.findall(r"```sh\n(.*?) *```", section, re.S):
         k1.output(f"set -o pipefail; cd {k1.checkout()}\n{textwrap.dedent(block)}", timeout_s=2 * TIMEOUT_S)
-
-
-def edit_corefile(k1: Host) -> None:
-    """Run the commands of the section "Resolve names from pods", with an editor that adds the section's block."""
-    title = "Resolve names from pods"
-    print_address, edit = code_blocks(PAGE, title)[0].splitlines()
-    block = code_blocks(PAGE, title, "text")[0].replace("DNS_SERVICE_IP", k1.output(print_address))
-    k1.write("/root/block", textwrap.indent(block, "    "))
-    k1.write("/root/editor", "#!/bin/sh\nsed -i '/^  Corefile: |/r /root/block' \"$1\"\n", 0o755)
-    k1.output(f"KUBE_EDITOR=/root/editor {edit}")
-
-
-def wait_for_name(k1: Host, name: str, address: str, timeout_s: float = TIMEOUT_S) -> None:
-    """Wait until the C library of a pod resolves the name."""
-    script = f"import socket; print(socket.getaddrinfo({name!r}, 80)[0][4][0])"
-    lookup = f"kubectl exec client -- python3 -c {shlex.quote(script)} | grep -Fx {address}"
-    eventually(lambda: k1.output(f"set -o pipefail; {lookup}"), timeout_s, f"{name} as {address}")
-
-
-def wait_until_healthy(k1: Host) -> None:
-    eventually(lambda: k1.output(f"{IN_NODE} status --token-file operator-token"), TIMEOUT_S, "a healthy cluster")
-
-
-def dig(k1: Host, name: str) -> str:
-    """Send one query to the Service ``discovery-dns``, and return the response."""
-    address = k1.output("kubectl -n discovery get service discovery-dns -o jsonpath='{.spec.clusterIP}'")
-    return k1.output(f"dig @{address} +tries=1 +timeout=10 {name}")
 
 
 def coredns_queries(k1: Host) -> int:
@@ -123,6 +100,7 @@ def test_pod_registers_only_its_own_service_with_its_projected_token(k1: Host) -
     trust = code_blocks(LOGIN_GUIDE, "Example")[0].replace("--audience", f"--ttl {LIFETIME_S} --audience")
     k1.output(f"{OPERATOR_COMMAND}\n{trust}")
     manifest = code_blocks(LOGIN_GUIDE, "Kubernetes", "yaml")[0].replace("image: discovery", f"image: {IMAGE}")
+    manifest = re.sub(r".*ca\.pem.*\n", "", manifest).replace("https://", "http://")
     k1.output("kubectl create namespace shop; kubectl apply --filename -", manifest)
     k1.output(f"kubectl -n shop wait --for condition=Ready pod/web --timeout {TIMEOUT_S}s", timeout_s=TIMEOUT_S)
     pod_address = k1.output("kubectl -n shop get pod web -o jsonpath='{.status.podIP}'")
@@ -145,17 +123,9 @@ def test_pod_registers_only_its_own_service_with_its_projected_token(k1: Host) -
 
 def test_rolling_update_fails_no_request(k1: Host) -> None:
     token = k1.output(f"cat {k1.checkout()}/operator.token").strip()
-    command = shlex.join(["python3", "-c", STEADY_REQUESTS.read_text(), token])
-    k1.output(f"kubectl run requests --image {IMAGE} --restart Never --command -- {command}")
-    eventually(lambda: k1.output("kubectl logs requests") == "started\n", TIMEOUT_S, "the first requests")
-    k1.output("kubectl -n discovery rollout restart statefulset/discovery")
-    k1.output("kubectl -n discovery rollout status statefulset/discovery", timeout_s=2 * TIMEOUT_S)
-    k1.shell("kubectl exec requests -- python3 -c 'import os; os.kill(1, 15)'")  # it may end with the container
-    results = json.loads(eventually(lambda: k1.output("kubectl logs requests").removeprefix("started\n"), TIMEOUT_S))
-    print(results)
-    for kind, counts in results.items():
-        assert list(counts) == ["ok"], kind
-        assert counts["ok"] > 100, kind
+    with no_failed_request(k1, token):
+        k1.output("kubectl -n discovery rollout restart statefulset/discovery")
+        k1.output("kubectl -n discovery rollout status statefulset/discovery", timeout_s=2 * TIMEOUT_S)
     wait_until_healthy(k1)
 
 

@@ -53,9 +53,8 @@ class Installation:
 
     def run_from_manual(self, command: str) -> str:
         """Run the manual's ``kubectl exec`` line that contains ``command``, and return its output."""
-        [line] = re.findall(
-            rf"exec discovery-0 -- (discovery {command}[^|>\n]*)", MANUAL.read_text().replace("\\\n", "")
-        )
+        manual = MANUAL.read_text().replace("\\\n", "").replace("https://", "http://")
+        *_, line = re.findall(rf"exec discovery-0 -- (discovery {command}[^|>\n]*)", manual)  # the chart comes first
         result = self.nodes[0].execute(*shlex.split(line))
         assert result.returncode == 0, result.stdout + result.stderr
         return result.stdout

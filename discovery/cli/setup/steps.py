@@ -197,7 +197,7 @@ def _first_setup(
             files.write(layout.edge_token, cluster.token + "\n", PRIVATE)
             text = configuration.for_edge(host, cluster, layout, str(options.address or ""))
         else:
-            _write_certificates(files, layout, host, cluster)
+            write_certificates(files, layout, host, cluster)
             text = configuration.for_node(host, cluster, layout)
         if options.restore is not None and header is not None:
             _stage_restore(layout, options.restore, header)
@@ -211,18 +211,19 @@ def _first_setup(
         raise
 
 
-def _write_certificates(files: NewFiles, layout: Layout, host: Host, cluster: Cluster) -> None:
+def write_certificates(files: NewFiles, layout: Layout, host: Host, cluster: Cluster) -> None:
+    """Write a node's credentials. Its certificate comes last, so a node that has it has all of them."""
     authority = ca.find_authority(cluster.ca.encode(), cluster.ca_key.encode())
     subject = ca.Subject(host.id, ("localhost", *host.dns_names), host.listen_addresses(is_edge=False))
     pair = ca.issue(authority, subject, cluster.cert_lifetime / ca.DAY_S, time.time())
     files.write(layout.ca, cluster.ca, PUBLIC)
     files.write(layout.ca_key, cluster.ca_key, PRIVATE)
     files.write(layout.key, pair.key.decode(), PRIVATE)
-    files.write(layout.cert, pair.cert.decode() + cluster.links, PUBLIC)
     if cluster.former:
         files.write(layout.former_ca, cluster.former, PUBLIC)
     if cluster.secret:
         files.write(layout.secret, cluster.secret, PRIVATE)
+    files.write(layout.cert, pair.cert.decode() + cluster.links, PUBLIC)
 
 
 def _runner(options: Options, layout: Layout, is_edge: bool) -> runners.Runner:

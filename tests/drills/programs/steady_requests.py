@@ -1,7 +1,8 @@
-"""Send requests from a pod to the Services of ``deploy/kubernetes`` until SIGTERM.
+"""Send requests from a pod to the Services of the nodes until SIGTERM.
 
-The argument is an API token. The program prints ``started``, and at the end the results of each kind of
-request as JSON. Except for the queries from kept ports, none is repeated, and each has its own connection or port.
+The arguments are an API token and, for HTTPS, the CA. The program prints ``started``, and at the end the results of
+each kind of request as JSON. Except for the queries from kept ports, none is repeated, and each has its own
+connection or port.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import itertools
 import json
 import signal
 import socket
+import ssl
 import sys
 import threading
 import time
@@ -23,16 +25,18 @@ INTERVAL_S = 0.05
 TIMEOUT_S = 10.0
 NAME = "discovery.system.svc.discovery.internal"
 
-token = sys.argv[1]
-api, name_server = (socket.gethostbyname(f"{service}.discovery.svc") for service in ("discovery", "discovery-dns"))
+token, *ca = sys.argv[1:]
+tls = ssl.create_default_context(cadata=ca[0]) if ca else None
+api = f"{'https' if ca else 'http'}://discovery.discovery.svc:8500"
+name_server = socket.gethostbyname("discovery-dns.discovery.svc")
 stopped = threading.Event()
 signal.signal(signal.SIGTERM, lambda *_: stopped.set())
 
 
 def call(method: str, path: str, body: bytes | None = None) -> None:
     headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
-    request = urllib.request.Request(f"http://{api}:8500{path}", body, headers, method=method)
-    with urllib.request.urlopen(request, timeout=TIMEOUT_S) as response:
+    request = urllib.request.Request(api + path, body, headers, method=method)
+    with urllib.request.urlopen(request, timeout=TIMEOUT_S, context=tls) as response:
         response.read()
 
 

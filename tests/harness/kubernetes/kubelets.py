@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import json
 import re
+import shutil
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
@@ -27,6 +28,7 @@ _PKI: Final = "/share/kubernetes/pki"
 _CLUSTER_DNS: Final = "10.96.0.10"
 _PAUSE: Final = "localhost/pause:1"
 IMAGE: Final = ":".join(re.findall(r"new(?:Name|Tag): (\S+)", (MANIFESTS / "kustomization.yaml").read_text()))
+NEXT_IMAGE: Final = IMAGE.replace(":v1", ":v2")
 
 _UNIT: Final = """[Unit]
 Wants=network-online.target
@@ -149,13 +151,15 @@ spec:
 
 @contextlib.contextmanager
 def running_kubernetes(folder: Path) -> Iterator[list[Host]]:
-    """Run Kubernetes on the hosts k1, k2 and k3 during the block. ``kubectl`` is the administrator on each."""
+    """Run Kubernetes on the hosts k1, k2 and k3 during the block. ``kubectl`` and ``helm`` are administrators."""
     programs = Path(require_client("kube-apiserver")).resolve().parent  # with the kubelet, kubeadm and CoreDNS
+    helm = Path(require_client("helm"))
     with debian_hosts(folder, ["k1", "k2", "k3", "builder"], [_LAYER], boot=False) as (*hosts, builder):
         _build_images(builder)
         for host in hosts:
             host.mounts[_PROGRAMS] = programs
             _write_files(host)
+        shutil.copy(helm, hosts[0].mounts["/share"])
         boot_all(hosts)
         _start_control_plane(hosts[0])
         for host in hosts:
@@ -166,6 +170,25 @@ def running_kubernetes(folder: Path) -> Iterator[list[Host]]:
         yield hosts
 
 
+def replace_volume(host: Host) -> None:
+    """Give a host an empty volume in place of one whose claim was deleted."""
+    host.output(f"kubectl delete persistentvolume {host.name}; rm -r /var/lib/volumes/data")
+    _add_volume(host)
+
+
+def change_signing_key(host: Host) -> None:
+    """Restart the API server with a new key for the tokens of service accounts. The old tokens stay valid."""
+    host.output(f"{_PROGRAMS}/kubeadm init phase certs sa --cert-dir {_PKI}/new")
+    keys = f"key-file={_PKI}/new/sa.pub --service-account-signing-key-file={_PKI}/new/sa.key"
+    host.output(f"sed -i 's|signing-key-file=.*|{keys}|' /etc/systemd/system/kubernetes-kube-apiserver.service")
+    host.output("systemctl daemon-reload; systemctl kill --signal KILL kubernetes-kube-apiserver")
+    eventually(lambda: host.output("kubectl get --raw /readyz"), TIMEOUT_S, "the API server")
+
+
+def _add_volume(host: Host) -> None:
+    host.output("mkdir /var/lib/volumes/data; kubectl apply --filename -", _VOLUME.replace("HOST", host.name))
+
+
 def _build_images(builder: Host) -> None:
     """Save our image and one for the pods' sandboxes in ``/share/images.tar``."""
     builder.layers = [ENGINES]
@@ -173,7 +196,8 @@ def _build_images(builder: Host) -> None:
     builder.build_image()
     builder.import_busybox()
     builder.output(f"docker build --tag {_PAUSE} -", f'FROM {BUSYBOX}\nUSER 65535\nENTRYPOINT ["sleep", "inf"]\n')
-    builder.output(f"docker tag discovery {IMAGE}; docker save --output /share/images.tar {IMAGE} {_PAUSE}")
+    builder.output(f"docker tag discovery {IMAGE}; docker tag discovery {NEXT_IMAGE}")
+    builder.output(f"docker save --output /share/images.tar {IMAGE} {NEXT_IMAGE} {_PAUSE}")
     builder.crash()
 
 
@@ -191,6 +215,7 @@ def _write_files(host: Host) -> None:
     host.write("/usr/local/bin/start-kubelet", _START_KUBELET, 0o755)
     kubectl = f'#!/bin/sh\nexec {_PROGRAMS}/kubectl --kubeconfig={_KUBECONFIG} "$@"\n'
     host.write("/usr/local/bin/kubectl", kubectl, 0o755)
+    host.write("/usr/local/bin/helm", f'#!/bin/sh\nexec /share/helm --kubeconfig={_KUBECONFIG} "$@"\n', 0o755)
 
 
 def _start_unit(host: Host, program: str, *options: str) -> None:
@@ -238,7 +263,7 @@ def _start_node(host: Host, hosts: Sequence[Host]) -> None:
         if other is not host:
             other.output(f"ip {' '.join(route)}")
     eventually(lambda: host.output("ctr version"), TIMEOUT_S, f"containerd on {host.name}")
-    host.output("mkdir /var/lib/volumes/data; ctr --namespace k8s.io images import /share/images.tar")
+    host.output("ctr --namespace k8s.io images import /share/images.tar")
     _start_unit(host, "start-kubelet", f"--node-ip={host.address}")
     _start_unit(
         host,
@@ -248,4 +273,4 @@ def _start_node(host: Host, hosts: Sequence[Host]) -> None:
         "--conntrack-max-per-core=0",  # leaves the size of the kernel's table alone
         "--oom-score-adj=0",
     )
-    host.output("kubectl apply --filename -", _VOLUME.replace("HOST", host.name))
+    _add_volume(host)

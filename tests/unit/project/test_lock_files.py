@@ -24,7 +24,7 @@ def test_lock_has_only_versions_and_hashes(name):
 
 
 def test_conda_packages_are_pinned():
-    for name in ("conda.txt", "conda-slow.txt"):
+    for name in ("conda.txt", "conda-slow.txt", "conda-helm.txt"):
         assert re.fullmatch(r"([a-z0-9-]+=[0-9.]+\n)+", (LOCKS / name).read_text())
 
 

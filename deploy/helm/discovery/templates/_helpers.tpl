@@ -1,0 +1,110 @@
+{{/* The name of the StatefulSet, and the prefix of all other names. */}}
+{{- define "discovery.name" -}}
+{{ .Release.Name }}{{ if not (contains "discovery" .Release.Name) }}-discovery{{ end }}
+{{- end }}
+
+{{/* These are also the selectors, which Kubernetes does not allow to change. */}}
+{{- define "discovery.nodeLabels" -}}
+{ app.kubernetes.io/name: {{ include "discovery.name" . }}, app.kubernetes.io/component: node }
+{{- end }}
+
+{{- define "discovery.syncLabels" -}}
+{ app.kubernetes.io/name: {{ include "discovery.name" . }}, app.kubernetes.io/component: sync }
+{{- end }}
+
+{{- define "discovery.image" -}}
+{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+{{- end }}
+
+{{- define "discovery.scheme" -}}
+{{ ternary "https" "http" .Values.tls.enabled }}
+{{- end }}
+
+{{- define "discovery.anyAddress" -}}
+{{ ternary "[::]" "0.0.0.0" .Values.ipv6 }}
+{{- end }}
+
+{{/* The values that the data on a volume depends on. Volumes without this annotation have "discovery.plainLayout". */}}
+{{- define "discovery.layout" -}}
+nodes={{ .Values.nodes }},tls.enabled={{ .Values.tls.enabled }},clusterDomain={{ .Values.clusterDomain }}
+{{- end }}
+
+{{- define "discovery.plainLayout" -}}
+nodes=3,tls.enabled=false,clusterDomain=cluster.local
+{{- end }}
+
+{{/* The fields that the pods of the nodes and of the sync share. */}}
+{{- define "discovery.pod" -}}
+enableServiceLinks: false # the Services would add variables named DISCOVERY_*
+{{- with .Values.image.pullSecrets }}
+imagePullSecrets:
+  {{- range . }}
+  - { name: {{ quote . }} }
+  {{- end }}
+{{- end }}
+{{- with .Values.nodeSelector }}
+nodeSelector: {{ toJson . }}
+{{- end }}
+{{- with .Values.tolerations }}
+tolerations: {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{- define "discovery.containerSecurity" -}}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: { drop: [ALL] }
+{{- end }}
+
+{{/* The configuration of a node. */}}
+{{- define "discovery.nodeEnv" -}}
+{{- $name := include "discovery.name" . }}
+{{- $any := include "discovery.anyAddress" . }}
+{{- $peers := list }}
+{{- range until (int .Values.nodes) }}
+{{- $peers = append $peers (printf "%s-%d=%s-%d.$(PEERS):8300" $name . $name .) }}
+{{- end -}}
+- { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+- { name: POD_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
+- { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
+- { name: SERVICES, value: "$(POD_NAMESPACE).svc.{{ .Values.clusterDomain }}" }
+- { name: PEERS, value: "{{ $name }}-peers.$(SERVICES)" }
+- { name: DISCOVERY_ID, value: "$(POD_NAME)" }
+- { name: DISCOVERY_ZONE, value: {{ quote .Values.zone }} }
+# Members know each other by name, because a pod's address changes.
+- { name: DISCOVERY_PEERS, value: {{ join "," $peers | quote }} }
+- { name: DISCOVERY_RAFT, value: "{{ $any }}:8300" }
+- { name: DISCOVERY_RAFT_ADVERTISE, value: "$(POD_NAME).$(PEERS):8300" }
+{{- if .Values.tls.enabled }}
+- { name: DISCOVERY_TLS_CA, value: /var/lib/discovery/tls/ca.pem }
+- { name: DISCOVERY_TLS_CA_KEY, value: /var/lib/discovery/tls/ca-key.pem }
+- { name: DISCOVERY_TLS_CERT, value: /var/lib/discovery/tls/node.pem }
+- { name: DISCOVERY_TLS_KEY, value: /var/lib/discovery/tls/node-key.pem }
+- { name: DISCOVERY_HTTP_CERT, value: "$(DISCOVERY_TLS_CERT)" }
+- { name: DISCOVERY_HTTP_KEY, value: "$(DISCOVERY_TLS_KEY)" }
+# These three are for commands that run in the pod.
+- { name: DISCOVERY_SERVER, value: "https://localhost:8500" }
+- { name: DISCOVERY_CA_FILE, value: "$(DISCOVERY_TLS_CA)" }
+- { name: DISCOVERY_TOKEN_FILE, value: /var/lib/discovery/operator-token }
+{{- else }}
+- { name: DISCOVERY_RAFT_SECRET_FILE, value: /run/secrets/discovery/secret }
+{{- end }}
+- { name: DISCOVERY_HTTP, value: "{{ $any }}:8500" }
+- { name: DISCOVERY_HTTP_ADVERTISE, value: "{{ include "discovery.scheme" . }}://$(POD_NAME).$(PEERS):8500" }
+# *.$(PEERS) is for clients with a cached address that another of these pods has taken over.
+- name: DISCOVERY_HTTP_HOSTS
+  value: "{{ $name }},{{ $name }}.$(POD_NAMESPACE),{{ $name }}.$(POD_NAMESPACE).svc,{{ $name }}.$(SERVICES),*.$(PEERS)
+  {{- with .Values.env.DISCOVERY_HTTP_HOSTS }},{{ . }}{{ end }}"
+- { name: DISCOVERY_HTTP_ANONYMOUS, value: none } # every API request needs a token
+- { name: DISCOVERY_DNS, value: "{{ $any }}:8600" }
+- { name: DISCOVERY_DNS_ADVERTISE, value: "$(POD_IP)" }
+# CoreDNS does not follow the CNAME of an ExternalName Service or a host name, so the nodes ask it for the
+# target. They forward no other query, so they are no open resolver even behind a load balancer.
+- { name: DISCOVERY_DNS_FORWARD, value: "@cname=/etc/resolv.conf{{ with .Values.env.DISCOVERY_DNS_FORWARD }},{{ . }}{{ end }}" }
+# kube-proxy leaves UDP flows on a terminating pod until its readiness probe has failed three times.
+- { name: DISCOVERY_DNS_LINGER, value: 12s }
+{{- range $variable, $value := omit .Values.env "DISCOVERY_HTTP_HOSTS" "DISCOVERY_DNS_FORWARD" }}
+- { name: {{ $variable }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }} }
+{{- end }}
+{{- end }}

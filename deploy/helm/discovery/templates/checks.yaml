@@ -1,0 +1,39 @@
+{{- /* The mistakes that values.schema.json cannot find, or cannot explain. */}}
+{{- $name := include "discovery.name" . }}
+
+{{- if not .Values.image.repository }}
+{{- fail "image.repository is required: build and push the image (docs/deploy/docker.md), and pass --set image.repository=NAME" }}
+{{- end }}
+{{- if regexMatch "[:@][^/]*$" .Values.image.repository }}
+{{- fail "image.repository must not have a tag or a digest: put it in image.tag, as TAG or TAG@DIGEST" }}
+{{- end }}
+{{- if not (regexMatch "^[a-z][a-z0-9-]{0,49}$" $name) }}
+{{- fail (printf "cannot name the objects %s: choose a release name of at most 40 letters, digits and hyphens that starts with a letter" $name) }}
+{{- end }}
+{{- if eq .Values.zone .Values.clusterDomain }}
+{{- fail "zone must differ from clusterDomain, which Kubernetes serves" }}
+{{- end }}
+{{- if and (not .Values.tls.enabled) (or .Values.login.enabled .Values.serviceMonitor.enabled .Values.clientNamespaces) }}
+{{- fail "login, serviceMonitor and clientNamespaces need tls.enabled: turn TLS on, or set login.enabled=false and leave out the others" }}
+{{- end }}
+{{- if and .Values.sync.export (not .Values.sync.enabled) }}
+{{- fail "sync.export needs sync.enabled" }}
+{{- end }}
+
+{{- $seen := dict }}
+{{- range include "discovery.nodeEnv" . | fromYamlArray }}
+{{- if hasKey $seen .name }}
+{{- fail (printf "env cannot set %s, because the chart sets it" .name) }}
+{{- end }}
+{{- $_ := set $seen .name true }}
+{{- end }}
+
+{{- /* Without access to the cluster, lookup finds nothing. The API server then refuses to change the StatefulSet. */}}
+{{- range until 5 }}
+{{- with lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%d" $name .) }}
+{{- $stored := dig "metadata" "annotations" "discovery/layout" (include "discovery.plainLayout" $) . }}
+{{- if ne $stored (include "discovery.layout" $) }}
+{{- fail (printf "the volume %s belongs to a cluster with %s, and these values cannot change: keep them, or restore a backup into a new release (docs/deploy/kubernetes.md)" .metadata.name $stored) }}
+{{- end }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,90 @@
+{{- /* The objects that the container setup fills, and its permissions. Nothing here is random or looked up. */}}
+{{- if .Values.tls.enabled }}
+{{- $name := include "discovery.name" . }}
+{{- $namespace := .Release.Namespace }}
+{{- $labels := include "discovery.nodeLabels" . }}
+
+{{- $rules := dict "operator" (list "operate") }}
+{{- if .Values.sync.enabled }}
+{{- $_ := set $rules "sync" (list "operate:*" "register:key:sync/kubernetes/*" "register:key:sync/kubernetes-export/*") }}
+{{- end }}
+{{- if .Values.serviceMonitor.enabled }}
+{{- $_ := set $rules "metrics" (list "read") }}
+{{- end }}
+
+{{- $secrets := list (printf "%s-ca" $name) }}
+{{- $tokens := dict }}
+{{- range $holder, $allow := $rules }}
+{{- $secret := printf "%s-%s" $name $holder }}
+{{- $secrets = append $secrets $secret }}
+{{- $_ := set $tokens (printf "chart-%s" $holder) (dict "secret" (printf "/api/v1/namespaces/%s/secrets/%s" $namespace $secret) "allow" $allow) }}
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ $secret }}
+  namespace: {{ quote $namespace }}
+  labels: {{ $labels }}
+---
+{{- end }}
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ $name }}-ca
+  namespace: {{ quote $namespace }}
+  labels: {{ $labels }}
+  annotations: { helm.sh/resource-policy: keep } # like the volumes
+
+{{- $bundles := list }}
+{{- range prepend .Values.clientNamespaces $namespace | uniq }}
+{{- $bundles = append $bundles (printf "/api/v1/namespaces/%s/configmaps/%s-ca" . $name) }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}-ca
+  namespace: {{ quote . }}
+  labels: {{ $labels }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: {{ $name }}-setup
+  namespace: {{ quote . }}
+  labels: {{ $labels }}
+rules:
+  - { apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-ca], verbs: [get, update] }
+  {{- if eq . $namespace }}
+  - { apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-setup], verbs: [get] }
+  - { apiGroups: [""], resources: [secrets], resourceNames: {{ toJson $secrets }}, verbs: [get, update] }
+  {{- end }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: {{ $name }}-setup
+  namespace: {{ quote . }}
+  labels: {{ $labels }}
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-setup }
+subjects:
+  - { kind: ServiceAccount, name: {{ $name }}-setup, namespace: {{ quote $namespace }} }
+{{- end }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ $name }}-setup
+  namespace: {{ quote $namespace }}
+  labels: {{ $labels }}
+---
+# The container reads this through the API server, so a change needs no restart.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ $name }}-setup
+  namespace: {{ quote $namespace }}
+  labels: {{ $labels }}
+data:
+  {{- $ca := printf "/api/v1/namespaces/%s/secrets/%s-ca" $namespace $name }}
+  settings: |
+    {{- dict "ca" $ca "bundles" $bundles "tokens" $tokens "login" .Values.login | toPrettyJson | nindent 4 }}
+{{- end }}

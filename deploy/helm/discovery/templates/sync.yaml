@@ -1,0 +1,124 @@
+{{- if .Values.sync.enabled }}
+{{- $name := include "discovery.name" . }}
+{{- $namespace := quote .Release.Namespace }}
+{{- $labels := include "discovery.syncLabels" . }}
+{{- /* A ClusterRole has no namespace, so its name must tell releases apart. */}}
+{{- $role := printf "%s-sync%s" $name (eq .Release.Namespace "discovery" | ternary "" (printf ".%s" .Release.Namespace)) }}
+{{- $servers := list }}
+{{- range until (int .Values.nodes) }}
+{{- $servers = append $servers (printf "%s://%s-%d.$(PEERS):8500" (include "discovery.scheme" $) $name .) }}
+{{- end }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ $name }}-sync
+  namespace: {{ $namespace }}
+  labels: {{ $labels }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $role }}
+  labels: {{ $labels }}
+rules:
+  - { apiGroups: [""], resources: [services], verbs: [list, watch] }
+  - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ $role }}
+  labels: {{ $labels }}
+roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $role }} }
+subjects:
+  - { kind: ServiceAccount, name: {{ $name }}-sync, namespace: {{ $namespace }} }
+---
+{{- if not .Values.tls.enabled }}
+# The sync needs the Secret {{ $name }}-sync with an API token in the key "token".
+{{- end }}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ $name }}-sync
+  namespace: {{ $namespace }}
+  labels: {{ $labels }}
+spec:
+  replicas: 2
+  selector:
+    matchLabels: &sync {{ $labels }}
+  template:
+    metadata: { labels: *sync }
+    spec:
+      serviceAccountName: {{ $name }}-sync
+      {{- include "discovery.pod" . | nindent 6 }}
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm: { topologyKey: kubernetes.io/hostname, labelSelector: { matchLabels: *sync } }
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        runAsGroup: 65532
+        fsGroup: 65532
+        seccompProfile: { type: RuntimeDefault }
+      containers:
+        - name: sync
+          image: {{ include "discovery.image" . | quote }}
+          args:
+            - sync
+            - kubernetes
+            - --cluster={{ .Values.sync.cluster }} # must be unique among the clusters that share a registry
+            - --listen={{ include "discovery.anyAddress" . }}:8502
+            - --token-file=/run/secrets/discovery/token
+            {{- range .Values.sync.export }}
+            - --export={{ . }}
+            {{- end }}
+            {{- range .Values.sync.args }}
+            - {{ quote . }}
+            {{- end }}
+          env:
+            - { name: POD_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
+            - { name: PEERS, value: "{{ $name }}-peers.$(POD_NAMESPACE).svc.{{ .Values.clusterDomain }}" }
+            - { name: DISCOVERY_SERVER, value: {{ join "," $servers | quote }} }
+            {{- if .Values.tls.enabled }}
+            - { name: DISCOVERY_CA_FILE, value: /run/secrets/discovery/ca.pem }
+            {{- end }}
+          ports:
+            - { name: http, containerPort: 8502 }
+          readinessProbe:
+            httpGet: { path: /readyz, port: http }
+            timeoutSeconds: 5
+          livenessProbe:
+            httpGet: { path: /healthz, port: http }
+            timeoutSeconds: 5
+            failureThreshold: 6
+          resources:
+            {{- toYaml .Values.sync.resources | nindent 12 }}
+          {{- include "discovery.containerSecurity" . | nindent 10 }}
+          volumeMounts:
+            - { name: token, mountPath: /run/secrets/discovery, readOnly: true }
+      volumes:
+        {{- if .Values.tls.enabled }}
+        - name: token
+          projected:
+            defaultMode: 0440
+            sources: # with items, the pod waits until the objects are filled
+              - secret: { name: {{ $name }}-sync, items: [{ key: token, path: token }] }
+              - configMap: { name: {{ $name }}-ca, items: [{ key: ca.pem, path: ca.pem }] }
+        {{- else }}
+        - { name: token, secret: { secretName: {{ $name }}-sync, defaultMode: 0440 } }
+        {{- end }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ $name }}-sync
+  namespace: {{ $namespace }}
+  labels: {{ $labels }}
+spec:
+  maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow # a registry outage must not block the draining of hosts
+  selector:
+    matchLabels: {{ $labels }}
+{{- end }}

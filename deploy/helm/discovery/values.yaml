@@ -1,0 +1,59 @@
+# docs/deploy/kubernetes.md describes these values.
+
+image:
+  repository: "" # required: where you pushed the image
+  tag: "" # by default, the chart's version
+  pullSecrets: [] # names of Secrets
+
+# These three cannot change after the installation.
+nodes: 3 # 3 or 5
+clusterDomain: cluster.local
+tls:
+  enabled: true # false gives HTTP, needs two Secrets that you create, and has no login or ServiceMonitor
+
+# Existing namespaces that get the ConfigMap with the CA certificate.
+clientNamespaces: []
+
+zone: discovery.internal # Kubernetes owns cluster.local
+dnsClusterIP: "" # a fixed address for the DNS Service
+ipv6: false # whether pods have IPv6 addresses
+
+storage:
+  size: 5Gi
+  className: "" # by default, the default storage class
+
+resources:
+  requests: { cpu: 250m, memory: 512Mi }
+
+# The container beside each node that manages the CA, the tokens and the login.
+setup:
+  resources:
+    requests: { cpu: 10m, memory: 96Mi }
+
+antiAffinity: required # "preferred" lets nodes share a host
+nodeSelector: {}
+tolerations: []
+env: {} # further options of the nodes, such as DISCOVERY_LOG_FORMAT: json
+
+# Pods log in with their service account; see docs/guides/login.md.
+login:
+  enabled: true
+  audience: discovery
+  ttl: 1h
+  allow:
+    - "register:{kubernetes.io/namespace}/{kubernetes.io/serviceaccount/name}"
+
+# The sync mirrors the Services of this cluster; see docs/guides/kubernetes.md.
+sync:
+  enabled: true
+  cluster: kubernetes # must be unique among the clusters that share a registry
+  export: [] # existing namespaces to which it also writes the registry's services
+  args: [] # further options, such as --namespace=shop
+  resources:
+    requests: { cpu: 50m, memory: 128Mi }
+
+# Needs the Prometheus Operator.
+serviceMonitor:
+  enabled: false
+  interval: 10s
+  labels: {}

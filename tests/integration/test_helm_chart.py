@@ -1,0 +1,166 @@
+"""What the Helm chart renders, and the plain manifests that come from it. ``tests/drills/test_helm.py`` runs it."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from pathlib import Path
+
+import pytest
+import yaml
+
+from discovery import __version__
+from discovery.cli.setup import chart
+from harness.cluster.releases import RELEASES
+from harness.cluster.requirements import require, require_client
+from harness.dev.manifests import CHART, generated, helm
+from harness.dev.tree import ROOT
+
+pytestmark = pytest.mark.system
+
+EVERYTHING = ("serviceMonitor.enabled=true", "clientNamespaces={shop}", "sync.export={shop}")
+
+
+def render(*values: str, release: str = "discovery", namespace: str = "discovery") -> dict:
+    options = [f"--set={value}" for value in ("image.repository=example/discovery", *values)]
+    return by_identity(helm("template", release, str(CHART), f"--namespace={namespace}", *options))
+
+
+def by_identity(text: str) -> dict:
+    objects = filter(None, yaml.safe_load_all(text))
+    return {(each["kind"], each["metadata"].get("namespace"), each["metadata"]["name"]): each for each in objects}
+
+
+def pod(objects: dict, kind: str = "StatefulSet") -> dict:
+    [workload] = [each for each in objects.values() if each["kind"] == kind]
+    return workload["spec"]["template"]["spec"]
+
+
+def variables(spec: dict) -> dict:
+    return {entry["name"]: entry.get("value") for entry in spec["containers"][0]["env"]}
+
+
+def kustomize(directory: Path) -> dict:
+    """Return the objects of a directory, after a user has chosen another namespace."""
+    file = directory / "kustomization.yaml"
+    file.write_text(file.read_text().replace("namespace: discovery", "namespace: infra"))
+    return by_identity(subprocess.check_output([require_client("kubectl"), "kustomize", directory], text=True))
+
+
+def test_plain_manifests_are_current() -> None:
+    for name, text in generated().items():
+        assert (ROOT / "deploy/kubernetes" / name).read_text() == text, "run make manifests"
+
+
+def test_plain_manifests_have_the_objects_of_release_0_8_0(tmp_path: Path) -> None:
+    archive = ["git", "-C", ROOT, "archive", f"{RELEASES['0.8.0']}:deploy/kubernetes"]
+    files = subprocess.run(archive, capture_output=True, check=False)
+    require(files.returncode == 0, "the git history")
+    subprocess.run(["tar", "-xC", tmp_path], input=files.stdout, check=True)
+    old = kustomize(tmp_path)
+    for name in generated():
+        (tmp_path / name).write_text((ROOT / "deploy/kubernetes" / name).read_text())
+    new = kustomize(tmp_path)
+
+    # Release 0.9.0 has changed only how a node stops, and the resolution of CNAMEs.
+    [node] = pod(new)["containers"]
+    del node["lifecycle"]
+    node["readinessProbe"]["periodSeconds"] = 5
+    node["env"] = [
+        each for each in node["env"] if each["name"] not in ("DISCOVERY_DNS_FORWARD", "DISCOVERY_DNS_LINGER")
+    ]
+    assert new == old
+
+
+def test_chart_has_the_version_of_the_project() -> None:
+    metadata = yaml.safe_load((CHART / "Chart.yaml").read_text())
+    assert metadata["version"] == __version__
+    assert metadata["appVersion"] == __version__
+    assert pod(render())["containers"][0]["image"] == f"example/discovery:{__version__}"
+
+
+def test_node_reads_the_files_that_its_setup_writes() -> None:
+    spec = pod(render())
+    assert spec["initContainers"][0]["command"] == ["python3", "-m", chart.__name__]
+    assert variables(spec)["DISCOVERY_TLS_CA"] == str(chart.LAYOUT.ca)
+    assert variables(spec)["DISCOVERY_TLS_CA_KEY"] == str(chart.LAYOUT.ca_key)
+    assert variables(spec)["DISCOVERY_TLS_CERT"] == str(chart.LAYOUT.cert)
+    assert variables(spec)["DISCOVERY_TLS_KEY"] == str(chart.LAYOUT.key)
+
+
+def test_manual_lists_every_value() -> None:
+    manual = (ROOT / "docs/deploy/kubernetes.md").read_text()
+    for name, value in yaml.safe_load((CHART / "values.yaml").read_text()).items():
+        has_fields = isinstance(value, dict) and value and name != "resources"
+        for path in [f"{name}.{field}" for field in value] if has_fields else [name]:
+            assert f"`{path}`" in manual
+
+
+def test_output_is_repeatable_and_holds_no_secret() -> None:
+    objects = render(*EVERYTHING)
+    assert objects == render(*EVERYTHING)
+    secrets = [each for each in objects.values() if each["kind"] == "Secret"]
+    assert [set(each) for each in secrets] == [{"apiVersion", "kind", "metadata"}] * 4
+
+
+def test_releases_share_no_object_and_select_only_their_own_pods() -> None:
+    first, neighbor, elsewhere = render(), render(release="blue"), render(namespace="infra")
+    assert not first.keys() & neighbor.keys()
+    assert not first.keys() & elsewhere.keys()
+    selector = neighbor["Service", "discovery", "blue-discovery"]["spec"]["selector"]
+    assert selector["app.kubernetes.io/name"] == "blue-discovery"
+    assert selector.keys() == first["Service", "discovery", "discovery"]["spec"]["selector"].keys()
+
+
+def test_five_nodes_know_each_other() -> None:
+    objects = render("nodes=5")
+    assert objects["StatefulSet", "discovery", "discovery"]["spec"]["replicas"] == 5
+    assert len(variables(pod(objects))["DISCOVERY_PEERS"].split(",")) == 5
+    assert len(variables(pod(objects, "Deployment"))["DISCOVERY_SERVER"].split(",")) == 5
+
+
+def test_values_reach_the_pods() -> None:
+    objects = render(
+        "storage.size=20Gi,storage.className=fast,resources.limits.memory=1Gi,antiAffinity=preferred,ipv6=true",
+        "image.pullSecrets={pull},nodeSelector.pool=infra,tolerations[0].key=infra,sync.args={--namespace=shop}",
+        "env.DISCOVERY_HTTP_RATE_LIMIT=1000000,env.DISCOVERY_DNS_FORWARD=cluster.local=192.0.2.10",
+    )
+    [claim] = objects["StatefulSet", "discovery", "discovery"]["spec"]["volumeClaimTemplates"]
+    assert claim["spec"]["resources"]["requests"]["storage"] == "20Gi"
+    assert claim["spec"]["storageClassName"] == "fast"
+    node, sync = pod(objects), pod(objects, "Deployment")
+    assert node["containers"][0]["resources"]["limits"] == {"memory": "1Gi"}
+    assert list(node["affinity"]["podAntiAffinity"]) == ["preferredDuringSchedulingIgnoredDuringExecution"]
+    assert variables(node)["DISCOVERY_HTTP"] == "[::]:8500"
+    assert variables(node)["DISCOVERY_HTTP_RATE_LIMIT"] == "1000000"
+    assert variables(node)["DISCOVERY_DNS_FORWARD"] == "@cname=/etc/resolv.conf,cluster.local=192.0.2.10"
+    assert "--namespace=shop" in sync["containers"][0]["args"]
+    for spec in (node, sync):
+        assert spec["imagePullSecrets"] == [{"name": "pull"}]
+        assert spec["nodeSelector"] == {"pool": "infra"}
+        assert spec["tolerations"] == [{"key": "infra"}]
+
+
+def test_chart_without_the_sync_has_no_token_or_role_for_it() -> None:
+    assert "sync" not in json.dumps(list(render("sync.enabled=false").values()))
+
+
+@pytest.mark.parametrize(
+    ("value", "message"),
+    [
+        ("image.repository=", "image.repository is required"),
+        ("image.repository=example/discovery:v1", "put it in image.tag"),
+        ("nodes=4", "'/nodes': value must be one of 3, 5"),
+        ("replicas=5", "'replicas' not allowed"),
+        ("storage.size=5GB", "/storage/size"),
+        ("login.ttl=48h", "/login/ttl"),
+        ("login.allow={write:shop}", "/login/allow/0"),
+        ("zone=cluster.local", "zone must differ"),
+        ("tls.enabled=false", "need tls.enabled"),
+        ("sync.enabled=false,sync.export={shop}", "needs sync.enabled"),
+        ("env.DISCOVERY_PEERS=a", "env cannot set DISCOVERY_PEERS"),
+    ],
+)
+def test_mistake_is_rejected(value: str, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
+        render(value)
