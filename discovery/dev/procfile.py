@@ -21,7 +21,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import IO, Final, TextIO
 
-from discovery.system.process import die_with_parent
+from discovery.system.process import SignalFlag, die_with_parent
 
 LINE: Final = re.compile(r"([A-Za-z0-9_-]+):\s*(\S.*)")
 STOP_TIMEOUT_S: Final = 25.0  # a node drains for up to 20 s
@@ -148,17 +148,15 @@ def run(
     Returns:
         0 after a signal, or 1 if all processes exited on their own.
     """
-    stop, restart = threading.Event(), threading.Event()
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # keep running under nohup
-            signal.signal(number, lambda *_: stop.set())
-    signal.signal(signal.SIGUSR1, lambda *_: restart.set())
+    stop, restart = SignalFlag(signal.SIGINT, signal.SIGTERM), SignalFlag(signal.SIGUSR1)
+    if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # keep running under nohup
+        stop.set_on(signal.SIGHUP)
     runner = Runner(commands, out, env)
     runner.start()
     threading.Thread(target=on_start, args=(runner,), daemon=True).start()
-    while (runner.running() or restart.is_set()) and not stop.wait(POLL_S):
-        if restart.is_set():
-            restart.clear()
+    while (runner.running() or restart.is_set) and not stop.is_set_after(POLL_S):
+        if restart.is_set:
+            restart.is_set = False
             runner.start()
     runner.stop()
-    return 0 if stop.is_set() else 1
+    return 0 if stop.is_set else 1

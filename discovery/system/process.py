@@ -10,6 +10,7 @@ import re
 import resource
 import signal
 import socket
+import time
 from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple
 
@@ -67,6 +68,25 @@ def open_standard_files() -> None:
                 os.dup2(fd, number)
                 os.close(fd)
             os.set_inheritable(number, True)
+
+
+class SignalFlag:
+    """A flag that signals set. A handler must not set a ``threading.Event``, whose lock its own thread may hold."""
+
+    def __init__(self, *numbers: signal.Signals) -> None:
+        self.is_set = False
+        self.set_on(*numbers)
+
+    def set_on(self, *numbers: signal.Signals) -> None:
+        """Replace the handlers of these signals."""
+        for number in numbers:
+            signal.signal(number, lambda *_: setattr(self, "is_set", True))
+
+    def is_set_after(self, seconds: float) -> bool:
+        """Sleep unless the flag is set, and return it."""
+        if not self.is_set:
+            time.sleep(seconds)
+        return self.is_set
 
 
 @contextlib.contextmanager

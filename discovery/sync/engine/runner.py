@@ -27,6 +27,7 @@ from discovery.sync.engine.telemetry import Telemetry
 from discovery.sync.engine.work_queue import WorkQueue
 from discovery.sync.engine.writer import WRITE_LABELS
 from discovery.system.listener import listen_in_thread
+from discovery.system.process import SignalFlag
 
 TASK_STOP_S: Final = 5.0  # how long tasks may take to clean up after a signal
 PATIENCE_S: Final = 5.0  # how long --once waits for a failure to end
@@ -49,7 +50,7 @@ def run(
     Args:
         source: ``None`` if only the tasks run.
     """
-    stopped = threading.Event()
+    stopped = SignalFlag()
     with contextlib.ExitStack() as stack:
         stack.callback(gc.set_threshold, *gc.get_threshold())
         gc.set_threshold(_GC_THRESHOLD)
@@ -68,8 +69,7 @@ def run(
                 stack.enter_context(_serve(listen, telemetry, readiness))
         except OSError as error:
             raise SyncError(f"cannot listen on {listen}: {error.strerror}; change --listen") from error
-        for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, lambda *_: stopped.set())
+        stopped.set_on(signal.SIGTERM, signal.SIGINT)
         threads = [context.start() for context in contexts]
 
         def has_tasks() -> bool:
@@ -79,7 +79,7 @@ def run(
             problems = replica.run(has_tasks) if replica else []
             while settings.once or replica is None:
                 telemetry.progress()
-                if not has_tasks() or stopped.wait(_TICK_S):
+                if not has_tasks() or stopped.is_set_after(_TICK_S):
                     break
         except SourceConflict as error:
             raise SyncError(str(error)) from error
@@ -140,7 +140,7 @@ class _Replica:
 
     def __init__(
         self, owner: Owner, source: Source, queue: WorkQueue, settings: RunSettings,
-        connect: Callable[[], Client], stack: contextlib.ExitStack, stopped: threading.Event,
+        connect: Callable[[], Client], stack: contextlib.ExitStack, stopped: SignalFlag,
     ) -> None:  # fmt: skip
         self.lasts_s = settings.ttl_s
         self.source = source
@@ -159,8 +159,8 @@ class _Replica:
         if self._settings.dry_run:
             return self._preview()
         once = self._settings.once
-        self.reconciler.run(lambda: self._stopped.is_set() or (once and self._is_done(has_tasks)), self._reconnect)
-        problems = [_INTERRUPTED] if self._stopped.is_set() else self._problems()
+        self.reconciler.run(lambda: self._stopped.is_set or (once and self._is_done(has_tasks)), self._reconnect)
+        problems = [_INTERRUPTED] if self._stopped.is_set else self._problems()
         if not self.reconciler.telemetry.registry_problem:  # otherwise the requests would delay the exit
             try:
                 self.lasts_s = self.reconciler.leave()
@@ -195,12 +195,12 @@ class _Replica:
         telemetry = self.reconciler.telemetry
         while problems := list(self.source.problems()):
             state = self.source.health()
-            if self._stopped.wait(_TICK_S) or self._is_out_of_patience(bool(state.outage) or state.connected):
+            if self._stopped.is_set_after(_TICK_S) or self._is_out_of_patience(bool(state.outage) or state.connected):
                 return problems
             telemetry.progress()
         try:
             for key, plan, texts in self.reconciler.preview():
-                if self._stopped.is_set():
+                if self._stopped.is_set:
                     return [_INTERRUPTED]
                 telemetry.progress()
                 problems += [f"{'/'.join(key)}: {text}" for text in texts]

@@ -89,6 +89,20 @@ def test_termination_signals_stop_all_processes(tmp_path: Path, number: signal.S
     assert process.wait(10) == 0
 
 
+def test_signals_that_arrive_together_stop_all_processes(tmp_path: Path) -> None:
+    (tmp_path / "Procfile").write_text("a: sh -c 'echo up; exec sleep 60'\n")
+    argv = [sys.executable, "-m", "discovery", "dev", "--procfile", "Procfile"]
+    with subprocess.Popen(argv, cwd=tmp_path, stdout=subprocess.PIPE) as process:
+        assert process.stdout.readline() == b"a | up\n"
+        for _ in range(20_000):
+            process.send_signal(signal.SIGTERM)
+        try:
+            output, _ = process.communicate(timeout=30)
+        finally:
+            process.kill()
+    assert output == b"a | exited (SIGTERM)\n"
+
+
 def test_sigusr1_restarts_only_exited_processes(tmp_path: Path) -> None:
     (tmp_path / "Procfile").write_text("a: sh -c 'echo once; exec sleep 60'\nb: sh -c 'echo up'\n")
     argv = [sys.executable, "-m", "discovery", "dev", "--procfile", "Procfile"]
