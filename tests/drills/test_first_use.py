@@ -1,6 +1,7 @@
-"""A new user installs the package, and runs ``discovery dev``, the Python client and a drill without root."""
+"""A new user runs ``make run``, or installs the package and runs ``discovery dev``, the client and a drill."""
 
 import json
+import os
 import shutil
 import signal
 import subprocess
@@ -78,3 +79,28 @@ def test_dev_cluster_serves_the_client_and_passes_a_drill(home, source):
             code = dev.wait(60)
     assert code == 0
     assert list(home.glob("discovery-*")) == []  # the temporary data directory
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_make_run_needs_no_uv_and_installs_no_test_tool(home):
+    require_tool("dig", "dnsutils")
+    subprocess.run(["git", "-C", ROOT, "checkout-index", "--all", f"--prefix={home}/"], check=True)
+    env = {"PATH": "/usr/bin:/bin", "HOME": str(home), "PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(WHEELS)}
+    command = ["make", "run", f"PYTHON={sys.base_prefix}/bin/python3"]
+    lookup = "dig @127.0.0.1 -p 8600 hello.default.svc.cluster.local +short"
+
+    log = home / "make.log"
+    with hosts(1) as network, network.inside(), log.open("wb") as out:
+        make = subprocess.Popen(command, cwd=home, env=env, stdout=out, stderr=out, start_new_session=True)
+        try:
+            eventually(lambda: "Press Ctrl-C" in log.read_text() or make.poll() is not None, 500, "the greeting")
+            assert make.poll() is None, log.read_text()
+            eventually(lambda: subprocess.getoutput(lookup) == "127.0.0.1", 60, "the sample service")
+        finally:
+            if make.poll() is None:
+                os.killpg(make.pid, signal.SIGTERM)
+            make.wait(60)
+
+    assert "Installing the run-time packages" in log.read_text()
+    assert not (home / ".venv/bin/pytest").exists()
