@@ -69,6 +69,14 @@ class Site:
         addresses = self.operator.run(f"dig @127.0.0.1 -p 8600 +short {service}.default.svc.cluster.local", EDGE)
         return {name for name, host in self.operator.machines.items() if host.address in addresses.split()}
 
+    def wait_in_dns(self, app: Program) -> None:
+        try:
+            eventually(lambda: app.host.name in self.in_dns(app.name), WAIT_S, f"{app.name} on {app.host.name} in DNS")
+        except TimeoutError as error:
+            error.add_note(self.operator.run(f"discovery instances {app.name} --json"))
+            error.add_note(app.log)
+            raise
+
     def wait_known(self, service: str, count: int) -> None:
         """Wait until every application has fetched this number of instances that are up."""
         for app in self.apps:
@@ -149,9 +157,10 @@ def test_stopped_applications_deregister_and_killed_ones_expire(site):
     site.wait_known("mail", 0)
 
     again = [site.python(host, "mail", 8083) for host in HOSTS] + [site.spring(host, "billing", 8082) for host in HOSTS]
-    eventually(lambda: site.in_dns("billing") == site.in_dns("mail") == set(HOSTS), WAIT_S)
     for app in again:
-        app.wait_ready().stop()
+        site.wait_in_dns(app.wait_ready())
+    for app in again:
+        app.stop()
 
     eventually(lambda: site.in_dns("billing") == site.in_dns("mail") == set(), 10, "the deregistration")
     assert [line for app in python + spring + again for line in app.warnings()] == []
