@@ -56,6 +56,14 @@ class StartError(Exception):
         self.code = code
 
 
+def _restore_locale() -> None:
+    """Restore the caller's ``LC_CTYPE``, which Python replaces at its start if the locale is C (PEP 538)."""
+    with suppress(OSError):
+        original = Path("/proc/self/environ").read_bytes().split(b"\0")
+        os.environ.pop("LC_CTYPE", None)
+        os.environb.update((b"LC_CTYPE", each.partition(b"=")[2]) for each in original if each.startswith(b"LC_CTYPE="))
+
+
 class Child:
     """The running command. Threads inherit its blocked signals; one that starts before it must block them itself.
 
@@ -84,6 +92,7 @@ class Child:
             signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
             os.environ.update(dict.fromkeys(inherited, str(os.getpid())))
             os.environ.pop("LISTEN_PIDFDID", None)  # it identifies the parent
+            _restore_locale()
 
         try:
             self._popen = subprocess.Popen(list(command), preexec_fn=prepare, pass_fds=sockets)  # noqa: S603

@@ -103,6 +103,13 @@ def requests(server: Any) -> list[str]:
     return lines
 
 
+@pytest.mark.parametrize("locale", [(), ("LC_CTYPE=C",), ("LC_CTYPE=C.UTF-8",)])
+def test_command_gets_the_locale_of_the_caller(run, locale: tuple[str, ...]) -> None:
+    wrapped = run("env", prefix=("env", "-u", "LANG", "-u", "LC_ALL", "-u", "LC_CTYPE", *locale))
+    assert wrapped.exit_code() == 0
+    assert [line for line in wrapped.output().splitlines() if line.startswith("LC_CTYPE=")] == list(locale)
+
+
 def show_signals(run: Callable[..., Wrapped], *options: str) -> Wrapped:
     wrapped: Wrapped = run(sys.executable, "-c", SHOW_SIGNALS, options=options)
     wrapped.wait_for("up\n")
