@@ -47,7 +47,7 @@ export PYTHONSAFEPATH := 1
 # The tests start hundreds of processes. Without cached bytecode, each would take twice as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-setup test-system test-long check lint types coverage simulate bench soak fmt man manifests dist-chart protos pictures packages clients programs slow-programs layers wheels dist-python lock clean
+.PHONY: help run test test-setup test-system test-long check lint types coverage simulate bench soak fmt man manifests dist-chart protos pictures packages clients programs slow-programs layers wheels dist dist-python previous-package lock clean
 
 help:
 	@echo 'make run          Run three nodes and a sample service. Ctrl-C stops them. Data is in .run/.'
@@ -61,6 +61,7 @@ help:
 	@echo 'make simulate     Run the simulator. SEEDS=1..1000 sets a range, SEEDS=17 replays one seed.'
 	@echo 'make bench        Run the benchmarks. BENCHMARKS=dns selects some, PAGE=docs/performance.md publishes them.'
 	@echo 'make soak         Check that memory, descriptors and disk use level off under churn. SOAK_MINUTES is $(SOAK_MINUTES).'
+	@echo 'make dist         Build the Debian package, the archive, the Python packages and the chart in dist/.'
 	@echo 'make dist-python  Build the sdist, and the wheels of the server and of the client, in dist/.'
 	@echo 'make fmt          Format the code and sort imports.'
 	@echo 'make man          Regenerate the man page and the references of options and permissions.'
@@ -68,7 +69,7 @@ help:
 	@echo 'make dist-chart   Package the Helm chart in dist/.'
 	@echo 'make protos       Extract the descriptors of the xDS messages from the package xds-protos.'
 	@echo 'make pictures     Regenerate the screenshots of the web UI.'
-	@echo 'make lock         Update the lock files in requirements/ (needs uv and npm).'
+	@echo 'make lock         Update the lock files in requirements/ (needs uv, micromamba and npm).'
 	@echo 'make clean        Remove all generated files.'
 
 run: $(RUN_STAMP)
@@ -96,6 +97,7 @@ test-system: test-setup
 
 # The parts run one after another, because some measure speed. A failed part does not stop the others.
 test-long: export TESTS_FULL := 1
+test-long: $(if $(findstring packages,$(or $(T),$(PARTS))),previous-package)
 test-long: $(STAMP) packages clients programs slow-programs layers wheels
 ifdef T
 	$(PYTEST) -m long -s $(T)
@@ -136,6 +138,11 @@ soak: $(STAMP)
 
 # Packages
 
+dist: $(PACKAGES_STAMP)
+	@rm -rf dist
+	@$(MAKE) --no-print-directory dist-python dist-chart
+	$(BIN)/python packaging/bundle.py build dist
+
 dist-python: $(PACKAGES_STAMP)
 	@packaging/build-python $(BIN)/python dist
 
@@ -170,6 +177,8 @@ lock:
 	uv pip compile $(COMPILE) --group pyproject.toml:uv -o $(UV_LOCK)
 	uv pip compile $(COMPILE) --group pyproject.toml:oldest --no-deps -o $(OLDEST_LOCK)
 	uv pip compile $(COMPILE) --group pyproject.toml:released --no-deps -o $(RELEASED_LOCK)
+	locked=$$($(PYTHON) packaging/bundle.py lock 3.14) && echo "$$locked" >requirements/conda-python.txt
+	locked=$$($(PYTHON) packaging/bundle.py lock 3.13) && echo "$$locked" >requirements/conda-python-previous.txt
 	npm install --prefix requirements/npm --package-lock-only --ignore-scripts --omit-lockfile-registry-resolved --no-audit --no-fund
 	$(PYTHON) -c 'import json, pathlib; file = pathlib.Path("$(NPM_LOCK)"); lock = json.loads(file.read_text()); \
 		[package.pop("funding", None) for package in lock["packages"].values()]; file.write_text(json.dumps(lock, indent=2) + "\n")'
@@ -261,6 +270,11 @@ $(CLIENTS)/bin/helm: requirements/conda-helm.txt
 # The root file systems of the hosts that the long tests boot. The script skips those that are current.
 layers: $(STAMP) packages
 	@tests/install-layers
+
+# The package and the archive from which the long tests upgrade: this source with an older Python.
+previous-package: dist
+	@rm -rf $(CLIENTS)/$@ && install -D -t $(CLIENTS)/$@ dist/discovery-*.whl
+	$(BIN)/python packaging/bundle.py build $(CLIENTS)/$@ --revision 0 --python-lock requirements/conda-python-previous.txt
 
 # A virtual environment of the newest Python with the runtime packages.
 $(CLIENTS)/newest: $(RUN_LOCK) $(CLIENTS)/bin/consul | $(UV_STAMP)

@@ -14,7 +14,7 @@ SLOW_FILES := $(call files,drills,rolling_upgrade containers_secured containers)
 ORDERED_FILES := $(SLOW_FILES) $(filter-out $(SLOW_FILES),$(PROCESS_FILES))
 
 # Split a part that takes more than 30 minutes on two cores. A file that no part names belongs to `features`.
-LONG_PARTS := properties fleet hosts maintenance faults load containers engines systemd kubernetes kubelets helm consul eureka migration grpc mesh calls guides features
+LONG_PARTS := properties fleet hosts maintenance faults load containers engines systemd packages kubernetes kubelets helm consul eureka migration grpc mesh calls guides features
 LONG_fleet := $(call files,drills,fleet)
 LONG_hosts := $(call files,drills,agents checks edge_hosts partitioned_hosts restore sites drill*)
 LONG_maintenance := $(call files,drills,client_files host_changes host_identity identities join_renewal login rejoin rotation stranded_edges year)
@@ -24,6 +24,7 @@ LONG_load := $(call files,drills,edge_load first_use mass_expiry read_storm stal
 LONG_containers := $(call files,drills,compose_hosts containers* image) $(call files,integration,engines)
 LONG_engines := $(call files,drills,debian_containers)
 LONG_systemd := $(filter-out $(LONG_engines),$(call files,drills,debian_*))
+LONG_packages := $(call files,drills,packages)
 LONG_kubernetes := $(call files,drills,kubernetes_export kubernetes_pods) $(call files,integration,kube*)
 LONG_kubelets := $(call files,drills,kubelets)
 LONG_helm := $(call files,drills,helm)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import shlex
 import socket
 import sys
+import sysconfig
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -55,7 +56,7 @@ def resolves(server: str, name: str) -> bool:
 
 def _program() -> str:
     """Return the shortest command that starts this installation's ``discovery`` in another terminal."""
-    script = Path(sys.executable).with_name("discovery")
+    script = Path(sysconfig.get_path("scripts"), "discovery")
     if not script.exists():
         return shlex.join([sys.executable, "-m", "discovery"])
     return shlex.quote(str(script.relative_to(Path.cwd()) if script.is_relative_to(Path.cwd()) else script))

@@ -332,7 +332,7 @@ def test_repeated_command_adds_containers_to_hosts_of_0_8_0(tmp_path: Path, engi
             host.import_busybox(engine)
         set_up_cluster([site.node], [site.edge])
         for host in hosts:
-            host.output(f"cd {host.checkout()}\n{code_blocks('upgrade.md', 'Procedure')[0]}")
+            host.output(f"cd {host.checkout()}\n{code_blocks('upgrade.md', 'Upgrade with pip')[0]}")
 
         site.apply_engine_setting(site.node, site.node.output("discovery init --systemd --containers"))
         [join] = join_commands(site.node.output("discovery tokens join --edge --containers"))
@@ -369,7 +369,7 @@ def test_tracker_unit_runs_on_a_host_without_a_daemon(tmp_path: Path, engine: st
 
 def test_init_names_a_program_that_the_unit_cannot_read(tmp_path: Path) -> None:
     with debian_hosts(tmp_path, ["n1"]) as (host,):
-        host.output(f"umask 027; cd {host.checkout()}\n{code_blocks('install.md', 'Install the program')[0]}")
+        host.output(f"umask 027; cd {host.checkout()}\n{code_blocks('install.md', 'Install with pip')[0]}")
         refused = host.shell("discovery init --systemd")
         assert refused.returncode != 0
         assert "/opt/discovery, which has the mode 0750" in refused.stderr

@@ -32,6 +32,8 @@ from discovery.system import atomic_file, syscalls
 
 UNIT: Final = Path("/etc/systemd/system/discovery.service")
 UNIT_TEMPLATE: Final = Path(__file__).with_name(UNIT.name)
+PACKAGED_UNIT: Final = Path("/usr/lib/systemd/system", UNIT.name)
+COMMAND_DROP_IN: Final = Path(f"{UNIT}.d/command.conf")
 DROP_IN: Final = Path(f"{UNIT}.d/client-files.conf")
 ENGINE_DROP_IN: Final = Path(f"{UNIT}.d/containers.conf")
 PODMAN_SOCKET: Final = Path("/run/podman/podman.sock")
@@ -165,7 +167,9 @@ class Systemd:
         self._is_edge = is_edge
         self._installed = False
         self._previous_unit: Path | None = None
-        self._missing_drop_ins = [path for path in (ENGINE_DROP_IN, PODMAN_DROP_IN) if not path.exists()]
+        self._missing_drop_ins = [
+            path for path in (COMMAND_DROP_IN, ENGINE_DROP_IN, PODMAN_DROP_IN) if not path.exists()
+        ]
 
     def start(self) -> None:
         layout = self._layout
@@ -180,15 +184,26 @@ class Systemd:
         if pid := running_pid(layout):
             raise SetupError("the daemon is running outside systemd", f"run `kill {pid}`, then this command again")
         self._give_files_to(_service_user())
-        text = unit_text(UNIT_TEMPLATE.read_text("utf-8"), command(layout, self._is_edge), layout.data_dir)
-        self._previous_unit = make_way(UNIT, text)
-        write(UNIT, text, PUBLIC)
+        self._write_unit()
         self._installed = True
         _share_ca_file(layout.client_ca, is_running=False)
-        _systemctl("enable")
+        _systemctl("reenable")  # an earlier link may lead to a unit that was set aside
         with contextlib.suppress(SetupError):  # fails if the unit is not loaded
             _systemctl("reset-failed")  # resets NRestarts
         _systemctl("start", "--no-block")  # a joining node is not ready until it has been added
+
+    def _write_unit(self) -> None:
+        """Install the unit. If the package has one, set only its commands, so that upgrades can change the rest."""
+        text = unit_text(UNIT_TEMPLATE.read_text("utf-8"), command(self._layout, self._is_edge), self._layout.data_dir)
+        if PACKAGED_UNIT.exists():
+            self._previous_unit = make_way(UNIT)
+            lines = re.findall(r"(?m)^(?:ExecStart|ExecReload|ReadWritePaths)=.*\n", text)
+            COMMAND_DROP_IN.parent.mkdir(exist_ok=True)
+            write(COMMAND_DROP_IN, "".join(["[Service]\nExecStart=\nExecReload=\n", *lines]), PUBLIC)
+        else:
+            self._previous_unit = make_way(UNIT, text)
+            write(UNIT, text, PUBLIC)
+            COMMAND_DROP_IN.unlink(missing_ok=True)
 
     def restart(self) -> None:
         _systemctl("stop")
@@ -329,7 +344,10 @@ def complete_upgrade(supervisor: int) -> None:
 def installed(layout: Layout, is_edge: bool) -> Runner:
     """Return the runner that an earlier setup of this host chose."""
     with contextlib.suppress(SetupError):
-        if UNIT.exists() and str(layout.config) in _systemctl("show", "--value", "--property=ExecStart"):
+        is_set_up = UNIT.exists() or COMMAND_DROP_IN.exists()
+        if PACKAGED_UNIT.exists() and not is_set_up:  # by hand, or not at all
+            is_set_up = _systemctl("show", "--value", "--property=UnitFileState") == "enabled"
+        if is_set_up and str(layout.config) in _systemctl("show", "--value", "--property=ExecStart"):
             return Systemd(layout, is_edge)
     return Detached(layout, is_edge)
 
@@ -342,7 +360,7 @@ def check_systemd(layout: Layout) -> None:
         raise SetupError("--systemd needs systemctl, which is not installed", "omit --systemd")
     code = (Path(program()[0]), Path(sys.executable), Path(discovery.__file__).parent)
     for path in code:
-        _check_visible(path, "install the program in /opt/discovery with the system's Python, or omit --systemd")
+        _check_visible(path, "install the program in /opt/discovery (docs/install.md), or omit --systemd")
         _check_readable(path)
     for path in (layout.config_dir, layout.data_dir):
         _check_visible(path, "omit --config-dir and --data-dir")

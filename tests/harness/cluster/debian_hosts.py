@@ -36,6 +36,12 @@ ENGINES: Final = "engines"
 """The layer with Docker, Compose, Buildx and Podman."""
 PODMAN: Final = "podman"
 """The layer with only Podman. Docker's firewall drops the packets that other hosts send to Podman's containers."""
+WITH_PYTHON: Final = ("systemd", "debian")
+"""The usual system below those layers: Debian 13 with Python."""
+PLAIN: Final = ("plain", "debian")
+"""Debian 13 with Podman and without Python."""
+PLAIN_BOOKWORM: Final = ("plain-bookworm", "bookworm")
+"""Debian 12 with Docker and without Python."""
 GATEWAY: Final = f"{NETWORK}.254"
 OUTSIDE_NAME, OUTSIDE_ADDRESS = "www.example.com", "192.0.2.80"
 BUSYBOX: Final = "busybox:1.37"
@@ -99,7 +105,8 @@ class Host(Systemd):
     """A host. Use :func:`debian_hosts` to create and erase it.
 
     Attributes:
-        layers: the names of its layers above ``systemd``, from the top down. They may change before the first boot.
+        layers: the names of its layers above ``system``, from the top down. They may change before the first boot.
+        system: the lowest layers, such as ``PLAIN``. They may also change before the first boot.
         mounts: directories of the machine, by their path on the host. They are mounted at each boot.
     """
 
@@ -107,6 +114,7 @@ class Host(Systemd):
         self.network, self.number, self.name, self.folder = network, number, name, folder / name
         self.address = network.address(number)
         self.layers = list(layers)
+        self.system = WITH_PYTHON
         self.mounts = {"/share": folder / "share", "/wheels": LAYERS / "wheels"}
         self.mounts |= {f"/var/lib/{data}": self.folder / "data" / data for data in _DATA}
         self._cgroup = _cgroup2() / network.names[number]
@@ -142,7 +150,7 @@ class Host(Systemd):
     def power_on(self) -> None:
         """Start to boot, with new namespaces, an empty ``/run`` and an unconfigured ``eth0``."""
         assert not self.running
-        for layer in (names := [*self.layers, "systemd", "debian"]):
+        for layer in (names := [*self.layers, *self.system]):
             require((LAYERS / f"{layer}.done").exists(), f"the layer {layer}: make layers")
         for directory in (self.folder / "work", self.folder / "root", *self.mounts.values()):
             directory.mkdir(parents=True, exist_ok=True)
@@ -262,7 +270,7 @@ class Host(Systemd):
         if release in _installations:
             self.pipe("tar -xC /", _installations[release])
             return
-        self.output(f"cd {self.checkout(release)}\n{code_blocks('install.md', 'Install the program')[0]}")
+        self.output(f"cd {self.checkout(release)}\n{code_blocks('install.md', 'Install with pip')[0]}")
         _installations[release] = self.pipe("tar -cC / opt/discovery usr/local/bin/discovery")
 
     def import_busybox(self, engine: str = "docker") -> None:

@@ -28,6 +28,11 @@ def test_conda_packages_are_pinned():
         assert re.fullmatch(r"([a-z0-9-]+=[0-9.]+\n)+", (LOCKS / name).read_text())
 
 
+@pytest.mark.parametrize("name", ["conda-python.txt", "conda-python-previous.txt"])
+def test_bundled_python_is_pinned_with_hashes(name):
+    assert re.fullmatch(r"([\w-]+=[\w.]+=\w+ sha256:[0-9a-f]{64}\n)+", (LOCKS / name).read_text())
+
+
 def test_runtime_versions_are_the_tested_versions():
     assert pins("run.txt") <= pins("dev.txt")
 

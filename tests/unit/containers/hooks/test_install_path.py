@@ -8,7 +8,7 @@ from pathlib import Path
 
 from harness.dev.tree import ROOT, pages, relative, text_of
 
-PROGRAM = re.compile(r"(?<![\w./-])(?:/[\w.-]+)*/s?bin/discovery(?:-[a-z]+)?(?![\w/-])")
+PROGRAM = re.compile(r"(?<![\w./~-])(?:/[\w.-]+)*/s?bin/discovery(?:-[a-z]+)?(?![\w/-])")
 
 
 def installed_programs() -> set[str]:

@@ -1,0 +1,33 @@
+/* bin/discovery and bin/discovery-cni of the bundle. Run this file as a Python program, with the Python of its version.
+ *
+ * bundle.py defines NAME and VERSION, and appends launcher.py as a ZIP archive, which Python can run.
+ * A shell script would not do: a shell drops variables such as spring.profiles.active, which `discovery run` must pass on.
+ */
+#include <limits.h>
+#include <stdio.h>
+#include <string.h>
+#include <unistd.h>
+
+int main(int argc, char **argv) {
+    char root[PATH_MAX] = "", python[2 * PATH_MAX], program[2 * PATH_MAX];
+    if (readlink("/proc/self/exe", root, sizeof root - 1) < 0) {
+        perror("error: " NAME " needs /proc to find its files: /proc/self/exe");
+        return 127;
+    }
+    for (int level = 0; level < 2 && strrchr(root, '/'); level++)
+        *strrchr(root, '/') = '\0';
+    snprintf(python, sizeof python, "%s/versions/" VERSION "/bin/python", root);
+    snprintf(program, sizeof program, "%s/bin/" NAME, root);
+
+    char *arguments[argc + 4];
+    int count = 0;
+    arguments[count++] = python;
+    arguments[count++] = "-I";
+    arguments[count++] = program;
+    for (int index = 1; index < argc; index++)
+        arguments[count++] = argv[index];
+    arguments[count] = NULL;
+    execv(python, arguments);
+    fprintf(stderr, "error: cannot run %s: %m; link to " NAME " instead of copying it, or install it again\n", python);
+    return 127;
+}
