@@ -9,6 +9,8 @@ BIN := $(VENV)/bin
 PYTEST := $(BIN)/pytest
 CLIENTS := .clients
 WHEELS := .wheels
+# A source distribution has api and dns inside discovery.
+SOURCES := $(wildcard discovery api dns)
 
 LOCK := requirements/dev.txt
 RUN_LOCK := requirements/run.txt
@@ -185,7 +187,7 @@ lock:
 
 clean:
 	rm -rf $(VENV) $(CLIENTS) $(WHEELS) .run dist .coverage* .hypothesis .mypy_cache .ruff_cache .pytest_cache .import_linter_cache
-	find discovery dns api tests -name __pycache__ -prune -exec rm -rf {} +
+	find $(SOURCES) tests -name __pycache__ -prune -exec rm -rf {} +
 
 # Setup
 
@@ -194,7 +196,7 @@ $(UV_STAMP):
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is required. Select one with: make PYTHON=python3.12")'
 	@echo 'Creating $(VENV), and fetching the installer.' >&2
 	@test -x $(BIN)/python || $(PYTHON) -m venv --without-pip $(VENV)
-	@$(PYTHON) -m compileall -q discovery api dns & requirements/install && wait
+	@$(PYTHON) -m compileall -q $(SOURCES) & requirements/install && wait
 	@rm -f $(VENV)/.uv-* && touch $@
 
 $(PACKAGES_STAMP): | $(UV_STAMP)
@@ -209,7 +211,7 @@ $(VENV)/.project-editable: $(PACKAGES_STAMP) pyproject.toml
 	@$(call install,$(VENV)) --no-build-isolation -e .
 	@rm -f $(VENV)/.project-* && touch $@
 
-$(VENV)/.project-wheel: $(PACKAGES_STAMP) pyproject.toml $(shell find discovery api dns -type f ! -name '*.pyc')
+$(VENV)/.project-wheel: $(PACKAGES_STAMP) pyproject.toml $(shell find $(SOURCES) -type f ! -name '*.pyc')
 	@echo 'Building and installing the wheel.' >&2
 	@packaging/build-python $(BIN)/python dist >/dev/null
 	@$(call install,$(VENV)) --force-reinstall dist/discovery-*.whl
