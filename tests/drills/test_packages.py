@@ -228,7 +228,8 @@ def test_hosts_of_0_8_0_move_from_pip_to_the_package_while_they_serve(tmp_path: 
 def test_refused_upgrade_leaves_every_process_its_files(tmp_path: Path) -> None:
     with booted(tmp_path, ["n1"], PLAIN) as (host,):
         follow(host, "install.md", "Install the package", "/previous")
-        host.output("discovery init --systemd --config-dir '/etc/my discovery' --data-dir /srv/data")
+        directories = "--config-dir '/etc/my discovery' --data-dir /srv/data"
+        host.output(f"DISCOVERY_PROFILE=/etc/discovery/client.toml discovery init --systemd {directories}")
         host.output(REGISTER)
         host.output("systemd-run --unit app --property KillMode=mixed discovery run app --port 80 -- sleep 100000")
         host.output("cd '/etc/my discovery'; cp discovery.toml /root; echo '[invalid' >>discovery.toml")
