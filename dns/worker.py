@@ -65,7 +65,7 @@ REPORT_INTERVAL_S: Final = 1.0
 # How long the first worker keeps its ports closed while it waits for the first sync. A closed port makes clients retry
 # or fail over, whereas SERVFAIL makes nginx and others give up.
 SYNC_S_MAX: Final = 3.0
-LINGER_S: Final = 1.0  # how long shutdown waits for upstream responses and for indexes
+LINGER_S: Final = 1.0  # how long shutdown waits for upstream responses, indexes and open connections
 COOKIE_SECRET_BYTES: Final = 32
 _GC_THRESHOLD: Final = 50_000  # allocations; the worker's data has no cycles, so a collection frees almost nothing
 
@@ -257,9 +257,13 @@ class Worker:
         return server if self._query_log is None else LoggedServer(server, self._query_log)
 
     def _shut_down(self) -> None:
-        """Respond to the queries already received, then close. Deferred queries get ``LINGER_S`` to finish."""
+        """Respond to the queries already received, then close.
+
+        Deferred queries get ``LINGER_S`` to finish. So do open connections, whose query may still be on its way.
+        """
+        self.tcp.stop_accepting()
         end = time.monotonic() + LINGER_S
-        while self._has_deferred() and time.monotonic() < end:
+        while (self._has_deferred() or len(self.tcp)) and time.monotonic() < end:
             self._run_once()
         if self.forwarding is not None:
             self.forwarding.close()

@@ -159,12 +159,16 @@ class TcpServer:
             if connection.deadline <= now:
                 connection.close()
 
-    def close(self) -> None:
-        """Stop accepting and close all connections."""
+    def stop_accepting(self) -> None:
+        """Leave new connections to the other workers."""
         for listener in self._listeners:
             self.loop.remove(listener.fileno())
             listener.close()
         self._listeners.clear()
+
+    def close(self) -> None:
+        """Stop accepting and close all connections."""
+        self.stop_accepting()
         for connection in list(self._connections.values()):
             connection.close()
 

@@ -238,6 +238,19 @@ def test_sigterm_responds_to_queued_queries_then_exits(worker: DnsWorker) -> Non
         sock.close()
 
 
+def test_sigterm_waits_for_the_query_of_an_accepted_connection(worker: DnsWorker) -> None:
+    with worker.tcp() as silent:
+        with worker.tcp() as later:  # connections are accepted in order
+            later.sendall(framed(query_packet(WEB)))
+            read_framed(later)
+        os.kill(worker.process.pid, signal.SIGTERM)
+        with pytest.raises(subprocess.TimeoutExpired):
+            worker.process.wait(0.2)
+        silent.sendall(framed(query_packet(WEB, ident=7)))
+        assert int.from_bytes(read_framed(silent)[:2], "big") == 7
+        assert worker.process.wait(30) == 0
+
+
 def test_sigint_is_ignored(worker: DnsWorker) -> None:
     worker.process.send_signal(signal.SIGINT)
     assert addresses(worker) == {"10.0.0.0", "10.0.0.1", "10.0.0.2"}
