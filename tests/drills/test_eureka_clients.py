@@ -53,7 +53,8 @@ class Site:
 
     def urls(self, host: str, service: str) -> str:
         [block] = GUIDE.blocks("On an edge" if host == EDGE else "Example", "properties")
-        urls = re.sub(r"[\\\s]", "", block.text.partition("defaultZone=")[2])
+        joined = re.sub(r"\\\n *", "", block.text)
+        [urls] = re.findall(r"defaultZone=(.+)", joined)
         return self.operator.localize(urls).replace("${TOKEN}", self.token(service))
 
     def spring(self, host: str, service: str, port: int, *settings: str) -> Program:
