@@ -27,6 +27,7 @@ from discovery.system import user_files
 
 CONNECT_S_MAX: Final = 5.0
 WATCH_GRACE_S: Final = 15.0  # a server that has not ended a watch this long after its timeoutSeconds is hung
+_ACCEPT: Final = "application/json, */*"  # as in kubectl; the signing keys have a media type of their own
 
 # Keep-alive probes reveal within seconds that the server's host is gone or has restarted, although a watch is idle.
 _SOCKET_OPTIONS: Final = [(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)] + [
@@ -170,7 +171,7 @@ class Transport(httpx2.BaseTransport):
         self, request: httpx2.Request, credential: Credential, timeout_s: float, is_watch: bool
     ) -> httpx2.Request:
         params = {**self._params, **({"allowWatchBookmarks": "true"} if is_watch else {})}
-        headers = [("Accept", "application/json"), ("User-Agent", f"discovery/{__version__}"), *self._config.headers]
+        headers = [("Accept", _ACCEPT), ("User-Agent", f"discovery/{__version__}"), *self._config.headers]
         if request.content:
             headers.append(("Content-Type", "application/json"))
         if credential.token:
