@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from harness.cluster.debian_hosts import TIMEOUT_S, Host, code_blocks
-from harness.kubernetes.kubelets import IMAGE, NEXT_IMAGE, change_signing_key, replace_volume, running_kubernetes
+from harness.kubernetes.kubelets import IMAGE, NEXT_IMAGE, add_volume, change_signing_key, running_kubernetes
 from harness.kubernetes.manual import (
     IN_NODE,
     PAGE,
@@ -247,7 +247,7 @@ def test_lost_volume_is_replaced_after_a_rotation(hosts: list[Host], k1: Host) -
 
     [host] = [host for host in hosts if host.name == read(k1, "pod", "discovery-2")["spec"]["nodeName"]]
     k1.output("kubectl -n discovery delete persistentvolumeclaim/data-discovery-2 pod/discovery-2")
-    replace_volume(host)
+    add_volume(host, "replacement")
     eventually(lambda: node_ca(k1, 2) == ca, TIMEOUT_S, "the new pod")
     follow(k1, "Replace a lost volume")
     k1.output("kubectl -n discovery rollout status statefulset/discovery")
@@ -256,7 +256,7 @@ def test_lost_volume_is_replaced_after_a_rotation(hosts: list[Host], k1: Host) -
 
 def test_new_installation_continues_on_the_kept_volumes(k1: Host) -> None:
     ca = published_ca(k1)
-    k1.output("helm uninstall discovery --namespace discovery --wait --cascade foreground")
+    k1.output("helm uninstall discovery --namespace discovery")
     install = code_blocks(PAGE, "Install")[0].replace("--wait", "--wait --set 'clientNamespaces={shop}'")
     with pytest.raises(OSError, match="belongs to a cluster with nodes=3"):
         run(k1, install.replace("--wait", "--set nodes=5"))
@@ -266,3 +266,29 @@ def test_new_installation_continues_on_the_kept_volumes(k1: Host) -> None:
     k1.output("KUBE_EDITOR='sed -i /internal:53.{$/,/}/d' kubectl -n kube-system edit configmap coredns")
     edit_corefile(k1)  # the DNS Service has a new address
     check_service(k1)
+
+
+def test_backup_moves_to_five_nodes_from_helm_template(hosts: list[Host], k1: Host) -> None:
+    """The new release also has another name and another namespace."""
+    k1.output(f"{IN_NODE} snapshot save /dev/shm/backup")
+    k1.output("kubectl -n discovery exec discovery-0 -- cat /dev/shm/backup >/root/backup")
+    k1.output("helm uninstall discovery --namespace discovery")
+    for number in range(5):
+        add_volume(hosts[number % len(hosts)], f"blue-{number}")
+    values = f"image.repository={IMAGE.replace(':', ',image.tag=')},nodes=5,antiAffinity=preferred,sync.export={{shop}}"
+    apply = f"helm template blue deploy/helm/discovery --namespace infra --set '{values}' | kubectl apply --filename -"
+    run(k1, f"kubectl create namespace infra; {apply}")
+    k1.output("kubectl -n infra rollout status deployment/blue-discovery-sync")
+    ca = read(k1, "secret", "blue-discovery-ca", "infra")["data"]
+    run(k1, apply)
+    assert read(k1, "secret", "blue-discovery-ca", "infra")["data"] == ca
+
+    in_pod = "kubectl -n infra exec -i blue-discovery-0 --"
+    k1.output(
+        f"{in_pod} sh -c 'cat >/dev/shm/backup; discovery snapshot restore /dev/shm/backup --force' </root/backup"
+    )
+    assert k1.output(f"{in_pod} discovery kv get kept").strip() == "yes"
+    k1.output(f"{in_pod} discovery register shop/db --address 192.0.2.1 --port sql=5432 --ttl none")
+    eventually(lambda: read(k1, "service", "db", "shop"), TIMEOUT_S, "the export")
+    status = eventually(lambda: k1.output(f"{in_pod} discovery status"), TIMEOUT_S, "a healthy cluster")
+    assert status.count("follower") == 4

@@ -1,8 +1,8 @@
 """Kubernetes with real kubelets, containerd, kube-proxy and CoreDNS, on hosts of :mod:`harness.cluster.debian_hosts`.
 
 There are three hosts, so that the manifests run unchanged with their anti-affinity. The control plane runs as systemd
-units on the first. Pods have no cgroup limits, and each host has one local volume. No image is pulled: a fourth host
-builds the Dockerfile, and the others import the result under the name that the manifests have.
+units on the first. Pods have no cgroup limits, and each host starts with one local volume. No image is pulled:
+a fourth host builds the Dockerfile, and the others import the result under the name that the manifests have.
 """
 
 from __future__ import annotations
@@ -76,12 +76,12 @@ exec {_PROGRAMS}/kubelet --config=/etc/kubernetes/kubelet.yaml --kubeconfig={_KU
 _VOLUME: Final = """
 apiVersion: v1
 kind: PersistentVolume
-metadata: {name: HOST}
+metadata: {name: NAME}
 spec:
   storageClassName: local
   capacity: {storage: 5Gi}
   accessModes: [ReadWriteOnce]
-  local: {path: /var/lib/volumes/data}
+  local: {path: /var/lib/volumes/NAME}
   nodeAffinity:
     required: {nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/hostname, operator: In, values: [HOST]}]}]}
 """
@@ -170,10 +170,10 @@ def running_kubernetes(folder: Path) -> Iterator[list[Host]]:
         yield hosts
 
 
-def replace_volume(host: Host) -> None:
-    """Give a host an empty volume in place of one whose claim was deleted."""
-    host.output(f"kubectl delete persistentvolume {host.name}; rm -r /var/lib/volumes/data")
-    _add_volume(host)
+def add_volume(host: Host, name: str) -> None:
+    """Give a host an empty volume. A volume whose claim was deleted is not used again."""
+    volume = _VOLUME.replace("HOST", host.name).replace("NAME", name)
+    host.output(f"mkdir /var/lib/volumes/{name}; kubectl apply --filename -", volume)
 
 
 def change_signing_key(host: Host) -> None:
@@ -183,10 +183,6 @@ def change_signing_key(host: Host) -> None:
     host.output(f"sed -i 's|signing-key-file=.*|{keys}|' /etc/systemd/system/kubernetes-kube-apiserver.service")
     host.output("systemctl daemon-reload; systemctl kill --signal KILL kubernetes-kube-apiserver")
     eventually(lambda: host.output("kubectl get --raw /readyz"), TIMEOUT_S, "the API server")
-
-
-def _add_volume(host: Host) -> None:
-    host.output("mkdir /var/lib/volumes/data; kubectl apply --filename -", _VOLUME.replace("HOST", host.name))
 
 
 def _build_images(builder: Host) -> None:
@@ -273,4 +269,4 @@ def _start_node(host: Host, hosts: Sequence[Host]) -> None:
         "--conntrack-max-per-core=0",  # leaves the size of the kernel's table alone
         "--oom-score-adj=0",
     )
-    _add_volume(host)
+    add_volume(host, host.name)
