@@ -275,10 +275,11 @@ class TestInstalledPackage:
         assert host.output(f". /usr/share/bash-completion/completions/discovery; {complete}") == "upgrade\n"
 
     def test_every_module_loads_from_bytecode(self, host: Host) -> None:
+        """The client's adapters are left out, because they need the libraries of an application."""
         script = (
-            "import discovery, importlib, pkgutil, re2, siphash24, jwt, kazoo.client, uvloop\n"
+            "import discovery, importlib, pkgutil, re, re2, siphash24, jwt, kazoo.client, uvloop\n"
             "names = [each.name for each in pkgutil.walk_packages(discovery.__path__, 'discovery.')]\n"
-            "[importlib.import_module(name) for name in names if '.client.adapters.' not in name]"  # for applications
+            "[importlib.import_module(name) for name in names if not re.search('adapters.for_|__main__', name)]"
         )
         log = host.output("/opt/discovery/versions/*/bin/python -v - 2>&1", script)
         assert "discovery.sync.zookeeper.adapter" in log
@@ -300,7 +301,13 @@ class TestInstalledPackage:
         assert "n1 is ready" in host.output("cd /srv/lib; PYTHONPATH=/srv/lib PYTHONHOME=/srv discovery init")
         assert host.show("ActiveState") == "inactive"
         host.output("kill $(pgrep --exact discovery); while pgrep -f [/]versions/; do sleep 0.1; done")
+
+    def test_init_sets_a_copy_of_the_unit_aside(self, host: Host) -> None:
+        host.output("cp /usr/lib/systemd/system/discovery.service /etc/systemd/system; systemctl enable discovery")
         assert "n1 is ready" in host.output("discovery init --systemd")
+        assert host.show("FragmentPath").endswith("/lib/systemd/system/discovery.service")
+        assert host.output("ls /etc/systemd/system/discovery.service.old.1")
+        assert host.output("cat /etc/systemd/system/multi-user.target.wants/discovery.service")
 
     def test_run_passes_its_environment_on(self, host: Host) -> None:
         given = ["PATH=/usr/bin", "PYTHONHOME=/srv", "PYTHONPATH=/srv/lib", "spring.profiles.active=a b"]
