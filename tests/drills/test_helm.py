@@ -55,6 +55,7 @@ def k1(hosts: list[Host]) -> Host:
 
 
 def run(k1: Host, script: str) -> str:
+    script = script.replace("REGISTRY/discovery", IMAGE.partition(":")[0])
     return k1.output(f"set -o pipefail; cd {k1.checkout()}\n{script}", timeout_s=3 * TIMEOUT_S)
 
 
@@ -151,6 +152,14 @@ def test_new_values_apply_without_a_restart(k1: Host) -> None:
     check_service(k1)
 
 
+def test_status_reports_a_rule_that_the_nodes_refuse(k1: Host) -> None:
+    run(k1, f"{UPGRADE} --set 'login.allow={{register:a/b/c}}'")
+    eventually(lambda: "chart-setup" in k1.shell(f"{IN_NODE} status").stdout, TIMEOUT_S, "the report")
+    assert "cannot update the issuer" in k1.output(f"{IN_NODE} instances system/chart-setup --json")
+    run(k1, "helm rollback discovery --namespace discovery --wait")
+    eventually(lambda: "chart-setup" not in k1.output(f"{IN_NODE} status"), TIMEOUT_S, "the end of the report")
+
+
 def test_service_monitor_has_what_a_scrape_needs(k1: Host) -> None:
     definition = {
         "apiVersion": "apiextensions.k8s.io/v1",
@@ -187,6 +196,9 @@ def test_service_monitor_has_what_a_scrape_needs(k1: Host) -> None:
     assert len(targets[sync["port"]]) == 2
     for address in targets[sync["port"]]:
         assert "discovery_sync_" in k1.output(f"curl --silent --fail http://{address}:8502/metrics")
+
+    run(k1, f"{UPGRADE} --set serviceMonitor.enabled=false")
+    eventually(lambda: api(k1, "whoami", token).get("status") == 401, TIMEOUT_S, "the revocation")
 
 
 def test_upgrade_and_rollback_fail_no_request_and_keep_the_ca_and_the_data(k1: Host) -> None:

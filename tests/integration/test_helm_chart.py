@@ -142,7 +142,11 @@ def test_values_reach_the_pods() -> None:
 
 
 def test_chart_without_the_sync_has_no_token_or_role_for_it() -> None:
-    assert "sync" not in json.dumps(list(render("sync.enabled=false").values()))
+    objects = render("sync.enabled=false")
+    settings = json.loads(objects.pop(("ConfigMap", "discovery", "discovery-setup"))["data"]["settings"])
+    assert list(settings["tokens"]) == ["chart-operator"]
+    assert "chart-sync" in settings["revoked"]
+    assert "sync" not in json.dumps(list(objects.values()))
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,7 @@ from discovery.cli.setup.configuration import LOOPBACK, Cluster, Host
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import SYSTEM_DATA_DIR, Layout, NewFiles
 from discovery.client.http import Client, Unreachable, path
-from discovery.client.problem import format_problem
+from discovery.client.problem import format_problem, printable
 from discovery.config.loader import load
 from discovery.sync.kubernetes import kubeconfig
 from discovery.sync.kubernetes.transport import Transport
@@ -90,13 +90,29 @@ def _update_issuer(node: Client, name: str, login: dict[str, Any]) -> None:
         _registry(node, "DELETE", path("issuers", name))
 
 
+def _revoke(node: Client, names: list[str]) -> None:
+    for token in _registry(node, "GET", path("tokens") + "?after=chart&limit=100")["tokens"]:
+        if token["name"] in names:
+            node.write("DELETE", path("tokens", token["name"]))
+
+
+def _report(node: Client, errors: list[str]) -> None:
+    """Keep an instance that is ready unless there are errors, so that `discovery status` and the alerts show them."""
+    target = path("namespaces", "system", "services", "chart-setup", "instances", "setup")
+    meta = {"error": printable(errors[0])[:250]} if errors else {}
+    state = {"status": "not_ready" if errors else "ready", "meta": meta}
+    if not state.items() <= node.get(target).json().items():
+        _registry(node, "PUT", target, state | {"address": LOOPBACK, "host": "", "ttl": None})
+
+
 @contextlib.contextmanager
-def _updating(subject: str) -> Iterator[None]:
-    """Log any failure. An exit of this container would take the node out of its Services."""
+def _updating(subject: str, errors: list[str]) -> Iterator[None]:
+    """Log and collect any failure. An exit of this container would take the node out of its Services."""
     try:
         yield
     except Exception as error:
         logger.warning("cannot update %s, retrying: %s", subject, error)
+        errors.append(f"cannot update {subject}: {error}")
 
 
 def _is_leader(node: Client, id: str) -> bool:
@@ -105,17 +121,18 @@ def _is_leader(node: Client, id: str) -> bool:
     return False
 
 
-def _publish(node: Client, settings: dict[str, Any]) -> None:
-    with _updating(settings["ca"]):
+def _publish(node: Client, settings: dict[str, Any], errors: list[str]) -> None:
+    with _updating(settings["ca"], errors):
         _Field(settings["ca"], CA_FIELD).write(saved_ca.encode(saved_ca.of_node(LAYOUT, load(None, os.environ, {}))))
     for target in settings["bundles"]:
-        with _updating(target):
+        with _updating(target, errors):
             _Field(target, LAYOUT.ca.name).write(LAYOUT.ca.read_text())
-    with _updating("the issuer kubernetes"):
+    with _updating("the issuer kubernetes", errors):
         _update_issuer(node, "kubernetes", settings["login"])
     for name, token in settings["tokens"].items():
-        with _updating(token["secret"]):
+        with _updating(token["secret"], errors):
             _update_token(node, name, _Field(token["secret"], "token"), token["allow"])
+    _revoke(node, settings["revoked"])
 
 
 def main(settings_path: str, id: str, *names: str) -> None:
@@ -123,15 +140,18 @@ def main(settings_path: str, id: str, *names: str) -> None:
     log.setup(process="setup")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # PID 1 has no default action
     while not LAYOUT.cert.exists():
-        with _updating(str(LAYOUT.tls_dir)):
+        with _updating(str(LAYOUT.tls_dir), []):
             secret = _Field(json.loads(_Field(settings_path, "settings").text)["ca"], CA_FIELD)
             _write_certificates(secret, Host(id, LOOPBACK, 0, 0, 0, names))
         time.sleep(1)
     node = Client([os.environ["DISCOVERY_SERVER"]], token_file=Path(os.environ["DISCOVERY_TOKEN_FILE"]))
     while True:
-        with _updating("the chart's objects"):
+        errors: list[str] = []
+        with _updating("the service system/chart-setup", []):
             if _is_leader(node, id):
-                _publish(node, json.loads(_Field(settings_path, "settings").text))
+                with _updating("the chart's objects", errors):
+                    _publish(node, json.loads(_Field(settings_path, "settings").text), errors)
+                _report(node, errors)
         time.sleep(5)
 
 

@@ -85,6 +85,7 @@ metadata:
   labels: {{ $labels }}
 data:
   {{- $ca := printf "/api/v1/namespaces/%s/secrets/%s-ca" $namespace $name }}
+  {{- $revoked := list (ternary "" "chart-sync" .Values.sync.enabled) (ternary "" "chart-metrics" .Values.serviceMonitor.enabled) | compact }}
   settings: |
-    {{- dict "ca" $ca "bundles" $bundles "tokens" $tokens "login" .Values.login | toPrettyJson | nindent 4 }}
+    {{- dict "ca" $ca "bundles" $bundles "tokens" $tokens "revoked" $revoked "login" .Values.login | toPrettyJson | nindent 4 }}
 {{- end }}
