@@ -31,6 +31,8 @@ CONTAINER_ID: Final = "container.id"
 """The key of the metadata that marks an instance as a container."""
 OWN_SERVICE: Final = ("system", "discovery")
 """Namespace and name of the service whose instances are the nodes themselves."""
+DRILL_NAMESPACE: Final = "drill"
+"""The namespace of the services that a drill registers and lets expire."""
 DEFAULTS_SERVICE: Final = ("system", "defaults")
 """Namespace and name of the service whose brake settings are the default for all other services."""
 STATUSES: Final[tuple[Status, ...]] = ("ready", "not_ready", "draining", "maintenance")

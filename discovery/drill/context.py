@@ -17,8 +17,9 @@ from discovery.drill.plan import UNDO, Plan
 from discovery.drill.report.evaluation import Observations, Removal, lateness_goal
 from discovery.drill.report.observations import EdgeObservations, LeaderTerm, Mark, ReadCounts, Span
 from discovery.drill.workload import DnsProbe, Instances, Writers, running
+from discovery.model import DRILL_NAMESPACE
 
-NAMESPACE: Final = "drill"
+NAMESPACE: Final = DRILL_NAMESPACE
 KEY_PREFIX: Final = "drill/writes"  # every drill writes under this prefix; nothing else may use it
 LIVE_INSTANCES: Final = 30
 LIVE_SERVICES: Final = 6

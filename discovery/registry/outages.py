@@ -9,7 +9,7 @@ from typing import Final, Literal
 import msgspec
 
 from discovery import limits
-from discovery.model import OWN_SERVICE, STATUSES
+from discovery.model import DRILL_NAMESPACE, OWN_SERVICE, STATUSES
 from discovery.naming import sites
 from discovery.store.tables.catalog import ServiceState
 from discovery.store.tables.losses import Loss
@@ -30,8 +30,8 @@ class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
 
 
 def is_surveyed(namespace: str, service: str) -> bool:
-    """Return whether a service can have an outage. The nodes and other sites are monitored in other ways."""
-    return (namespace, service) != OWN_SERVICE and not sites.is_mirror(namespace)
+    """Return whether a service can have an outage. The nodes, drills and other sites have their own reports."""
+    return (namespace, service) != OWN_SERVICE and namespace != DRILL_NAMESPACE and not sites.is_mirror(namespace)
 
 
 class Survey:

@@ -50,6 +50,12 @@ async def test_lost_service_stays_at_zero_until_it_is_dismissed(client):
     assert (await client.request("GET", "/api/v1/outages")).json["services"] == []
 
 
+async def test_instances_that_a_drill_lets_die_are_no_outage(client):
+    await crash(client, "drill/dead-1")
+
+    assert (await client.request("GET", "/api/v1/outages")).json["services"] == []
+
+
 async def test_service_with_only_drained_instances_is_listed_but_not_down(client):
     await add(client, "shop/cart", "draining")
     await add(client, "shop/web", "draining")
