@@ -302,6 +302,16 @@ class TestInstalledPackage:
         assert host.show("ActiveState") == "inactive"
         host.output("kill $(pgrep --exact discovery); while pgrep -f [/]versions/; do sleep 0.1; done")
 
+    def test_removal_keeps_the_files_of_a_daemon_outside_systemd(self, host: Host) -> None:
+        host.output(f"discovery init && {REGISTER}")
+
+        assert "These processes still run" in host.output("apt remove --yes discovery")
+
+        host.output("kill -KILL $(pgrep -f [d]iscovery.dns.worker)")
+        wait_for([host], "web", [ADDRESS])
+        host.output("kill $(pgrep --exact discovery); while pgrep -f [/]versions/; do sleep 0.1; done")
+        follow(host, "install.md", "Install the package")
+
     def test_init_sets_a_copy_of_the_unit_aside(self, host: Host) -> None:
         host.output("cp /usr/lib/systemd/system/discovery.service /etc/systemd/system; systemctl enable discovery")
         assert "n1 is ready" in host.output("discovery init --systemd")
