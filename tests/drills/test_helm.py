@@ -155,7 +155,9 @@ def test_new_values_apply_without_a_restart(k1: Host) -> None:
 def test_status_reports_a_rule_that_the_nodes_refuse(k1: Host) -> None:
     run(k1, f"{UPGRADE} --set 'login.allow={{register:a/b/c}}'")
     eventually(lambda: "chart-setup" in k1.shell(f"{IN_NODE} status").stdout, TIMEOUT_S, "the report")
-    assert "cannot update the issuer" in k1.output(f"{IN_NODE} instances system/chart-setup --json")
+    explanation = k1.shell(f"{IN_NODE} explain system/chart-setup --skip-resolver").stdout
+    assert "cannot update the issuer" in explanation
+    assert "register:a/b/c" in explanation
     run(k1, "helm rollback discovery --namespace discovery --wait")
     eventually(lambda: "chart-setup" not in k1.output(f"{IN_NODE} status"), TIMEOUT_S, "the end of the report")
 

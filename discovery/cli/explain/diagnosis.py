@@ -40,6 +40,7 @@ _CAUSES: Final = {
         "set to not_ready",
         "The container tracker and discovery run log which check fails. For other clients, set the status to ready.",
     ),
+    "reported_error": ("reporting an error", "Fix the cause of that error. Its client then makes the instance ready."),
     "failing_but_ready": ("failing a check, but still ready", "Fix the service before min_healthy lets it go."),
     "probe_failed": ("failing their last probe", "Fix the service, or the target of the check, before it leaves DNS."),
     "source_status": ("not ready at their source", "Fix it at the source. The sync copies its status from there."),

@@ -219,7 +219,8 @@ def _why_not_ready(instance: Json, checks: list[Json], failing: list[Json], even
         cause = "ttl_check_expired" if failing[0]["type"] == "ttl" else "check_failing"
         return cause, f"fails a check: {_describe(failing[0])}"
     if not instance.get("checks"):
-        return "not_ready", "was set to not_ready"
+        error = instance["meta"].get("error")
+        return ("reported_error", f"reports: {error}") if error else ("not_ready", "was set to not_ready")
     events = [event for event in events if event["id"] == instance["id"] and not _HOLD.match(event["detail"] or "")]
     if events and events[-1]["kind"] == "check_failed":
         return "check_failing", f"fails a check: {events[-1]['detail']}"

@@ -19,6 +19,7 @@ from typing import Any, Final
 
 import httpx2
 
+from discovery import limits
 from discovery.cli.setup import saved_ca, steps
 from discovery.cli.setup.configuration import LOOPBACK, Cluster, Host
 from discovery.cli.setup.errors import SetupError
@@ -39,7 +40,10 @@ CA_FIELD: Final = "cluster-ca.pem"
 def _kubernetes(method: str, target: str, body: object = None) -> Any:
     api = kubeconfig.find(None, None, None, None)
     request = httpx2.Request(method, api.url + target, json=body)
-    return Transport(api, {}, page_s_max=10).handle_request(request).json()
+    try:
+        return Transport(api, {}, page_s_max=10).handle_request(request).json()
+    except httpx2.TransportError as error:
+        raise SetupError(f"cannot reach the Kubernetes API server: {error}") from None
 
 
 def _registry(node: Client, method: str, target: str, body: object = None) -> Any:
@@ -99,7 +103,7 @@ def _revoke(node: Client, names: list[str]) -> None:
 def _report(node: Client, errors: list[str]) -> None:
     """Keep an instance that is ready unless there are errors, so that `discovery status` and the alerts show them."""
     target = path("namespaces", "system", "services", "chart-setup", "instances", "setup")
-    meta = {"error": printable(errors[0])[:250]} if errors else {}
+    meta = {"error": printable(errors[0])[: limits.META_VALUE_CHARS_MAX]} if errors else {}
     state = {"status": "not_ready" if errors else "ready", "meta": meta}
     if not state.items() <= node.get(target).json().items():
         _registry(node, "PUT", target, state | {"address": LOOPBACK, "host": "", "ttl": None})

@@ -10,6 +10,9 @@
 {{- if not (regexMatch "^[a-z][a-z0-9-]{0,49}$" $name) }}
 {{- fail (printf "cannot name the objects %s: choose a release name of at most 40 letters, digits and hyphens that starts with a letter" $name) }}
 {{- end }}
+{{- if not (regexMatch "^([1-9][0-9]{0,3}s|[1-9][0-9]{0,2}m|([1-9]|1[0-9]|2[0-4])h)$" .Values.login.ttl) }}
+{{- fail "login.ttl must be at most 24h, as one number with a unit, such as 90s, 45m or 12h" }}
+{{- end }}
 {{- if eq .Values.zone .Values.clusterDomain }}
 {{- fail "zone must differ from clusterDomain, which Kubernetes serves" }}
 {{- end }}

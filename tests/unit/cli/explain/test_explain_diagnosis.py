@@ -104,6 +104,7 @@ def test_other_names(name, expected):
         (instance(status="maintenance"), [check("maintenance", notes="disk")], "consul_maintenance", "disk"),
         (instance(status="maintenance"), [check("maintenance", scope="node")], "node_maintenance", "node"),
         (instance(status="not_ready"), [], "not_ready", "was set"),
+        (instance(status="not_ready", meta={"error": "bad rule"}), [], "reported_error", "reports: bad rule"),
         (instance(status="not_ready"), [check()], "check_failing", "status 500"),
         (instance(status="not_ready"), [check("ttl", output="TTL expired")], "ttl_check_expired", "TTL expired"),
         (instance(status="not_ready", node="e1"), [check(), check("agent")], "agent_failed", "e1"),
