@@ -3,9 +3,9 @@
 A worker serves DNS from its own copy of the registry. The node process keeps that copy current through the *feed*, a
 stream of changes on a Unix socket. Each connection to the feed starts with a full sync, unless it can resume.
 
-With ``--join first``, a worker binds its ports after the first sync. If that takes longer than ``SYNC_S_MAX``, it binds
-them anyway and responds with SERVFAIL. With ``--join synced`` (all other workers, and replacements), it binds them only
-when it is as current as the workers that already serve.
+With ``--join first``, a worker binds its ports after the first sync. If that takes too long, it binds them anyway and
+responds with SERVFAIL. With ``--join synced`` (all other workers, and replacements), it binds them only when it is as
+current as the workers that already serve.
 
 A worker exits with its parent. On SIGTERM it first responds to the queries that it has already received.
 
@@ -64,7 +64,8 @@ log: Final = logging.getLogger("discovery.dns.worker")  # not __main__
 REPORT_INTERVAL_S: Final = 1.0
 # How long the first worker keeps its ports closed while it waits for the first sync. A closed port makes clients retry
 # or fail over, whereas SERVFAIL makes nginx and others give up.
-SYNC_S_MAX: Final = 3.0
+SYNC_S_MAX: Final = 3.0  # after the node process has opened the feed
+CLOSED_S_MAX: Final = 15.0  # in all; on a busy host, that process needs several seconds to start
 LINGER_S: Final = 1.0  # how long shutdown waits for upstream responses, indexes and open connections
 COOKIE_SECRET_BYTES: Final = 32
 _GC_THRESHOLD: Final = 50_000  # allocations; the worker's data has no cycles, so a collection frees almost nothing
@@ -122,7 +123,7 @@ class Worker:
         self._reported_stale = False
         self._listen_deadline = float("inf")
         if options.join == "first":
-            self._listen_deadline = time.monotonic() + SYNC_S_MAX
+            self._listen_deadline = time.monotonic() + CLOSED_S_MAX
             # Declare the ports bound now and open them before the first acknowledgment. The node then waits for this
             # worker, and never reports a write as visible in DNS while the ports are closed.
             self.feed.bound, self.feed.on_full_sync = True, self._start_listening
@@ -181,6 +182,8 @@ class Worker:
         if self.notifier is not None and self.feed.zone is not None:
             wait_s = min(wait_s, self.notifier.tick(self.feed.zone.serial))
         if not self.udp:
+            if self.options.join == "first" and self.feed.connected:
+                self._listen_deadline = min(self._listen_deadline, time.monotonic() + SYNC_S_MAX)
             wait_s = min(wait_s, max(0.0, self._listen_deadline - time.monotonic()))
         busy = (
             self.feed.pending or self._waiter.pending or (self.tsig_handler is not None and self.tsig_handler.pending)

@@ -18,6 +18,7 @@ import pytest
 
 from discovery import limits
 from discovery.dns.protocol import codes
+from discovery.dns.worker import SYNC_S_MAX
 from discovery.feed import frames
 from discovery.model import InstanceRecord
 from harness.bench.dns_load import Probe, on_cpu_s
@@ -26,7 +27,7 @@ from harness.cluster.processes import alive
 from harness.fakes.dns_case import instance, instance_record, query_packet
 from harness.fakes.dns_worker import DnsWorker, FeedNode, framed, read_framed
 from harness.scale import scaled
-from harness.waiting import eventually
+from harness.waiting import eventually, throughout
 
 WEB = "web.default.svc.cluster.local"
 SRV = f"_http._tcp.{WEB}"
@@ -126,6 +127,32 @@ def test_slow_first_sync_gives_servfail_not_nxdomain(feed: FeedNode) -> None:
         assert reply.ar[0].rdata[0].data == codes.EDE_NOT_READY.to_bytes(2, "big")
         feed.sync(records(1))
         assert addresses(worker) == {"10.0.0.0"}
+
+
+def test_port_stays_closed_while_the_node_process_starts(tmp_path: Path) -> None:
+    """On a busy host, the node process needs several seconds before it opens the feed."""
+    with DnsWorker(tmp_path / "feed") as worker:
+
+        def is_closed() -> bool:
+            try:
+                worker.query(query_packet(WEB))
+            except ConnectionRefusedError:
+                return True
+            return False
+
+        throughout(is_closed, SYNC_S_MAX + 2, "the closed port")
+        with contextlib.closing(FeedNode(tmp_path / "feed")) as feed:
+            feed.accept()
+            feed.sync(records(1))
+            assert addresses(worker) == {"10.0.0.0"}
+
+
+@pytest.mark.long
+def test_port_opens_if_the_node_process_never_starts(tmp_path: Path) -> None:
+    with DnsWorker(tmp_path / "feed") as worker:
+        reply = eventually(lambda: worker.query(query_packet(WEB)), 60, "the open port")
+
+        assert parsed(reply).header.rcode == codes.SERVFAIL
 
 
 def test_replacement_listens_only_once_node_awaits_it(feed: FeedNode) -> None:
