@@ -242,7 +242,7 @@ class Snapshot:
         return dict(zip(CONTENT, counts, strict=False)) | {name: len(rows) for name, rows in later.items() if rows}
 
     def level(self) -> int:
-        """Return the feature level required to restore the content, or 0."""
+        """Return the feature level required to restore the content, or 0. The cases go from the highest level down."""
         rule_levels = set(map(validation.token_level, self._tokens))
         settings = [service[3].spec for service in self._services if service[3] is not None]
         if self._dated_departures():
