@@ -8,7 +8,7 @@ left. The result therefore does not depend on the order of events or on lost eve
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Final
+from typing import Final, Literal
 
 import msgspec
 
@@ -36,6 +36,7 @@ class Registered(msgspec.Struct, frozen=True):
         container: the container id.
         lease: the lease id, or ``None`` if it has no lease.
         revision: the last known modification revision.
+        unknown: the field that a request without a response may have changed in the registry.
     """
 
     container: str
@@ -43,6 +44,7 @@ class Registered(msgspec.Struct, frozen=True):
     revision: int
     body: Mapping[str, object]
     status: Status
+    unknown: Literal["body", "status"] | None = None
 
 
 class Register(msgspec.Struct, frozen=True):
@@ -170,15 +172,20 @@ class Planner:
             return None if owner is None else Register(owner)
         if owner is None or owner.container != current.container:
             return Remove(current, self._causes.get(current.container, NO_CAUSE))
-        if owner.body != current.body:
+        if owner.body != current.body or current.unknown == "body":
             return Update(owner, current)
-        return None if owner.status == current.status else SetStatus(owner, current)
+        return SetStatus(owner, current) if owner.status != current.status or current.unknown == "status" else None
 
     # Outcomes
 
     def mark_registered(self, key: Key, registration: Registered) -> None:
         """Record a successful registration or update."""
         self.registered[key] = registration
+
+    def mark_unknown(self, key: Key, field: Literal["body", "status"]) -> None:
+        """Record that a new value is being sent. Until that succeeds, even the old value must be sent again."""
+        if (current := self.registered.get(key)) is not None:
+            self.registered[key] = msgspec.structs.replace(current, unknown=field)
 
     def mark_lost(self, key: Key, lease: str | None) -> bool:
         """Record that a registration was evicted, removed or taken over. Return whether the state changed."""

@@ -226,6 +226,7 @@ class Reconciler:
 
     async def _update(self, key: Key, action: Update) -> float:
         claim, current = action.claim, action.current
+        self.planner.mark_unknown(key, "body")
         response = await self._put(claim, current.lease, current.revision)
         if response.ok:
             return self._record_success(key, claim, response, "updated")
@@ -236,6 +237,7 @@ class Reconciler:
 
     async def _set_status(self, key: Key, action: SetStatus) -> float:
         claim, current = action.claim, action.current
+        self.planner.mark_unknown(key, "status")
         response = await self._client.send(
             "PUT", instance_path(key) + "/status", {"lease": current.lease}, {"status": claim.status}
         )

@@ -45,6 +45,7 @@ class Api(AsyncClient):
         self.registry = registry
         self.requests: list[tuple[str, str, dict[str, Any]]] = []
         self.unreachable = self.malformed = False
+        self.loses_change = False  # the response to the next change is lost
         self.refusals: list[Response] = []  # the responses to the next requests
         self.old_version = False  # rejects ?reason= and bulk registrations
 
@@ -62,7 +63,12 @@ class Api(AsyncClient):
             return Response(404, {"detail": "no such path"}, "s")
         if self.old_version and "reason" in query:
             return Response(400, {"errors": [{"field": "reason", "rule": "is not known here"}]}, "s")
-        return await super().send(method, path, query, body, **options)
+        is_lost = self.loses_change and method == "PUT" and not path.endswith("/heartbeat")
+        response = await super().send(method, path, query, body, **options)
+        if is_lost:
+            self.loses_change, self.unreachable = False, True
+            raise Unreachable("the response was lost")
+        return response
 
     def paths(self, method: str) -> list[str]:
         return [path for request_method, path, _ in self.requests if request_method == method]
@@ -158,6 +164,38 @@ async def test_rejected_cause_is_omitted_from_deregistration(reconciler: Reconci
     reconciler.set_claims("c1", [], Cause(DIED, "exit 1"))
     await until(lambda: not api.instances)
     assert api.requests[-1] == ("DELETE", "c1", {"lease": lease})
+
+
+async def test_status_that_changes_back_is_reported_if_the_first_change_may_have_arrived(
+    reconciler: Reconciler, api: Api
+) -> None:
+    reconciler.set_claims("c1", [claim()])
+    await until(lambda: reconciler.planner.registered)
+    api.loses_change = True
+    reconciler.set_claims("c1", [claim(status="not_ready")])
+    await until(lambda: api.unreachable)
+    assert api.instances["c1"].status == "not_ready"
+
+    reconciler.set_claims("c1", [claim()])
+    api.unreachable = False
+
+    await until(lambda: api.instances["c1"].status == "ready", 10)
+
+
+async def test_address_that_changes_back_is_reported_if_the_first_change_may_have_arrived(
+    reconciler: Reconciler, api: Api
+) -> None:
+    reconciler.set_claims("c1", [claim()])
+    await until(lambda: reconciler.planner.registered)
+    api.loses_change = True
+    reconciler.set_claims("c1", [claim(address="10.0.0.8")])
+    await until(lambda: api.unreachable)
+    assert api.instances["c1"].addresses == ("10.0.0.8",)
+
+    reconciler.set_claims("c1", [claim()])
+    api.unreachable = False
+
+    await until(lambda: api.instances["c1"].addresses == ("10.0.0.7",), 10)
 
 
 async def test_status_and_address_changes_keep_the_lease(reconciler: Reconciler, api: Api) -> None:
