@@ -292,24 +292,24 @@ async def _heartbeats(host: Host, handler: Handler, call: Call) -> web.StreamRes
 
 
 async def _set_status(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
-    """Set the status of an instance. Even if that fails, a client that drains its own instance is about to stop."""
+    """Set the status of an instance. Even if that fails, the host's DNS follows the instance's own client."""
     location, lease = _location(call), call.lease_option()
     if not (lease and _is_local(call)):
         return await handler(call)
     try:
-        is_draining = requests.SET_STATUS.read(call.body)["status"] == "draining"
+        status = requests.SET_STATUS.read(call.body)["status"]
     except InvalidInput:
         return await handler(call)  # it reports the error
 
-    def note_drain() -> None:
+    def note_status() -> None:
         if _note_renewal(host, call, location, lease):
-            host.set_draining(Name.of_instance(*location), is_draining)
+            host.set_status(Name.of_instance(*location), status)
 
-    note_drain()
+    note_status()
     try:
         return await handler(call)
     except ServerError:  # the agent may have noticed the cut only meanwhile
-        note_drain()
+        note_status()
         raise
 
 

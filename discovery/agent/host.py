@@ -29,7 +29,7 @@ from discovery.agent.record_file import RecordFile
 from discovery.checks.subjects import Key
 from discovery.conditions import Condition, unsaved
 from discovery.errors import NotApplied, OutcomeUnknown, RegistryError
-from discovery.model import Group, InstanceRecord, Lease
+from discovery.model import Group, InstanceRecord, Lease, Status
 from discovery.raft.protocol.status import RaftStatus
 from discovery.registry.waiters import ChangeNotifier
 from discovery.reserved_keys.agents import AgentInfo
@@ -533,9 +533,9 @@ class Host:
         self.record.died(name, lease, self.clock())
         self._publish()
 
-    def set_draining(self, name: Name, is_draining: bool) -> None:
-        """Take an instance that is about to stop out of the host's DNS during an outage, or put it back."""
-        self.record.set_draining(name, is_draining)
+    def set_status(self, name: Name, status: Status) -> None:
+        """Apply a status that the instance's own client tries to set to the host's DNS during an outage."""
+        self.record.set_status(name, status)
         self._publish()
 
     async def wait_restored(self, location: Location) -> bool:

@@ -27,7 +27,7 @@ from discovery import limits
 from discovery.agent import entries
 from discovery.agent.entries import Correction, Entry, Location, Name, Outcome
 from discovery.checks.subjects import Key, consul_key
-from discovery.model import Change, Group, InstanceRecord
+from discovery.model import Change, Group, InstanceRecord, Status
 from discovery.reserved_keys import agents, consul_names, consul_records
 from discovery.reserved_keys.consul_records import EXPIRED, LIVENESS, UNPROVEN, CheckRecord
 from discovery.store import Store
@@ -116,13 +116,13 @@ class _Doubt(msgspec.Struct):
     Args:
         renewed_s: when the client last tried to renew the lease.
         died_s: when the instance was reported to have stopped, unless its lease was renewed since.
-        is_draining: the last status that the instance's own client tried to set is ``draining``.
+        status: the last status that the instance's own client tried to set.
         proved: by check ID, the revision of the stored result for which a new probe was last requested.
     """
 
     renewed_s: float = -math.inf
     died_s: float | None = None
-    is_draining: bool = False
+    status: Status = "ready"
     proved: dict[str, int] = {}
 
 
@@ -442,9 +442,12 @@ class HostRecord:
         if self.renewing(name, lease, None):
             self._doubts[name].died_s = now
 
-    def set_draining(self, name: Name, is_draining: bool) -> None:
-        """Note whether the client of an instance in doubt is draining it. If so, the host's DNS leaves it out."""
-        self._doubts[name].is_draining = is_draining
+    def set_status(self, name: Name, status: Status) -> None:
+        """Note the status that the client of an instance in doubt tries to set.
+
+        The host's DNS follows it only to take the instance out of service. A stored drain may be an operator's.
+        """
+        self._doubts[name].status = status
 
     def registered(self, store: Store, name: Name, at_s: float) -> None:
         """Note a registration that the registry has acknowledged. It replaces whatever the record has."""
@@ -662,13 +665,16 @@ class HostRecord:
             if removal.location and is_stored:
                 found[removal.location] = None
         node_checks = self._node_checks(store, now) if self._doubts else []
-        for name in self._doubts:
+        for name, doubt in self._doubts.items():
             item = self.items[name]
             own = self._own_instance(item, node_checks, now)
             if own is not None:
                 location = entries.location_of(own.spec)
-                if self._doubts[name].died_s is not None or self._doubts[name].is_draining:
+                if doubt.died_s is not None:
                     found[location] = None
+                elif doubt.status != "ready":
+                    status = health.hold_of(own.spec.status) or doubt.status
+                    found[location] = replace(own, spec=replace(own.spec, status=status))
                 elif self._is_alive(name, item.entry, now) or (is_ahead and store.instance(*location)):
                     found[location] = own
         return found

@@ -204,6 +204,9 @@ class RegistrationState(Renewal):
 
         Return the delay until the next step, or ``None`` if the report is postponed and a heartbeat is due instead.
         """
+        if self.phase == "retrying":  # the read needs a leader, but a cut-off agent applies a report to its own DNS
+            self._reported_status = None
+            yield from self._defer_status(status)
         response: Response = yield self._read()
         if response.ok and response.json()["status"] not in (*CHECK_STATUSES, self._sent_status):
             self._log_once(f"another client set the status to {response.json()['status']}; leaving it unchanged")

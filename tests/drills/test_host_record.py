@@ -270,3 +270,26 @@ def test_run_leaves_the_dns_of_a_cut_edge_when_its_drain_begins(tmp_path: Path) 
         eventually(lambda: not resolves(edge, "web"), 60, "the drain")
         throughout(lambda: not resolves(edge, "web"), 6, "a heartbeat during the drain")
         assert run.poll() is None
+
+
+@pytest.mark.long
+def test_dns_of_a_cut_edge_follows_the_check_of_discovery_run(tmp_path: Path) -> None:
+    with contextlib.ExitStack() as stack:
+        node = stack.enter_context(running_node(tmp_path / "nodes"))
+        link = stack.enter_context(contextlib.closing(Link(node.http_port)))
+        edge = stack.enter_context(running_edge(tmp_path / "edges", [link.url]))
+        address = (HOST, free_port())
+        server = stack.enter_context(socket.create_server(address))
+        options = ["--server", edge.url, "--address", HOST, "--check-tcp", str(address[1]), "--check-interval", "1"]
+        command = [PROGRAM, "run", "web", *options, "--", "sleep", "600"]
+        run = stack.enter_context(subprocess.Popen(command, start_new_session=True))
+        stack.callback(os.killpg, run.pid, signal.SIGKILL)
+        eventually(lambda: resolves(edge, "web"), 60, "the registration")
+        link.cut()
+        eventually(lambda: edge.request("GET", "/readyz").status == 503, what="the edge to notice the cut")
+
+        server.close()
+        eventually(lambda: not resolves(edge, "web"), 40, "the failure")
+
+        stack.enter_context(socket.create_server(address))
+        eventually(lambda: resolves(edge, "web"), 60, "the recovery")

@@ -392,18 +392,31 @@ async def test_instance_whose_own_client_leaves_is_dropped_from_the_dns_of_a_cut
     assert agent.overrides == {"db": None}
 
 
-async def test_instance_whose_own_client_drains_it_leaves_the_dns_of_a_cut_host(agent: Agent) -> None:
+@pytest.mark.parametrize("status", ["draining", "not_ready", "maintenance"])
+async def test_status_that_its_own_client_sets_counts_in_the_dns_of_a_cut_host(agent: Agent, status: str) -> None:
     lease = f"{await register_lease(agent):016x}"
     agent.cut()
 
-    assert await agent.put(f"{DB}/status?lease={lease}", {"status": "draining"}) == 503
-    assert agent.overrides == {"db": None}
+    assert await agent.put(f"{DB}/status?lease={lease}", {"status": status}) == 503
+    assert agent.overrides == {"db": status}
 
     await agent.put(f"{DB}/heartbeat?lease={lease}")
-    assert agent.host.record.overrides(agent.registry.store, agent.now) == {("default", "db", "db"): None}
+    await asyncio.sleep(0)
+    assert agent.overrides == {"db": status}
 
     await agent.put(f"{DB}/status?lease={lease}", {"status": "ready"})
     assert agent.overrides == {"db": "ready"}
+
+
+@pytest.mark.parametrize("status", ["ready", "not_ready"])
+async def test_client_of_a_cut_host_cannot_end_a_drain(agent: Agent, status: str) -> None:
+    lease = f"{await register_lease(agent):016x}"
+    assert await agent.put(f"{DB}/status", {"status": "draining"}) == 200
+    agent.cut()
+
+    await agent.put(f"{DB}/status?lease={lease}", {"status": status})
+
+    assert agent.overrides == {"db": "draining"}
 
 
 @pytest.mark.parametrize("query", ["", "?lease=00000000000000aa"], ids=["operator", "predecessor"])

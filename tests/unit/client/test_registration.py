@@ -253,12 +253,26 @@ def test_lost_registration_is_restored_with_the_current_status(lost: tuple[Any, 
 
 
 def test_failed_status_report_is_retried() -> None:
-    client = FakeClient(CREATED, None, NO_LEADER, READY, None, READY, NOT_READY, RENEWED)
+    client = FakeClient(CREATED, None, NO_LEADER, NO_LEADER, NOT_READY, NOT_READY, None, NOT_READY, NOT_READY, RENEWED)
     state = registration(client)
     state.step()
     state.set_status("not_ready")
     assert [state.step() for _ in range(5)] == [0.1, 0.2, 0.4, 0, TTL_S / 3]
     assert client.requests[-1] == ("PUT", "/heartbeat?lease=00aa")
+
+
+def test_agent_without_a_leader_is_told_each_status() -> None:
+    client = FakeClient(CREATED, NO_LEADER)
+    state = registration(client)
+    state.set_status("ready")
+    state.step()
+    state.step()
+
+    for status in ("not_ready", "ready"):
+        state.set_status(status)
+        state.step()
+        assert client.requests[-2] == ("PUT", "/status?keep_drain=true&lease=00aa")
+        assert json.loads(client.bodies[-2] or b"") == {"status": status}
 
 
 def test_registration_lost_while_draining_is_not_restored() -> None:
