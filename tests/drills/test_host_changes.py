@@ -155,6 +155,11 @@ def test_rebuilt_cluster_keeps_the_instances_of_clients_that_know_only_a_later_n
         w1.output(f"DISCOVERY_TOKEN={token} discovery run web --id a --ttl 10 -- sleep 900 >web.log 2>&1 &")
         name = "web.default.svc.corp.test"
         eventually(lambda: lookup(w1, name) == w1.address, 60, "the instance")
+        w1.output(
+            f"DISCOVERY_TOKEN={token} discovery run dead --ttl 10 -- sleep 900 >dead.log 2>&1 & echo $! >dead.pid"
+        )
+        dead = "dead.default.svc.corp.test"
+        eventually(lambda: lookup(w1, dead) == w1.address, 60, "the instance that will die")
         api = f'curl -fsS --cacert /etc/discovery/ca.pem -H "Authorization: Bearer {token}" https://127.0.0.1:8500'
         n2.output(f"""{api}/v1/agent/service/register -X PUT -d '{{"Name": "consul-app"}}'""")
         n1.output("discovery register native-app --ttl 20")
@@ -166,6 +171,7 @@ def test_rebuilt_cluster_keeps_the_instances_of_clients_that_know_only_a_later_n
         for lost in (n1, n2):
             lost.network.unplug(lost.number)
             lost.power_off()
+        w1.output("kill -KILL $(cat dead.pid)")
 
         command = "discovery init --restore last.snapshot --ca ca.saved"
         new1.output(command)
@@ -190,6 +196,7 @@ def test_rebuilt_cluster_keeps_the_instances_of_clients_that_know_only_a_later_n
             return lookup(w1, "later.default.svc.corp.test") == "10.9.0.2"
 
         eventually(has_reconnected, 90, "the edge to follow the new cluster")
+        eventually(lambda: lookup(new1, dead) != w1.address, 60, "the expiry of the instance that has died")
         assert 'datacenter = "eu"' in (new2.folder / "etc/discovery/discovery.toml").read_text()
         assert token_names(new2) == {"apps", "operator-n1", "operator-n2", "operator-n3", "joined-edge-w1"}
         assert "expired" not in new1.output("discovery events --service web")
