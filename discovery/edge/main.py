@@ -44,9 +44,9 @@ from discovery.feed.frames import Sample
 from discovery.feed.server import FeedHub
 from discovery.lease.leadership import BackgroundTasks
 from discovery.node.client_files import ClientFiles, find_ca_file
-from discovery.node.control import Control, run_supervised
+from discovery.node.control import Control, run_supervised, when_unlocked
 from discovery.node.frontend import Frontend, report_liveness
-from discovery.raft.storage.data_dir import DataDirectory, when_unlocked
+from discovery.raft.storage.data_dir import DataDirectory
 from discovery.registry.metrics import conditions_of
 from discovery.reserved_keys import edge_keys
 from discovery.reserved_keys.agents import AgentInfo

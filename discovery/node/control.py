@@ -13,21 +13,26 @@ import json
 import os
 import signal
 import socket
+import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 import uvloop
 
 from discovery.conditions import Condition
 from discovery.errors import ConfigError, OutcomeUnknown
+from discovery.raft.storage.data_dir import DirectoryInUse
 from discovery.supervisor.launch import NodeSettings
 from discovery.system import file_changes, log
 from discovery.system.file_changes import ChangeDetector
 
 SEND_TIMEOUT_S: Final = 1.0
 RELOAD_TIMEOUT_S: Final = 10.0
+LOCK_TIMEOUT_S: Final = 1.0
+LOCK_POLL_S: Final = 0.02
+T = TypeVar("T")
 
 WorkerList = list[tuple[int, int]]
 ChildList = list[tuple[str, int, float]]
@@ -185,6 +190,18 @@ def _read_versions(path: str) -> file_changes.Versions | None:
         return msgspec.msgpack.decode(Path(path).read_bytes(), type=dict[bytes, file_changes.Version | None])
     except (OSError, msgspec.DecodeError):
         return None
+
+
+def when_unlocked(lock: Callable[[], T]) -> T:
+    """Call a function that locks a data directory, waiting briefly for a killed predecessor to release it. Blocks."""
+    deadline = time.monotonic() + LOCK_TIMEOUT_S
+    while True:
+        try:
+            return lock()
+        except DirectoryInUse:
+            if time.monotonic() >= deadline:
+                raise
+        time.sleep(LOCK_POLL_S)
 
 
 def run_supervised(

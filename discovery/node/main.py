@@ -41,7 +41,7 @@ from discovery.node.backups import BackupScheduler
 from discovery.node.bootstrap import Bootstrap
 from discovery.node.certificates import Certificates
 from discovery.node.client_files import ClientFiles, find_ca_file
-from discovery.node.control import Control, run_supervised
+from discovery.node.control import Control, run_supervised, when_unlocked
 from discovery.node.dns_updates import UpdateHandler
 from discovery.node.frontend import Frontend, report_liveness
 from discovery.node.local_services import NodeTransport, check_runner
@@ -52,7 +52,6 @@ from discovery.node.sync_reaper import SyncReaper
 from discovery.raft.core.syncobj_patch import verify_source
 from discovery.raft.node import Raft, RaftConfig
 from discovery.raft.storage import data_dir
-from discovery.raft.storage.data_dir import when_unlocked
 from discovery.registry.service import Registry
 from discovery.security.cert_reloader import CertReloader
 from discovery.supervisor.launch import NodeSettings

@@ -10,10 +10,8 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-import time
-from collections.abc import Callable
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -26,31 +24,16 @@ FORMAT: Final = 3
 _FORMAT_BEFORE_RECOVERY: Final = 2
 _FORMAT_BEFORE_LEVELS: Final = 1  # written as long as possible, so that versions without feature levels can read it
 IDENTITY_FILE: Final = "identity.json"
-LOCK_TIMEOUT_S: Final = 1.0
-LOCK_POLL_S: Final = 0.02
 _LOCK_FILE: Final = "lock"
 _SUBDIRECTORIES: Final = ("raft",)
 _REMEDY: Final = (
     "To fix this, restore the file from a copy, or empty the directory, remove this node from the cluster "
     "and add it again."
 )
-T = TypeVar("T")
 
 
 class DirectoryInUse(ConfigError):
     """Another process holds the directory's lock. One that was just killed may still be finishing an fsync."""
-
-
-def when_unlocked(lock: Callable[[], T]) -> T:
-    """Call a function that locks a data directory, waiting briefly for a killed predecessor to release it. Blocks."""
-    deadline = time.monotonic() + LOCK_TIMEOUT_S
-    while True:
-        try:
-            return lock()
-        except DirectoryInUse:
-            if time.monotonic() >= deadline:
-                raise
-        time.sleep(LOCK_POLL_S)
 
 
 class DataDirectory:
