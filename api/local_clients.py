@@ -301,9 +301,11 @@ async def _set_status(host: Host, handler: Handler, call: Call) -> web.StreamRes
     except InvalidInput:
         return await handler(call)  # it reports the error
 
+    started_s = host.clock()
+
     def note_status() -> None:
-        if _note_renewal(host, call, location, lease):
-            host.set_status(Name.of_instance(*location), status)
+        if _note_renewal(host, call, location, lease, sent_s=started_s):
+            host.set_status(Name.of_instance(*location), status, started_s)
 
     note_status()
     try:

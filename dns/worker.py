@@ -62,10 +62,11 @@ if TYPE_CHECKING:
 log: Final = logging.getLogger("discovery.dns.worker")  # not __main__
 
 REPORT_INTERVAL_S: Final = 1.0
-# How long the first worker keeps its ports closed while it waits for the first sync. A closed port makes clients retry
-# or fail over, whereas SERVFAIL makes nginx and others give up.
-SYNC_S_MAX: Final = 3.0  # after the node process has opened the feed
-CLOSED_S_MAX: Final = 15.0  # in all; on a busy host, that process needs several seconds to start
+# How long the first worker keeps its ports closed for the first sync, once the node process has opened the feed. A
+# closed port makes clients retry or fail over, whereas SERVFAIL makes nginx and others give up.
+SYNC_S_MAX: Final = 3.0
+# How long it keeps them closed in all. On a busy host, the node process needs several seconds to open the feed.
+CLOSED_S_MAX: Final = 15.0
 LINGER_S: Final = 1.0  # how long shutdown waits for upstream responses, indexes and open connections
 COOKIE_SECRET_BYTES: Final = 32
 _GC_THRESHOLD: Final = 50_000  # allocations; the worker's data has no cycles, so a collection frees almost nothing

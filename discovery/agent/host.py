@@ -326,6 +326,7 @@ class Host:
 
         It must not while the registry serves a service that the agent knows to be dead, and the agent cannot say so.
         Renewals may still get through. Letting the lease expire is then the only way to take the service out of DNS.
+        That does not help with an instance whose client sends heartbeats, because it depends on its own lease.
         """
         if not (self._is_stale and self._has_overrides):
             return True
@@ -335,7 +336,7 @@ class Host:
         dead = (
             store.instance(*location)
             for location, own in self.record.overrides(store, self.clock()).items()
-            if own is None or own.spec.status != "ready"
+            if (own is None or own.spec.status != "ready") and not self.record.has_own_heartbeats(location)
         )
         return not any(stored is not None and stored.spec.status == "ready" for stored in dead)
 
@@ -533,9 +534,9 @@ class Host:
         self.record.died(name, lease, self.clock())
         self._publish()
 
-    def set_status(self, name: Name, status: Status) -> None:
+    def set_status(self, name: Name, status: Status, sent_s: float) -> None:
         """Apply a status that the instance's own client tries to set to the host's DNS during an outage."""
-        self.record.set_status(name, status)
+        self.record.set_status(name, status, sent_s)
         self._publish()
 
     async def wait_restored(self, location: Location) -> bool:

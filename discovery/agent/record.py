@@ -116,13 +116,14 @@ class _Doubt(msgspec.Struct):
     Args:
         renewed_s: when the client last tried to renew the lease.
         died_s: when the instance was reported to have stopped, unless its lease was renewed since.
-        status: the last status that the instance's own client tried to set.
+        status, status_s: the last status that the instance's own client tried to set, and when that request began.
         proved: by check ID, the revision of the stored result for which a new probe was last requested.
     """
 
     renewed_s: float = -math.inf
     died_s: float | None = None
     status: Status = "ready"
+    status_s: float = -math.inf
     proved: dict[str, int] = {}
 
 
@@ -442,12 +443,13 @@ class HostRecord:
         if self.renewing(name, lease, None):
             self._doubts[name].died_s = now
 
-    def set_status(self, name: Name, status: Status) -> None:
-        """Note the status that the client of an instance in doubt tries to set.
+    def set_status(self, name: Name, status: Status, sent_s: float) -> None:
+        """Note the status that the client of an instance in doubt tries to set, unless a later request has set one.
 
-        The host's DNS follows it only to take the instance out of service. A stored drain may be an operator's.
+        It never makes an instance ready that the store does not show as ready, because an operator may have set that.
         """
-        self._doubts[name].status = status
+        if (doubt := self._doubts[name]).status_s <= sent_s:
+            doubt.status, doubt.status_s = status, sent_s
 
     def registered(self, store: Store, name: Name, at_s: float) -> None:
         """Note a registration that the registry has acknowledged. It replaces whatever the record has."""
@@ -457,7 +459,8 @@ class HostRecord:
             self.version += 1
         if self._is_following and store.history == self._history and store.revision >= self._revision:
             self._compare(store, name, at_s)
-        self.renewing(name, 0, at_s)
+        if self.renewing(name, 0, at_s):
+            self.set_status(name, "ready", at_s)
 
     def withdraw(self, name: Name) -> None:
         """Note a deregistration that the registry has not received."""
@@ -502,6 +505,11 @@ class HostRecord:
             else check
             for check in item.entry.checks
         )
+
+    def has_own_heartbeats(self, location: Location) -> bool:
+        """Return whether only its client's heartbeats keep an instance alive."""
+        name = self._index.get(location)
+        return name is not None and _is_renewed_by_client(self.items[name].entry)
 
     def is_withdrawn(self, name: Name) -> bool:
         """Return whether the registry still has an entry that the host has removed."""
@@ -559,7 +567,9 @@ class HostRecord:
             is_alive = stored is not None or self._is_alive(name, entry, now)
             wait_until_s = max(contact_s + IN_FLIGHT_S, self._resumed_s + entry.ttl_ms / 1000)
         if is_alive:
-            entry = replace(entry, checks=self._checks(item, now))
+            entry, doubt = replace(entry, checks=self._checks(item, now)), self._doubts.get(name, _Doubt())
+            if stored is None and entry.instance is not None and doubt.status != "ready":
+                entry = replace(entry, instance=_with_status(entry.instance, "not_ready"))  # its client repeats a drain
             yield Correction("restore", name, self._history, stored.created if stored else 0, entry, item.is_inherited)
         elif now >= wait_until_s:
             self._remove(name, pending=False)
@@ -673,8 +683,7 @@ class HostRecord:
                 if doubt.died_s is not None:
                     found[location] = None
                 elif doubt.status != "ready":
-                    status = health.hold_of(own.spec.status) or doubt.status
-                    found[location] = replace(own, spec=replace(own.spec, status=status))
+                    found[location] = _with_status(own, doubt.status)
                 elif self._is_alive(name, item.entry, now) or (is_ahead and store.instance(*location)):
                     found[location] = own
         return found
@@ -715,6 +724,11 @@ def _require_new_results(item: Item, now: float) -> None:
     """Count the checks of an entry as critical until they pass again."""
     unproven = Result("critical", UNPROVEN, "host", now)
     item.results |= {id: unproven for id, result in item.results.items() if result.status != "critical"}
+
+
+def _with_status(record: InstanceRecord, status: Status) -> InstanceRecord:
+    """Return an instance with another status, unless it is draining or in maintenance."""
+    return replace(record, spec=replace(record.spec, status=health.hold_of(record.spec.status) or status))
 
 
 def _is_renewed_by_client(entry: Entry) -> bool:

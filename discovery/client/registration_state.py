@@ -9,6 +9,7 @@ To *drain* an instance is to give it the status ``draining`` or ``maintenance``:
 
 from __future__ import annotations
 
+import contextlib
 import json
 import math
 from collections.abc import Callable, Mapping
@@ -204,14 +205,16 @@ class RegistrationState(Renewal):
 
         Return the delay until the next step, or ``None`` if the report is postponed and a heartbeat is due instead.
         """
-        if self.phase == "retrying":  # the read needs a leader, but a cut-off agent applies a report to its own DNS
-            self._reported_status = None
-            yield from self._defer_status(status)
-        response: Response = yield self._read()
+        try:
+            response: Response = yield self._read()
+        except Unreachable as error:
+            return (yield from self._report_without_leader(status, str(error)))
+        if response.status >= 500:
+            return (yield from self._report_without_leader(status, f"cannot renew: {format_problem(response)}"))
         if response.ok and response.json()["status"] not in (*CHECK_STATUSES, self._sent_status):
             self._log_once(f"another client set the status to {response.json()['status']}; leaving it unchanged")
             self._reported_status = None  # the last report was overwritten, so report again after the drain
-            yield from self._defer_status(status)
+            yield from self._report_keeping_drain(status)
             return None
         self._deferred_status = None
         if response.ok:
@@ -224,11 +227,23 @@ class RegistrationState(Renewal):
         self._reported_status = status
         return 0.0  # a status change does not renew the lease, so send a heartbeat now
 
-    def _defer_status(self, status: str | None) -> Operation[None]:
-        """Report the status in which a drain must end. A registry that would end the drain instead refuses."""
+    def _report_without_leader(self, status: str | None, error: str) -> Operation[float | None]:
+        """Report whether the instance is ready although the read has failed. A cut-off agent applies that to its DNS.
+
+        Only a ready instance goes on to its heartbeat. Any other should expire if the registry cannot be told.
+        """
+        self._reported_status = None  # the agent and the registry may now differ, so report even the old status again
+        with contextlib.suppress(Unreachable):
+            yield from self._report_keeping_drain("ready" if status == "ready" else "not_ready")
+        return None if status == "ready" else self._back_off(error)
+
+    def _report_keeping_drain(self, status: str | None) -> Operation[None]:
+        """Report a status that must not end a drain. A registry that would end the drain refuses."""
         if status == self._deferred_status or status not in CHECK_STATUSES:
             return
         self._deferred_status = None  # unknown until the response arrives
+        if self._sent_status in (None, *CHECK_STATUSES):  # a drain of its own stays if the registry refuses
+            self._sent_status = status
         body = json.dumps({"status": status}).encode()
         response: Response = yield self._request("PUT", "/status?keep_drain=true", body, timeout_s=self.timeout_s)
         if response.ok:

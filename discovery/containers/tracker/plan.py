@@ -174,7 +174,9 @@ class Planner:
             return Remove(current, self._causes.get(current.container, NO_CAUSE))
         if owner.body != current.body or current.unknown == "body":
             return Update(owner, current)
-        return SetStatus(owner, current) if owner.status != current.status or current.unknown == "status" else None
+        if owner.status != current.status or current.unknown == "status":
+            return SetStatus(owner, current)
+        return None
 
     # Outcomes
 

@@ -408,6 +408,69 @@ async def test_status_that_its_own_client_sets_counts_in_the_dns_of_a_cut_host(a
     assert agent.overrides == {"db": "ready"}
 
 
+async def test_instance_that_became_unready_during_a_cut_is_not_restored_as_ready(agent: Agent) -> None:
+    lease = await register_lease(agent)
+    agent.cut()
+    await agent.put(f"{DB}/status?lease={lease:016x}", {"status": "not_ready"})
+    await agent.expire(lease)
+
+    agent.heal()
+    await agent.run_for(5)
+
+    assert agent.status("db") == "not_ready"
+
+
+async def test_agent_keeps_its_lease_although_a_native_instance_is_not_ready(agent: Agent) -> None:
+    """The agent's failure would not remove that instance, but only the healthy Consul services."""
+    lease = await register_lease(agent)
+    agent.cut()
+
+    await agent.put(f"{DB}/status?lease={lease:016x}", {"status": "not_ready"})
+
+    assert agent.host.may_stay_alive()
+
+
+async def test_new_registration_ends_the_status_from_a_cut(agent: Agent) -> None:
+    lease = await register_lease(agent)
+    agent.cut()
+    await agent.put(f"{DB}/status?lease={lease:016x}", {"status": "not_ready"})
+
+    agent.heal()
+    await agent.put(DB, {"address": "10.0.0.1", "ttl": 10})
+    await agent.run_for(1)
+
+    assert agent.overrides == {"db": "ready"}
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body", "expected"),
+    [("PUT", "/status", {"status": "draining"}, "draining"), ("DELETE", "", None, None)],
+)
+async def test_status_that_fails_late_does_not_replace_a_later_request(
+    agent: Agent, monkeypatch: pytest.MonkeyPatch, method: str, path: str, body: Any, expected: str | None
+) -> None:
+    lease = f"{await register_lease(agent):016x}"
+    agent.cut()
+    waiting, timed_out = asyncio.Event(), asyncio.Event()
+
+    async def hang() -> None:
+        waiting.set()
+        await timed_out.wait()
+        raise NotApplied("no leader")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(agent.registry, "barrier", hang)
+        early = asyncio.create_task(agent.put(f"{DB}/status?keep_drain=true&lease={lease}", {"status": "ready"}))
+        await waiting.wait()
+    agent.now += 1
+    await agent.client.request(method, f"{DB}{path}?lease={lease}", body)
+
+    timed_out.set()
+    assert await early == 503
+
+    assert agent.overrides == {"db": expected}
+
+
 @pytest.mark.parametrize("status", ["ready", "not_ready"])
 async def test_client_of_a_cut_host_cannot_end_a_drain(agent: Agent, status: str) -> None:
     lease = f"{await register_lease(agent):016x}"

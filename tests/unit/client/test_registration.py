@@ -253,7 +253,7 @@ def test_lost_registration_is_restored_with_the_current_status(lost: tuple[Any, 
 
 
 def test_failed_status_report_is_retried() -> None:
-    client = FakeClient(CREATED, None, NO_LEADER, NO_LEADER, NOT_READY, NOT_READY, None, NOT_READY, NOT_READY, RENEWED)
+    client = FakeClient(CREATED, None, None, NO_LEADER, NO_LEADER, READY, None, READY, NOT_READY, RENEWED)
     state = registration(client)
     state.step()
     state.set_status("not_ready")
@@ -261,18 +261,30 @@ def test_failed_status_report_is_retried() -> None:
     assert client.requests[-1] == ("PUT", "/heartbeat?lease=00aa")
 
 
-def test_agent_without_a_leader_is_told_each_status() -> None:
-    client = FakeClient(CREATED, NO_LEADER)
+@pytest.mark.parametrize("failure", [None, NO_LEADER])
+@pytest.mark.parametrize("status", ["not_ready", "draining"])
+def test_agent_without_a_leader_is_told_that_an_instance_is_not_ready(failure: Any, status: str) -> None:
+    client = FakeClient(CREATED, failure)
     state = registration(client)
-    state.set_status("ready")
-    state.step()
     state.step()
 
-    for status in ("not_ready", "ready"):
+    state.set_status(status)
+    state.step()
+
+    assert client.requests[1:] == [("GET", "?consistency=strong"), ("PUT", "/status?keep_drain=true&lease=00aa")]
+    assert client.bodies[-1] == b'{"status": "not_ready"}'
+
+
+@pytest.mark.parametrize("failure", [None, NO_LEADER])
+def test_instance_that_recovers_without_a_leader_says_so_and_sends_heartbeats(failure: Any) -> None:
+    client = FakeClient(CREATED, failure)
+    state = registration(client)
+    for status in ("ready", "not_ready", "ready"):
         state.set_status(status)
         state.step()
-        assert client.requests[-2] == ("PUT", "/status?keep_drain=true&lease=00aa")
-        assert json.loads(client.bodies[-2] or b"") == {"status": status}
+
+    assert client.requests[-2:] == [("PUT", "/status?keep_drain=true&lease=00aa"), ("PUT", "/heartbeat?lease=00aa")]
+    assert client.bodies[-2] == b'{"status": "ready"}'
 
 
 def test_registration_lost_while_draining_is_not_restored() -> None:
