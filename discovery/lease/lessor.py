@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -154,8 +154,8 @@ class Lessor:
         self._checkpoint_wheel = TimingWheel()
         self._promoted = 0.0
         self.active = False
-        self.awaited: Callable[[], Container[int]] = tuple
-        """Returns the leases that, for now, do not expire unless they were renewed since the promotion."""
+        self.is_awaited: Callable[[int, float], bool] = lambda id, now: False
+        """Returns whether an overdue lease that nobody has renewed since the promotion must not expire yet."""
         self.held: set[int] = set()
         self.checkpointed: set[int] = set()
         self.braked: set[int] = set()
@@ -328,13 +328,12 @@ class Lessor:
         slot_now = _slot_now(now)
         expired: list[ExpiredLease] = []
         moved: dict[int, list[int]] = {}
-        awaited = self.awaited()
         while work_max > 0 and (ids := self._wheel.take(slot_now, work_max)):
             work_max -= len(ids)
             for id in ids:
                 clock = self._clocks[id]
                 slot = _slot(clock.deadline())
-                if slot <= slot_now and clock.inherited and id in awaited:
+                if slot <= slot_now and clock.inherited and self.is_awaited(id, now):
                     slot = slot_now + SLOTS_PER_S
                 if slot <= slot_now:
                     clock.slot = _NO_SLOT

@@ -18,7 +18,7 @@ import logging
 import os
 import secrets
 import time
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -28,6 +28,7 @@ from discovery import feature_levels
 from discovery.access import host_tokens
 from discovery.command import Failure, Meta, Put, Stage, Switch, encode
 from discovery.errors import ConfigError, CorruptData, NotApplied, NotFound, Overloaded, RegistryError, ServerError
+from discovery.lease.lessor import Lessor
 from discovery.node.agent import supports_agents
 from discovery.raft.node import Raft
 from discovery.registry import host_removal, restored_tokens
@@ -117,22 +118,49 @@ def verify(file: Path) -> backup.Header:
     return splitter.header
 
 
-def awaited_leases(store: Store) -> set[int]:
-    """Return the leases that wait for their clients after a rebuild: all but those of nodes and their hosts' instances.
+class AwaitedLeases:
+    """The leases that wait for their clients after a rebuild: all but those of nodes and their hosts' instances.
 
-    The old nodes are lost, and the clients on a new node's host reach it at once.
+    The old nodes are lost, and the clients on a new node's host reach it at once. The clients of an edge can send
+    heartbeats once their edge has reconnected, so their leases wait only for one more TTL from then.
     """
-    leased = [record for record in store.all_instances() if record.lease]
+
+    def __init__(self, store: Store, lessor: Lessor) -> None:
+        self._store, self._lessor = store, lessor
+        self._agents: dict[int, set[str]] = {}  # by lease, the agents of its instances
+        for record in store.all_instances():
+            if record.lease:
+                self._agents.setdefault(record.lease, set()).add(record.spec.agent)
+        nodes = _nodes(store, set().union(*self._agents.values()))
+        liveness = {key.lease for node in nodes if (key := store.key(liveness_key(node))) is not None}
+        on_nodes = {lease for lease, agents in self._agents.items() if not nodes.isdisjoint(agents)}
+        self._ids = store.lease_terms().keys() - liveness - on_nodes
+        self._reconnected_at: dict[int, float] = {}
+
+    def includes(self, lease: int, now: float) -> bool:
+        """Return whether an overdue lease still waits. ``now`` is lease time."""
+        if lease not in self._ids:
+            return False
+        if lease not in self._agents or not all(map(self._has_reconnected, self._agents[lease])):
+            return True
+        return now - self._reconnected_at.setdefault(lease, now) < (self._lessor.ttl_ms(lease) or 0) / 1000
+
+    def _has_reconnected(self, agent: str) -> bool:
+        liveness = self._store.key(liveness_key(agent))
+        return liveness is not None and self._lessor.last_heartbeat(liveness.lease) is not None
+
+
+def _nodes(store: Store, hosts: Iterable[str]) -> set[str]:
+    """Return the names of the nodes in a store, and those of the ``hosts`` that were nodes before their removal."""
     nodes = {
         key.removeprefix(consul_names.NODES)
         for key, record in store.keys(consul_names.NODES)
         if agent_records.role(record) == "node"
     }
-    for host in {record.spec.agent for record in leased}:
+    for host in hosts:
         if store.key(consul_names.NODES + host) is None and host_removal.is_revoked(store, host_tokens.of_node(host)):
             nodes.add(host)  # the leader has already deleted its agent
-    liveness = {record.lease for node in nodes if (record := store.key(liveness_key(node))) is not None}
-    return store.lease_terms().keys() - liveness - {record.lease for record in leased if record.spec.agent in nodes}
+    return nodes
 
 
 class Bootstrap:
@@ -164,8 +192,8 @@ class Bootstrap:
         if self._file is not None:
             raft.announce_backup()
         self._is_rebuild = self._marker.exists() and (data_dir / REBUILT_FILE).exists()
-        self._awaited: dict[tuple[int, str], set[int]] = {}  # for the current term and history
-        registry.lead.lessor.awaited = self._awaited_leases
+        self._awaited: dict[tuple[int, str], AwaitedLeases] = {}  # for the current term and history
+        registry.lead.lessor.is_awaited = self._is_awaited
         raft.on_request(REQUEST, self._offer)
         registry.before_founding = self._prepare_empty_history
 
@@ -200,16 +228,16 @@ class Bootstrap:
             break
         self._is_rebuild = False
 
-    def _awaited_leases(self) -> Container[int]:
+    def _is_awaited(self, lease: int, now: float) -> bool:
         store = self._registry.store
         record = store.key(REBUILT_KEY)
         rebuilt_at = float(record.value) if record is not None and record.value.isdigit() else 0.0
         if not self._is_rebuild and abs(time.time() - rebuilt_at) >= RECONNECT_S:
             self._awaited.clear()
-            return ()
+            return False
         if (promotion := (self._registry.lead.term, store.history)) not in self._awaited:
-            self._awaited = {promotion: awaited_leases(store)}
-        return self._awaited[promotion]
+            self._awaited = {promotion: AwaitedLeases(store, self._registry.lead.lessor)}
+        return self._awaited[promotion].includes(lease, now)
 
     async def _attempt(self, file: Path) -> None:
         await self._registry.barrier()  # after a restart, the history may still be on its way from the log

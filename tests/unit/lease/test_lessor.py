@@ -384,8 +384,8 @@ def test_removed_lease_is_no_longer_braked():
 
 def test_only_leases_without_a_renewal_wait_for_their_clients():
     clocks = lessor(Lease(1, 10_000), Lease(2, 10_000), Lease(3, 10_000))
-    clocks.awaited = lambda: {1, 2}
+    clocks.is_awaited = lambda id, now: id in {1, 2}
     clocks.renew(1, 5.0)
     assert (ids(clocks.due(14.0)), ids(clocks.due(15.1)), ids(clocks.due(200.0))) == ([3], [1], [])
-    clocks.awaited = set
+    clocks.is_awaited = lambda id, now: False
     assert ids(clocks.due(201.1)) == [2]

@@ -11,8 +11,9 @@ from discovery.access.host_tokens import TOMBSTONES
 from discovery.command import Failure, Grant, Meta, Put, Register, encode
 from discovery.errors import ConfigError, NotApplied
 from discovery.feature_levels import LEVEL
+from discovery.lease.lessor import Lessor
 from discovery.model import Instance
-from discovery.node.bootstrap import Bootstrap, Offer, awaited_leases, choose_source, verify
+from discovery.node.bootstrap import AwaitedLeases, Bootstrap, Offer, choose_source, verify
 from discovery.reserved_keys.agents import SETTINGS_KEY, liveness_key
 from discovery.reserved_keys.consul_names import NODES
 from discovery.store import Store
@@ -64,7 +65,8 @@ async def test_existing_history_does_not_get_new_settings(start_members, tmp_pat
     assert node.registry.store.key(SETTINGS_KEY) is None
 
 
-def test_leases_of_nodes_and_their_hosts_are_not_awaited():
+def rebuilt_store():
+    """Return a store with the leases of a node (1), an edge (2), five instances (3 to 7) and nothing (8)."""
     commands = [Put(f"{TOMBSTONES}operator-removed", b"1")]
     for lease, role in enumerate(["node", "edge"], 1):
         commands += [Grant(lease, 9000), Put(liveness_key(role), b"", lease)]
@@ -76,4 +78,24 @@ def test_leases_of_nodes_and_their_hosts_are_not_awaited():
     for index, command in enumerate([*commands, Grant(8, 9000)], 1):
         result = store.apply(encode(command), Meta(index, 1, 1, level=LEVEL)).result
         assert not isinstance(result, Failure), result
-    assert awaited_leases(store) == {2, 5, 6, 7, 8}
+    return store
+
+
+def test_leases_of_nodes_and_their_hosts_are_not_awaited():
+    awaited = AwaitedLeases(rebuilt_store(), Lessor())
+
+    assert {lease for lease in range(1, 9) if awaited.includes(lease, 100.0)} == {2, 5, 6, 7, 8}
+
+
+def test_lease_on_an_edge_waits_for_one_ttl_after_the_edge_has_reconnected():
+    store, lessor = rebuilt_store(), Lessor()
+    lessor.promote(0.0, store.lease_terms())
+    awaited = AwaitedLeases(store, lessor)
+    assert awaited.includes(5, 50.0)
+
+    lessor.renew(2, 100.0)
+
+    assert awaited.includes(5, 100.0)
+    assert awaited.includes(5, 108.9)
+    assert not awaited.includes(5, 109.0)
+    assert awaited.includes(7, 109.0), "a remote client may still be unable to connect"
