@@ -114,7 +114,9 @@ def _taken(node: NodeRecord, holder: NodeRecord) -> str:
 def may_be_copy(node: NodeRecord, holder: NodeRecord) -> bool:
     """Return whether an edge could be running beside the holder of its name, rather than be its restart."""
     marks = [(node.address, holder.address), (node.boot, holder.boot)]
-    if node.id == holder.id:  # a recreated container has a new ID and a new directory
+    # A copied directory has the same ID and record. A recreated container has neither, and the temporary edge of a
+    # migration has only the ID.
+    if (node.id, node.record) == (holder.id, holder.record):
         marks.append((node.lock, holder.lock))
     are_edges = node.role == holder.role == "edge" and bool(holder.id)
     return are_edges and any(own and other and own != other for own, other in marks)

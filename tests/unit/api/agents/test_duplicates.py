@@ -109,6 +109,12 @@ async def test_edge_with_another_id_is_reported_until_it_stops(node: Node) -> No
     assert node.claims.conditions() == {}
 
 
+async def test_temporary_edge_of_a_migration_is_no_copy(node: Node) -> None:
+    """It runs beside the host's edge, and its data directory has only that edge's ID."""
+    assert await node.claim({"record": "spare", "lock": "l2"}) == 200
+    assert await node.claim({}) == 200
+
+
 @pytest.mark.parametrize(("lock", "outcome"), [("l1", "done"), ("l2", "changed")])
 async def test_copy_cannot_remove_a_service_of_the_original(node: Node, lock: str, outcome: str) -> None:
     await node.client.via("h4").request("PUT", "/v1/agent/service/register", {"Name": "web"})
