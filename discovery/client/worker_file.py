@@ -12,6 +12,7 @@ import itertools
 import json
 import logging
 import os
+import struct
 import sys
 import tempfile
 import threading
@@ -35,6 +36,7 @@ logger: Final = logging.getLogger("discovery.client")
 
 _TURN, _PRESENT, _READY = range(3)  # the bytes: one worker at a time; every worker; every worker that is ready
 _RECORD_BYTES: Final = 256
+_START: Final = struct.Struct("d")  # after the record: when the youngest worker that has ever joined was started
 _LISTEN: Final = "0A"  # the state in /proc/net/tcp
 _SPAWN_S: Final = 0.5  # workers that start within this time belong to one generation
 _BOOT_S: Final = 10.0  # an older worker is not expected to register any more
@@ -109,10 +111,21 @@ class WorkerFile:
         """Become present. The first worker of a new server forgets the record of an earlier server."""
         if self._lock(_PRESENT, fcntl.LOCK_EX):
             record, server = self._load()
+            if self._fd is not None and server != self.server:
+                os.ftruncate(self._fd, _RECORD_BYTES)  # a start from before a reboot would seem to be in the future
             if not (self.server and server == self.server) and not record.is_draining:
                 self.write(Record())
         self._is_present = self._lock(_PRESENT, fcntl.LOCK_SH)
+        with contextlib.suppress(OSError):  # only Linux tells the start of a process
+            if self._fd is not None and self.server:
+                os.pwrite(self._fd, _START.pack(max(self._youngest_start_s(), _started_s("self"))), _RECORD_BYTES)
         return self._is_present
+
+    def _youngest_start_s(self) -> float:
+        with contextlib.suppress(OSError, struct.error):
+            if self._fd is not None:
+                return float(_START.unpack(os.pread(self._fd, _START.size, _RECORD_BYTES))[0])
+        return 0.0
 
     def _lock(self, byte: int, mode: int) -> bool:
         if self._fd is not None:
@@ -188,7 +201,7 @@ class WorkerFile:
 
     def expects_successor(self) -> bool:
         """Return whether the server is known to replace this worker."""
-        return self._fd is not None and will_replace_worker(self._ports)
+        return self._fd is not None and will_replace_worker(self._ports, self._youngest_start_s())
 
     def is_signaled(self) -> bool:
         """Return whether this worker is leaving because of SIGTERM, and serves until it has left."""
@@ -220,11 +233,12 @@ def server_name() -> str:
     return f"{os.getppid()}/{os.getpgrp()}" if is_worker else ""
 
 
-def will_replace_worker(ports: Collection[int]) -> bool:
+def will_replace_worker(ports: Collection[int], youngest_start_s: float) -> bool:
     """Return whether this worker is exiting while its server is known to keep accepting connections on a port.
 
     A gunicorn master that stops closes its listeners before it signals its workers. Uvicorn's does not, and only Linux
     shows the sockets of another process. Those of another user are hidden, so then only a reload is recognized.
+    ``youngest_start_s`` is the start of the youngest worker that has joined.
     """
     parent = str(os.getppid())
     with contextlib.suppress(OSError):
@@ -235,13 +249,16 @@ def will_replace_worker(ports: Collection[int]) -> bool:
                 is_master = os.path.samefile(f"/proc/{parent}/exe", "/proc/self/exe")
                 return is_master and bool(listeners & _open_files(parent))
             except PermissionError:
-                return _has_new_child(parent)
+                return _has_new_child(parent, youngest_start_s)
     return False
 
 
-def _has_new_child(parent: str) -> bool:
-    """Return whether the parent has just started another process, as gunicorn does before it stops the old workers."""
-    since_s = max(_started_s("self") + _SPAWN_S, time.clock_gettime(time.CLOCK_BOOTTIME) - _BOOT_S)
+def _has_new_child(parent: str, youngest_start_s: float) -> bool:
+    """Return whether the parent has just started another process, as gunicorn does before it stops the old workers.
+
+    A worker that has already joined does not count. The caller is the last one, so that worker is stopping too.
+    """
+    since_s = max(_started_s("self") + _SPAWN_S, youngest_start_s, time.clock_gettime(time.CLOCK_BOOTTIME) - _BOOT_S)
     for pid in Path(f"/proc/{parent}/task/{parent}/children").read_bytes().split():
         with contextlib.suppress(OSError):
             if _started_s(pid.decode()) > since_s:

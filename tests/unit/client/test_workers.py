@@ -290,7 +290,7 @@ def test_drain_of_the_last_worker_keeps_an_operators_drain(host: Server) -> None
 
 @pytest.mark.parametrize("drain_s", [None, 1])
 def test_last_worker_leaves_the_instance_to_a_known_successor(host: Server, drain_s, monkeypatch) -> None:
-    monkeypatch.setattr(worker_file, "will_replace_worker", lambda _: True)
+    monkeypatch.setattr(worker_file, "will_replace_worker", lambda *_: True)
     for _ in range(3):
         worker = host.start(drain_s=drain_s)
         host.run(4)
@@ -301,7 +301,7 @@ def test_last_worker_leaves_the_instance_to_a_known_successor(host: Server, drai
     host.run(1)
     host.stop(worker)
     host.run(0.1)
-    monkeypatch.setattr(worker_file, "will_replace_worker", lambda _: False)  # the master got the signal later
+    monkeypatch.setattr(worker_file, "will_replace_worker", lambda *_: False)  # the master got the signal later
     host.run(2)
     assert host.status is None
 
