@@ -19,6 +19,7 @@ import aiohttp
 from discovery.drill.cluster import PAGE_SIZE, ClusterError, RequestDenied, TargetCluster
 from discovery.drill.dns_client import AnswerCount, DnsClient, dns_client
 from discovery.drill.report.evaluation import Removal
+from discovery.drill.workload import REGISTER_TIMEOUT
 from discovery.model import DEFAULTS_SERVICE
 
 INSTANCES_PER_SERVICE: Final = 20  # as many addresses as fit in 512 bytes
@@ -108,7 +109,9 @@ class ExpiringGroup:
         path = f"{url}/api/v1/namespaces/{self.namespace}/services/{service}/instances/{instance}"
         if self.count <= CONCURRENT_REGISTRATIONS_MAX:  # DNS is queried next, and a busy follower may lag
             path += "?visible=cluster"
-        async with session.put(path, json={"address": address, "ttl": self.ttl_s}) as response:
+        async with session.put(
+            path, json={"address": address, "ttl": self.ttl_s}, timeout=REGISTER_TIMEOUT
+        ) as response:
             if response.status not in (200, 201):
                 raise RuntimeError(f"registration of {service}/{instance} failed with status {response.status}")
 

@@ -23,6 +23,7 @@ from discovery.drill.report.observations import Reply, WriteAttempt, longest_gap
 from discovery.security import client_tls
 
 TIMEOUT = aiohttp.ClientTimeout(total=5.0, connect=1.0)
+REGISTER_TIMEOUT = aiohttp.ClientTimeout(total=TIMEOUT.total)  # all instances start their TLS handshakes at once
 
 
 @dataclass
@@ -94,7 +95,9 @@ class Instances:
         requests = (self._register(session, number, query="?visible=cluster") for number in range(self.count))
         for number, status in enumerate(await asyncio.gather(*requests)):
             if status not in (200, 201):
-                raise RuntimeError(f"registration of instance {number} failed with status {status}")
+                url = self.urls[number % len(self.urls)]
+                cause = f"responded with status {status}" if status else "did not respond in time"
+                raise RuntimeError(f"cannot register its instances, because {url} {cause}; see `discovery status`")
 
     async def _register(self, session: aiohttp.ClientSession, number: int, attempt: int = 0, query: str = "") -> int:
         service, instance, address = self.instance(number)
@@ -109,7 +112,7 @@ class Instances:
     ) -> int:
         url = self.urls[node % len(self.urls)] + path
         # A heartbeat times out early, so that a hung node does not cost the lease. A registration has no lease yet.
-        timeout = TIMEOUT if body else aiohttp.ClientTimeout(total=self.ttl_s / 3)
+        timeout = REGISTER_TIMEOUT if body else aiohttp.ClientTimeout(total=self.ttl_s / 3)
         try:
             async with session.request(method, url, json=body, timeout=timeout) as response:
                 await response.read()
