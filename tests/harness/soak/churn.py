@@ -30,6 +30,7 @@ _GROUP: Final = 6  # rounds that start together at one target; they share log sy
 _RETRY_S: Final = 60.0
 _INSTANCES: Final = 5
 _DNS_QUERIES: Final = 18
+_EXTRA_TOKENS: Final = 3
 
 
 class Target(NamedTuple):
@@ -222,7 +223,20 @@ async def agent(client: Round) -> None:
             await asyncio.sleep(1)
 
 
-SCENARIOS: Final = (native_service, checked_service, consul_service, consul_node, consul_lock, key_with_token, agent)
+async def remembered(client: Round) -> None:
+    """Lose a service and revoke tokens, often enough to fill the tables of both in the first half of a run."""
+    n = client.number
+    instance = {"address": _address(10, n), "ttl": LIFETIME_S}
+    await client.send("PUT", f"/api/v1/namespaces/default/services/lost{n}/instances/i{n}", instance)
+    tokens = f"{client.node.url}/api/v1/tokens"
+    for name in (f"t{n}-{number}" for number in range(_EXTRA_TOKENS)):
+        async with client.removing("DELETE", f"{tokens}/{name}"):
+            await client.send("POST", tokens, {"name": name, "allow": ["read"]})
+
+
+SCENARIOS: Final = (
+    native_service, checked_service, consul_service, consul_node, consul_lock, key_with_token, agent, remembered,
+)  # fmt: skip
 
 
 class Churn:
