@@ -13,7 +13,7 @@ from discovery.reserved_keys.consul_names import ALIVE, NODES
 from discovery.store import Store
 from discovery.traffic import placement
 
-_AGENT_ALIVE: Final = f"{ALIVE}//"
+_AGENT_ALIVE: Final = f"{ALIVE}/"  # a node check has an empty service
 
 
 class Source(Protocol):
@@ -108,7 +108,7 @@ class AgentDirectory:
             if change.name.startswith(NODES):
                 self._index(change.name, change.record if isinstance(change.record, KeyRecord) else None)
             elif change.name.startswith(_AGENT_ALIVE) and change.name.endswith(LIVENESS_CHECK):
-                self.version += change.kind == "put"
+                self.version += 1
 
     def replaced(self) -> None:
         """Index all nodes of the current state."""

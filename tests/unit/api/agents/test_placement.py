@@ -233,6 +233,31 @@ async def test_instance_follows_agent_that_registers_later(hosts):
     assert hosts.positions() == {"a": ("h4", "eu/d")}
 
 
+async def test_instance_gets_its_host_when_the_failed_agent_returns(hosts):
+    """After a cut, a client may register at a node before its own edge is alive again."""
+    await hosts.registry.write(Revoke(hosts.registry.store.key(liveness_key("h2")).lease))
+    await hosts.put(hosts.n1.remote("10.0.0.2"), address="10.0.0.2")
+    assert await hosts.relocator.step()
+    assert hosts.positions() == {"a": ("", "eu/a")}
+
+    await hosts.start_edge("h2", "eu/b")
+
+    assert await hosts.relocator.step()
+    assert hosts.positions() == {"a": ("h2", "eu/b")}
+
+
+async def test_instance_gets_its_host_when_another_agent_with_that_address_fails(hosts):
+    await hosts.start_edge("h4", "eu/d", address="10.0.0.2")
+    await hosts.put(hosts.n1.remote("10.0.0.2"), address="10.0.0.2")
+    assert await hosts.relocator.step()
+    assert hosts.positions() == {"a": ("", "eu/a")}
+
+    await hosts.registry.write(Revoke(hosts.registry.store.key(liveness_key("h2")).lease))
+
+    assert await hosts.relocator.step()
+    assert hosts.positions() == {"a": ("h4", "eu/d")}
+
+
 async def test_outdated_registration_is_corrected_without_a_scan(hosts):
     assert await hosts.relocator.step()
     hosts.n1.server.app.agent = msgspec.structs.replace(OWN, locality="old/a")
