@@ -459,9 +459,11 @@ class Host:
         A node needs this too: without a leader, it does not know that the end of its log is committed.
         """
         version = self.record.version
-        yield
-        if self.record.version not in (version, self._saved_version):
-            await self.save()
+        try:
+            yield
+        finally:  # during a cut, a request changes the record and then fails
+            if self.record.version not in (version, self._saved_version):
+                await self.save()
 
     async def save_registrations(self) -> None:
         """Save the record of an edge before it acknowledges a registration. A node finds one again in its log."""

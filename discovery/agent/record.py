@@ -41,6 +41,8 @@ SETTLE_S: Final = 15.0
 """How long after contact returns the host's DNS may prefer the host's check results to those of the registry."""
 IN_FLIGHT_S: Final = 3.0
 """How long after contact returns a heartbeat that a client sent during the outage may still be under way."""
+REPORT_S: Final = 7.0
+"""How long after contact returns a client may need to repeat its status, which it may then send to any agent."""
 DEREGISTERED: Final = ("deregistered", "drained")
 """The reasons for a removal that say nothing about whether the service still runs."""
 NATIVE: Final = ""
@@ -101,6 +103,7 @@ class Contents(msgspec.Struct):
     Args:
         history, revision: the last state of the store that the record has copied.
         joined: the revision at which the agent was added to that history. A removal and a return change it.
+        stopped, statuses: what the clients of instances in doubt have reported, as in :class:`_Doubt`.
     """
 
     history: str = ""
@@ -108,6 +111,8 @@ class Contents(msgspec.Struct):
     joined: int = 0
     items: list[tuple[Name, Item]] = []
     removed: list[tuple[Name, Removal]] = []
+    stopped: list[Name] = []
+    statuses: list[tuple[Name, Status]] = []
 
 
 class _Doubt(msgspec.Struct):
@@ -161,10 +166,22 @@ class HostRecord:
             item.results = {id: replace(result, at_s=now) for id, result in item.results.items()}
             self._put(name, item)
         self.resume(now, absent_s)
+        for name in saved.stopped:
+            self.died(name, 0, now)
+        for name, status in saved.statuses:
+            self.set_status(name, status, now)
 
     def contents(self) -> Contents:
         """Return what to save. It shares the items, so encode it at once."""
-        return Contents(self._history, self._revision, self._joined, [*self.items.items()], [*self._removed.items()])
+        return Contents(
+            self._history,
+            self._revision,
+            self._joined,
+            [*self.items.items()],
+            [*self._removed.items()],
+            stopped=[name for name, doubt in self._doubts.items() if doubt.died_s is not None],
+            statuses=[(name, doubt.status) for name, doubt in self._doubts.items() if doubt.status != "ready"],
+        )
 
     # Contact
 
@@ -197,7 +214,8 @@ class HostRecord:
         self._resumed_s, self._lost_s = now, -math.inf
         if absent_s > ABSENCE_S:
             self._was_absent = True
-            self._doubts.update({name: _Doubt() for name in self._doubts})
+            for doubt in self._doubts.values():
+                doubt.renewed_s, doubt.proved = -math.inf, {}
             for item in self.items.values():
                 _require_new_results(item, now)
             self.version += 1
@@ -353,6 +371,8 @@ class HostRecord:
             elif own.status != result.status and own.source != "pending" and name not in self._doubts:
                 own = replace(result, at_s=now)
             results[id] = own
+        if old is not None and name in self._doubts and _lease_of(old.entry) != _lease_of(stored):
+            self._doubts[name] = _Doubt()  # it was about another client
         self._set_removal(name, None)
         self._put(name, Item(stored, results))
         if self._contact_s is None:
@@ -435,6 +455,7 @@ class HostRecord:
             return False
         if doubt.died_s is not None and sent_s <= doubt.died_s:
             return False
+        self.version += doubt.died_s is not None
         doubt.renewed_s, doubt.died_s = -math.inf if at_s is None else max(doubt.renewed_s, at_s), None
         return True
 
@@ -442,13 +463,12 @@ class HostRecord:
         """Note that an instance or its container has exited. While that is in doubt, the host's DNS leaves it out."""
         if self.renewing(name, lease, None):
             self._doubts[name].died_s = now
+            self.version += 1
 
     def set_status(self, name: Name, status: Status, sent_s: float) -> None:
-        """Note the status that the client of an instance in doubt tries to set, unless a later request has set one.
-
-        It never makes an instance ready that the store does not show as ready, because an operator may have set that.
-        """
-        if (doubt := self._doubts[name]).status_s <= sent_s:
+        """Note the status that the client of an instance in doubt tries to set, unless a later request has set one."""
+        if (doubt := self._doubts.get(name)) is not None and doubt.status_s <= sent_s:
+            self.version += doubt.status != status
             doubt.status, doubt.status_s = status, sent_s
 
     def registered(self, store: Store, name: Name, at_s: float) -> None:
@@ -569,7 +589,8 @@ class HostRecord:
         if is_alive:
             entry, doubt = replace(entry, checks=self._checks(item, now)), self._doubts.get(name, _Doubt())
             if stored is None and entry.instance is not None and doubt.status != "ready":
-                entry = replace(entry, instance=_with_status(entry.instance, "not_ready"))  # its client repeats a drain
+                # If the client wanted a drain instead, it sets that again once the instance exists.
+                entry = replace(entry, instance=_with_status(entry.instance, "not_ready"))
             yield Correction("restore", name, self._history, stored.created if stored else 0, entry, item.is_inherited)
         elif now >= wait_until_s:
             self._remove(name, pending=False)
@@ -617,7 +638,8 @@ class HostRecord:
         own, record = self._own_instance(item, node_checks, now), item.entry.instance
         agrees = all(_ttl_s(item.entry, id) for id in differing)
         if is_overdue or (agrees and (own is None or record is None or own.spec.status == record.spec.status)):
-            del self._doubts[name]
+            doubt = self._doubts.pop(name)
+            self.version += doubt.died_s is not None or doubt.status != "ready"
 
     def corrected(self, store: Store, correction: Correction, outcome: Outcome | None, sent_s: float) -> None:
         """Take note of the outcome of a correction, which ``store`` shows. ``None`` means that it was refused."""
@@ -666,7 +688,10 @@ class HostRecord:
     # The host's DNS
 
     def overrides(self, store: Store, now: float) -> dict[Location, InstanceRecord | None]:
-        """Return the instances that the host's DNS serves instead of the store's. ``None`` hides an instance."""
+        """Return the instances that the host's DNS serves instead of the store's. ``None`` hides an instance.
+
+        A client cannot make an instance ready here that the store shows otherwise: an operator may have set that.
+        """
         found: dict[Location, InstanceRecord | None] = {}
         is_unscanned = store.history != self._history  # a restore may have brought removed entries back
         is_ahead = self.is_ahead_of(store)
@@ -675,6 +700,7 @@ class HostRecord:
             if removal.location and is_stored:
                 found[removal.location] = None
         node_checks = self._node_checks(store, now) if self._doubts else []
+        contact_s = now if self._contact_s is None else self._contact_s
         for name, doubt in self._doubts.items():
             item = self.items[name]
             own = self._own_instance(item, node_checks, now)
@@ -682,7 +708,7 @@ class HostRecord:
                 location = entries.location_of(own.spec)
                 if doubt.died_s is not None:
                     found[location] = None
-                elif doubt.status != "ready":
+                elif doubt.status != "ready" and now < max(contact_s, doubt.status_s) + REPORT_S:
                     found[location] = _with_status(own, doubt.status)
                 elif self._is_alive(name, item.entry, now) or (is_ahead and store.instance(*location)):
                     found[location] = own
@@ -733,6 +759,10 @@ def _with_status(record: InstanceRecord, status: Status) -> InstanceRecord:
 
 def _is_renewed_by_client(entry: Entry) -> bool:
     return entry.service is None and entry.instance is not None and entry.instance.spec.checks is None
+
+
+def _lease_of(entry: Entry) -> int:
+    return 0 if entry.instance is None else entry.instance.lease
 
 
 def _index_keys(entry: Entry) -> list[Location | str | int]:

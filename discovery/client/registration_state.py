@@ -242,7 +242,7 @@ class RegistrationState(Renewal):
         if status == self._deferred_status or status not in CHECK_STATUSES:
             return
         self._deferred_status = None  # unknown until the response arrives
-        if self._sent_status in (None, *CHECK_STATUSES):  # a drain of its own stays if the registry refuses
+        if self._sent_status in (None, *CHECK_STATUSES):  # keep this client's own drain, in case the registry refuses
             self._sent_status = status
         body = json.dumps({"status": status}).encode()
         response: Response = yield self._request("PUT", "/status?keep_drain=true", body, timeout_s=self.timeout_s)

@@ -35,9 +35,9 @@ DB = "/api/v1/namespaces/default/services/db/instances/db"
 class Agent:
     """The agent of the node that serves ``registry``."""
 
-    def __init__(self, registry: Any, folder: Path) -> None:
+    def __init__(self, registry: Any, folder: Path, boot: str = "boot") -> None:
         self.registry, self.now, self.overrides = registry, 0.0, {}
-        self.host = Host(RecordFile(folder, "n1", "boot"), registry, self._override, clock=lambda: self.now)
+        self.host = Host(RecordFile(folder, "n1", boot), registry, self._override, clock=lambda: self.now)
         self.info = self.host.identify(AgentInfo("n1", "10.0.0.1"))
         self.reconciler = Reconciler(None, self.host, NodeTransport(registry, self.info, Allowlist(), None), Scripts())
         self.client: Any = None
@@ -418,6 +418,75 @@ async def test_instance_that_became_unready_during_a_cut_is_not_restored_as_read
     await agent.run_for(5)
 
     assert agent.status("db") == "not_ready"
+
+
+WITHDRAWALS = [("PUT", "/status", {"status": "not_ready"}, "not_ready"), ("DELETE", "", None, None)]
+
+
+@pytest.mark.parametrize("boot", ["boot", "another boot"])
+@pytest.mark.parametrize(("method", "path", "body", "expected"), WITHDRAWALS)
+async def test_restart_during_a_cut_does_not_bring_an_instance_back(
+    agent: Agent, tmp_path: Path, boot: str, method: str, path: str, body: Any, expected: str | None
+) -> None:
+    lease = f"{await register_lease(agent):016x}"
+    await agent.host.save()
+    agent.cut()
+    assert (await agent.client.request(method, f"{DB}{path}?lease={lease}", body)).status == 503
+
+    restarted = Agent(agent.registry, tmp_path, boot)
+
+    assert restarted.overrides == {"db": expected}
+
+
+async def test_restart_during_a_cut_keeps_an_instance_that_is_ready_again(agent: Agent, tmp_path: Path) -> None:
+    lease = f"{await register_lease(agent):016x}"
+    agent.cut()
+    await agent.put(f"{DB}/status?lease={lease}", {"status": "not_ready"})
+    await agent.put(f"{DB}/status?lease={lease}", {"status": "ready"})
+
+    restarted = Agent(agent.registry, tmp_path)
+
+    assert restarted.overrides == {}
+
+
+@pytest.mark.parametrize(("method", "path", "body", "expected"), WITHDRAWALS)
+async def test_pause_during_a_cut_does_not_bring_an_instance_back(
+    agent: Agent, method: str, path: str, body: Any, expected: str | None
+) -> None:
+    lease = f"{await register_lease(agent):016x}"
+    agent.cut()
+    await agent.client.request(method, f"{DB}{path}?lease={lease}", body)
+
+    agent.now += 60
+
+    assert agent.host.was_paused
+    assert agent.overrides == {"db": expected}
+
+
+async def test_status_from_a_cut_ends_soon_if_its_client_has_moved_to_another_agent(agent: Agent) -> None:
+    assert await agent.put(DB, {"address": "10.0.0.1", "ttl": 60}) == 201
+    lease = f"{agent.registry.store.instance('default', 'db', 'db').lease:016x}"
+    agent.cut()
+    await agent.put(f"{DB}/status?lease={lease}", {"status": "not_ready"})
+
+    agent.heal()
+    await agent.run_for(5)
+    assert agent.overrides == {"db": "not_ready"}
+
+    await agent.run_for(5)
+    assert agent.overrides == {"db": "ready"}
+
+
+async def test_instance_that_stopped_during_a_cut_does_not_hide_its_successor(agent: Agent) -> None:
+    lease = f"{await register_lease(agent):016x}"
+    agent.cut()
+    await agent.client.request("DELETE", f"{DB}?lease={lease}")
+
+    agent.heal()
+    await agent.client.remote("10.0.0.1").request("PUT", DB, {"address": "10.0.0.1", "ttl": 10})
+    await agent.run_for(1)
+
+    assert agent.overrides == {}
 
 
 async def test_agent_keeps_its_lease_although_a_native_instance_is_not_ready(agent: Agent) -> None:
