@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import os
 import secrets
 import time
@@ -28,10 +29,10 @@ from discovery import feature_levels
 from discovery.access import host_tokens
 from discovery.command import Failure, Meta, Put, Stage, Switch, encode
 from discovery.errors import ConfigError, CorruptData, NotApplied, NotFound, Overloaded, RegistryError, ServerError
-from discovery.lease.lessor import Lessor
 from discovery.node.agent import supports_agents
 from discovery.raft.node import Raft
 from discovery.registry import host_removal, restored_tokens
+from discovery.registry.agent_contacts import Lag
 from discovery.registry.service import Registry
 from discovery.reserved_keys import consul_names
 from discovery.reserved_keys.agents import NEW_CLUSTER, SETTINGS_KEY, liveness_key
@@ -54,6 +55,7 @@ REBUILT_KEY: Final = "consul/rebuilt"
 """The key with the Unix time at which that backup was restored."""
 RECONNECT_S: Final = 300.0
 """For this long after that time, restored leases wait for their clients, who may know only nodes that join later."""
+EDGE_POLL_S: Final = 1.0
 
 
 class Offer(msgspec.Struct, frozen=True):
@@ -121,12 +123,12 @@ def verify(file: Path) -> backup.Header:
 class AwaitedLeases:
     """The leases that wait for their clients after a rebuild: all but those of nodes and their hosts' instances.
 
-    The old nodes are lost, and the clients on a new node's host reach it at once. The clients of an edge can send
-    heartbeats once their edge has reconnected, so their leases wait only for one more TTL from then.
+    The old nodes are lost, and the clients on a new node's host reach it at once. An edge forwards heartbeats once it
+    has loaded the new state, so the leases of its instances wait only for one more TTL from then.
     """
 
-    def __init__(self, store: Store, lessor: Lessor) -> None:
-        self._store, self._lessor = store, lessor
+    def __init__(self, store: Store) -> None:
+        self._store = store
         self._agents: dict[int, set[str]] = {}  # by lease, the agents of its instances
         for record in store.all_instances():
             if record.lease:
@@ -135,19 +137,21 @@ class AwaitedLeases:
         liveness = {key.lease for node in nodes if (key := store.key(liveness_key(node))) is not None}
         on_nodes = {lease for lease, agents in self._agents.items() if not nodes.isdisjoint(agents)}
         self._ids = store.lease_terms().keys() - liveness - on_nodes
-        self._reconnected_at: dict[int, float] = {}
+        self._loaded_at: dict[str, float] = {}  # by agent
+
+    def note_lags(self, lags: Mapping[str, Lag], now: float) -> None:
+        """Note the agents that have loaded the new state. The others are behind by more than its history is long."""
+        for agent, lag in lags.items():
+            if lag.revisions is not None and lag.revisions <= self._store.revision - self._store.base:
+                self._loaded_at.setdefault(agent, now)
 
     def includes(self, lease: int, now: float) -> bool:
         """Return whether an overdue lease still waits. ``now`` is lease time."""
-        if lease not in self._ids:
+        terms = self._store.lease_terms().get(lease)
+        if terms is None or lease not in self._ids:
             return False
-        if lease not in self._agents or not all(map(self._has_reconnected, self._agents[lease])):
-            return True
-        return now - self._reconnected_at.setdefault(lease, now) < (self._lessor.ttl_ms(lease) or 0) / 1000
-
-    def _has_reconnected(self, agent: str) -> bool:
-        liveness = self._store.key(liveness_key(agent))
-        return liveness is not None and self._lessor.last_heartbeat(liveness.lease) is not None
+        loaded_at = (self._loaded_at.get(agent, math.inf) for agent in self._agents.get(lease, ()))
+        return now < max(loaded_at, default=math.inf) + terms.ttl_ms / 1000
 
 
 def _nodes(store: Store, hosts: Iterable[str]) -> set[str]:
@@ -228,16 +232,27 @@ class Bootstrap:
             break
         self._is_rebuild = False
 
+    async def watch_edges(self) -> None:
+        """While leases wait after a rebuild, note when each edge has loaded the new state. Run this as a task."""
+        lead = self._registry.lead
+        while True:
+            await asyncio.sleep(EDGE_POLL_S)
+            if lead.ready and (awaited := self._awaited_leases()) is not None:
+                awaited.note_lags(await self._registry.agents.lags(), lead.now())
+
     def _is_awaited(self, lease: int, now: float) -> bool:
+        return (awaited := self._awaited_leases()) is not None and awaited.includes(lease, now)
+
+    def _awaited_leases(self) -> AwaitedLeases | None:
         store = self._registry.store
         record = store.key(REBUILT_KEY)
         rebuilt_at = float(record.value) if record is not None and record.value.isdigit() else 0.0
         if not self._is_rebuild and abs(time.time() - rebuilt_at) >= RECONNECT_S:
             self._awaited.clear()
-            return False
+            return None
         if (promotion := (self._registry.lead.term, store.history)) not in self._awaited:
-            self._awaited = {promotion: AwaitedLeases(store, self._registry.lead.lessor)}
-        return self._awaited[promotion].includes(lease, now)
+            self._awaited = {promotion: AwaitedLeases(store)}
+        return self._awaited[promotion]
 
     async def _attempt(self, file: Path) -> None:
         await self._registry.barrier()  # after a restart, the history may still be on its way from the log

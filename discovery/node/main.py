@@ -148,6 +148,7 @@ class Node:
         await self._checks.start()
         self._tasks.spawn("readiness", self._report_readiness())
         self._tasks.spawn("bootstrap", self._bootstrap.run())
+        self._tasks.spawn("edges after a rebuild", self._bootstrap.watch_edges())
         if (config := self._settings.config).backup.dir:
             backups = BackupScheduler(self._registry, config.backup, config.zone, datacenter=config.datacenter)
             self._registry.samples.append(backups.samples)

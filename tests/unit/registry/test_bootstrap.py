@@ -11,12 +11,13 @@ from discovery.access.host_tokens import TOMBSTONES
 from discovery.command import Failure, Grant, Meta, Put, Register, encode
 from discovery.errors import ConfigError, NotApplied
 from discovery.feature_levels import LEVEL
-from discovery.lease.lessor import Lessor
 from discovery.model import Instance
 from discovery.node.bootstrap import AwaitedLeases, Bootstrap, Offer, choose_source, verify
+from discovery.registry.agent_contacts import Lag
 from discovery.reserved_keys.agents import SETTINGS_KEY, liveness_key
 from discovery.reserved_keys.consul_names import NODES
 from discovery.store import Store
+from discovery.store.apply.restore import STEP
 from discovery.store.snapshot import backup
 from harness.waiting import until
 
@@ -82,20 +83,27 @@ def rebuilt_store():
 
 
 def test_leases_of_nodes_and_their_hosts_are_not_awaited():
-    awaited = AwaitedLeases(rebuilt_store(), Lessor())
+    awaited = AwaitedLeases(rebuilt_store())
 
     assert {lease for lease in range(1, 9) if awaited.includes(lease, 100.0)} == {2, 5, 6, 7, 8}
 
 
-def test_lease_on_an_edge_waits_for_one_ttl_after_the_edge_has_reconnected():
-    store, lessor = rebuilt_store(), Lessor()
-    lessor.promote(0.0, store.lease_terms())
-    awaited = AwaitedLeases(store, lessor)
-    assert awaited.includes(5, 50.0)
+def test_lease_on_an_edge_waits_for_one_ttl_after_the_edge_has_loaded_the_new_state():
+    awaited = AwaitedLeases(rebuilt_store())
 
-    lessor.renew(2, 100.0)
+    awaited.note_lags({"edge": Lag(revisions=1)}, 100.0)
+    awaited.note_lags({"edge": Lag(revisions=0)}, 105.0)
 
-    assert awaited.includes(5, 100.0)
     assert awaited.includes(5, 108.9)
     assert not awaited.includes(5, 109.0)
     assert awaited.includes(7, 109.0), "a remote client may still be unable to connect"
+
+
+@pytest.mark.parametrize("revisions", [None, STEP - 10])
+def test_lease_waits_while_its_edge_still_has_the_old_state(revisions):
+    """Such an edge sends its own heartbeats, but the nodes refuse those that it forwards."""
+    awaited = AwaitedLeases(rebuilt_store())
+
+    awaited.note_lags({"edge": Lag(revisions)}, 100.0)
+
+    assert awaited.includes(5, 200.0)
