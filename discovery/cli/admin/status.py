@@ -176,7 +176,8 @@ def _format_outages(view: ClusterView) -> list[str]:
     """Format the worst services and the next commands, and say what cannot be checked."""
     level = view.cluster.get("level") or 0
     if view.outages is None:
-        failure = "services: not checked, because this server did not list them\n-> use --server with a node of 0.9.0"
+        remedy = "use --server with a node that has a leader and runs 0.9.0 or later"
+        failure = f"services: not checked, because this server did not list them\n-> {remedy}"
         return [failure] if level >= feature_levels.SITES else []
     notes = (
         [] if level >= feature_levels.LOSSES else ["services: lost instances are not counted until all nodes run 0.9.0"]
