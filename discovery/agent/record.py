@@ -103,7 +103,8 @@ class Contents(msgspec.Struct):
     Args:
         history, revision: the last state of the store that the record has copied.
         joined: the revision at which the agent was added to that history. A removal and a return change it.
-        stopped, statuses: what the clients of instances in doubt have reported, as in :class:`_Doubt`.
+        stopped: the instances in doubt that have stopped. A status is not saved: its client repeats it if it still
+            holds, and may otherwise have given another agent a newer one.
     """
 
     history: str = ""
@@ -112,7 +113,6 @@ class Contents(msgspec.Struct):
     items: list[tuple[Name, Item]] = []
     removed: list[tuple[Name, Removal]] = []
     stopped: list[Name] = []
-    statuses: list[tuple[Name, Status]] = []
 
 
 class _Doubt(msgspec.Struct):
@@ -168,8 +168,6 @@ class HostRecord:
         self.resume(now, absent_s)
         for name in saved.stopped:
             self.died(name, 0, now)
-        for name, status in saved.statuses:
-            self.set_status(name, status, now)
 
     def contents(self) -> Contents:
         """Return what to save. It shares the items, so encode it at once."""
@@ -180,7 +178,6 @@ class HostRecord:
             [*self.items.items()],
             [*self._removed.items()],
             stopped=[name for name, doubt in self._doubts.items() if doubt.died_s is not None],
-            statuses=[(name, doubt.status) for name, doubt in self._doubts.items() if doubt.status != "ready"],
         )
 
     # Contact
@@ -214,8 +211,7 @@ class HostRecord:
         self._resumed_s, self._lost_s = now, -math.inf
         if absent_s > ABSENCE_S:
             self._was_absent = True
-            for doubt in self._doubts.values():
-                doubt.renewed_s, doubt.proved = -math.inf, {}
+            self._doubts.update({name: _Doubt(died_s=doubt.died_s) for name, doubt in self._doubts.items()})
             for item in self.items.values():
                 _require_new_results(item, now)
             self.version += 1
@@ -467,8 +463,7 @@ class HostRecord:
 
     def set_status(self, name: Name, status: Status, sent_s: float) -> None:
         """Note the status that the client of an instance in doubt tries to set, unless a later request has set one."""
-        if (doubt := self._doubts.get(name)) is not None and doubt.status_s <= sent_s:
-            self.version += doubt.status != status
+        if (doubt := self._doubts[name]).status_s <= sent_s:
             doubt.status, doubt.status_s = status, sent_s
 
     def registered(self, store: Store, name: Name, at_s: float) -> None:
@@ -638,8 +633,7 @@ class HostRecord:
         own, record = self._own_instance(item, node_checks, now), item.entry.instance
         agrees = all(_ttl_s(item.entry, id) for id in differing)
         if is_overdue or (agrees and (own is None or record is None or own.spec.status == record.spec.status)):
-            doubt = self._doubts.pop(name)
-            self.version += doubt.died_s is not None or doubt.status != "ready"
+            self.version += self._doubts.pop(name).died_s is not None
 
     def corrected(self, store: Store, correction: Correction, outcome: Outcome | None, sent_s: float) -> None:
         """Take note of the outcome of a correction, which ``store`` shows. ``None`` means that it was refused."""

@@ -420,47 +420,52 @@ async def test_instance_that_became_unready_during_a_cut_is_not_restored_as_read
     assert agent.status("db") == "not_ready"
 
 
-WITHDRAWALS = [("PUT", "/status", {"status": "not_ready"}, "not_ready"), ("DELETE", "", None, None)]
-
-
 @pytest.mark.parametrize("boot", ["boot", "another boot"])
-@pytest.mark.parametrize(("method", "path", "body", "expected"), WITHDRAWALS)
-async def test_restart_during_a_cut_does_not_bring_an_instance_back(
-    agent: Agent, tmp_path: Path, boot: str, method: str, path: str, body: Any, expected: str | None
+async def test_restart_during_a_cut_does_not_bring_a_stopped_instance_back(
+    agent: Agent, tmp_path: Path, boot: str
 ) -> None:
     lease = f"{await register_lease(agent):016x}"
     await agent.host.save()
     agent.cut()
-    assert (await agent.client.request(method, f"{DB}{path}?lease={lease}", body)).status == 503
+    assert (await agent.client.request("DELETE", f"{DB}?lease={lease}")).status == 503
 
     restarted = Agent(agent.registry, tmp_path, boot)
 
-    assert restarted.overrides == {"db": expected}
+    assert restarted.overrides == {"db": None}
 
 
-async def test_restart_during_a_cut_keeps_an_instance_that_is_ready_again(agent: Agent, tmp_path: Path) -> None:
+async def test_pause_during_a_cut_does_not_bring_a_stopped_instance_back(agent: Agent) -> None:
+    lease = f"{await register_lease(agent):016x}"
+    agent.cut()
+    await agent.client.request("DELETE", f"{DB}?lease={lease}")
+
+    agent.now += 60
+
+    assert agent.host.was_paused
+    assert agent.overrides == {"db": None}
+
+
+async def test_status_from_a_cut_does_not_outlast_a_restart(agent: Agent, tmp_path: Path) -> None:
+    """Its client may have told another agent meanwhile that it is ready, and would not say so again."""
     lease = f"{await register_lease(agent):016x}"
     agent.cut()
     await agent.put(f"{DB}/status?lease={lease}", {"status": "not_ready"})
-    await agent.put(f"{DB}/status?lease={lease}", {"status": "ready"})
+    await agent.host.save()
 
     restarted = Agent(agent.registry, tmp_path)
 
     assert restarted.overrides == {}
 
 
-@pytest.mark.parametrize(("method", "path", "body", "expected"), WITHDRAWALS)
-async def test_pause_during_a_cut_does_not_bring_an_instance_back(
-    agent: Agent, method: str, path: str, body: Any, expected: str | None
-) -> None:
+async def test_status_from_a_cut_does_not_outlast_a_long_pause(agent: Agent) -> None:
     lease = f"{await register_lease(agent):016x}"
     agent.cut()
-    await agent.client.request(method, f"{DB}{path}?lease={lease}", body)
+    await agent.put(f"{DB}/status?lease={lease}", {"status": "not_ready"})
 
     agent.now += 60
 
     assert agent.host.was_paused
-    assert agent.overrides == {"db": expected}
+    assert agent.overrides == {}
 
 
 async def test_status_from_a_cut_ends_soon_if_its_client_has_moved_to_another_agent(agent: Agent) -> None:
