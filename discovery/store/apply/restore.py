@@ -415,7 +415,7 @@ def _keep_revocations(old: Tables, fresh: Tables) -> dict[str, Token]:
 
     A join token of the backup is never added: it can obtain the CA key, and its revocation may be unknown here.
     """
-    ended = old.revocations.keys() | _audited_revocations(old)
+    ended = {*old.revocations, *_audited_revocations(old)}
     fresh.tokens = {
         name: token
         for name, token in fresh.tokens.items()
@@ -423,8 +423,9 @@ def _keep_revocations(old: Tables, fresh: Tables) -> dict[str, Token]:
         and not join_token.is_join_token(token.rules)
         and not (name in old.tokens and is_expired(token, old.time_ms))
     }
-    learned = fresh.revocations.keys() - old.revocations.keys()
-    fresh.revoke(old.revocations)
+    saved = set(fresh.revocations)
+    learned = saved.difference(old.revocations)
+    fresh.revocations.extend(each for each in old.revocations if each not in saved)
     return {name: token for name, token in old.tokens.items() if (name, token.created_ms) not in learned}
 
 

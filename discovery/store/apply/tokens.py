@@ -32,7 +32,7 @@ def put(ctx: ApplyContext, command: PutToken) -> Result:
     ctx.tables.tokens = {**(kept if len(kept) < limits.TOKENS_MAX else valid), token.name: token}
     if ctx.level >= feature_levels.REVOCATIONS:  # a backup from before a rotation can have a later expiry
         removed = (old for name, old in tokens.items() if old.serial and ctx.tables.tokens.get(name) is not old)
-        ctx.tables.revoke(sorted((old.name, old.created_ms) for old in removed))
+        ctx.tables.revocations.extend(sorted((old.name, old.created_ms) for old in removed))
     return ctx.written(created=True)
 
 
@@ -53,5 +53,5 @@ def drop(ctx: ApplyContext, command: DropToken) -> Result:
     if command.name in tokens:
         ctx.tables.tokens = {name: token for name, token in tokens.items() if name != command.name}
         if ctx.level >= feature_levels.REVOCATIONS:
-            ctx.tables.revoke([(command.name, tokens[command.name].created_ms)])
+            ctx.tables.revocations.append((command.name, tokens[command.name].created_ms))
     return ctx.written(deleted=int(command.name in tokens))

@@ -111,7 +111,7 @@ class Loader:
             "owners": self._owners,
             "departures": self._departures,
             "audit": self._audit,
-            "revocations": self.tables.revoke,
+            "revocations": self.tables.revocations.extend,
             "losses": self.tables.losses.load,
         }
 

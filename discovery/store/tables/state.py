@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from itertools import islice
+from collections import deque
 
 from discovery import limits
 from discovery.model import Group, Token
@@ -67,7 +66,7 @@ class Tables:
         losses: the instances that expired or crashed and have not been replaced.
         ledger: the token that each record is charged to, for quotas.
         staged: a restore in progress.
-        revocations: the tokens that a restore must not bring back, oldest first.
+        revocations: the tokens that a restore must not bring back, oldest first. The oldest make room for new ones.
     """
 
     __slots__ = (
@@ -115,13 +114,7 @@ class Tables:
         self.interner = Interner(lambda: catalog.instances)  # without a cycle, so that replaced tables are freed
         self.staged: StagedRestore | None = None
         self.tokens: dict[str, Token] = {}
-        self.revocations: dict[Revocation, None] = {}
-
-    def revoke(self, revocations: Iterable[Revocation]) -> None:
-        """Remember tokens that have ended, and forget the oldest if there are too many."""
-        self.revocations.update(dict.fromkeys(revocations))
-        for oldest in list(islice(self.revocations, max(0, len(self.revocations) - limits.REVOCATIONS_MAX))):
-            del self.revocations[oldest]
+        self.revocations: deque[Revocation] = deque(maxlen=limits.REVOCATIONS_MAX)
 
     def commit(self, group: Group) -> None:
         """Advance to the revision of ``group``, whose changes have been made, and append it to the change log."""

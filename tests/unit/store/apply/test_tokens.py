@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+
 import pytest
 
 from discovery import feature_levels, limits
@@ -23,6 +25,7 @@ from discovery.model import Token
 from discovery.store import Store
 from discovery.store.snapshot import backup
 from discovery.store.snapshot.writer import NODE_ONLY
+from discovery.store.tables.state import Tables
 
 
 def token(name="web", expires_ms=0, **fields):
@@ -274,8 +277,21 @@ def test_revocations_are_not_stored_below_their_level(new_log):
     assert log.store.snapshot().level() == feature_levels.AUDIT
 
 
-def test_only_the_latest_revocations_are_stored_and_edges_get_none(log, monkeypatch):
+def test_full_table_of_revocations_does_not_grow(monkeypatch):
+    monkeypatch.setattr(limits, "REVOCATIONS_MAX", 5_000)
+    tables = Tables()
+    for number in range(5_000):
+        tables.revocations.append(("web", number))
+    full = sys.getsizeof(tables.revocations)
+
+    for number in range(5_000, 20_000):
+        tables.revocations.append(("web", number))
+    assert sys.getsizeof(tables.revocations) < 1.1 * full
+
+
+def test_only_the_latest_revocations_are_stored_and_edges_get_none(new_log, monkeypatch):
     monkeypatch.setattr(limits, "REVOCATIONS_MAX", 2)
+    log = new_log()
     for name in ("a", "b", "c"):
         create(log, name)
         log(DropToken(name))
