@@ -277,7 +277,7 @@ class App:
                 authorizer = await self._admit_forwarded(call, route)
             if authorizer is not None:
                 await authorizer.authorize(call, endpoint)
-                if method != "GET" and self.registry.staleness_ms() >= limits.STALE_AFTER_S * 1000:
+                if method != "GET" and not self.registry.has_leader():
                     end_checks = unconfirmed.begin(partial(authorizer.recheck, call.access))
             if self._key_reads is not None and is_key_read(route, call):
                 endpoint = self._key_reads.start(route, endpoint, call)

@@ -404,20 +404,23 @@ class Registry:
         return result
 
     async def prepare_write(self, timeout_s: float) -> float:
-        """Wait until a stale node has caught up, check the request's token again, and return the time that is left.
+        """Wait until this node keeps up with a leader, check the request's token again, and return the time left.
 
         A write that a lagging node proposed would take effect, but the node would not learn the result in time.
 
         Raises:
-            NotApplied: it did not catch up in time. An edge's request does not wait, because it can try another node.
-            Unauthorized: the token was revoked while this node was stale.
+            NotApplied: it did not catch up in time. An edge's request waits only for an election, not for a stale
+                node, because the edge can try another.
+            Unauthorized: the token was revoked while this node was cut off or behind.
         """
-        if self._freshness.staleness_ms() >= limits.STALE_AFTER_S * 1000:
-            raft, started = self.consensus(), self._clock()
+        if not self.has_leader():
+            raft, started, wait_s = self.consensus(), self._clock(), timeout_s
             if cause := raft.status().disk.full:
                 raise DiskFull(cause)
+            if forwarded.current():
+                wait_s = 0.0 if self.staleness_ms() >= limits.STALE_AFTER_S * 1000 else forwarded.PATIENCE_S
             try:
-                await raft.read_barrier(0.0 if forwarded.current() else timeout_s)
+                await raft.read_barrier(wait_s)
             except Unavailable as error:
                 raise NotApplied(error.detail) from None
             timeout_s = max(timeout_s - (self._clock() - started), WRITE_S_MIN)

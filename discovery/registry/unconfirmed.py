@@ -1,6 +1,6 @@
-"""Check a token again before its request writes, if a stale node has accepted it.
+"""Check a token again before its request writes, if the node that accepted it was stale or had no leader.
 
-A stale node may have missed a revocation. It still serves reads and heartbeats with the tokens that it knows, but a
+Such a node may have missed a revocation. It still serves reads and heartbeats with the tokens that it knows, but a
 write waits until the node has caught up (:meth:`.service.Registry.write`), and the token must be valid then.
 """
 

@@ -202,14 +202,19 @@ def test_write_that_an_edge_gave_up_does_not_arrive_after_the_cut(site):
     assert as_operator(leader, "GET", f"{path}?consistency=strong").body == b"latest"
 
 
+def has_no_leader(host):
+    return as_operator(host, "GET", "/api/v1/cluster").json()["leader"] is None
+
+
 @pytest.mark.timeout(600)
-def test_write_that_waits_for_the_end_of_a_cut_is_refused_if_its_token_was_revoked(site):
+@pytest.mark.parametrize("has_noticed_the_cut", [has_no_leader, has_stale_dns])
+def test_write_that_waits_for_the_end_of_a_cut_is_refused_if_its_token_was_revoked(site, has_noticed_the_cut):
     host, name = follower_with_an_edge(site), next(_names)
     leader, token = leader_of(site), site.create_token(name, ["operate"])
     eventually(lambda: host.request("GET", "/v1/catalog/services", token=token).status == 200, WAIT_S)
     site.network.isolate(host.number)
     assert as_operator(leader, "DELETE", f"/api/v1/tokens/{name}").status == 204
-    eventually(lambda: has_stale_dns(host), WAIT_S, "a stale node")
+    eventually(lambda: has_noticed_the_cut(host), WAIT_S, "the node to notice the cut")
 
     threading.Timer(0.5, site.network.heal).start()
     assert host.request("PUT", f"/v1/kv/{name}", b"", token=token).status in (403, 500, 503)
