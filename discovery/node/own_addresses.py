@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from discovery.conditions import Condition
-from discovery.reserved_keys.agents import AgentInfo
+from discovery.reserved_keys.agents import AgentInfo, is_loopback
 from discovery.store import Store
 from discovery.system import atomic_file, host
 
@@ -69,8 +69,8 @@ class AddressWatch:
         return filter(None, [] if self.is_copy() else [self._condition])
 
     def note(self, address: str) -> None:
-        """Remember an advertised address if the host has it."""
-        if address not in self._had and host.has_address(address):
+        """Remember an advertised address if the host has it and can lose it."""
+        if address not in self._had and not is_loopback(address) and host.has_address(address):
             self._had = [*self._had, address][-ADDRESSES_MAX:]
 
     async def run(self) -> None:
@@ -82,9 +82,9 @@ class AddressWatch:
             if condition is not None and condition != self._condition:
                 logger.warning("a lost address is still in use: this host %s; %s", condition.what, condition.remedy)
             self._condition = condition
-            if self._had != self._saved:
+            if (had := self._had) != self._saved:
                 with contextlib.suppress(OSError):
-                    content, temporary = "\n".join(self._had).encode(), self._path.with_suffix(".new")
+                    content, temporary = "\n".join(had).encode(), self._path.with_suffix(".new")
                     await asyncio.to_thread(atomic_file.write, self._path, content, temporary=temporary)
-                    self._saved = self._had
+                    self._saved = had  # an address may have been noted during the write
             await asyncio.sleep(INTERVAL_S)

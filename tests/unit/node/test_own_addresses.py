@@ -55,6 +55,22 @@ async def test_address_that_was_lost_while_the_agent_was_down_is_reported(tmp_pa
         await until(lambda: not list(watch.conditions()))
 
 
+async def test_address_that_is_noted_during_a_write_is_saved(tmp_path: Path, interfaces: set[str]) -> None:
+    interfaces |= {AGENT.address, "10.0.0.9"}
+    async with watching(tmp_path) as watch:
+        watch.note("10.0.0.9")
+        await until(lambda: own_addresses.read(tmp_path) == [AGENT.address, "10.0.0.9"])
+
+
+async def test_loopback_address_is_not_remembered(tmp_path: Path, interfaces: set[str]) -> None:
+    interfaces |= {"127.0.0.1", "10.0.0.9"}
+    async with watching(tmp_path) as watch:
+        watch.note("127.0.0.1")
+        watch.note("10.0.0.9")
+        await until(lambda: "10.0.0.9" in own_addresses.read(tmp_path))
+    assert "127.0.0.1" not in own_addresses.read(tmp_path)
+
+
 @pytest.mark.parametrize(
     ("fields", "is_reported"),
     [({"host": "h4"}, True), ({"host": "h5"}, False), ({"host": "h4", "follows_host": True}, False)],
