@@ -61,6 +61,7 @@ class AddressWatch:
         self._describe = describe
         self._store = store
         self._had = self._saved = read(data_dir)
+        self._noted = asyncio.Event()
         self._condition: Condition | None = None
         self.is_copy: Callable[[], bool] = bool
 
@@ -72,12 +73,14 @@ class AddressWatch:
         """Remember an advertised address if the host has it and can lose it."""
         if address not in self._had and not is_loopback(address) and host.has_address(address):
             self._had = [*self._had, address][-ADDRESSES_MAX:]
+            self._noted.set()
 
     async def run(self) -> None:
         """Compare the addresses with the host's interfaces until canceled."""
         while True:
             agent = self._describe()
             self.note(agent.address)
+            self._noted.clear()
             condition = diagnose(agent, [each for each in self._had if not host.has_address(each)], self._store())
             if condition is not None and condition != self._condition:
                 logger.warning("a lost address is still in use: this host %s; %s", condition.what, condition.remedy)
@@ -87,4 +90,6 @@ class AddressWatch:
                     content, temporary = "\n".join(had).encode(), self._path.with_suffix(".new")
                     await asyncio.to_thread(atomic_file.write, self._path, content, temporary=temporary)
                     self._saved = had  # an address may have been noted during the write
-            await asyncio.sleep(INTERVAL_S)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(INTERVAL_S):
+                    await self._noted.wait()

@@ -55,7 +55,8 @@ async def test_address_that_was_lost_while_the_agent_was_down_is_reported(tmp_pa
         await until(lambda: not list(watch.conditions()))
 
 
-async def test_address_that_is_noted_during_a_write_is_saved(tmp_path: Path, interfaces: set[str]) -> None:
+async def test_address_that_is_noted_during_a_write_is_saved_at_once(tmp_path, interfaces, monkeypatch) -> None:
+    monkeypatch.setattr(own_addresses, "INTERVAL_S", 3600)
     interfaces |= {AGENT.address, "10.0.0.9"}
     async with watching(tmp_path) as watch:
         watch.note("10.0.0.9")
