@@ -257,7 +257,9 @@ class FeedClient:
             async for data in response.content.iter_any():
                 if context and context.recent() is not tls:  # the node's CA may have been dropped
                     return True
-                for body in splitter.push(data):
+                if not (bodies := splitter.push(data)):  # over a slow link, one frame of changes can take minutes
+                    self._replica.note_receiving()
+                for body in bodies:
                     self._handle_frame(edge_frames.decode(body), transit)
         raise FollowError("the connection was closed")
 

@@ -404,6 +404,16 @@ async def test_tokens_of_a_stale_node_count_once_it_is_current(registry) -> None
     assert "web" in replica.store.token_table
 
 
+async def test_edge_lags_while_a_large_frame_is_arriving(registry, client, monkeypatch) -> None:
+    """An edge that counts as cut off may let its lease expire, which takes its live services out of DNS."""
+    before = copy(registry)
+    await registry.write(Put("large", b""))
+    monkeypatch.setattr(Splitter, "push", lambda *_: [])  # the frame never ends
+    async with following(client, store=before) as edge:
+        await until(lambda: edge.replica.status().lagging)
+        assert not edge.knows("large")
+
+
 async def test_lagging_edge_does_not_wait_to_show_a_write(registry) -> None:
     replica = Replica("e1", FeedHub())
     replica.install(copy(registry), 10.0)
