@@ -54,7 +54,8 @@ class WatchState(abc.ABC):
         self._on_change = on_change
         self._confirmed_at = -math.inf
         self._node_staleness_s = 0.0
-        self._opened_at = -math.inf
+        self._opened_at = self._opened_late_at = -math.inf
+        self._opening_since = math.inf  # the start of the attempt that has no stream yet
         self._synced = False  # the current stream has caught up
         self._restart()
 
@@ -78,6 +79,14 @@ class WatchState(abc.ABC):
         """Seconds since the instances were last known to be current."""
         return self._operations.clock() - self._confirmed_at
 
+    def since_outage_s(self) -> float:
+        """Return the seconds since an attempt last failed or was slow. A single attempt can outlast a cut."""
+        return 0.0 if self._is_opening_late else self._operations.clock() - max(self.failed_at, self._opened_late_at)
+
+    @property
+    def _is_opening_late(self) -> bool:
+        return self._operations.clock() - self._opening_since >= limits.STALE_AFTER_S
+
     @property
     def _node_is_current(self) -> bool:
         return self._node_staleness_s <= limits.STALE_AFTER_S
@@ -98,7 +107,7 @@ class WatchState(abc.ABC):
 
     def _watch(self) -> Operation[errors.DiscoveryError | None]:
         """Read one stream. Return the error if it did not bring the cache up to date."""
-        self._synced = False
+        self._synced, self._opening_since = False, self._operations.clock()
         try:
             response: Response = yield Stream(
                 self._cursor.path, self._on_headers, self._on_line, SERVER_TIMEOUT_S, QUIET_S
@@ -122,6 +131,9 @@ class WatchState(abc.ABC):
     def _on_headers(self, headers: Mapping[str, str]) -> bool:
         self._node_staleness_s = server_list.staleness_s(headers)
         self._opened_at = self._operations.clock()
+        if self._is_opening_late:
+            self._opened_late_at = self._opened_at
+        self._opening_since = math.inf
         self._cursor.start(headers.get("x-registry-history"))
         return self._node_is_current or not self.loaded  # an old state is better than none
 

@@ -296,8 +296,8 @@ class Sidecar:
         is_stored = True
         for upstream, presence in self._presences.items():
             if upstream.service == service:
-                since_outage_s, last = time.monotonic() - watch.failed_at, self._endpoints[upstream]
-                is_stored &= yield from updates.fetch_endpoints(upstream, self._folder, since_outage_s, last)
+                last = self._endpoints[upstream]
+                is_stored &= yield from updates.fetch_endpoints(upstream, self._folder, watch.since_outage_s, last)
                 presence.report(watch.current.instances)
         updates.require_watch(watch)
         return 3 * updates.CHECK_S if is_stored else EXPIRY_CHECK_S

@@ -299,7 +299,9 @@ def require_watch(watch: CacheState) -> None:
         raise error.with_traceback(None)
 
 
-def fetch_endpoints(upstream: Upstream, folder: Folder, since_outage_s: float, last: list[Document]) -> Operation[bool]:
+def fetch_endpoints(
+    upstream: Upstream, folder: Folder, since_outage_s: Callable[[], float], last: list[Document]
+) -> Operation[bool]:
     """Fetch the endpoints of an upstream, and write them to its file for Envoy.
 
     The server has already applied the upstream's traffic split and this host's locality. Just after an outage or a
@@ -307,7 +309,7 @@ def fetch_endpoints(upstream: Upstream, folder: Folder, since_outage_s: float, l
     :data:`RETURN_S`, those endpoints then stay in the file beside any new ones, and Envoy's probes find out which work.
 
     Args:
-        since_outage_s: the time since the watch of the upstream last failed.
+        since_outage_s: returns the time since the watch of the upstream had an outage, which the request may outlast.
         last: the known endpoints. This function updates the list whenever it returns true.
 
     Returns:
@@ -318,7 +320,7 @@ def fetch_endpoints(upstream: Upstream, folder: Folder, since_outage_s: float, l
         document = envoy_config.endpoints(response.json()["resources"])
         groups = [group["lb_endpoints"] for resource in document["resources"] for group in resource["endpoints"]]
         new = [each for group in groups for each in group]
-    if is_current := since_outage_s >= RETURN_S or not set(map(_address, new)).isdisjoint(map(_address, last)):
+    if is_current := since_outage_s() >= RETURN_S or not set(map(_address, new)).isdisjoint(map(_address, last)):
         last[:] = new
     elif new:
         next(filter(None, groups)).extend(last)

@@ -91,7 +91,8 @@ def steady_calls(host: Machine, *, holds_connection: bool = True) -> Iterator[Ca
         calls.wait(5)
         kept = list(keep_alive.calls)  # closing aborts a request
     assert kept
-    assert calls.failures + [call.detail for call in kept if not call.backend] == []
+    failures = calls.failures + [call.detail for call in kept if not call.backend]
+    assert not failures, f"{len(failures)} calls failed, first: {failures[:5]}"
     print(f"0 of {len(kept) + 2 * calls.rounds} calls failed")
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from typing import Any
 
 from discovery.client import Client
@@ -21,7 +22,8 @@ class Cache:
     """A cache whose streams the test serves."""
 
     def __init__(self) -> None:
-        self.state = CacheState(Operations(lambda: 0.0, 1.0), "default", "web", lambda: None)
+        self.now = 0.0
+        self.state = CacheState(Operations(lambda: self.now, 1.0), "default", "web", lambda: None)
         self.operation = self.state.follow()
         self.stream: Any = next(self.operation)
 
@@ -42,6 +44,32 @@ def test_cache_watches_other_sites_only_while_the_service_has_failover() -> None
     assert cache.stream.path == "/api/v1/watch?namespace=default&service=web&sites=true"
     cache.serve(settings(), SYNCED)
     assert cache.stream.path == "/api/v1/watch?namespace=default&service=web"
+
+
+def test_quick_reconnection_is_no_outage() -> None:
+    cache = Cache()
+    cache.serve(settings(), SYNCED)
+    cache.now += 0.5
+    cache.serve(SYNCED)
+    assert cache.state.since_outage_s() == math.inf
+
+
+def test_attempt_that_succeeds_only_after_a_cut_is_an_outage() -> None:
+    cache = Cache()
+    cache.serve(settings(), SYNCED)
+    cache.now += 25
+    assert cache.state.since_outage_s() == 0
+    cache.serve(SYNCED)
+    cache.now += 1
+    assert cache.state.since_outage_s() == 1
+    assert cache.state.error is None
+
+
+def test_error_is_an_outage() -> None:
+    cache = Cache()
+    cache.serve(status=503)
+    cache.now += 1
+    assert cache.state.since_outage_s() == 1
 
 
 def test_cache_is_not_loaded_before_the_other_sites_are() -> None:

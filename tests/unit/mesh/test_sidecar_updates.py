@@ -182,7 +182,7 @@ def test_last_endpoints_stay_beside_those_of_a_backup_until_one_returns_or_the_t
     def stored(addresses, since_outage_s):
         body = {"resources": [{"endpoints": [{"lb_endpoints": [*map(endpoint, addresses)]}]}]}
         response = Response(200, {}, json.dumps(body).encode(), "server")
-        drive(updates.fetch_endpoints(upstream, host.folder, since_outage_s, last), lambda _: response)
+        drive(updates.fetch_endpoints(upstream, host.folder, lambda: since_outage_s, last), lambda _: response)
         [resource] = json.loads(host.folder.read(envoy_config.endpoints_file(upstream)))["resources"]
         return "".join(each["endpoint"]["address"] for each in resource["endpoints"][0]["lb_endpoints"])
 
@@ -201,7 +201,7 @@ def test_only_ready_endpoints_are_stored_and_the_last_outlast_an_outage(host, he
     upstream = Upstream(WEB, "http")
     body = {"resources": [{"endpoints": [{"lb_endpoints": [{**endpoint("a", health), "metadata": {}}]}]}]}
     response = Response(200, {}, json.dumps(body).encode(), "server")
-    drive(updates.fetch_endpoints(upstream, host.folder, since_outage_s, []), lambda _: response)
+    drive(updates.fetch_endpoints(upstream, host.folder, lambda: since_outage_s, []), lambda _: response)
     text = host.folder.read(envoy_config.endpoints_file(upstream))
     assert (text.count(b"health_status") if text else None, b"metadata" in text) == (stored, False)
 
