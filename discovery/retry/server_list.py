@@ -4,7 +4,7 @@ A client tries its servers in the configured order, with those that have failed 
 server until that one fails. A client that learns the members adds them after its configured servers:
 
 * A *front* is a configured server that works and is not a member, such as a load balancer or a local edge. The client
-  returns to it at intervals.
+  returns to it at intervals from any server that comes after it.
 * A *former* server is a configured one that was a member and has left.
 * A *spare* is a server that may well be unreachable: a former one, or a member while the client has only ever used
   fronts. At most one is tried per round, and only during an outage, so that spares delay a front's return very little.
@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import itertools
 import math
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -230,9 +231,10 @@ class ServerList:
     def claim_return(self, current: str) -> str:
         """Return a preferred server that one caller should now try instead of ``current``, or an empty string."""
         preferred, now = self.preferred, self._clock()
-        if not preferred or current in preferred:
+        ahead = [url for url in itertools.takewhile(lambda url: url != current, self.regular) if url in preferred]
+        if not ahead or current in preferred:
             return ""
-        url = self._ranked(preferred)[0]
+        url = self._ranked(ahead)[0]
         first, last = self._failures.get(url, (self._returned_at, self._returned_at))
         wait_s = RETURN_S
         if url in self._failures and not _is_local(url):  # it may be another name of a node that is gone

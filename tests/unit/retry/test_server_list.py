@@ -69,6 +69,8 @@ def test_client_follows_any_sequence_of_replacements_and_failures(seed):
         assert answered, "a member is up"
         assert len(world.tried) == len(set(world.tried))
         assert gone.isdisjoint(world.tried)
+        if world.tried[0] == configured[0] != answered and FRONT in configured[1:]:
+            answered = world.request()  # the front is now the first choice, so a return to it may be due
         assert (world.request(), world.tried) == (answered, [answered]), "it stays with a server that works"
         world.up |= down
         assert set(world.servers.known.members) == set(world.members)
@@ -118,6 +120,17 @@ def test_client_returns_to_its_front_with_one_request_per_interval():
     assert [world.request(1), world.request(RETURN_S), world.request()] == [N1, FRONT, FRONT]
     assert world.servers.should_reconnect(opened_at)
     assert not world.servers.should_reconnect(world.now)
+
+
+def test_client_does_not_leave_its_first_server_for_a_front_that_comes_after_it():
+    world = World([N1, FRONT])
+    world.request()
+    world.up.remove(N1)
+    assert world.request() == FRONT
+    world.up = {N1}
+    assert world.request() == N1
+    world.up.add(FRONT)
+    assert world.request(2 * RETURN_S) == N1
 
 
 def test_front_that_stays_away_is_tried_less_and_less():
