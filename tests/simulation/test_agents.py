@@ -47,6 +47,7 @@ def test_hosts_agree_with_the_model_after_every_fault(seed):
 
 
 @pytest.mark.long
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("first", range(1, 101, CHUNK))
 def test_hosts_agree_with_the_model_in_many_seeds(first):
     assert "FAILED" not in run_command("--seeds", f"{first}..{first + CHUNK - 1}")

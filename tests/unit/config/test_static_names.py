@@ -145,7 +145,7 @@ BIND_CASES = {
 }
 
 
-@pytest.mark.long
+@pytest.mark.system
 @pytest.mark.parametrize("case", BIND_CASES)
 def test_zone_file_means_the_same_as_in_bind(case: str, tmp_path: Path) -> None:
     files, zone = BIND_CASES[case], "0/25.2.0.192.in-addr.arpa" if case == "classless" else "corp.example"
