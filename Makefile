@@ -45,7 +45,7 @@ CORES := $(shell nproc)
 CPU_WORKERS ?= $(shell echo $$(($(CORES) < 15 ? $(CORES) + 1 : 16)))
 PROCESS_WORKERS ?= $(shell echo $$(($(CORES) < 8 ? $(CORES) + 3 : 11)))
 SYSTEM_WORKERS ?= 5
-FLEET_WORKERS ?= 4
+FLEET_WORKERS ?= $(shell echo $$(($(CORES) < 4 ? $(CORES) : 4)))
 
 # Without this, `python -m` in this directory would import our `dns` package instead of dnspython.
 export PYTHONSAFEPATH := 1

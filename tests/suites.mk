@@ -41,7 +41,8 @@ LONG_python := $(call files,integration,package python_client*)
 LONG_upgrades := $(call files,drills,*_upgrade*)
 LONG_features := $(filter-out $(foreach part,$(LONG_PARTS),$(LONG_$(part))),$(PROCESS_FILES))
 
-# `properties` repeats the unit tests with all their examples and seeds. The fleet mostly waits, so its seeds overlap.
+# `properties` repeats the unit tests with all their examples and seeds.
+# Each fleet needs a core of its own: with less, its clients miss their heartbeats, and their instances expire.
 ARGUMENTS_properties = -m "not system" -n $(CPU_WORKERS) --dist worksteal $(CPU_BOUND)
 ARGUMENTS_fleet = -m long -n $(FLEET_WORKERS) --maxschedchunk 1 $(LONG_fleet)
 long_arguments = $(or $(ARGUMENTS_$(1)),-m long -s $(LONG_$(1)))
