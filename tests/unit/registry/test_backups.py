@@ -87,8 +87,10 @@ async def test_backups_continue_after_the_clock_is_set_back(schedule):
 
 
 async def test_failed_backup_deletes_nothing_and_is_reported(schedule, monkeypatch):
-    def disk_full(descriptor):
-        raise OSError(errno.ENOSPC, "No space left on device")
+    def disk_full(descriptor, fsync=os.fsync):
+        if "/backups/" in os.readlink(f"/proc/self/fd/{descriptor}"):  # the node syncs its own files meanwhile
+            raise OSError(errno.ENOSPC, "No space left on device")
+        fsync(descriptor)
 
     await schedule.step(0, 100)
     with monkeypatch.context() as patch:
