@@ -88,26 +88,31 @@ def move(
     return daemon, previous
 
 
-def left_behind(daemon: LocalDaemon, previous: str, new: str) -> dict[str, str]:
-    """Return the instances that keep a former address of this host, each with that address. Empty if that is unknown.
+def left_behind(daemon: LocalDaemon, previous: str, new: str) -> dict[str, str] | None:
+    """Return the instances that keep a former address of this host, each with that address, or ``None`` if unknown.
 
     The daemon may have noticed the change long ago, so its file counts too.
     """
     former = {previous, *own_addresses.read(daemon.layout.data_dir)} - {"", new}
-    if not former or daemon.wait(lambda: not _instances_at(daemon, former), FOLLOW_S):
+    if not former or daemon.wait(lambda: _instances_at(daemon, former) == {}, FOLLOW_S):
         return {}
     return _instances_at(daemon, former)
 
 
-def _instances_at(daemon: LocalDaemon, addresses: Collection[str]) -> dict[str, str]:
-    """Leave out mirrored instances, the nodes' own, and those of other hosts, which may have got the address since."""
+def _instances_at(daemon: LocalDaemon, addresses: Collection[str]) -> dict[str, str] | None:
+    """Return the instances with one of the addresses, or ``None`` if the read fails.
+
+    Leave out mirrored instances, the nodes' own, and those of other hosts, which may have got the address since.
+    """
     found: dict[str, str] = {}
     page: dict[str, Any] = {"next": ""}
     with daemon.client() as client, contextlib.suppress(Unreachable):
         while "next" in page:
             query = {"limit": 1000, "after": page["next"] or None, "consistency": "strong"}
             response = client.get(with_query(path("instances"), query))
-            page = response.json() if response.ok else {}
+            if not response.ok:
+                break
+            page = response.json()
             found |= {
                 "{namespace}/{service}/{id}".format_map(each): address
                 for each in page.get("instances", ())
@@ -115,7 +120,7 @@ def _instances_at(daemon: LocalDaemon, addresses: Collection[str]) -> dict[str, 
                 for address in each["addresses"]
                 if address in addresses and each.get("host", daemon.config.id) == daemon.config.id
             }
-    return found
+    return None if "next" in page else found
 
 
 def _current_address(config: Config) -> str:

@@ -291,7 +291,9 @@ def set_address(
         settings = containers.engine_settings(daemon) if old not in ("", ip) else []
         is_alone = not daemon.is_edge and len(daemon.members()) == 1
     click.echo(f"{daemon.config.id} has the address {ip}\n{summary}")
-    if left:
+    if left is None:
+        output.warn("cannot list the instances, so some may keep this host's former address: run `discovery status`")
+    elif left:
         names = ", ".join(f"{name} ({left[name]})" for name in list(left)[:10])
         names += f" and {len(left) - 10} more" if len(left) > 10 else ""
         output.warn(f"these instances still have a former address of this host, so register them again: {names}")
