@@ -122,6 +122,8 @@ class _Doubt(msgspec.Struct):
         renewed_s: when the client last tried to renew the lease.
         died_s: when the instance was reported to have stopped, unless its lease was renewed since.
         status, status_s: the last status that the instance's own client tried to set, and when that request began.
+        status_until_s: when that status stops counting, even if another cut has begun. Once there is contact, the
+            client can give another agent a newer one.
         proved: by check ID, the revision of the stored result for which a new probe was last requested.
     """
 
@@ -129,6 +131,7 @@ class _Doubt(msgspec.Struct):
     died_s: float | None = None
     status: Status = "ready"
     status_s: float = -math.inf
+    status_until_s: float = math.inf
     proved: dict[str, int] = {}
 
 
@@ -242,6 +245,8 @@ class HostRecord:
         self._is_following, self._needs_scan, self._contact_s = True, False, now
         for name in known if is_complete else [*known, *entries.candidates(store, self.agent)]:
             self._compare(store, name, now)
+        for doubt in self._doubts.values():
+            doubt.status_until_s = min(doubt.status_until_s, now + REPORT_S)
         self._was_absent = False
         self.version += 1
         return True
@@ -465,6 +470,7 @@ class HostRecord:
         """Note the status that the client of an instance in doubt tries to set, unless a later request has set one."""
         if (doubt := self._doubts[name]).status_s <= sent_s:
             doubt.status, doubt.status_s = status, sent_s
+            doubt.status_until_s = math.inf if self._contact_s is None else max(self._contact_s, sent_s) + REPORT_S
 
     def registered(self, store: Store, name: Name, at_s: float) -> None:
         """Note a registration that the registry has acknowledged. It replaces whatever the record has."""
@@ -583,7 +589,7 @@ class HostRecord:
             wait_until_s = max(contact_s + IN_FLIGHT_S, self._resumed_s + entry.ttl_ms / 1000)
         if is_alive:
             entry, doubt = replace(entry, checks=self._checks(item, now)), self._doubts.get(name, _Doubt())
-            if stored is None and entry.instance is not None and doubt.status != "ready":
+            if stored is None and entry.instance is not None and doubt.status != "ready" and now < doubt.status_until_s:
                 # If the client wanted a drain instead, it sets that again once the instance exists.
                 entry = replace(entry, instance=_with_status(entry.instance, "not_ready"))
             yield Correction("restore", name, self._history, stored.created if stored else 0, entry, item.is_inherited)
@@ -694,7 +700,6 @@ class HostRecord:
             if removal.location and is_stored:
                 found[removal.location] = None
         node_checks = self._node_checks(store, now) if self._doubts else []
-        contact_s = now if self._contact_s is None else self._contact_s
         for name, doubt in self._doubts.items():
             item = self.items[name]
             own = self._own_instance(item, node_checks, now)
@@ -702,7 +707,7 @@ class HostRecord:
                 location = entries.location_of(own.spec)
                 if doubt.died_s is not None:
                     found[location] = None
-                elif doubt.status != "ready" and now < max(contact_s, doubt.status_s) + REPORT_S:
+                elif doubt.status != "ready" and now < doubt.status_until_s:
                     found[location] = _with_status(own, doubt.status)
                 elif self._is_alive(name, item.entry, now) or (is_ahead and store.instance(*location)):
                     found[location] = own

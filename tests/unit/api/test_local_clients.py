@@ -482,6 +482,39 @@ async def test_status_from_a_cut_ends_soon_if_its_client_has_moved_to_another_ag
     assert agent.overrides == {"db": "ready"}
 
 
+@pytest.mark.parametrize("contact_s", [2, 10])
+async def test_status_from_a_cut_does_not_return_in_the_next_cut(agent: Agent, contact_s: int) -> None:
+    assert await agent.put(DB, {"address": "10.0.0.1", "ttl": 60}) == 201
+    lease = agent.registry.store.instance("default", "db", "db").lease
+    agent.cut()
+    await agent.put(f"{DB}/status?lease={lease:016x}", {"status": "not_ready"})
+    agent.heal()
+    await agent.run_for(contact_s)
+
+    agent.cut()
+    await agent.run_for(10)
+    assert agent.overrides == {"db": "ready"}
+
+    await agent.expire(lease)
+    agent.heal()
+    await agent.run_for(5)
+    assert agent.status("db") == "ready"
+
+
+async def test_status_that_is_repeated_in_the_next_cut_lasts_for_that_cut(agent: Agent) -> None:
+    lease = f"{await register_lease(agent):016x}"
+    agent.cut()
+    await agent.put(f"{DB}/status?lease={lease}", {"status": "not_ready"})
+    agent.heal()
+    await agent.run_for(2)
+
+    agent.cut()
+    await agent.put(f"{DB}/status?lease={lease}", {"status": "not_ready"})
+    await agent.run_for(30)
+
+    assert agent.overrides == {"db": "not_ready"}
+
+
 async def test_instance_that_stopped_during_a_cut_does_not_hide_its_successor(agent: Agent) -> None:
     lease = f"{await register_lease(agent):016x}"
     agent.cut()
