@@ -150,6 +150,10 @@ class Authorizer:
             call.access = reader = EdgeAccess(access.token, self._anonymous, self._hides_keys)
             reader.reads_keys = tuple(resources)
 
+    def rejects_anonymous_reads(self) -> bool:
+        """Return whether every read needs a token."""
+        return not self._anonymous.allows_any("read")
+
     def _hides_keys(self) -> bool:
         return edge_keys.are_kept_off(self._registry.store.key)
 
@@ -291,6 +295,10 @@ class EdgeAuthorizer(Authorizer):
         """Authorize the request if the cluster requires a token. Raises Unauthorized, Forbidden."""
         if self._edge.token_required:
             await super().authorize(call, endpoint)
+
+    def rejects_anonymous_reads(self) -> bool:
+        """Return whether the cluster does."""
+        return self._edge.token_required
 
     def recheck(self, access: Access) -> None:
         """Also reject a waiting request that was admitted before tokens were required. Raises Unauthorized."""

@@ -51,8 +51,12 @@ async def get(call: Call) -> web.StreamResponse:
     oldest = Counter([call.request.remote or ""] if format.downgraded else [])
     call.app.member_news.oldest_edges += oldest
     try:
-        clock_ms = str(int(call.app.watches.now() * 1000))
-        headers: dict[str, str] = {hdrs.CONTENT_TYPE: edge_frames.CONTENT_TYPE, edge_frames.CLOCK_HEADER: clock_ms}
+        is_token_required = call.app.authorizer is not None and call.app.authorizer.rejects_anonymous_reads()
+        headers: dict[str, str] = {
+            hdrs.CONTENT_TYPE: edge_frames.CONTENT_TYPE,
+            edge_frames.CLOCK_HEADER: str(int(call.app.watches.now() * 1000)),
+            edge_frames.TOKEN_REQUIRED_HEADER: "true" if is_token_required else "false",
+        }
         return await watch.stream_changes(call, topics.ANYTHING, format, since, headers)
     finally:
         call.app.member_news.oldest_edges -= oldest

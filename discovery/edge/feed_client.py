@@ -17,7 +17,7 @@ import logging
 import math
 import random
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NoReturn
 
 import aiohttp
@@ -44,7 +44,7 @@ CONNECT_TIMEOUT_S: Final = (1.5, 2.0)
 HEDGE_S: Final = 0.5  # a strong read also asks the next node after this time
 READ_TIMEOUT_S: Final = 3.0  # a node sends its state every second
 LATE_S: Final = 1.0  # a stale edge leaves a node whose frames are under way for this long
-SNAPSHOT_READ_TIMEOUT_S: Final = 30.0
+TRANSFER_TIMEOUT_S: Final = 30.0  # while a snapshot or a backlog fills a slow link
 AVOID_S: Final = 3.0  # after the followed node has failed a write, the others get the writes first for this long
 RETRY_S_MAX: Final = 1.0
 WARNING_INTERVAL_S: Final = 10.0
@@ -106,6 +106,7 @@ class FeedClient:
         self._zone = zone
         self._accept_history = accept_history
         self._refused_histories: dict[str, str] = {}  # the last one, by node URL
+        self._slow_urls: set[str] = set()  # the nodes whose feed has started, but timed out before its first state
         self._session: aiohttp.ClientSession | None = None
         self._made_contact = False
         self._following_timeout: asyncio.Timeout | None = None
@@ -219,9 +220,11 @@ class FeedClient:
     async def _requires_token(self, feed_response: aiohttp.ClientResponse) -> bool:
         """Return whether the node rejects anonymous reads. Raises FollowError if its response is inconclusive.
 
-        Once per connection is enough, because a node ends its feeds when it starts to require tokens. The edge sends a
-        request without a token to find out, because that works with every version of the node.
+        Once per connection is enough, because a node ends its feeds when it starts to require tokens. If the response
+        does not say, the edge sends a request without a token, which works with every version of the node.
         """
+        if (stated := feed_response.headers.get(edge_frames.TOKEN_REQUIRED_HEADER)) is not None:
+            return stated != "false"
         if not self._token_file:
             return feed_response.status == 401
         async with self._get({}, READ_TIMEOUT_S, CLUSTER_PATH, anonymous=True) as response:
@@ -241,26 +244,46 @@ class FeedClient:
             self._following_timeout = None
 
     async def _read_changes(self) -> bool:
+        """Open the feed and read it.
+
+        Short timeouts detect a failed node soon, but may never let a backlog pass a slow link. A feed that times out
+        before the node's first state is therefore repeated with long timeouts, until that state arrives.
+        """
         context = client_tls.context() if self.url.startswith("https:") else None
         tls = context and context.recent()
-        store, clock = self._replica.store, asyncio.get_running_loop().time
-        async with self._get({"history": store.history, "since": str(store.revision)}, READ_TIMEOUT_S) as response:
-            headers_at = clock()
+        store, is_slow = self._replica.store, self.url in self._slow_urls
+
+        def must_reconnect() -> bool:
+            has_new_trust = context is not None and context.recent() is not tls  # the node's CA may have been dropped
+            return has_new_trust or (is_slow and self.url not in self._slow_urls)
+
+        query = {"history": store.history, "since": str(store.revision)}
+        async with self._get(query, TRANSFER_TIMEOUT_S if is_slow else READ_TIMEOUT_S) as response:
             if response.status == 410:
                 return False
-            if response.status in (200, 401) and response.headers.get("X-Registry-History") == store.history:
-                self._replica.token_required = await self._requires_token(response)
-            await _check_response(response)
-            splitter, transit = frames.Splitter(), Transit()
-            if (started_ms := response.headers.get(edge_frames.CLOCK_HEADER)) is not None:
-                transit.delay_s(int(started_ms), headers_at)
-            async for data in response.content.iter_any():
-                if context and context.recent() is not tls:  # the node's CA may have been dropped
-                    return True
-                if not (bodies := splitter.push(data)):  # over a slow link, one frame of changes can take minutes
-                    self._replica.note_receiving()
-                for body in bodies:
-                    self._handle_frame(edge_frames.decode(body), transit)
+            try:
+                await self._read_frames(response, must_reconnect)
+            except TimeoutError:
+                if not self.following:
+                    self._slow_urls.add(self.url)
+                raise
+        return True
+
+    async def _read_frames(self, response: aiohttp.ClientResponse, must_reconnect: Callable[[], bool]) -> None:
+        headers_at = asyncio.get_running_loop().time()
+        if response.status in (200, 401) and response.headers.get("X-Registry-History") == self._replica.store.history:
+            self._replica.token_required = await self._requires_token(response)
+        await _check_response(response)
+        splitter, transit = frames.Splitter(), Transit()
+        if (started_ms := response.headers.get(edge_frames.CLOCK_HEADER)) is not None:
+            transit.delay_s(int(started_ms), headers_at)
+        async for data in response.content.iter_any():
+            if must_reconnect():
+                return
+            if not (bodies := splitter.push(data)):  # over a slow link, one frame of changes can take minutes
+                self._replica.note_receiving()
+            for body in bodies:
+                self._handle_frame(edge_frames.decode(body), transit)
         raise FollowError("the connection was closed")
 
     def _handle_frame(self, frame: edge_frames.Frame, transit: Transit) -> None:
@@ -295,6 +318,7 @@ class FeedClient:
         if not self.following:
             self.following = self._made_contact = True
             self._refused_histories.pop(self.url, None)
+            self._slow_urls.clear()
             self.synced.set()
             if not must_leave:
                 logger.info("following %s from revision %d", self.url, self._replica.store.revision)
@@ -321,15 +345,16 @@ class FeedClient:
 
     async def _load_snapshot(self) -> None:
         """Replace the replica's state with a snapshot from the current node."""
-        async with self._get({}, SNAPSHOT_READ_TIMEOUT_S) as response:
+        async with self._get({}, TRANSFER_TIMEOUT_S) as response:
             await _check_response(response)
             self._check_snapshot(response)
-            await self._confirm_history(response.headers["X-Registry-History"])
-            token_required = await self._requires_token(response)
             chunks = []
             async for data in response.content.iter_any():
                 chunks.append(data)
                 self._replica.note_receiving()
+        # On a slow link, these requests would time out behind the snapshot. Now they can reuse its connection.
+        await self._confirm_history(response.headers["X-Registry-History"])
+        token_required = await self._requires_token(response)
         store = await asyncio.to_thread(edge_frames.unpack, chunks)
         self.needs_snapshot = False
         self.snapshots += 1

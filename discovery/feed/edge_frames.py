@@ -37,6 +37,8 @@ STATE_TYPE: Final = "application/gzip"
 LEVEL_HEADER: Final = "X-Registry-Level"
 CLOCK_HEADER: Final = "X-Registry-Clock-Ms"
 """The node's monotonic clock at the start of a feed. With it, an edge can tell how long a frame was under way."""
+TOKEN_REQUIRED_HEADER: Final = "X-Registry-Token-Required"  # noqa: S105
+"""``true`` or ``false``: whether the server of a feed rejects anonymous reads. It is missing before release 0.9.0."""
 RECORDS_LEVEL: Final = feature_levels.SITES
 """The last feature level that added to the records that DNS needs. An edge below it drops or misreads some of them."""
 _UNCOMPRESSED_BYTES_MAX: Final = 4_096  # a smaller frame costs hardly more than its system call

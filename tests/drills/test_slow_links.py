@@ -182,6 +182,31 @@ def test_lagging_edge_resolves_its_live_service_while_it_loads_a_restored_state(
     assert as_operator(leader, "DELETE", "/v1/kv/large/?recurse").status == 200
 
 
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("missed", ["changes", "a restore"])
+def test_edge_catches_up_although_the_transfer_fills_the_queue_of_its_link(tmp_path, missed):
+    """One TLS record needs 5 s on this link, and the handshakes of a second connection would wait in its queue."""
+    with empty_site(tmp_path) as site:
+        node, edge = site["n1"], site["n4"]
+        site.start(nodes=1, edges=1)
+        # Linux's default fills queues. This machine may use BBR, which does not.
+        assert node.run("ip", "route", "add", edge.address, "dev", "eth0", "congctl", "cubic").returncode == 0
+        site.network.isolate(edge.number)
+        eventually(lambda: followed_by(site, edge) is None, WAIT_S, "the edge to notice the cut")
+        assert as_operator(node, "PUT", "/api/v1/kv/large", os.urandom(100_000)).status == 200  # 35 s on the link
+        assert as_operator(node, "PUT", f"{INSTANCES}/new", {"address": "10.0.0.7", "ttl": 600}).status == 201
+        if missed == "a restore":
+            backup = as_operator(node, "GET", "/api/v1/snapshot").body
+            assert as_operator(node, "PUT", "/api/v1/snapshot?force=true", backup).status == 200
+
+        site.network.limit_bandwidth(edge.number, "24kbit")
+        site.network.heal()
+
+        eventually(lambda: edge.query("web.default.svc.cluster.local").addresses, WAIT_S, "the new instance")
+        eventually(lambda: readiness(edge) == 200, WAIT_S, "a current edge")
+
+
 def has_unsent_data(host):
     connections = host.run(require_tool("ss", "iproute2"), "--tcp", "--numeric", "--no-header").stdout.splitlines()
     return any(int(connection.split()[2]) for connection in connections)

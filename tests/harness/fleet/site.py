@@ -160,7 +160,7 @@ class Site:
         self._stack.callback(host.kill)
         return host
 
-    def start(self) -> None:
+    def start(self, nodes: int = len(NODES), edges: int = len(EDGES)) -> None:
         """Create the cluster, and tokens for its applications and its operator."""
         first = self.hosts[0]
         output = first.agent.set_up("init", "--address", first.address)
@@ -169,10 +169,10 @@ class Site:
         application, operator = self.create_token("apps", APPLICATION_RULES), self.create_token("admin", ["operate"])
         for host in self:
             host.agent.token, host.operator_token = application, operator
-        for name in NODES[1:]:
+        for name in NODES[1:nodes]:
             self.join(self[name])
         with ThreadPoolExecutor() as pool:
-            list(pool.map(self.join, (self[name] for name in EDGES)))
+            list(pool.map(self.join, (self[name] for name in EDGES[:edges])))
 
     def join(self, host: Host) -> str:
         """Run the ``discovery join`` command that ``init`` printed. It returns when the daemon is ready."""

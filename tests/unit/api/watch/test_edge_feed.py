@@ -16,6 +16,7 @@ import pytest
 from discovery import limits
 from discovery.api.watch import edge_feed, manager
 from discovery.api.watch.pacing import Pacer
+from discovery.api.watch.watcher import Watcher
 from discovery.command import Meta, Put, PutToken, StartHistory, encode
 from discovery.edge import feed_client
 from discovery.edge.feed_client import FeedClient
@@ -377,13 +378,58 @@ async def test_edge_serves_reads_and_forwards_writes(registry, client) -> None:
 
 
 @pytest.mark.parametrize(("anonymous", "is_required"), [("none", True), ("read", False)])
-async def test_edge_with_a_token_learns_whether_reads_need_one(registry, tmp_path, anonymous, is_required) -> None:
-    text, token = tokens.generate("edges", ("read",))
-    await registry.write(PutToken(token))
-    (file := tmp_path / "token").write_text(text)
-    async with serving(registry, anonymous) as client, following(client, token_file=str(file)) as edge:
+async def test_edge_with_a_token_learns_whether_reads_need_one(registry, token_file, anonymous, is_required) -> None:
+    async with serving(registry, anonymous) as client, following(client, token_file=token_file) as edge:
         await until(lambda: edge.follower.following)
         assert edge.replica.token_required is is_required
+
+
+@pytest.fixture
+async def token_file(registry, tmp_path) -> str:
+    text, token = tokens.generate("edges", ("read",))
+    await registry.write(PutToken(token))
+    (tmp_path / "token").write_text(text)
+    return str(tmp_path / "token")
+
+
+@pytest.mark.parametrize("anonymous", ["none", "read", "register", "operate"])
+async def test_edge_resumes_with_a_single_request(registry, token_file, anonymous) -> None:
+    async with (
+        serving(registry, anonymous) as client,
+        following(client, token_file=token_file, store=copy(registry)) as edge,
+    ):
+        await until(lambda: edge.follower.following)
+        assert edge.replica.token_required is (anonymous == "none")
+        assert client.server.requests_count == 1
+
+
+@pytest.mark.parametrize("is_required", [True, False])
+async def test_edge_with_a_token_inherits_the_policy_of_another_edge(registry, token_file, is_required) -> None:
+    first = Replica("e0", FeedHub())
+    first.install(copy(registry))
+    first.token_required = is_required
+    async with serving(first, "inherit") as client, following(client, token_file=token_file) as second:
+        await until(lambda: second.follower.following)
+        assert second.replica.token_required is is_required
+
+
+async def test_edge_waits_longer_for_a_slow_feed_only_until_it_has_caught_up(registry, client, monkeypatch) -> None:
+    run, feeds = Watcher.run, []
+
+    async def run_late(watcher) -> None:
+        feeds.append(watcher)
+        await asyncio.sleep(2 * feed_client.READ_TIMEOUT_S)
+        await run(watcher)
+
+    monkeypatch.setattr(feed_client, "READ_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(feed_client, "LATE_S", 3_600)
+    monkeypatch.setattr(Watcher, "run", run_late)
+    before = copy(registry)
+    await registry.write(Put("missed", b""))
+    async with following(client, store=before) as edge:
+        await until(lambda: edge.knows("missed"))
+        count = len(feeds)
+        await until(lambda: len(feeds) > count)
 
 
 async def test_stale_node_does_not_bring_back_a_revoked_token(registry) -> None:
