@@ -149,9 +149,15 @@ class ClusterView(msgspec.Struct, frozen=True):
 
     @property
     def cut_off_edge(self) -> NodeReport | None:
-        """The edge that gave this view, if it has no contact with the cluster. It cannot know the cluster's health."""
+        """The edge that gave this view, if it has no contact with the cluster. It cannot know the cluster's health.
+
+        A lagging edge also counts if no node reports a leader, because its backlog may be blocking their responses.
+        """
+        members = {member["id"] for member in self.members}
         for node in self.reachable:
-            is_cut_off = dict(node.readiness_failures).get("leader", "").startswith(EDGE_NO_CONTACT)
+            failures = dict(node.readiness_failures)
+            is_blocked = "lag" in failures and node.id not in members and not self.has_leader
+            is_cut_off = is_blocked or failures.get("leader", "").startswith(EDGE_NO_CONTACT)
             if is_cut_off and node.id == self.cluster["node"]:
                 return node
         return None
@@ -167,7 +173,8 @@ def diagnose(view: ClusterView) -> list[Finding]:
     if edge := view.cut_off_edge:
         raised = _conditions_of(edge)
         own = [_finding(edge.id, condition) for condition in raised]
-        return own if any(condition.name == "token" for condition in raised) else [_cut_off(edge, view), *own]
+        is_explained = any(condition.name in ("token", "lag") for condition in raised)
+        return own if is_explained else [_cut_off(edge, view), *own]
     findings = [finding for rule in RULES for finding in rule(view)] if view.bootstrapped else [_not_bootstrapped(view)]
     return sorted(dict.fromkeys(findings), key=lambda finding: finding.kind != "problem")
 
@@ -208,7 +215,7 @@ def _not_bootstrapped(view: ClusterView) -> Finding:
 
 
 def _cut_off(edge: NodeReport, view: ClusterView) -> Finding:
-    what = f"has had {dict(edge.readiness_failures)['leader']}, and serves its last known state"
+    what = f"has had {dict(edge.readiness_failures).get('leader', 'a slow link')}, and serves its last known state"
     if refusing := [node.id for node in view.reachable if node.error_status == 401]:
         what += f"; {', '.join(refusing)} refuse{'s' * (len(refusing) == 1)} this host's token"
     remedy = (

@@ -260,6 +260,21 @@ def test_cut_off_edge_gets_no_advice_to_recover_the_cluster(members, report, cau
     assert summarize(view, [finding]) == "BROKEN as seen from this host, whose edge is cut off: 1 problem"
 
 
+@pytest.mark.parametrize("size", [1, 3])
+@pytest.mark.parametrize("raised", [[], [{"name": "lag", "what": "is 21 s behind", "remedy": "check its link"}]])
+def test_lagging_edge_that_reaches_no_node_gets_no_advice_to_recover_the_cluster(size, raised) -> None:
+    edge = node("w1", {"leader": None, "conditions": raised}, readiness_failures=(("lag", "this edge is 21 s behind"),))
+    names = ["n1", "n2", "n3"][:size]
+    nodes = [msgspec.structs.replace(node(name), error="timed out") for name in names]
+    view = ClusterView({**edge.cluster, "members": [member(name) for name in names]}, [*nodes, edge])
+
+    [finding] = diagnose(view)
+
+    assert finding.node == "w1"
+    assert "discovery recover" not in finding.remedy
+    assert summarize(view, [finding]).startswith("BROKEN as seen from this host")
+
+
 def test_conditions_of_nodes_and_edges_are_findings_once() -> None:
     full = {"name": "disk", "what": "cannot write: full", "remedy": REMEDIES["disk"], "kind": "problem"}
     engine = {"name": "engine", "what": "cannot reach its engine", "remedy": "start it", "kind": "problem"}
