@@ -374,6 +374,10 @@ class App:
             return callers.require_registered(call.forwarded)
         return self._callers.direct(call, self.agent)
 
+    def rejects_anonymous_reads(self) -> bool:
+        """Return whether every read needs a token."""
+        return self.authorizer is not None and self.authorizer.rejects_anonymous_reads()
+
     def recheck_token(self, call: Call) -> None:
         """Check the token again after a wait. Raises Unauthorized if it has expired or was revoked."""
         if self.authorizer is not None:

@@ -51,15 +51,15 @@ async def get(call: Call) -> web.StreamResponse:
     oldest = Counter([call.request.remote or ""] if format.downgraded else [])
     call.app.member_news.oldest_edges += oldest
     try:
-        is_token_required = call.app.authorizer is not None and call.app.authorizer.rejects_anonymous_reads()
-        headers: dict[str, str] = {
-            hdrs.CONTENT_TYPE: edge_frames.CONTENT_TYPE,
-            edge_frames.CLOCK_HEADER: str(int(call.app.watches.now() * 1000)),
-            edge_frames.TOKEN_REQUIRED_HEADER: "true" if is_token_required else "false",
-        }
-        return await watch.stream_changes(call, topics.ANYTHING, format, since, headers)
+        clock_ms = str(int(call.app.watches.now() * 1000))
+        headers: dict[str, str] = {hdrs.CONTENT_TYPE: edge_frames.CONTENT_TYPE, edge_frames.CLOCK_HEADER: clock_ms}
+        return await watch.stream_changes(call, topics.ANYTHING, format, since, headers | _policy_header(call))
     finally:
         call.app.member_news.oldest_edges -= oldest
+
+
+def _policy_header(call: Call) -> dict[str, str]:
+    return {edge_frames.TOKEN_REQUIRED_HEADER: "true" if call.app.rejects_anonymous_reads() else "false"}
 
 
 def _is_old_edge(call: Call) -> bool:
@@ -77,7 +77,7 @@ async def _send_state(call: Call) -> web.StreamResponse:
     file = files.open(call.store, _is_old_edge(call))
     try:
         headers = {**call.read_headers(file.revision), REVISION: str(file.revision), ZONE: call.app.zone}
-        response = call.app.stream(edge_frames.STATE_TYPE, headers)
+        response = call.app.stream(edge_frames.STATE_TYPE, headers | _policy_header(call))
         with aborting_on_error(call.request), contextlib.suppress(ConnectionError):
             await response.prepare(call.request)
             async for chunk in file.chunks():

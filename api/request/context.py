@@ -253,6 +253,9 @@ class Application(Protocol):
     def caller(self, call: Call) -> Caller:
         """Identify the client of a request, and the agent that it called."""
 
+    def rejects_anonymous_reads(self) -> bool:
+        """Return whether every read needs a token."""
+
     def recheck_token(self, call: Call) -> None:
         """Check the token again after a wait. Raises Unauthorized if it has expired or was revoked."""
 

@@ -14,6 +14,7 @@ import msgspec
 import pytest
 
 from discovery import limits
+from discovery.api.handlers import feed
 from discovery.api.watch import edge_feed, manager
 from discovery.api.watch.pacing import Pacer
 from discovery.api.watch.watcher import Watcher
@@ -378,7 +379,10 @@ async def test_edge_serves_reads_and_forwards_writes(registry, client) -> None:
 
 
 @pytest.mark.parametrize(("anonymous", "is_required"), [("none", True), ("read", False)])
-async def test_edge_with_a_token_learns_whether_reads_need_one(registry, token_file, anonymous, is_required) -> None:
+async def test_edge_with_a_token_asks_an_old_node_whether_reads_need_one(
+    registry, token_file, anonymous, is_required, monkeypatch
+) -> None:
+    monkeypatch.setattr(feed, "_policy_header", lambda call: {})
     async with serving(registry, anonymous) as client, following(client, token_file=token_file) as edge:
         await until(lambda: edge.follower.following)
         assert edge.replica.token_required is is_required
@@ -393,14 +397,15 @@ async def token_file(registry, tmp_path) -> str:
 
 
 @pytest.mark.parametrize("anonymous", ["none", "read", "register", "operate"])
-async def test_edge_resumes_with_a_single_request(registry, token_file, anonymous) -> None:
+@pytest.mark.parametrize("has_state", [True, False])
+async def test_edge_needs_no_extra_request_to_learn_the_policy(registry, token_file, anonymous, has_state) -> None:
     async with (
         serving(registry, anonymous) as client,
-        following(client, token_file=token_file, store=copy(registry)) as edge,
+        following(client, token_file=token_file, store=copy(registry) if has_state else None) as edge,
     ):
         await until(lambda: edge.follower.following)
         assert edge.replica.token_required is (anonymous == "none")
-        assert client.server.requests_count == 1
+        assert client.server.requests_count == (1 if has_state else 2)
 
 
 @pytest.mark.parametrize("is_required", [True, False])
