@@ -25,7 +25,7 @@ from discovery.conditions import Condition
 from discovery.errors import ConfigError, OutcomeUnknown
 from discovery.raft.storage.data_dir import DirectoryInUse
 from discovery.supervisor.launch import NodeSettings
-from discovery.system import file_changes, log
+from discovery.system import file_changes, log, syscalls
 from discovery.system.file_changes import ChangeDetector
 
 SEND_TIMEOUT_S: Final = 1.0
@@ -214,6 +214,7 @@ def run_supervised(
     parser = argparse.ArgumentParser(prog=f"discovery.{name}", description=f"Internal: the {name} process.")
     parser.add_argument("--settings", required=True, help="JSON, see discovery/supervisor/launch.py")
     settings = msgspec.json.decode(parser.parse_args(arguments).settings, type=NodeSettings)
+    syscalls.share_one_heap()
     log.setup(settings.config.log.format, settings.config.log.level, process=name)
     control = Control(socket.socket(fileno=settings.control_fd))
     try:

@@ -13,6 +13,7 @@ import signal
 from typing import Final
 
 _MFD_CLOEXEC: Final = 1  # linux/memfd.h
+_M_ARENA_MAX: Final = -8  # malloc.h
 # glibc has wrappers for these only since 2.36. The numbers are the same on all architectures except Alpha and MIPS.
 _SYS_PIDFD_SEND_SIGNAL: Final = 424
 _SYS_PIDFD_OPEN: Final = 434
@@ -49,6 +50,16 @@ def release_free_memory() -> None:
     """Return the free pages of the C heap to the kernel (malloc_trim(3)). Only glibc needs and has this function."""
     with contextlib.suppress(OSError):
         _call("malloc_trim", 0)
+
+
+def share_one_heap() -> None:
+    """Make the threads that start from now on use the main C heap (mallopt(3)). Only glibc needs this.
+
+    A heap of its own would keep the largest buffers that a thread ever freed, such as those of a snapshot. It would
+    gain little, because Python runs one thread at a time.
+    """
+    with contextlib.suppress(OSError):
+        _call("mallopt", _M_ARENA_MAX, 1)
 
 
 def _call(name: str, *arguments: int | bytes) -> int:

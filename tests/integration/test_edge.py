@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 import socket
@@ -121,6 +122,15 @@ def test_backup_and_restore_through_an_edge(edge: Edge) -> None:
     eventually(lambda: edge.request("GET", "kv/a").body == value, what="the restored key")
     assert edge.request("GET", "cluster").json()["history"] != history
     eventually(lambda: edge.request("PUT", "/v1/agent/service/register", {"Name": "restored"}).status == 200)
+
+
+def test_threads_have_no_heaps_of_their_own(node: Node, edge: Edge) -> None:
+    """glibc reserves an aligned block of 64 MiB for such a heap, of which only the start is accessible."""
+    heap = re.compile(r"^\w+[048c]000000-(\w+) rw-p .*\n\1-\w+[048c]000000 ---p", re.MULTILINE)
+    for host in (edge, node):
+        process = Path(f"/proc/{host.node_process()}")
+        assert len(list((process / "task").iterdir())) > 1
+        assert heap.findall((process / "maps").read_text()) == []
 
 
 def test_edge_keeps_answering_during_upgrade_and_reload(node: Node, edge: Edge) -> None:
