@@ -177,6 +177,7 @@ class StateFile:
             if snapshot is not None:
                 await asyncio.to_thread(_save, self._path, edge_frames.pack(snapshot))
                 self._saved, self._saved_level = version, feature_levels.supported()
+                syscalls.release_free_memory()  # the buffers that encoded the state
             os.utime(self._path, (current_at, current_at))
             self._path.chmod(0o600)
             self._legacy_path.unlink(missing_ok=True)
