@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from ipaddress import ip_address
-from typing import Final, cast, get_args
+from typing import Final, get_args
 
 from multidict import istr
 
@@ -37,7 +37,8 @@ HOPS: Final = istr("X-Registry-Hops")
 """A random ID of each edge that the request has passed, separated by commas."""
 
 NETWORKS_TTL_S: Final = 1.0
-_PLACES: Final = frozenset(get_args(ClientPlace))
+# Stored checks need these very objects, because msgspec omits a default string only if it is the same object.
+_PLACES: Final[dict[str, ClientPlace]] = {place: place for place in get_args(ClientPlace)}
 
 
 class Callers:
@@ -94,7 +95,7 @@ def described_client(call: Call) -> tuple[str, ClientPlace]:
         place = ""
     if place not in _PLACES:
         raise BadRequest(f"{CLIENT} must be an IP address followed by host, container or remote")
-    return address, cast(ClientPlace, place)
+    return address, _PLACES[place]
 
 
 async def is_from_edge(call: Call, authorizer: Authorizer | None) -> bool:

@@ -162,6 +162,17 @@ async def test_repeated_registrations_write_nothing(hosts: Any, registry: Any) -
     assert registry.index == index
 
 
+async def test_remote_client_of_an_edge_writes_nothing_by_registering_again_after_a_report(hosts, registry):
+    client = remote(hosts, "h3")
+    await add_checked(client)
+    assert await put(client, "agent/check/warn/service:web") == 200
+    index = registry.index
+
+    await add_checked(client)
+
+    assert registry.index == index
+
+
 async def test_many_hosts_register_and_remove_one_id_without_conflicts(hosts: Any, registry: Any) -> None:
     clients = [hosts.n1.via(f"e{number}") for number in range(40)]
     for number in range(len(clients)):
