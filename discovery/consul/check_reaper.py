@@ -3,6 +3,7 @@
 Every node runs a reaper, but only the leader's acts. It scans all checks when the node becomes leader, and then follows
 the applied changes. Each write is guarded by the revisions that it was decided on, so a concurrent check report wins.
 The leader measures how long a check has been critical: an election can lengthen that time but never shortens it.
+As in Consul, the time starts over when a client registers the check again.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ class CheckReaper(LeaderLoop):
         self._clock = clock
         # keys of checks and services to process; True also reconciles the check's instances
         self._due: dict[str, bool] = {}
-        # check key -> (create revision, time when it was first seen critical, seconds until deregistration)
+        # check key -> (revision, time when that revision was first seen critical, seconds until deregistration)
         self._critical: dict[str, tuple[int, float, float]] = {}
         self._level = registry.level  # the feature level at the last scan
         self._agents = FailedAgents()
@@ -212,10 +213,14 @@ class CheckReaper(LeaderLoop):
         if check is None or check.status != "critical" or not check.deregister_after_ms or not check.label:
             self._critical.pop(key, None)
             return
-        create, since, _ = self._critical.get(key, (0, 0.0, 0.0))
-        if create != check.create:
+        revision, since, _ = self._critical.get(key, (0, 0.0, 0.0))
+        if revision != self._revision(check):
             since = self._clock()
-        self._critical[key] = (check.create, since, check.deregister_after_ms / 1000)
+        self._critical[key] = (self._revision(check), since, check.deregister_after_ms / 1000)
+
+    def _revision(self, check: CheckRecord) -> int:
+        """Return the revision from which a critical check is timed. A removal that is not atomic rewrites the check."""
+        return check.modify if self._registry.level >= feature_levels.ATOMIC else check.create
 
     async def _remove_agent(self, name: str) -> None:
         try:
@@ -233,6 +238,8 @@ class CheckReaper(LeaderLoop):
         return [key for key, (_, since, after_s) in self._critical.items() if now - since >= after_s]
 
     async def _remove(self, key: str) -> None:
+        if key in self._due:
+            return  # the queued change may restart the time
         check = self._reader().check_at(key)
         if check is None or check.status != "critical":
             self._critical.pop(key, None)

@@ -606,7 +606,11 @@ class CatalogPlan:
         elif not self._store_outputs:
             check = replace(check, notes="")
         if old is not None and keep_status and (check.kind != "script" or check.agent):
-            current = self._view.current(replace(old, output=self._output(old)) if redefined else old)
+            is_reapable = check.deregister_after_ms > 0 and not check.file_agent
+            is_rewritten = redefined or (is_reapable and old.status == "critical")
+            current = self._view.current(replace(old, output=self._output(old)) if is_rewritten else old)
+            if is_rewritten:  # a new revision restarts the reaper's time, so a restarted client has all of it to pass
+                self.plan.delete(key_of(check))
             check = replace(check, status=current.status, output=current.output)
         elif old is not None and not self._store_outputs:
             check = replace(check, output="")

@@ -166,6 +166,64 @@ async def test_acknowledged_pass_prevents_concurrent_deregistration(
     assert (await client.request("PUT", PASS)).status == expected
 
 
+@pytest.mark.parametrize("level", [LEVEL], indirect=True)
+async def test_registering_again_restarts_the_time_until_deregistration(client, reaper, now):
+    await add_checked(client, DeregisterCriticalServiceAfter="5s")
+    assert await reaper.try_work()
+    now[0] += 4
+
+    await add_checked(client, DeregisterCriticalServiceAfter="5s")
+    assert await reaper.try_work()
+
+    now[0] += 4
+    assert await reaper.try_work()
+    assert await checks(client) == {"c": "critical"}
+    now[0] += 1
+    assert await reaper.try_work()
+    assert await checks(client) == {}
+
+
+@pytest.mark.parametrize("level", [LEVEL], indirect=True)
+@pytest.mark.parametrize("is_busy", [False, True], ids=["during the removal", "during other work"])
+async def test_acknowledged_registration_prevents_concurrent_deregistration(client, registry, reaper, now, is_busy):
+    await add_checked(client, DeregisterCriticalServiceAfter="5s")
+    await add_checked(client, "web-2", "other", Status="passing")
+    assert await reaper.try_work()
+    now[0] += 5
+    if is_busy:
+        expire(registry)
+
+    interrupt(registry, Batch, lambda: add_checked(client, DeregisterCriticalServiceAfter="5s"))
+    assert await reaper.try_work()
+    assert await reaper.try_work()
+
+    assert "c" in await checks(client)
+
+
+@pytest.mark.parametrize("level", [LEVEL], indirect=True)
+@pytest.mark.parametrize(("reports", "is_kept"), [(["pass", "fail"], True), (["fail", "fail"], False)])
+async def test_only_a_report_that_passes_restarts_the_time_until_deregistration(client, reaper, now, reports, is_kept):
+    await add_checked(client, DeregisterCriticalServiceAfter="5s")
+    assert await reaper.try_work()
+    now[0] += 5
+
+    for number, verb in enumerate(reports):
+        await client.request("PUT", f"/v1/agent/check/{verb}/c?note={number}")
+    assert await reaper.try_work()
+
+    assert ("c" in await checks(client)) == is_kept
+
+
+@pytest.mark.parametrize("options", [{}, {"Status": "passing", "DeregisterCriticalServiceAfter": "5s"}])
+async def test_registering_again_writes_nothing_unless_a_deregistration_is_ahead(client, registry, options):
+    await add_checked(client, **options)
+    revision = registry.store.revision
+
+    await add_checked(client, **options)
+
+    assert registry.store.revision == revision
+
+
 DRAINED = {"status": "draining"}
 
 
