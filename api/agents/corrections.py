@@ -297,7 +297,7 @@ def _placed(check: CheckRecord, node: str, service: ServiceRecord | None, agent:
     """Return a check as part of the agent's service or node. One that an agent runs is critical until it passes."""
     if check.kind == consul_records.LIVENESS:
         codec.reject("entry", "must not contain the agent's liveness check")
-    check = replace(check, node=node, label="", instance=node, service_id="", lease=0, create=1, modify=1)
+    check = replace(check, node=node, label="", instance=node, service_id="", lease=0, restarts=0, create=1, modify=1)
     if service is not None:
         check = replace(check, label=service.label, service_id=service.id)
     if check.origin:

@@ -827,7 +827,9 @@ def _supersedes(entry: Entry, stored: Entry, store: Store) -> bool:
 
 def _definition(entry: Entry) -> object:
     """Return an entry without its revisions and the results of its checks."""
-    checks = [replace(check, status="critical", output="", lease=0, create=1, modify=1) for check in entry.checks]
+    checks = [
+        replace(check, status="critical", output="", lease=0, restarts=0, create=1, modify=1) for check in entry.checks
+    ]
     if entry.instance is None:
         return checks
     spec = entry.instance.spec

@@ -68,8 +68,8 @@ class CheckReaper(LeaderLoop):
         self._clock = clock
         # keys of checks and services to process; True also reconciles the check's instances
         self._due: dict[str, bool] = {}
-        # check key -> (revision, time when that revision was first seen critical, seconds until deregistration)
-        self._critical: dict[str, tuple[int, float, float]] = {}
+        # check key -> ((create revision, restarts), time when it was first seen critical, seconds until deregistration)
+        self._critical: dict[str, tuple[tuple[int, int], float, float]] = {}
         self._level = registry.level  # the feature level at the last scan
         self._agents = FailedAgents()
         self._agents.load(registry.store, clock())
@@ -213,14 +213,11 @@ class CheckReaper(LeaderLoop):
         if check is None or check.status != "critical" or not check.deregister_after_ms or not check.label:
             self._critical.pop(key, None)
             return
-        revision, since, _ = self._critical.get(key, (0, 0.0, 0.0))
-        if revision != self._revision(check):
+        registration = check.create, check.restarts
+        timed, since, _ = self._critical.get(key, (None, 0.0, 0.0))
+        if timed != registration:
             since = self._clock()
-        self._critical[key] = (self._revision(check), since, check.deregister_after_ms / 1000)
-
-    def _revision(self, check: CheckRecord) -> int:
-        """Return the revision from which a critical check is timed. A removal that is not atomic rewrites the check."""
-        return check.modify if self._registry.level >= feature_levels.ATOMIC else check.create
+        self._critical[key] = (registration, since, check.deregister_after_ms / 1000)
 
     async def _remove_agent(self, name: str) -> None:
         try:

@@ -606,12 +606,10 @@ class CatalogPlan:
         elif not self._store_outputs:
             check = replace(check, notes="")
         if old is not None and keep_status and (check.kind != "script" or check.agent):
-            is_reapable = check.deregister_after_ms > 0 and not check.file_agent
-            is_rewritten = redefined or (is_reapable and old.status == "critical")
-            current = self._view.current(replace(old, output=self._output(old)) if is_rewritten else old)
-            if is_rewritten:  # a new revision restarts the reaper's time, so a restarted client has all of it to pass
-                self.plan.delete(key_of(check))
-            check = replace(check, status=current.status, output=current.output)
+            # A client that registers again may have restarted, and needs time to pass. A service file shows no restart.
+            restarts = old.status == "critical" and check.deregister_after_ms > 0 and not check.file_agent
+            current = self._view.current(replace(old, output=self._output(old)) if redefined or restarts else old)
+            check = replace(check, status=current.status, output=current.output, restarts=old.restarts + int(restarts))
         elif old is not None and not self._store_outputs:
             check = replace(check, output="")
         self._write_check(self._leased(check, old))
@@ -804,7 +802,7 @@ def _id_key(check: CheckRecord) -> str:
 
 
 def _definition(check: CheckRecord) -> bytes:
-    return _encoded(replace(check, status="critical", output="", lease=0))
+    return _encoded(replace(check, status="critical", output="", lease=0, restarts=0))
 
 
 def _encoded(check: CheckRecord) -> bytes:

@@ -117,6 +117,7 @@ class CheckRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         locality: where the client that registered the check runs, relative to the agent that it called.
         origin: the host of that client; empty if the check was not registered in agent scope.
         file_agent: the agent whose files define the check; empty if a client registered it.
+        restarts: how often a registration has restarted ``deregister_after_ms``. The reaper watches it for changes.
     """
 
     node: str
@@ -138,6 +139,7 @@ class CheckRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     locality: ClientPlace = "remote"
     origin: str = ""
     file_agent: str = ""
+    restarts: int = 0
     create: int = 1
     modify: int = 1
 

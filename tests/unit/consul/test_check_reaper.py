@@ -13,6 +13,7 @@ import pytest
 from discovery import errors, feature_levels
 from discovery.command import Batch, Deregister, Evict, Register, SetStatus, Txn
 from discovery.consul.check_reaper import BATCH_SIZE, CheckReaper
+from discovery.consul.writer import CatalogWriter
 from discovery.feature_levels import ATOMIC, LEVEL
 from discovery.registry import write_locks
 from discovery.reserved_keys import consul_names
@@ -166,7 +167,6 @@ async def test_acknowledged_pass_prevents_concurrent_deregistration(
     assert (await client.request("PUT", PASS)).status == expected
 
 
-@pytest.mark.parametrize("level", [LEVEL], indirect=True)
 async def test_registering_again_restarts_the_time_until_deregistration(client, reaper, now):
     await add_checked(client, DeregisterCriticalServiceAfter="5s")
     assert await reaper.try_work()
@@ -200,18 +200,29 @@ async def test_acknowledged_registration_prevents_concurrent_deregistration(clie
     assert "c" in await checks(client)
 
 
-@pytest.mark.parametrize("level", [LEVEL], indirect=True)
-@pytest.mark.parametrize(("reports", "is_kept"), [(["pass", "fail"], True), (["fail", "fail"], False)])
-async def test_only_a_report_that_passes_restarts_the_time_until_deregistration(client, reaper, now, reports, is_kept):
+async def test_failure_that_an_agent_delivers_late_does_not_postpone_deregistration(client, registry, reaper, now):
     await add_checked(client, DeregisterCriticalServiceAfter="5s")
     assert await reaper.try_work()
     now[0] += 5
 
-    for number, verb in enumerate(reports):
-        await client.request("PUT", f"/v1/agent/check/{verb}/c?note={number}")
+    def deliver(catalog):
+        catalog.replay(catalog.check(consul_names.CLUSTER_NODE, "c"), "critical", "still down")
+
+    await CatalogWriter(registry, "test").run(deliver)
     assert await reaper.try_work()
 
-    assert ("c" in await checks(client)) == is_kept
+    assert await checks(client) == {}
+
+
+async def test_registering_again_writes_nothing_once_the_check_passes(client, registry):
+    await add_checked(client, DeregisterCriticalServiceAfter="5s")
+    await add_checked(client, DeregisterCriticalServiceAfter="5s")
+    await client.request("PUT", PASS)
+    revision = registry.store.revision
+
+    await add_checked(client, DeregisterCriticalServiceAfter="5s")
+
+    assert registry.store.revision == revision
 
 
 @pytest.mark.parametrize("options", [{}, {"Status": "passing", "DeregisterCriticalServiceAfter": "5s"}])
