@@ -170,6 +170,8 @@ class ClusterView(msgspec.Struct, frozen=True):
 
 def diagnose(view: ClusterView) -> list[Finding]:
     """Return all findings, problems first."""
+    if not view.reachable:
+        return [_no_reports(view.nodes[0])]
     if edge := view.cut_off_edge:
         raised = _conditions_of(edge)
         own = [_finding(edge.id, condition) for condition in raised]
@@ -184,7 +186,7 @@ def summarize(view: ClusterView, findings: Sequence[Finding]) -> str:
     problems = [finding for finding in findings if finding.kind == "problem"]
     if not problems:
         return "healthy" + (f", with {_plural(len(findings), 'piece')} of advice" if findings else "")
-    if not view.bootstrapped:
+    if view.reachable and not view.bootstrapped:
         return "not bootstrapped yet"
     if view.has_leader:
         state = "running, but needs attention"
@@ -197,6 +199,12 @@ def summarize(view: ClusterView, findings: Sequence[Finding]) -> str:
 
 def _plural(number: int, noun: str) -> str:
     return f"{number} {noun}{'' if number == 1 else 's'}"
+
+
+def _no_reports(node: NodeReport) -> Finding:
+    what = f"cannot be checked from this host, because no node sent its report ({node.id}: {node.error})"
+    remedy = "run `discovery status` on a node. This host's link may be slow, or full while its edge catches up"
+    return Finding("problem", "", what, remedy)
 
 
 def _not_bootstrapped(view: ClusterView) -> Finding:

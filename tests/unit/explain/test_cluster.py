@@ -275,6 +275,17 @@ def test_lagging_edge_that_reaches_no_node_gets_no_advice_to_recover_the_cluster
     assert summarize(view, [finding]).startswith("BROKEN as seen from this host")
 
 
+def test_cluster_whose_nodes_all_time_out_after_the_first_response_is_not_diagnosed() -> None:
+    nodes = [NodeReport(name, error="timed out") for name in ("n1", "n2", "n3")]
+    view = ClusterView(view_with().cluster, nodes)
+
+    [finding] = diagnose(view)
+
+    assert finding.what == "cannot be checked from this host, because no node sent its report (n1: timed out)"
+    assert "`discovery status` on a node" in finding.remedy
+    assert summarize(view, [finding]) == "BROKEN as seen from this host, which cannot reach most nodes: 1 problem"
+
+
 def test_conditions_of_nodes_and_edges_are_findings_once() -> None:
     full = {"name": "disk", "what": "cannot write: full", "remedy": REMEDIES["disk"], "kind": "problem"}
     engine = {"name": "engine", "what": "cannot reach its engine", "remedy": "start it", "kind": "problem"}
