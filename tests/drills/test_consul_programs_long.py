@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 SPRING_PORT = 8080
 SPRING_START_S = 300
-REFRESH_S_MAX = 3
+REFRESH_S_MAX = 30  # Spring's blocking query ends by itself after 55 s, so a sooner refresh shows that it was woken
 TEMPLATE = """\
 {{ with node }}self {{ .Node.Node }} {{ .Node.Address }}{{ range .Services }} {{ .ID }}{{ end }}{{ end }}
 nodes{{ range nodes }} {{ .Node }}={{ .Address }}{{ end }}
