@@ -146,7 +146,8 @@ class StateFile:
             self._outdated_store = store
         else:
             self._saved, self._saved_level = _version(store), metadata.level
-        replica.install(store, age_s, is_complete=not self.is_legacy)
+        # Only a node can confirm that the state is current: the clock may have been set back, or the file copied.
+        replica.install(store, max(age_s, limits.STALE_AFTER_S), is_complete=not self.is_legacy)
         logger.info("loaded the saved state at revision %d, last synced %.0f s ago", store.revision, age_s)
 
     def _load_metadata(self) -> Metadata:

@@ -50,6 +50,18 @@ async def test_saved_state_is_loaded_with_its_age(config: Config) -> None:
     assert after.stale
 
 
+@pytest.mark.parametrize("ahead_s", [0, 7200], ids=["copied without its time", "clock set back"])
+async def test_saved_state_is_stale_even_if_its_file_looks_new(config: Config, ahead_s: int) -> None:
+    await saved(config, 90.0)
+    modified_at = time.time() + ahead_s
+    os.utime(Path(config.data_dir) / STATE_FILE, (modified_at, modified_at))
+    edge = replica()
+
+    await StateFile(config).load(edge)
+
+    assert edge.stale
+
+
 async def test_unchanged_state_updates_only_the_timestamp(config: Config) -> None:
     edge = await saved(config)
     state_file, file = StateFile(config), Path(config.data_dir) / STATE_FILE
