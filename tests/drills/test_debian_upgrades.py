@@ -12,7 +12,7 @@ import pytest
 
 from harness.cluster.container_site import TIMEOUT_S, Site, no_container_lost
 from harness.cluster.debian_hosts import ENGINES, Host, code_blocks, debian_hosts
-from harness.cluster.releases import RELEASES
+from harness.cluster.releases import EARLIER_RELEASES
 from harness.cluster.setup_hosts import join_commands
 from harness.waiting import eventually
 
@@ -141,7 +141,7 @@ def upgrade(host: Host) -> None:
     eventually(lambda: host.output(status), TIMEOUT_S, f"a healthy cluster after the upgrade of {host.name}")
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", EARLIER_RELEASES)
 def test_cluster_with_containers_upgrades_without_a_failed_lookup(tmp_path: Path, release: str) -> None:
     with debian_hosts(tmp_path, ["n1", "n2", "n3", "worker"], [ENGINES]) as hosts:
         site = Site("docker", hosts)

@@ -11,7 +11,7 @@ from discovery.api.watch.pacing import WRITES_PER_S
 from harness.bench.agent_fleet import measure_changes, running_fleet
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import Cluster
-from harness.cluster.releases import RELEASES, running_from, source_of
+from harness.cluster.releases import EARLIER_RELEASES, running_from, source_of
 from harness.waiting import eventually
 
 EDGES, CHANGES_PER_S, SECONDS, TTL_S = 150, 150, 4, 10
@@ -22,7 +22,7 @@ def test_every_edge_gets_every_revision_while_the_feeds_are_paced(cluster: Clust
     assert EDGES / len(cluster.nodes) * CHANGES_PER_S > WRITES_PER_S
     with ExitStack() as stack:
         edges = [stack.enter_context(running_edge(tmp_path, cluster.urls))]
-        for number, release in enumerate(RELEASES):
+        for number, release in enumerate(EARLIER_RELEASES):
             prefix = running_from(source_of(release))
             edges.append(stack.enter_context(running_edge(tmp_path, cluster.urls, f"old{number}", prefix=prefix)))
         fleet = stack.enter_context(running_fleet(cluster, EDGES))

@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from discovery import __version__
 from harness.cluster.build import cache
 from harness.cluster.nodes import Node
 from harness.cluster.requirements import PIP_PROGRAM, require
@@ -21,6 +22,8 @@ RELEASES: Final = {
     "0.7.0": "bfb8c97817afe9aeb379fe0e3de3995dd2006d99",
     "0.8.0": "432e9e083fdcb9c4355360d20b719902f9ec4eb7",
 }
+EARLIER_RELEASES: Final = [version for version in RELEASES if version != __version__]
+"""The releases from which tests upgrade. They tell an upgraded host by its version, so this tree's own is left out."""
 RELEASED_LIBRARY: Final = Path(sys.prefix, "released", "pysyncobj")
 """The PySyncObj from ``requirements/released.txt``."""
 NEED_RELEASED_LIBRARY: Final = {"0.1.0", "0.7.0"}
