@@ -46,8 +46,11 @@ def _find(*locations: str) -> Any:
 
 
 def routes() -> Iterator[Entry]:
-    """Yield each method of each route of both APIs, with the query parameters of the native ones."""
-    for route in (*_find("discovery.api.routes:ROUTES"), *_find("discovery.api.consul.routes:ROUTES")):
+    """Yield each method of each route of all APIs, with the query parameters of the native ones."""
+    modules = ["routes", "consul.routes"]
+    if discovery.__version__ not in EARLY_RELEASES:
+        modules += ["eureka.routes", "login.consul"]
+    for route in (route for module in modules for route in _find(f"discovery.api.{module}:ROUTES")):
         for method, endpoint in route.methods.items():
             yield f"route {method} {_anonymous(route.pattern)}", sorted(endpoint.query)
 

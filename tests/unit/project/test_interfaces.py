@@ -95,6 +95,11 @@ def test_next_release_freezes_only_python_names_of_the_client():
     assert modules == {"python discovery.client"}
 
 
+@pytest.mark.parametrize("route", ["GET /api/v1/audit", "GET /v1/agent/self", "POST /v1/acl/login", "GET /eureka/apps"])
+def test_next_release_freezes_the_routes_of_every_api(route):
+    assert f"route {route}" in dict(interfaces.routes())
+
+
 def test_contributing_page_lists_the_commit_of_each_release():
     rows = re.findall(r"^\| ([\d.]+) \| `(\w+)` \|", text_of(ROOT / "CONTRIBUTING.md"), re.M)
     assert dict(rows) == RELEASES
