@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from harness.cluster.requirements import require_client
+from harness.cluster.setup_hosts import join_commands, machines
 from harness.consul.deployment import deployment
 from harness.waiting import eventually
 
@@ -194,3 +195,17 @@ def test_edge_reads_and_writes_while_its_node_fails(site, fault) -> None:
         assert edge.request("GET", f"{key}?raw").body == b"new"
         assert write.result().status == 200 or b"silent or without a leader" in write.result().body
         assert edge.call("PUT", key, b"newer") is True
+
+
+@pytest.mark.long
+def test_status_at_an_edge_reports_a_cut_that_has_just_begun(tmp_path):
+    with machines(tmp_path, ["n1", "w1"]) as (node, edge):
+        _, join_edge = join_commands(node.output("discovery init"))
+        edge.output(join_edge)
+        eventually(lambda: edge.output("discovery status"), WAIT_S, "a healthy cluster")
+
+        edge.network.cut([(node.number, edge.number), (edge.number, node.number)])
+        status = edge.shell("discovery status")
+
+        assert "w1 has had no contact" in status.stdout, status.stdout + status.stderr
+        assert status.returncode == 1

@@ -77,16 +77,17 @@ def _collect_view(cluster: Mapping[str, Any], server: str, token: str, timeout_s
 
 def _probe_members(cluster: Mapping[str, Any], server: str, token: str, timeout_s: float) -> list[NodeReport]:
     """Probe all members. The node that responded first, possibly an edge, is probed at the URL known to work."""
-    members = list(cluster["members"])
-    if cluster["node"] not in [member["id"] for member in members]:
-        members.append({"id": cluster["node"]})
 
     def probe(member: Mapping[str, Any]) -> NodeReport:
         url = server if member["id"] == cluster["node"] else member.get("http") or ""
         return _probe_node(str(member["id"]), url, token, timeout_s)
 
     with ThreadPoolExecutor(limits.PEERS_MAX) as threads:
-        return list(threads.map(probe, members))
+        reports = list(threads.map(probe, cluster["members"]))
+    if cluster["node"] not in [report.id for report in reports]:
+        # An edge comes last: if the members have timed out because of a new cut, it has noticed the cut by now.
+        reports.append(probe({"id": cluster["node"]}))
+    return reports
 
 
 def _probe_node(id: str, url: str, token: str, timeout_s: float) -> NodeReport:
