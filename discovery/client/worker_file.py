@@ -117,7 +117,7 @@ class WorkerFile:
                 self.write(Record())
         self._is_present = self._lock(_PRESENT, fcntl.LOCK_SH)
         with contextlib.suppress(OSError):  # only Linux tells the start of a process
-            if self._fd is not None and self.server:
+            if self._fd is not None and self.server and self._is_present:
                 os.pwrite(self._fd, _START.pack(max(self._youngest_start_s(), _started_s("self"))), _RECORD_BYTES)
         return self._is_present
 

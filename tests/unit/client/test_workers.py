@@ -306,6 +306,23 @@ def test_last_worker_leaves_the_instance_to_a_known_successor(host: Server, drai
     assert host.status is None
 
 
+def test_successor_that_waits_to_join_is_still_expected(host: Server, monkeypatch) -> None:
+    """Under ``gunicorn --user``, the only sign of a reload is a worker that is younger than all that have joined."""
+    starts = [100.0]
+    monkeypatch.setattr(worker_file, "_started_s", lambda _: starts[-1])
+    monkeypatch.setattr(worker_file, "will_replace_worker", lambda _, youngest_s: starts[-1] > youngest_s)
+    worker = host.start(drain_s=1)
+    host.run(1)
+
+    starts.append(200.0)
+    host.stop(worker)
+    host.run(0.1)
+    host.start(drain_s=1)
+    host.run(4)
+
+    assert host.statuses == {"ready"}
+
+
 def test_workers_yield_to_another_client_until_it_is_gone(host: Server) -> None:
     workers = [host.start(), host.start()]
     host.run(1)
