@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import gc
 import itertools
 import json
 import os
@@ -71,6 +72,15 @@ def populated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
             assert set(pool.map(register, range(INSTANCES))) == {200, 201}
         assert leader.request("POST", "/v1/query", {"Name": "big", "Service": {"Service": "big"}}).status == 200
         yield cluster
+
+
+@pytest.fixture(autouse=True)
+def no_garbage_collection() -> Iterator[None]:
+    """Collect only after a storm. The xDS clients leave so many cycles that the heartbeats would pause for a TTL."""
+    gc.disable()
+    yield
+    gc.enable()
+    gc.collect()
 
 
 async def accepted_head(reader: asyncio.StreamReader, counts: ReadCounts) -> bytes | None:
