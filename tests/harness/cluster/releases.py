@@ -21,6 +21,7 @@ RELEASES: Final = {
     "0.1.0": "54fe0b124b16964212045399cfd2209a837bd27c",
     "0.7.0": "bfb8c97817afe9aeb379fe0e3de3995dd2006d99",
     "0.8.0": "432e9e083fdcb9c4355360d20b719902f9ec4eb7",
+    "0.9.0": "e4b065cfe820fe5953abe3772e98363d9e806f2c",
 }
 EARLIER_RELEASES: Final = [version for version in RELEASES if version != __version__]
 """The releases from which tests upgrade. They tell an upgraded host by its version, so this tree's own is left out."""
