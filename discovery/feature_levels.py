@@ -5,8 +5,8 @@ Each node announces the highest level that it supports. The level *in force* is 
 announced a higher one, and it never decreases. Every new or changed command, log entry, peer message or snapshot
 section gets a level and is used only when that level is in force (docs/decisions/011-feature-levels.md).
 
-Release 0.1.0 supports level 6, 0.7.0 level 11, and 0.8.0 level 12. The levels between the releases occur only in stored
-data.
+Release 0.1.0 supports level 6, 0.7.0 level 11, 0.8.0 level 12, and 0.9.0 level 13. The levels between the releases
+occur only in stored data.
 """
 
 from __future__ import annotations
@@ -86,7 +86,9 @@ CONDITIONAL_STATUS: Final = 13
 """A change of an instance's status can depend on its revision."""
 COMPRESSION: Final = 13
 """An edge can decode compressed frames in its feed."""
-LEVEL: Final = 13
+ROUTES: Final = 14
+"""Agents report their hosts' container networks, and containers the other addresses at which callers reach them."""
+LEVEL: Final = 14
 """The highest level that this version supports."""
 
 _VARIABLE: Final = "DISCOVERY_TESTING_LEVEL"
