@@ -18,6 +18,7 @@
     discovery.address=10.0.0.7       comma-separated addresses that replace the detected ones; or "host" (the
                                      host's address); or "published" (the host's address and published ports)
     discovery.health=ignore          the health check does not affect readiness  [require]
+    discovery.overlay=false          keep the container out of the overlay  [true]
 
 :mod:`discovery.containers.model.services` splits the labels of a container with several services.
 
@@ -68,6 +69,8 @@ class ServiceSpec:
         host, locality: where the container runs, or ``None`` to inherit it.
         require_healthy: whether the instance is ready only while the health check passes.
         checks: the container ports that the container tracker probes, each with a check that has no target yet.
+        overlay: whether the container may get a cluster address.
+        has_labeled_ports: whether ``ports`` comes from port labels, rather than from exposed or published ports.
     """
 
     service: str
@@ -88,6 +91,8 @@ class ServiceSpec:
     host: str | None = None
     locality: str | None = None
     checks: tuple[tuple[Port, Check], ...] = ()
+    overlay: bool = True
+    has_labeled_ports: bool = False
 
     @property
     def overrides_address(self) -> bool:
@@ -194,6 +199,7 @@ _PARSERS: Final[Mapping[str, tuple[str, Callable[[str], Any]]]] = {  # label suf
     "network": ("network", str),
     "address": ("addresses", _addresses),
     "health": ("require_healthy", _health),
+    "overlay": ("overlay", inputs.boolean),
 }
 
 
@@ -209,7 +215,8 @@ def parse_service(labels: Mapping[str, str]) -> ServiceSpec | None:
     for label in sorted(label for label in labels if label.startswith(PREFIX)):
         _parse_label(state, label, labels[label])
     if not state.errors:
-        spec = ServiceSpec(**state.fields, ports=tuple(state.ports), meta=tuple(sorted(state.meta.items())))
+        meta = tuple(sorted(state.meta.items()))
+        spec = ServiceSpec(**state.fields, ports=tuple(state.ports), has_labeled_ports=bool(state.ports), meta=meta)
         state.errors += _validate(spec, state.port_labels)
         if not state.errors:
             return spec

@@ -132,7 +132,7 @@ def _spec(
     if errors := validation.stored_tags(tags):
         raise InvalidLabels((FieldError(settings["tags"].variable, errors[0].rule),))
     service = name.lower() if is_name(name.lower()) else consul_names.label(name)
-    derived = {SERVICE: service, f"{PREFIX}id": id, f"{PREFIX}port": f"{port.port}/{port.protocol}"}
+    derived = {SERVICE: service, f"{PREFIX}id": id}
     [spec] = parse_services({**derived, **labels}, namespace)
     meta = {key: value for key, value in values.items() if key not in FIELDS} | dict(spec.meta)
     meta |= {} if service == name.lower() else {consul_names.SPELLING_META: name}
@@ -141,7 +141,13 @@ def _spec(
     ports = tuple(
         named for named in spec.ports if named.name and (named.port, named.protocol) == (port.port, port.protocol)
     )
-    return dataclasses.replace(spec, ports=ports or (port,), tags=spec.tags or tags, meta=tuple(sorted(meta.items())))
+    return dataclasses.replace(
+        spec,
+        ports=ports or (port,),
+        has_labeled_ports=bool(ports) or port in spec.ports,
+        tags=spec.tags or tags,
+        meta=tuple(sorted(meta.items())),
+    )
 
 
 def _default_name(container: Container) -> str:

@@ -131,7 +131,8 @@ def _combine(parts: list[Declared]) -> Declared:
     for spec in (spec for part in parts for spec in part.specs):
         first = specs.get(key := (spec.namespace, spec.service, spec.id), spec)
         ports, checks = dict.fromkeys(first.ports + spec.ports), dict.fromkeys(first.checks + spec.checks)
-        specs[key] = dataclasses.replace(first, ports=tuple(ports), checks=tuple(checks))
+        labeled = first.has_labeled_ports and spec.has_labeled_ports
+        specs[key] = dataclasses.replace(first, ports=tuple(ports), checks=tuple(checks), has_labeled_ports=labeled)
     errors = tuple(error for part in parts for error in part.errors)
     warnings = tuple(warning for part in parts for warning in part.warnings)
     return Declared(tuple(specs.values()), errors, warnings, "" if specs or errors else parts[-1].skipped)

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from discovery.containers.model import address, compose
 from discovery.containers.model.container import parse_inspection
 from discovery.containers.model.desired import DesiredState, Options, desired_state
-from discovery.containers.model.selection import Sources, is_candidate
+from discovery.containers.model.selection import Sources, is_candidate, select_services
 from discovery.model import Check, is_name
 from discovery.reserved_keys import consul_names
 from harness.containers.samples import ID, inspection
@@ -479,3 +479,12 @@ def test_any_settings_yield_distinct_valid_claims_or_a_reason(labels: dict[str, 
     assert len(set(keys)) == len(keys)
     assert all(is_name(namespace) and is_name(service) for namespace, service, _ in keys)
     assert keys or desired.errors or desired.skipped
+
+
+@pytest.mark.parametrize(("sources", "labels"), [(OFF, WEB), (COMPOSE, MEMBER), (INTERNAL, {})])
+@pytest.mark.parametrize("port_labels", [{}, {"discovery.port": "80"}, {"discovery.port.http": "80"}])
+def test_only_port_labels_count_as_labeled_ports(sources, labels, port_labels):
+    payload = inspection(Config={"Labels": labels | port_labels, "ExposedPorts": {"80/tcp": {}}}, NetworkSettings={})
+    [spec] = select_services(parse_inspection("/run/d.sock", payload), sources, "default").specs
+    assert [port.port for port in spec.ports] == [80]
+    assert spec.has_labeled_ports == bool(port_labels)

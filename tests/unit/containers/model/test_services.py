@@ -46,7 +46,9 @@ def test_numbered_service_overrides_common_settings() -> None:
             "discovery.2.meta.b": "2",
         }
     )
-    assert web == ServiceSpec("web", "shop", ports=(Port(None, 9999), HTTP), tags=("v2",), meta=(("a", "1"),))
+    assert web == ServiceSpec(
+        "web", "shop", has_labeled_ports=True, ports=(Port(None, 9999), HTTP), tags=("v2",), meta=(("a", "1"),)
+    )
     assert admin.ports == (Port("admin", 9000),)
     assert (admin.namespace, admin.tags, admin.meta) == ("shop", ("internal",), (("a", "1"), ("b", "2")))
 
@@ -116,3 +118,10 @@ def test_arbitrary_labels_yield_services_or_errors_naming_a_label(labels: dict[s
     assert bool(errors) == (bool(labels) and not specs)
     assert all(error.field in labels or error.field == "discovery.service" for error in errors)
     assert len({(spec.namespace, spec.service) for spec in specs}) == len(specs)
+
+
+def test_overlay_is_on_unless_a_label_turns_it_off():
+    labels = {"discovery.service": "web", "discovery.service.2": "admin", "discovery.2.overlay": "false"}
+    web, admin = parse_services(labels)
+    assert web.overlay
+    assert not admin.overlay
