@@ -55,6 +55,7 @@ class BrakeTimers:
 
     def release_due(self, lessor: Lessor, releasable: Iterable[int], now: float) -> None:
         """Make leases due again if their brake has timed out or their service can now lose them."""
+        self._overdue &= lessor.braked  # the others were evicted or registered again
         # A held lease already has an eviction in flight. Its heartbeats must keep waiting for that outcome.
         lessor.release([id for id in releasable if id in lessor.braked and id not in lessor.held], now)
         while self._deadlines and self._deadlines[0][0] <= now:
@@ -191,9 +192,9 @@ class Evictor:
     def _process_brakes(self, term: int, now: float) -> None:
         """Release parked leases that may or must expire, and propose Unbrake for renewed ones."""
         lessor = self._leadership.lessor
-        if lessor.braked:
-            releasable = self._store().unbraked_leases()  # still held, but no brake needs them any more
-            self._brakes.release_due(lessor, releasable, now)
+        releasable = self._store().unbraked_leases() if lessor.braked else ()  # no brake needs them any more
+        # The deadline of a brake that ended early must be dropped too, or the loop would never sleep again.
+        self._brakes.release_due(lessor, releasable, now)
         if self._unbraked:
             ids = tuple(self._unbraked)[: limits.EVICTIONS_PER_COMMAND_MAX]
             for id in ids:

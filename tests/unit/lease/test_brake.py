@@ -1,6 +1,6 @@
 """The brake delays mass expiry, visibly and for a bounded time (docs/guarantees.md, guarantee 9).
 
-The first tests run the real lease clocks and state machine in virtual time. The last ones use a real Raft member.
+The first tests run the real evictor and state machine in virtual time. The last ones use a real Raft member.
 """
 
 from __future__ import annotations
@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
+from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -22,34 +23,77 @@ from discovery.command import (
     SetService,
     SetStatus,
     StartHistory,
-    Unbrake,
     decode,
     encode,
 )
 from discovery.errors import NotApplied
-from discovery.lease.evictions import BrakeTimers
-from discovery.lease.lessor import Lessor
+from discovery.lease.evictions import WAIT_S_MAX, Evictor
+from discovery.lease.leadership import BackgroundTasks, Leadership
 from discovery.model import Instance, Service
 from discovery.store import Store
 from harness.commands import leased
+from harness.sim.event_loop import SimLoop
+from harness.sim.network import World
 from harness.waiting import until
 
 TTL_S = 2.0
 BRAKE_S = 10.0
 STEP_S = 0.05
 LATE_S = 0.25
+CLOCK_READS_PER_STEP_MAX = 10_000  # a loop that never sleeps would otherwise stop virtual time
+LEADERS: list[Leader] = []
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _stop_leaders():
+    yield
+    while LEADERS:
+        LEADERS.pop().loop.unwind()
 
 
 class Leader:
-    """The leader's eviction loop in virtual time. Leadership rounds and commits take no time."""
+    """The real evictor in virtual time. This class is its Raft, whose rounds and commits take no time."""
 
     def __init__(self, fraction: float | None) -> None:
-        self.store, self.lessor, self.brakes = Store(), Lessor(), BrakeTimers()
-        self.term, self.now, self.index = 1, 100.0, 0
+        self.clock_reads = 0
+        self.world = World(seed=0)
+        self.loop: SimLoop = SimLoop(self.world, self.dispatch)
+        self.store = Store()
+        self.leadership = Leadership("n1", self.clock)
+        self.lessor = self.leadership.lessor
+        self.term, self.index = 0, 0
         self.proposed: list[Evict] = []
+        self.may_commit = asyncio.Event()
+        self.may_commit.set()
+        raft: Any = self
+        tasks = BackgroundTasks(lambda name, error: pytest.fail(f"{name}: {error!r}"))
+        self.evictor = Evictor(raft, self.leadership, tasks, lambda: round(self.now * 1000), lambda: self.store)
+        LEADERS.append(self)
+        self.elected()
         self.apply(StartHistory("h"))
-        self.lessor.promote(self.now, {})
         self.configure(fraction)
+
+    @property
+    def now(self) -> float:
+        return self.world.now
+
+    def clock(self) -> float:
+        self.clock_reads += 1
+        assert self.clock_reads < CLOCK_READS_PER_STEP_MAX, "the evictor does not sleep"
+        return self.now
+
+    def dispatch(self, event) -> None:
+        self.loop.run(event)
+
+    async def confirm(self) -> int:
+        return self.term
+
+    async def propose(self, data: bytes, timeout_s: float, term: int):
+        command = decode(data).command
+        if isinstance(command, Evict):
+            self.proposed.append(command)
+        await self.may_commit.wait()
+        return self.apply(command)
 
     def configure(self, fraction: float | None) -> None:
         ppm = None if fraction is None else round(fraction * 1_000_000)
@@ -62,7 +106,7 @@ class Leader:
         assert not isinstance(outcome.result, Failure), outcome.result
         for effect in outcome.leases:
             if effect.kind == "started":
-                self.lessor.start(effect.id, effect.version, effect.ttl_ms, self.now)
+                self.lessor.start(effect.id, effect.version, effect.ttl_ms, self.leadership.now())
             elif effect.kind == "gone":
                 self.lessor.forget(effect.id)
         return outcome.result
@@ -73,35 +117,23 @@ class Leader:
         self.apply(leased(id, round(TTL_S * 1000), service=service, status=status, holder=holder, new_lease=number))
 
     def beat(self, number: int) -> bool:
-        if not self.lessor.renew(number, self.now):
+        if not self.lessor.renew(number, self.leadership.now()):
             return False
         if number in self.lessor.braked:
-            self.brakes.renewed(self.lessor, [number], self.now)
-            self.apply(Unbrake(self.term, (number,)))
+            self.loop.run(self.evictor.unbrake, [number])
         return True
 
     def elected(self) -> None:
-        """Start a new term: restart all clocks, and reload the braked leases from the state."""
+        """Start a new term, which restarts all clocks."""
         self.term += 1
-        self.brakes.clear()
-        self.lessor.promote(self.now, self.store.lease_terms())
-        self.lessor.braked.update(self.store.braked_leases())
+        self.leadership.update("n1", self.term, True)
+        self.lessor.promote(self.leadership.now(), self.store.lease_terms())
+        self.loop.run(self.evictor.promote, self.term)
 
     def tick(self) -> None:
-        self.now += STEP_S
-        if self.lessor.braked:
-            self.brakes.release_due(self.lessor, self.store.unbraked_leases(), self.now)
-        expired = self.lessor.still_due(self.lessor.due(self.now), self.now)
-        if not expired:
-            return
-        self.lessor.hold(lease.id for lease in expired)
-        pairs = tuple((lease.id, lease.version, None) for lease in expired)
-        self.proposed.append(Evict(self.term, pairs, self.brakes.overdue(expired)))
-        result = self.apply(self.proposed[-1])
-        renewed = self.brakes.park(self.lessor, result.braked, self.now)
-        assert renewed == []
-        parked = {id for id, _ in result.braked} & self.lessor.braked
-        self.lessor.release([lease.id for lease in expired if lease.id not in parked], self.now)
+        self.leadership.now()  # a long gap between two readings would count as a stall
+        self.clock_reads = 0
+        self.world.run_until(self.now + STEP_S)
 
     def ids(self, service: str = "web") -> set[int]:
         return {int(name[1:]) for name in self.store.instance_ids("default", service)}
@@ -267,7 +299,7 @@ def test_new_instances_let_braked_ones_expire() -> None:
     assert len(leader.ids()) == 5
     for number in range(11, 31):
         leader.register(number)
-    leader.run(LATE_S, alive=range(11, 31))
+    leader.run(WAIT_S_MAX + LATE_S, alive=range(11, 31))
     assert leader.ids() == set(range(11, 31))
 
 
@@ -277,14 +309,34 @@ def test_braked_lease_stays_held_while_eviction_is_pending() -> None:
     leader.register(1)
     leader.run(TTL_S + LATE_S)
     assert leader.lessor.braked == {1}
+    leader.may_commit.clear()
     leader.configure(None)
-    leader.brakes.release_due(leader.lessor, leader.store.unbraked_leases(), leader.now)
-    leader.now += LATE_S
-    leader.lessor.hold(lease.id for lease in leader.lessor.due(leader.now))
-    assert leader.lessor.held == {1}
-    for later_s in (0.0, BRAKE_S):  # first it is releasable, then its brake has also timed out
-        leader.brakes.release_due(leader.lessor, leader.store.unbraked_leases(), leader.now + later_s)
+    leader.run(WAIT_S_MAX + LATE_S)
+    for _ in range(round(BRAKE_S / STEP_S)):  # first it is releasable, then its brake has also timed out
         assert leader.lessor.held == {1}
+        leader.tick()
+    assert len(leader.proposed) == 2
+    leader.loop.run(leader.may_commit.set)
+    assert leader.ids() == set()
+
+
+@pytest.mark.parametrize("ending", ["revive", "register", "deregister", "replace", "timeout"])
+def test_leader_is_idle_after_brake_has_ended(ending: str) -> None:
+    leader = Leader(0.5)
+    leader.register(1)
+    leader.run(TTL_S + LATE_S)
+    assert leader.store.braked_leases() == {1}
+    alive: set[int] = set()
+    if ending == "replace":
+        perform(leader, alive, "register", 2)
+    elif ending != "timeout":
+        perform(leader, alive, ending, 1)
+    leader.run(BRAKE_S + TTL_S, alive)
+    assert leader.ids() == alive
+    timers = leader.world.events
+    leader.run(10 * WAIT_S_MAX, alive)
+    assert leader.world.events - timers <= 20
+    assert leader.evictor._brakes._overdue == set()
 
 
 @pytest.mark.parametrize("fraction", [None, 0.0])
@@ -294,7 +346,7 @@ def test_disabling_brake_releases_braked_leases(fraction: float | None) -> None:
     leader.run(TTL_S + LATE_S)
     assert leader.ids() == {1}
     leader.configure(fraction)
-    leader.run(LATE_S)
+    leader.run(WAIT_S_MAX + LATE_S)
     assert leader.ids() == set()
 
 
