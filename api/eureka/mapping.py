@@ -11,12 +11,12 @@ from typing import Any, Final, NamedTuple
 
 from discovery import limits
 from discovery.api.schema import codec
-from discovery.model import Instance, InstanceRecord, Status
+from discovery.model import EUREKA_TIMESTAMP, Instance, InstanceRecord, Status
 from discovery.reserved_keys import consul_names
 from discovery.traffic import health
 
 PREFIX: Final = "eureka."
-DIRTY: Final = "eureka.lastDirtyTimestamp"
+DIRTY: Final = EUREKA_TIMESTAMP
 """When the client last changed its instance. Every instance that a Eureka client has registered has this key."""
 STATUSES: Final[Mapping[str, Status]] = {
     "UP": "ready",

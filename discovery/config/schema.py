@@ -164,6 +164,9 @@ OPTIONS: Final[tuple[Option, ...]] = (
            f"{limits.DNS_UDP_BYTES_DEFAULT} for others"),
     Option("dns.max_answers", "integer", DNS, "N",
            f"Maximum records of one type in a response, up to {limits.DNS_ANSWERS_MAX}"),
+    Option("dns.txt_meta", "text", DNS, "WHICH",
+           "Metadata in TXT records: all, none, or filtered to leave out that of Eureka clients and keys with the "
+           "word password or secret"),
     Option("dns.rate_limit", "integer", RATE_LIMIT, "N",
            "Maximum UDP responses per second to one client network; 0 means no limit"),
     Option("dns.rate_slip", "integer", RATE_LIMIT, "N",
@@ -305,6 +308,7 @@ class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     zone_files: tuple[str, ...] = ()
     only_passing: bool = False
     filter_aaaa: bool = False
+    txt_meta: str = "filtered"
     query_log: int = 0
 
     @property

@@ -140,6 +140,7 @@ _TEXT_PARSERS: Final[Mapping[str, Callable[[str], str]]] = {
     "edge.follow": _node_url,
     "containers.engines": engine_url,
     "http.anonymous": inputs.name,
+    "dns.txt_meta": partial(inputs.choice, choices=("filtered", "all", "none")),
     "log.format": partial(inputs.choice, choices=("text", "json")),
     "log.level": inputs.log_level,
 }

@@ -20,6 +20,7 @@ from itertools import chain
 from typing import Final
 
 from discovery.dns.lookup import cname_chain, failover, prepared_query, selected
+from discovery.dns.lookup.public_meta import public_meta
 from discovery.dns.lookup.records import NODATA, NXDOMAIN, LookupResult, address_records, external_cname, host_records
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Labels
@@ -358,8 +359,8 @@ def _node(catalog: Catalog, zone: Origin, labels: Labels, rtype: int) -> LookupR
         node = cname_chain.named(nodes, label)
     if nodes is None or node is None:
         return NXDOMAIN
-    if rtype == codes.TXT and node.spec.meta:  # 3
-        data = dict.fromkeys(_txt_rdata(key, value) for key, value in node.spec.meta)
+    if rtype == codes.TXT and (meta := public_meta(node.spec.meta, settings.txt_meta)):  # 3
+        data = dict.fromkeys(_txt_rdata(key, value) for key, value in meta)
         result = LookupResult(rrset=RRSet(codes.TXT, settings.ttl, list(data)), view=nodes)
     else:
         result = host_records(settings, nodes.hosts[label], rtype, settings.ttl, nodes)

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from discovery.dns.lookup.public_meta import public_meta
 from discovery.dns.lookup.records import NODATA, NXDOMAIN, LookupResult, additional_addresses, srv_data
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import ParsedName
@@ -84,7 +85,7 @@ def list_instances(catalog: Catalog, services: Sequence[ServiceView], key: Servi
         rrset.data += map(rdata, owners)
         for instance, owner in zip(instances, owners, strict=False):
             if len(result.additional) < ADDITIONAL_MAX * 4:  # up to 4 RRsets per instance: SRV, TXT, A, AAAA
-                result.additional += instance_records(view, instance, key, owner, ttl)
+                result.additional += instance_records(view, instance, key, owner, ttl, settings.txt_meta)
         if len(rrset.data) >= settings.max_answers:
             break
         if instances and len(services) > 1:
@@ -111,7 +112,7 @@ def find_instance(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupRes
         return NXDOMAIN
     result = LookupResult(view=view)
     for instance in instances:
-        for rrset in instance_records(view, instance, key, None, ttl):
+        for rrset in instance_records(view, instance, key, None, ttl, catalog.origin.settings.txt_meta):
             if rrset.owner is not None:
                 result.additional.append(rrset)
             elif rrset.rtype == rtype and result.rrset is None:
@@ -127,14 +128,14 @@ def find_instance(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupRes
 
 
 def instance_records(
-    view: ServiceView, instance: PublishedInstance, key: ServiceType, owner: bytes | None, ttl_cap: int
+    view: ServiceView, instance: PublishedInstance, key: ServiceType, owner: bytes | None, ttl_cap: int, txt_meta: str
 ) -> list[RRSet]:
     """Return the SRV and TXT records of an instance at ``owner``, followed by its address records."""
     spec = instance.spec
     ttl = ttl_cap if spec.dns_ttl is None else min(spec.dns_ttl, ttl_cap)
     target = view.target_name(instance)
     data = list(srv_data(instance, key, target))
-    text = RRSet(codes.TXT, ttl, [rdata(txt_rdata(spec.meta))], owner)
+    text = RRSet(codes.TXT, ttl, [rdata(txt_rdata(public_meta(spec.meta, txt_meta)))], owner)
     return [RRSet(codes.SRV, ttl, data, owner), text, *additional_addresses(instance, ttl_cap, target)]
 
 

@@ -34,6 +34,7 @@ class DnsSettings(msgspec.Struct, frozen=True):
         forward: upstreams for other zones, see :mod:`discovery.config.upstreams`. Empty disables forwarding.
         forward_clients: CIDR ranges that may use forwarding.
         filter_aaaa: whether to remove the IPv6 addresses of forwarded names.
+        txt_meta: the metadata in TXT records: ``filtered``, ``all`` or ``none``.
         consul_zone: the names of the Consul zone, joined by commas, or empty if none is configured.
         consul_auto: without ``consul_zone``, whether to serve ``consul`` while the cluster settings enable it.
         only_passing: whether the services of the Consul zone leave out instances with a warning.
@@ -66,6 +67,7 @@ class DnsSettings(msgspec.Struct, frozen=True):
     forward: tuple[str, ...] = ()
     forward_clients: tuple[str, ...] = FORWARD_CLIENTS
     filter_aaaa: bool = False
+    txt_meta: str = "filtered"
     consul_zone: str = ""
     consul_auto: bool = False
     only_passing: bool = False
