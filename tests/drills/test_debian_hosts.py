@@ -3,10 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
-from harness.cluster.debian_hosts import OUTSIDE_ADDRESS, OUTSIDE_NAME, Host, debian_hosts, set_up_cluster
+from harness.cluster.debian_hosts import (
+    DOCKER_28,
+    NETWORK_TOOLS,
+    OUTSIDE_ADDRESS,
+    OUTSIDE_NAME,
+    PODMAN,
+    Host,
+    debian_hosts,
+    set_up_cluster,
+)
+from harness.containers import workloads
 from harness.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
@@ -75,3 +86,17 @@ def test_node_returns_after_a_crash(hosts: list[Host]) -> None:
     hosts[2].crash()
     hosts[2].boot()
     wait_until_healthy(hosts)
+
+
+def test_containers_of_each_engine_answer_with_their_identity(tmp_path: Path) -> None:
+    layers = {"n1": [DOCKER_28, NETWORK_TOOLS], "n2": [PODMAN]}
+    with debian_hosts(tmp_path, list(layers), layers) as hosts:
+        for host in hosts:
+            workloads.import_images(host)
+            host.output(f"{host.engine} network create project")
+            workloads.start(host, "musl", "--network project")
+            workloads.start(host, "glibc", "--network project", image=workloads.GLIBC)
+
+            assert workloads.call(host, "musl", "glibc", count=3) == {"glibc": 3}
+            assert workloads.call(host, "glibc", "musl", protocol="udp") == {"musl": 1}
+            assert workloads.call(host, None, "missing.example.com") == {workloads.NO_ADDRESS: 1}

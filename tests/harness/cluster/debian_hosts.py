@@ -17,7 +17,7 @@ import shlex
 import shutil
 import subprocess
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -33,9 +33,13 @@ from harness.waiting import eventually
 
 LAYERS: Final = CLIENTS / "layers"
 ENGINES: Final = "engines"
-"""The layer with Docker, Compose, Buildx and Podman."""
+"""The layer with Docker 26, Compose, Buildx and Podman."""
+DOCKER_28: Final = "docker-28"
+"""The layer with Docker 28.5 and Compose, from Debian testing."""
 PODMAN: Final = "podman"
 """The layer with only Podman. Docker's firewall drops the packets that other hosts send to Podman's containers."""
+NETWORK_TOOLS: Final = "network-tools"
+"""The layer with ufw, wireguard-go, wg, iperf3 and conntrack. List it after an engine, whose users it would hide."""
 WITH_PYTHON: Final = ("systemd", "debian")
 """The usual system below those layers: Debian 13 with Python."""
 PLAIN: Final = ("plain", "debian")
@@ -61,7 +65,8 @@ mount -o remount,bind,ro sys
 mount -t cgroup2 cgroup2 sys/fs/cgroup
 mount -t tmpfs -o mode=755 tmpfs dev
 cp -a /dev/null /dev/zero /dev/full /dev/random /dev/urandom /dev/tty dev/
-mkdir dev/pts dev/shm
+mkdir dev/pts dev/shm dev/net
+[ ! -e /dev/net/tun ] || cp -a /dev/net/tun dev/net/
 ln -s pts/ptmx dev/ptmx
 mount -t devpts -o newinstance,ptmxmode=0666,mode=620,gid=5 devpts dev/pts
 {mounts}
@@ -255,6 +260,12 @@ class Host(Systemd):
 
     # Software
 
+    @property
+    def engine(self) -> str:
+        """The command of the host's container engine. It is ``docker`` if the host has both."""
+        has_docker = any((LAYERS / layer / "usr/bin/docker").exists() for layer in (*self.layers, *self.system))
+        return "docker" if has_docker else "podman"
+
     def checkout(self, release: str | None = None) -> str:
         """Return the host's path of a copy of the working tree, or of a release from the git history."""
         target = self.mounts["/share"] / (release or "checkout")
@@ -309,14 +320,14 @@ def set_up_cluster(nodes: Sequence[Host], edges: Sequence[Host] = (), options: s
 
 @contextlib.contextmanager
 def debian_hosts(
-    folder: Path, names: Sequence[str], layers: Sequence[str] = (), *, boot: bool = True
+    folder: Path, names: Sequence[str], layers: Sequence[str] | Mapping[str, Sequence[str]] = (), *, boot: bool = True
 ) -> Iterator[list[Host]]:
     """Create one host for each name, and erase them after the block. They share the directory ``/share``.
 
     Args:
         folder: the directory for their disks, on a file system that overlayfs can write to.
         names: the host names. The addresses end in .1, .2 and so on.
-        layers: the layers above ``systemd``, such as ``ENGINES``, from the top down.
+        layers: the layers above ``systemd``, such as ``ENGINES``, from the top down; or those of each host name.
         boot: False leaves the hosts off, so that the test can write files and add mounts first.
     """
     require_root()
@@ -324,12 +335,13 @@ def debian_hosts(
     require((LAYERS / "wheels.done").exists(), "the hosts' file systems: make layers")
     resolver = [require_tool("dnsmasq", "dnsmasq-base"), "--no-daemon", "--conf-file=/dev/null", "--no-resolv"]
     resolver += ["--no-hosts", "--local=/#/", f"--host-record={OUTSIDE_NAME},{OUTSIDE_ADDRESS}"]
+    layers_of = layers if isinstance(layers, Mapping) else dict.fromkeys(names, layers)
     with hosts(len(names)) as network, contextlib.ExitStack() as stack:
         with network.inside():
             dnsmasq = stack.enter_context(subprocess.Popen(resolver, stderr=subprocess.DEVNULL))  # noqa: S603
         stack.callback(dnsmasq.kill)
         stack.callback(shutil.rmtree, folder / "share", ignore_errors=True)
-        created = [Host(network, number, name, folder, layers) for number, name in enumerate(names)]
+        created = [Host(network, number, name, folder, layers_of[name]) for number, name in enumerate(names)]
         for host in created:
             stack.callback(shutil.rmtree, host.folder)
             stack.callback(host.crash)
