@@ -62,6 +62,7 @@ from discovery.consul.index import CatalogIndex
 from discovery.errors import Forbidden, MethodNotAllowed, NotApplied, NotFound, RegistryError, Unauthorized, Unavailable
 from discovery.model import Instance, Token
 from discovery.registry import forwarded, unconfirmed
+from discovery.registry.agent_directory import AgentDirectory
 from discovery.registry.metrics import Exposition, HttpCounters, ReadCounts, XdsStats
 from discovery.registry.token_index import TokenIndex
 from discovery.reserved_keys import consul_names
@@ -137,6 +138,7 @@ class App:
         self.dns_addresses: Final = settings.dns_addresses
         self.is_unit: Final = settings.is_unit
         self.agent = settings.agent or AgentInfo(registry.node_id, "127.0.0.1")
+        self.agents: Final = AgentDirectory.of(registry)
         self.link: Final = _link(settings)
         self._is_member: Final = self.link is None
         self.reload: Final = settings.reload

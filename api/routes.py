@@ -463,6 +463,7 @@ _API_ROUTES: Final = (
             "read",
             prometheus_targets.QUERY,
             topic=prometheus_targets.topic,
+            per_agent=True,
             responses={200: {JSON: list[responses.Targets]}},
             permission="read",
             scope="each",

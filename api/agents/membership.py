@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 import re
 from functools import partial
 from typing import Final, Literal, Protocol, cast, runtime_checkable
@@ -17,7 +18,7 @@ from discovery.api.request.context import AGENT_HELD, AGENT_LOCK, ALREADY_VISIBL
 from discovery.api.request.pagination import in_slices
 from discovery.api.request.token_access import require_agent
 from discovery.api.schema import codec, requests
-from discovery.api.schema.types import TEXT, Body, Field, Kind, choice, integer_range, list_of, map_of
+from discovery.api.schema.types import FLAG, TEXT, Body, Field, Kind, choice, integer_range, list_of, map_of
 from discovery.conditions import Condition
 from discovery.consul import agent_membership
 from discovery.errors import Conflict, NotFound, TooManyRequests
@@ -37,6 +38,7 @@ from discovery.reserved_keys.agents import (
 from discovery.reserved_keys.consul_records import NodeRecord
 from discovery.store import Store
 from discovery.traffic import placement
+from discovery.traffic.hosts import HostNetwork
 
 TEXT_CHARS_MAX: Final = 512
 _UUID: Final = "^([0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12})?$"
@@ -54,6 +56,7 @@ class AgentView(msgspec.Struct):
             0.8.0 does so only when it joins.
         ca: a digest of the CAs in its host's CA file, ``unwritable``, or empty if it does not update that file.
         conditions: what does not work on its host. The list is empty for an agent that has failed.
+        network: that of its host; null before release 0.10.0. Fields that are empty or false are omitted.
     """
 
     name: str
@@ -71,6 +74,7 @@ class AgentView(msgspec.Struct):
     earlier_nodes: list[str]
     ca: str
     conditions: list[Condition]
+    network: HostNetwork | None
 
 
 class Agents(msgspec.Struct):
@@ -128,6 +132,7 @@ def _view(call: Call, agent: NodeRecord, lag: Lag, members: list[NodeRecord]) ->
         earlier_nodes=[member.name for member in members if member.create <= learned_at],
         ca=agent.ca,
         conditions=readable_conditions(call, lag.conditions) if is_alive else [],
+        network=agent.network,
     )
 
 
@@ -239,6 +244,33 @@ def _line(field: str, value: object) -> str:
     return text
 
 
+def _subnet(field: str, value: object) -> str:
+    try:
+        return str(ipaddress.ip_network(codec.text(field, value).partition("%")[0]))
+    except ValueError:
+        codec.reject(field, "must be a subnet, such as 172.17.0.0/16", value)
+
+
+def _ip(field: str, value: object) -> str:
+    try:
+        return str(ipaddress.ip_address(codec.text(field, value).partition("%")[0]))
+    except ValueError:
+        codec.reject(field, "must be an IP address", value)
+
+
+def _network(field: str, value: object) -> HostNetwork:
+    return HostNetwork(**_NETWORK.read_value(field, value))
+
+
+_NETWORK: Final = Body(
+    {
+        "addresses": Field(list_of(Kind(_ip, TEXT.schema), limits.HOST_ADDRESSES_MAX), "Except on container bridges"),
+        "bridges": Field(list_of(Kind(_subnet, TEXT.schema), limits.HOST_BRIDGES_MAX), "Its container subnets"),
+        "has_overlay": Field(FLAG, "Whether its callers reach cluster addresses"),
+        "tracks_containers": Field(FLAG, "Whether it runs the container tracker"),
+        "keeps_addresses": Field(FLAG, "Whether no address is withheld from its callers"),
+    }
+)
 _LINE: Final = Kind(_line, {"type": "string", "maxLength": TEXT_CHARS_MAX})
 AGENT: Final = Body(
     {
@@ -254,6 +286,7 @@ AGENT: Final = Body(
         "boot": Field(_LINE, "The ID of its host's current boot"),
         "ca": Field(_LINE, "The digest of the CAs in its host's CA file, or unwritable"),
         "datacenter": Field(_LINE, "Must be the cluster's datacenter"),
+        "network": Field(Kind(_network, _NETWORK.kind.schema), "The network of its host"),
     }
 )
 _CONDITION: Final = Body(

@@ -53,6 +53,7 @@ from discovery.consul.reader import (
     stored_label,
 )
 from discovery.model import Instance, InstanceRecord, Port
+from discovery.registry import topics
 from discovery.registry.topics import Topic
 from discovery.reserved_keys import consul_names
 from discovery.reserved_keys.consul_names import labels
@@ -147,8 +148,8 @@ async def list_service(
     call, name = request.call, request.call.parameters["name"]
     cached = cached_response(request, stored_label(call.store, name, request.namespace), format)
     if cached is not None and read_budget.current().may_skip():
-        return request.respond_encoded(cached.body, cached.index or request.index(*service_topics(request, name)))
-    index = await wait_for_index(request, *service_topics(request, name))
+        return request.respond_encoded(cached.body, cached.index or request.index(*_address_topics(request, name)))
+    index = await wait_for_index(request, *_address_topics(request, name))
     predicate = parse(request.param("filter"), fields)
     store, lists = call.store, CatalogLists(request)
     revision, label = store.revision, stored_label(store, name, request.namespace)
@@ -162,10 +163,21 @@ async def list_service(
     if request.has("filter"):
         parts = [part async for part in in_slices(parts) if predicate(msgspec.json.decode(part))]
     body = _json_array(parts)
-    is_current = call.store is store and store.revision == revision
+    is_current = call.store is store and store.revision == revision and lists.viewpoint == call.viewpoint
     if is_current and instances and label != SERVER_SERVICE and lists.is_complete(label, instances):
-        cache_response(request, label, format, ShortResponse(body, index if len(labels(name)) == 1 else 0))
+        has_one_topic = len(labels(name)) == 1 and lists.viewpoint is None
+        cache_response(request, label, format, ShortResponse(body, index if has_one_topic else 0))
     return request.respond_encoded(body, index)
+
+
+def _address_topics(request: ConsulRequest, name: str) -> tuple[Topic, ...]:
+    """Return the topics of a service, and that of the caller's host if the addresses depend on its network."""
+    call, watched = request.call, service_topics(request, name)
+    hosts = call.app.agents.hosts
+    host = hosts.of_caller(call.source) if hosts.have_containers else None
+    if host is None:
+        return watched
+    return (*watched, topics.key(consul_names.key(consul_names.NODES, host.name)))
 
 
 async def _instances(request: ConsulRequest, lists: CatalogLists, label: str, format: Format) -> list[ListedInstance]:

@@ -49,7 +49,7 @@ def listed(reader: CatalogReader, entry: ServiceEntry, format: Format | None) ->
 
 def _query(request: ConsulRequest, format: Format) -> Query:
     call = request.call
-    return format, call.parameters["name"], call.raw_query, local_address(request), request.datacenter
+    return format, call.parameters["name"], call.raw_query, local_address(request), request.datacenter, call.viewpoint
 
 
 def cached_response(request: ConsulRequest, label: str, format: Format) -> ShortResponse | None:
@@ -72,6 +72,7 @@ class CatalogLists:
 
     def __init__(self, request: ConsulRequest) -> None:
         self._call: Final = request.call
+        self.viewpoint: Final = request.call.viewpoint
         self._index: Final = CatalogIndex.of(request.call.registry.waiting)
         self._address: Final = local_address(request)
         self._datacenter: Final = request.datacenter
@@ -109,7 +110,9 @@ class CatalogLists:
         """
         if not self._call.can_read(self._namespace, label):
             return []
-        key, view = cache_key(label, self._site), format and (format, self._address, self._datacenter)
+        key = cache_key(label, self._site)
+        viewpoint = self.viewpoint if format else None  # the list of names and tags is complete
+        view = format and (format, self._address, self._datacenter, viewpoint)
         ids, instances = self._call.store.instance_ids(self._namespace, label), []
         for start in range(0, len(ids), SCAN_STEP):
             if start:
@@ -120,7 +123,9 @@ class CatalogLists:
                     instances.append(cached)
                     continue
                 reader = self._reader()
-                if (entry := reader.entry_at(label, id)) is not None and (keep or needed(entry)):
+                stored = reader.entry_at(label, id)
+                entry = None if stored is None else stored.seen_from(viewpoint)
+                if entry is not None and (keep or needed(entry)):
                     if entry.record is not None:
                         self._index.track(entry.record)
                     instances.append(instance := listed(reader, entry, format))

@@ -373,7 +373,9 @@ def _results(
     servers = server_entries(reader) if query.service == SERVER_SERVICE else ()
     count = 0
     entries = itertools.chain(servers, reader.entries_of(label, shuffled=bool(limit)))
-    for entry in nearness.nearest_first(entries, origin, lambda entry: entry.position):
+    viewpoint = request.call.viewpoint
+    for stored in nearness.nearest_first(entries, origin, lambda entry: entry.position):
+        entry = None if stored is None else stored.seen_from(viewpoint)
         if entry is None or not (_matches(query, entry) and _is_healthy(query, reader, entry, publish_not_ready)):
             yield None
             continue

@@ -51,7 +51,7 @@ REQUEST: Final = Body({}, extra_schema={"properties": _FIELDS, "additionalProper
 async def endpoints(call: Call) -> web.StreamResponse:
     """Get the endpoints of services for Envoy (EDS v3 over REST)."""
     request, coalescer = _request(call.body), call.app.coalescer
-    key = ("envoy", request.version_info, *request.resource_names, call.access)
+    key = ("envoy", request.version_info, *request.resource_names, call.viewpoint, call.access)
     try:
         flight = await coalescer.admit(call.request, lambda: key)
     except ResponseReady as ready:
@@ -84,9 +84,10 @@ async def _parse_names(call: Call, names: list[str]) -> dict[ResourceName, str]:
     Two spellings of one resource are rejected, because each would repeat a large service in the response.
     """
     resources: dict[ResourceName, str] = {}
+    viewpoint = call.viewpoint
     async for position, name in in_slices(enumerate(dict.fromkeys(names))):
         field = f"resource_names[{position}]"
-        resource = parse(field, name, call.app.zone)
+        resource = msgspec.structs.replace(parse(field, name, call.app.zone), viewpoint=viewpoint)
         call.require("read", AccessTarget(resource.namespace, resource.service))
         if resource in resources:
             codec.reject(field, "must not be an alias of another requested resource", name)

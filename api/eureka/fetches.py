@@ -14,7 +14,7 @@ from aiohttp import hdrs, web
 from discovery import limits
 from discovery.access.acl import AccessTarget, permission_error
 from discovery.api.eureka import formats, mapping
-from discovery.api.eureka.listing import Entry, Listing
+from discovery.api.eureka.listing import DELETED, Entry, Listing
 from discovery.api.http.compression import Compressor, accepts_gzip
 from discovery.api.request.context import JSON, STALENESS, Application, Call
 from discovery.api.request.pagination import in_slices
@@ -60,11 +60,15 @@ class _Caches:
             )
         view = "" if access.allows("read", AccessTarget(namespace)) else access.view
         is_xml = "json" not in request.headers.get(hdrs.ACCEPT, "")
-        key = (build, *call.parameters.values(), view, is_xml, request.method == "GET" and accepts_gzip(request))
+        is_compressed = request.method == "GET" and accepts_gzip(request)
         listing = self._listings.get(namespace) or Listing(call.app, namespace)
         self._listings.put(namespace, listing, 1)  # together they are bounded by the number of instances
         async with listing.lock:  # identical requests wait for the first, and find its response
             await listing.refresh(time.monotonic())
+            viewpoint = call.viewpoint
+            if (host := call.app.agents.hosts.of_caller(call.source)) is not None:
+                await listing.follow_viewpoint(host.name, viewpoint, time.monotonic())
+            key = (build, *call.parameters.values(), view, viewpoint, is_xml, is_compressed)
             cached = self._responses.get(key)
             if cached is None or (cached.stamp is not listing.stamp and time.monotonic() >= cached.reuse_until_s):
                 cached = await self._finish(request, listing, await build(call, listing, is_xml))
@@ -91,11 +95,15 @@ async def respond(build: Build, call: Call) -> web.StreamResponse:
     return await (_caches.get(call.app) or _caches.setdefault(call.app, _Caches())).respond(build, call)
 
 
-def _readable(call: Call, listing: Listing, services: Iterable[str]) -> list[Entry]:
-    """Return the entries of those of the services that the client may read."""
+async def _readable(call: Call, listing: Listing, services: Iterable[str]) -> list[Entry]:
+    """Return the entries of those of the services that the client may read, with the addresses that it gets."""
     namespace = call.parameters["namespace"]
     allowed = [listing.services.get(service, {}) for service in services if call.can_read(namespace, service)]
-    return [entry for entries in allowed for entry in entries.values()]
+    stored = [entry for entries in allowed for entry in entries.values()]
+    if (viewpoint := call.viewpoint) is None:
+        return stored
+    seen = [entry.seen_from(viewpoint) async for entry in in_slices(stored)]
+    return [entry for entry in seen if entry.action != DELETED]
 
 
 async def _applications(entries: Iterable[Entry], is_xml: bool) -> list[bytes]:
@@ -112,7 +120,7 @@ async def _list(listing: Listing, entries: list[Entry], is_xml: bool) -> bytes:
 
 async def everything(call: Call, listing: Listing, is_xml: bool) -> bytes:
     """List all instances."""
-    return await _list(listing, _readable(call, listing, listing.services), is_xml)
+    return await _list(listing, await _readable(call, listing, listing.services), is_xml)
 
 
 async def delta(call: Call, listing: Listing, is_xml: bool) -> bytes:
@@ -123,8 +131,11 @@ async def delta(call: Call, listing: Listing, is_xml: bool) -> bytes:
             counts[status] += count
     recent = in_slices(listing.recent.values())
     entries = [entry async for _, entry in recent if call.can_read(namespace, entry.record.spec.service)]
+    if (viewpoint := call.viewpoint) is not None:
+        counts = Counter([entry.status for entry in await _readable(call, listing, listing.services)])
+        entries = [entry.seen_from(viewpoint) async for entry in in_slices(entries)]
     # The Java client adopts a new application with all its instances, and removes only those that it visits later.
-    entries.sort(key=lambda entry: entry.action == "DELETED")
+    entries.sort(key=lambda entry: entry.action == DELETED)
     return formats.applications(listing.revision, counts, await _applications(entries, is_xml), is_xml)
 
 
@@ -132,7 +143,7 @@ async def by_vip(field: str, call: Call, listing: Listing, is_xml: bool) -> byte
     """List the instances that have a virtual address in ``field``."""
     entries = [
         entry
-        async for entry in in_slices(_readable(call, listing, listing.services))
+        async for entry in in_slices(await _readable(call, listing, listing.services))
         if call.parameters["vip"] in mapping.vips(entry.app, entry.record)[field].split(",")
     ]
     return await _list(listing, entries, is_xml)
@@ -141,7 +152,7 @@ async def by_vip(field: str, call: Call, listing: Listing, is_xml: bool) -> byte
 async def application(call: Call, listing: Listing, is_xml: bool) -> bytes:
     """List the instances of an application."""
     app = call.parameters["app"].upper()
-    entries = [entry for entry in _readable(call, listing, consul_names.labels(app)) if entry.app == app]
+    entries = [entry for entry in await _readable(call, listing, consul_names.labels(app)) if entry.app == app]
     if not entries:
         raise NotFound("no such application")
     return formats.as_root(b"application", (await _applications(entries, is_xml))[0], is_xml)

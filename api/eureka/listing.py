@@ -17,13 +17,17 @@ from typing import Final
 
 import msgspec
 
+from discovery import limits
 from discovery.api.eureka import formats, mapping
 from discovery.api.request.context import Application
 from discovery.api.request.pagination import in_slices
 from discovery.model import Instance, InstanceRecord
 from discovery.store import Store
+from discovery.traffic.hosts import record_seen_from
+from discovery.traffic.reach import Viewpoint
 
 DELTA_S: Final = 180.0  # as in Eureka
+DELETED: Final = "DELETED"
 
 
 class Entry(msgspec.Struct, gc=False):
@@ -37,6 +41,14 @@ class Entry(msgspec.Struct, gc=False):
     action: str
     json: bytes = b""
     xml: bytes = b""
+
+    def seen_from(self, viewpoint: Viewpoint | None) -> Entry:
+        """Return the entry with the address that a caller gets. If that is withheld, it counts as deleted."""
+        record = record_seen_from(viewpoint, self.record)
+        if record is self.record:
+            return self
+        action = DELETED if record is None else self.action
+        return Entry(record or self.record, self.app, self.id, self.status, self.ttl_ms, action)
 
     def encoded(self, is_xml: bool) -> bytes:
         """Return the instance as an item of a list."""
@@ -67,6 +79,7 @@ class Listing:
         self._namespace: Final = namespace
         self._source: tuple[weakref.ref[Store], str] | None = None
         self._seen = 0  # the store's revision at the last refresh
+        self._viewpoints: Final[dict[str, Viewpoint | None]] = {}  # by host, at its last read
         self.lock: Final = asyncio.Lock()
         self.services: Final[dict[str, dict[str, Entry]]] = {}
         self.counts: Final[Counter[tuple[str, str]]] = Counter()
@@ -94,6 +107,19 @@ class Listing:
             self.recent.popitem(last=False)
             self.stamp = object()
 
+    async def follow_viewpoint(self, host: str, viewpoint: Viewpoint | None, now_s: float) -> None:
+        """Count an instance as changed if the callers of a host get another address for it than at their last read."""
+        known = self._viewpoints.get(host)
+        if viewpoint == known:
+            return
+        entries = [entry for by_id in self.services.values() for entry in by_id.values()]
+        async for entry in in_slices(entries):
+            if record_seen_from(viewpoint, entry.record) != record_seen_from(known, entry.record):
+                self._note(entry, now_s)
+        self._viewpoints[host] = viewpoint
+        if len(self._viewpoints) > limits.AGENTS_MAX:
+            del self._viewpoints[next(iter(self._viewpoints))]
+
     async def _rescan(self, store: Store, changed_s: float) -> None:
         """Load every instance, and remove those that the store no longer has."""
         records: dict[tuple[str, str], InstanceRecord | None]
@@ -112,7 +138,7 @@ class Listing:
         elif record is None:  # it was registered before the change log begins, and only its names matter
             old = self._entry(InstanceRecord(Instance(self._namespace, service, id, ("127.0.0.1",)), 0, 0, 0, 0))
         if old is not None:  # a new entry with the same Eureka names replaces this
-            self._note(Entry(old.record, old.app, old.id, old.status, old.ttl_ms, "DELETED"), changed_s)
+            self._note(Entry(old.record, old.app, old.id, old.status, old.ttl_ms, DELETED), changed_s)
         if record is not None:
             new = entries[id] = self._entry(record)
             self._count(new, 1)

@@ -350,6 +350,7 @@ async def _cached_list_response(call: Call, cached: CachedList) -> web.StreamRes
     ttls = [terms[id].ttl_ms for id in cached.leases]
     remaining = await call.registry.remaining(cached.leases, recent=not call.strong) if ttls else {}
     headers = call.position_headers() if cached.has_policy else {}
+    headers |= call.viewpoint_headers()
     return call.bytes_response(cached.render(ttls, remaining, revision), cached.state[1], revision, JSON, headers)
 
 
@@ -440,7 +441,8 @@ async def _page_response(
         async for item, record in in_slices(zip(items, records, strict=True)):
             item.consul = call.app.consul_view(record.spec) or msgspec.UNSET
     body = codec.encode(list_body(items, next_after, revision, settings))
-    return call.bytes_response(body, index, revision, JSON, {} if settings is None else call.position_headers())
+    headers = {} if settings is None else call.position_headers()
+    return call.bytes_response(body, index, revision, JSON, headers | call.viewpoint_headers())
 
 
 async def instance_views(call: Call, records: Sequence[InstanceRecord]) -> list[views.InstanceView]:

@@ -25,6 +25,7 @@ from discovery.naming import sites
 from discovery.registry.topics import Topic, index_of
 from discovery.store import Store
 from discovery.syntax import inputs
+from discovery.traffic.hosts import record_seen_from
 from discovery.traffic.networks import routed_addresses
 from discovery.traffic.socket_owners import FAMILIES, Family, Owners, Rank, by_family, preferred
 
@@ -57,6 +58,8 @@ async def targets(call: Call) -> web.StreamResponse:
         raise Unavailable("this node has no cluster state yet; keep the current targets and retry")
     revision, index = store.revision, index_of(store, topics.events(call))
     matches = instances.apply_filters(call, _records(call, store, namespace, service))
+    if (viewpoint := call.viewpoint) is not None:
+        matches = (record_seen_from(viewpoint, record) for record in matches)
     groups = await _groups(matches, port, family)
     return call.bytes_response(b"[" + b",".join(groups) + b"]", index, revision, JSON, {})
 

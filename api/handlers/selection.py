@@ -29,6 +29,8 @@ from discovery.registry.topics import service as service_topic
 from discovery.reserved_keys.agents import LOCALITY_RULE, is_locality
 from discovery.traffic import selection
 from discovery.traffic.health import is_published
+from discovery.traffic.hosts import record_seen_from
+from discovery.traffic.reach import Viewpoint
 from discovery.traffic.selection import Decision, Group, Position, Profile, Step
 from discovery.traffic.selection_outcome import outcomes
 
@@ -158,6 +160,15 @@ def _position(call: Call) -> Position:
     return position
 
 
+def _viewpoint(call: Call) -> Viewpoint | None:
+    """Return the viewpoint of the agent in ``?host=``, none for a mere ``?locality=``, and otherwise the client's."""
+    if call.option("host") is None and call.option("locality") is None:
+        return call.viewpoint
+    hosts = call.app.agents.hosts
+    host = hosts.named(_position(call).agent) if hosts.have_containers else None
+    return None if host is None else hosts.viewpoint(host)
+
+
 def _ids(call: Call) -> list[str]:
     """Return the instance IDs in ``?id=``. Raises InvalidInput."""
     text, namespace, service = call.option("id"), call.parameters["namespace"], call.parameters["service"]
@@ -171,7 +182,7 @@ async def _candidates(call: Call, service: Service, position: Position) -> Candi
     if len(by_id) < candidate_cache.INSTANCES_MIN:
         return await _scan(call, service, position)
     filters = frozenset(call.query.get("tag") or ()), call.option("meta"), call.option("port")
-    key = store.history, service, position, filters
+    key = store.history, service, position, _viewpoint(call), filters
     candidates, _ = cache.of(store).get(key) or (None, None)
     if candidates is None or (ids := changed_instances(store, names, candidates.revision, _CHANGES_MAX)) is None:
         candidates = await _scan(call, service, position)
@@ -211,6 +222,8 @@ async def _scan(call: Call, service: Service, position: Position) -> Candidates:
 def _filter(call: Call, service: Service, records: Iterable[InstanceRecord | None]) -> Iterator[InstanceRecord | None]:
     """Yield the records that are candidates, and ``None`` where the caller can pause."""
     port = call.option("port")
+    if (viewpoint := _viewpoint(call)) is not None:
+        records = (record_seen_from(viewpoint, record) for record in records)
     for number, record in enumerate(instances.apply_filters(call, records), 1):
         if record is None or number % SLICE == 0:
             yield None

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from contextlib import nullcontext
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from typing import Final
 
 from aiohttp import HttpVersion11, hdrs, web
@@ -56,6 +56,7 @@ async def stream_changes(
         call.app.watches.watcher(topic, format, connection, since, history, request.remote or "") as watcher,
         call.app.on_token_invalid(call, lambda: watcher.terminate("token", "the token has expired or was revoked")),
         call.app.quorum.on_loss(lambda: watcher.terminate("quorum", quorum.LOST)) if call.strong else nullcontext(),
+        _on_new_viewpoint(call, lambda: watcher.terminate("viewpoint", "the network of the client's host has changed")),
         call.app.member_news.on_change(
             request, call.access, lambda: watcher.terminate("members", member_news.CHANGED)
         ) as news,
@@ -70,11 +71,17 @@ async def stream_changes(
     return response
 
 
+def _on_new_viewpoint(call: Call, end: Callable[[], object]) -> AbstractContextManager[None]:
+    """Call ``end`` if the viewpoint in the response's headers becomes outdated within the block."""
+    return call.app.agents.on_new_viewpoint(call.source, end) if call.asks_for_viewpoint else nullcontext()
+
+
 def _headers(call: Call, topic: Topic) -> dict[str, str]:
     store = call.store
     return {
         **call.read_headers(index_of(store, topic)),
         **call.position_headers(),
+        **call.viewpoint_headers(),
         REVISION: str(store.revision),
         LEVEL: str(call.registry.level),
         hdrs.CACHE_CONTROL: "no-store",

@@ -35,6 +35,10 @@ class HostNetworks:
 
     Args:
         addresses: the interface index, IP address and prefix length of each address.
+
+    Attributes:
+        bridges: the subnets of the container bridges, except those that another interface leads into too.
+        outside_addresses: the addresses on all other interfaces.
     """
 
     def __init__(self, links: Sequence[Link], addresses: Sequence[tuple[int, str, int]], agent_address: str) -> None:
@@ -45,6 +49,14 @@ class HostNetworks:
         networks = [(ip_network((ip, prefix), strict=False), link in bridges) for link, ip, prefix in addresses]
         # The longest prefix decides, as in routing. A bridge loses a tie with another link.
         self._networks: Final = sorted(networks, key=lambda entry: (-entry[0].prefixlen, entry[1]))
+        uplinks = [network for network, is_bridge in networks if not is_bridge]
+        self.bridges: Final = [
+            network
+            for network, is_bridge in dict.fromkeys(networks)
+            if is_bridge
+            and not any(other.prefixlen >= network.prefixlen for other in filter(network.overlaps, uplinks))
+        ]
+        self.outside_addresses: Final = tuple(ip for link, ip, _ in addresses if link not in bridges)
         self._last: tuple[str, ClientPlace] | None = None
 
     def place(self, address: str) -> ClientPlace:

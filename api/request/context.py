@@ -48,6 +48,7 @@ from discovery.lease.heartbeats import Beat, HeartbeatResult, Records
 from discovery.lease.leadership import Consensus
 from discovery.model import Instance, Lease
 from discovery.naming import sites
+from discovery.registry.agent_directory import AgentDirectory
 from discovery.registry.metrics import NodeStats
 from discovery.registry.readiness import Problem
 from discovery.registry.token_index import TokenIndex
@@ -55,6 +56,8 @@ from discovery.registry.waiters import ChangeNotifier
 from discovery.reserved_keys import consul_names
 from discovery.reserved_keys.agents import AgentInfo, Caller, is_loopback, read_settings
 from discovery.store import Store
+from discovery.traffic import reach
+from discovery.traffic.reach import Viewpoint
 
 JSON: Final = "application/json"
 BYTES: Final = "application/octet-stream"
@@ -243,6 +246,10 @@ class Application(Protocol):
         """The description of this node or edge as an agent."""
 
     @property
+    def agents(self) -> AgentDirectory:
+        """The agents of the cluster, with their hosts."""
+
+    @property
     def reload(self) -> Callable[[], Awaitable[None]] | None:
         """Reloads the configuration as SIGHUP does; ``None`` without a supervisor."""
 
@@ -316,7 +323,7 @@ class Call:
         self.body = b""
         self.strong = False
         self.with_etag = False
-        self.per_agent = False  # whether the response depends on the position of this agent
+        self.per_agent = False  # whether the response depends on this agent's position or the client's viewpoint
         self.allow_raw = False  # whether a small response may be serialized at once
         self.access: Access = acl.FULL
         self.forwarded: Caller | None = None  # set if an edge forwarded the request
@@ -339,6 +346,17 @@ class Call:
         if self._direct_caller is None:
             self._direct_caller = self.app.caller(self)
         return self._direct_caller
+
+    @property
+    def source(self) -> str:
+        """The IP address that identifies the client's host."""
+        return (self.request.remote or "") if self.forwarded is None else self.forwarded.origin
+
+    @property
+    def viewpoint(self) -> Viewpoint | None:
+        """The viewpoint of the client's host, or ``None`` if it gets the registered addresses."""
+        hosts = self.app.agents.hosts
+        return hosts.viewpoint_of_caller(self.source) if hosts.have_containers else None
 
     @property
     def agent_scoped(self) -> bool:
@@ -443,7 +461,12 @@ class Call:
         """Return the ETag value: the history ID, the index and the client's read permissions determine the content."""
         view = self.access.view
         tag = f"{self.store.history}-{index}-{view}" if view else f"{self.store.history}-{index}"
-        return f"{tag}@{self.app.agent.name}/{self.app.agent.locality}" if self.per_agent else tag
+        if not self.per_agent:
+            return tag
+        tag += f"@{self.app.agent.name}/{self.app.agent.locality}"
+        if (viewpoint := self.viewpoint) is not None:
+            tag += "/" + hashlib.blake2b(viewpoint.to_header().encode(), digest_size=8).hexdigest()
+        return tag
 
     def not_found(self, error: RegistryError, index: int) -> web.Response:
         """Return a 404 response with the headers of a read, because a missing resource has an index too."""
@@ -465,6 +488,16 @@ class Call:
     def position_headers(self) -> dict[str, str]:
         """Return the header with this agent's name and locality, for clients that apply a policy themselves."""
         return {POSITION: " ".join(self.app.agent.position).rstrip()}
+
+    @property
+    def asks_for_viewpoint(self) -> bool:
+        """Whether the client chooses the addresses of instances itself, and so needs its viewpoint."""
+        return reach.HEADER in self.request.headers
+
+    def viewpoint_headers(self) -> dict[str, str]:
+        """Return the header with the client's viewpoint, if it has asked for it and has one."""
+        viewpoint = self.viewpoint if self.asks_for_viewpoint else None
+        return {} if viewpoint is None else {reach.HEADER: viewpoint.to_header()}
 
     # Writes
 

@@ -128,4 +128,5 @@ def _key(call: Call, endpoint: Endpoint) -> Key | None:
     headers = call.request.headers
     path = call.request.raw_path.partition("?")[0]
     client = call.request.remote if endpoint.per_client else None
-    return (path, *query, headers.get(hdrs.ACCEPT_ENCODING), client, call.access)
+    viewpoint = call.viewpoint if endpoint.per_agent or call.asks_for_viewpoint else None
+    return (path, *query, headers.get(hdrs.ACCEPT_ENCODING), client, viewpoint, call.access)

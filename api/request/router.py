@@ -65,7 +65,7 @@ class Endpoint(AccessRule, frozen=True):
         topic: for a read, ``def topic(call) -> Topic``, the part of the state whose last change is its index.
         etag: its responses have an ETag, because they are equal as long as the index is.
         per_client: its responses depend on the client's address and are not shared with other addresses.
-        per_agent: its responses depend on the position of this agent, so its ETags do too.
+        per_agent: its responses depend on this agent's position or the client's viewpoint, so its ETags do too.
         urgent: a cheap read that must work during an overload. It skips the read queue unless a change woke it.
         is_cheap: for a read, ``def is_cheap(call) -> bool``: whether the response costs less than queueing for it.
         body: the schema of its JSON body; ``None`` for raw bytes or no body.

@@ -126,6 +126,7 @@ class InstanceView(msgspec.Struct, gc=False):
     the instance is on a Consul node. ``notes`` is in the response to a write that has less effect than it asked for.
     ``host`` and ``locality`` say where the instance runs, and are omitted if unknown. ``mirror`` is present if a sync
     has copied the instance. ``dns`` has the names of its service and its own, and is empty in a mirror namespace.
+    ``local`` is present if a client on the host of its Consul node has registered it.
     ``consul`` is present only in the response to ``?consul=true``.
     """
 
@@ -152,6 +153,7 @@ class InstanceView(msgspec.Struct, gc=False):
     host: str | msgspec.UnsetType = msgspec.UNSET
     locality: str | msgspec.UnsetType = msgspec.UNSET
     mirror: MirrorView | msgspec.UnsetType = msgspec.UNSET
+    local: bool | msgspec.UnsetType = msgspec.UNSET
     notes: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     consul: ConsulView | msgspec.UnsetType = msgspec.UNSET
 
@@ -200,6 +202,7 @@ def instance(record: InstanceRecord, attached_lease: Lease | None, remaining_ms:
         spec.agent or msgspec.UNSET,
         spec.locality or msgspec.UNSET,
         mirror(spec.mirror) if spec.mirror else msgspec.UNSET,
+        spec.local or msgspec.UNSET,
     )
 
 

@@ -207,7 +207,7 @@ class AsyncClient:
     async def _request(self, token: str, server: str, url: str, request: Request | Stream) -> protocol.Response:
         """Send a request to ``url`` on behalf of ``server``. aiohttp follows no redirect: it would drop the token."""
         timeout_s = request.timeout_s or (FAILOVER_TIMEOUT_S if len(self._servers.regular) > 1 else TIMEOUT_S)
-        plain = request if isinstance(request, Request) else Request("GET", request.path)
+        plain = request if isinstance(request, Request) else Request("GET", request.path, headers=request.headers)
         async with asyncio.timeout(timeout_s) as timeout, self._open().request(
             plain.method, URL(url + plain.path, encoded=True), data=plain.body, allow_redirects=False,
             headers={**plain.headers, **self._headers(token)},

@@ -14,10 +14,18 @@ from typing import Any, Final
 
 from discovery.client.instance import Instance
 from discovery.client.operations import Operations
-from discovery.client.service_state import ServiceSettings, ServiceState, Sites, parse_position
+from discovery.client.service_state import (
+    ASK_FOR_VIEWPOINT,
+    ServiceSettings,
+    ServiceState,
+    Sites,
+    parse_position,
+    parse_viewpoint,
+)
 from discovery.client.watch_cursor import Group, WatchCursor
 from discovery.client.watch_state import WatchState
 from discovery.naming import sites
+from discovery.traffic.reach import Viewpoint
 from discovery.traffic.selection import Position
 
 _MESH_LEVEL: Final = 12  # feature_levels.MESH; that module would load the errors of the server
@@ -30,6 +38,8 @@ class CacheState(WatchState):
         current: the last complete state, at the position of the agent that last confirmed it.
     """
 
+    _request_headers = ASK_FOR_VIEWPOINT
+
     def __init__(
         self, operations: Operations, namespace: str, service: str, on_loaded: Callable[[], object],
         on_change: Callable[[], object] = lambda: None,
@@ -38,6 +48,7 @@ class CacheState(WatchState):
         self.current = ServiceState(service, (), ServiceSettings(), Position())
         self._query = {"namespace": namespace, "service": service}
         self._position = Position()  # of the agent that serves the current stream
+        self._viewpoint: Viewpoint | None = None
         self._server_has_callers = False
         self._with_sites = False
         self._is_local = not sites.is_mirror(namespace)
@@ -58,6 +69,7 @@ class CacheState(WatchState):
 
     def _on_headers(self, headers: Mapping[str, str]) -> bool:
         self._position = parse_position(headers)
+        self._viewpoint = parse_viewpoint(headers)
         level = headers.get("x-registry-level", "")
         self._server_has_callers = level.isdecimal() and int(level) >= _MESH_LEVEL
         return super()._on_headers(headers)
@@ -103,6 +115,7 @@ class CacheState(WatchState):
             if site not in self._sorted:
                 self._sorted[site] = tuple([by_id[id] for id in sorted(by_id)])
         others = Sites({site: items for site, items in self._sorted.items() if site}, frozenset(self._stale))
-        self.current = ServiceState(self.service, self._sorted.get("", ()), self._settings, self._position, others)
+        local = self._sorted.get("", ())
+        self.current = ServiceState(self.service, local, self._settings, self._position, others, self._viewpoint)
         self._operations.servers.keeps_position |= self.current.depends_on_position
         self._confirm()

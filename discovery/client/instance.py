@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from types import MappingProxyType
 from typing import Any, Literal, Self, TypeAlias
 
@@ -13,6 +13,7 @@ from discovery import limits
 from discovery.client.errors import InvalidArgument
 from discovery.naming import sites
 from discovery.syntax import inputs
+from discovery.traffic import reach
 
 Status: TypeAlias = Literal["ready", "not_ready", "draining", "maintenance"]
 
@@ -64,6 +65,7 @@ class Instance:
     host: str = ""
     locality: str = ""
     mirror: Mirror | None = None
+    _runs_on_host: bool = field(default=True, repr=False, compare=False)
 
     @classmethod
     def from_json(cls, view: Mapping[str, Any]) -> Self:
@@ -84,6 +86,8 @@ class Instance:
             host=view.get("host", ""),
             locality=view.get("locality", ""),
             mirror=Mirror.from_json(view["mirror"]) if view.get("mirror") else None,
+            # The Consul node of a remote client's service is only the agent that it called.
+            _runs_on_host=view.get("local", False) or view.get("host") != view.get("node"),
         )
 
     @property
@@ -108,6 +112,26 @@ class Instance:
             named = f" named {port_name!r}" if port_name else ""
             raise InvalidArgument(f"instance {self.id} of {self.service} has no port{named}")
         return inputs.join_host_port(self.address, port)
+
+
+def reach_of(viewpoint: reach.Viewpoint, instance: Instance) -> reach.Reach:
+    """Return the addresses of an instance that a caller gets, and why."""
+    host = instance.host if instance._runs_on_host else ""
+    return reach.decide(viewpoint, instance.addresses, instance.meta, host, is_other_site=bool(instance.site))
+
+
+def seen_from(viewpoint: reach.Viewpoint | None, instances: list[Instance]) -> list[Instance]:
+    """Return the instances with the addresses that a caller gets, and without those that are withheld from it."""
+    if viewpoint is None:
+        return instances
+    seen = []
+    for instance in instances:
+        addresses = reach_of(viewpoint, instance).addresses
+        if addresses == instance.addresses:
+            seen.append(instance)
+        elif addresses:
+            seen.append(replace(instance, addresses=addresses))
+    return seen
 
 
 def tag_set(tags: str | Iterable[str]) -> frozenset[str]:

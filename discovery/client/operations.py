@@ -23,7 +23,15 @@ from discovery.client.protocol import (
     path,
     with_query,
 )
-from discovery.client.service_state import Excluded, ServiceSettings, ServiceState, Sites, parse_position
+from discovery.client.service_state import (
+    ASK_FOR_VIEWPOINT,
+    Excluded,
+    ServiceSettings,
+    ServiceState,
+    Sites,
+    parse_position,
+    parse_viewpoint,
+)
 from discovery.naming import sites
 from discovery.retry.backoff import retry_delay_s
 from discovery.retry.server_list import ServerList
@@ -97,7 +105,14 @@ class Operations:
         return self.timeout_s if len(self.servers.regular) == 1 else min(self.server_timeout_s, self.timeout_s)
 
     def call(
-        self, method: str, target: str, body: bytes | None = None, allow: tuple[int, ...] = (), *, keyed: bool = True
+        self,
+        method: str,
+        target: str,
+        body: bytes | None = None,
+        allow: tuple[int, ...] = (),
+        *,
+        keyed: bool = True,
+        extra_headers: Mapping[str, str] | None = None,
     ) -> Operation[Response]:
         """Send a request until a server handles it. If ``keyed``, all attempts at a write share an idempotency key.
 
@@ -106,6 +121,7 @@ class Operations:
             Unavailable: the timeout has passed.
         """
         headers = {"Idempotency-Key": new_idempotency_key()} if keyed and method != "GET" else {}
+        headers.update(extra_headers or {})
         request = Request(method, target, body, headers, self.attempt_s)
         deadline, failures = self.clock() + self.timeout_s, 0
         while True:
@@ -128,12 +144,17 @@ class Operations:
             yield Sleep(delay_s)
 
     def _pages(
-        self, target: str, query: Mapping[str, object], name: str, convert: Callable[[Any], T]
+        self,
+        target: str,
+        query: Mapping[str, object],
+        name: str,
+        convert: Callable[[Any], T],
+        headers: Mapping[str, str] | None = None,
     ) -> Operation[_List[T]]:
         items: list[T] = []
         after = None
         while True:
-            response = yield from self.call("GET", with_query(target, {**query, "after": after}))
+            response = yield from self.call("GET", with_query(target, {**query, "after": after}), extra_headers=headers)
             with errors.parsing(response):
                 page = response.json()
                 items += map(convert, page[name])
@@ -145,11 +166,12 @@ class Operations:
         """List all instances of a service. The response includes its settings if it has a policy."""
         target = path("namespaces", namespace, "services", service, "instances")
         instances, response, page = yield from self._pages(
-            target, _consistency(strong), "instances", Instance.from_json
+            target, _consistency(strong), "instances", Instance.from_json, ASK_FOR_VIEWPOINT
         )
         with errors.parsing(response):
             settings = ServiceSettings.from_json(page.get("settings", {}))
-        state = ServiceState(service, instances, settings, parse_position(response.headers))
+        position = parse_position(response.headers)
+        state = ServiceState(service, instances, settings, position, viewpoint=parse_viewpoint(response.headers))
         self.servers.keeps_position |= state.depends_on_position
         return state
 

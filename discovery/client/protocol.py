@@ -80,6 +80,7 @@ class Stream:
     on_line: Callable[[bytes], bool]
     timeout_s: float
     quiet_s: float
+    headers: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)

@@ -87,6 +87,8 @@ class Runner:
             return b""
 
         try:
-            return self._transport.send("GET", stream.path, timeout_s=stream.timeout_s, read_body=read)
+            return self._transport.send(
+                "GET", stream.path, None, stream.headers, timeout_s=stream.timeout_s, read_body=read
+            )
         finally:
             self._transport.close()

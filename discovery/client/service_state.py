@@ -13,12 +13,13 @@ from typing import Any, Final, NamedTuple, Self
 
 from discovery import limits
 from discovery.client.errors import InvalidArgument, NoInstances
-from discovery.client.instance import Instance, select, tag_set
-from discovery.traffic import selection
+from discovery.client.instance import Instance, seen_from, select, tag_set
+from discovery.traffic import reach, selection
 from discovery.traffic.health import is_published
 from discovery.traffic.selection import Position, Step
 
 FILTERS_MAX: Final = 32  # combinations of tags and metadata whose result a state remembers
+ASK_FOR_VIEWPOINT: Final[Mapping[str, str]] = {reach.HEADER: "true"}
 Excluded = frozenset[tuple[str, str]]
 """The namespaces and ids of instances that count as absent, so that the policy turns to others."""
 _Filter = tuple[frozenset[str], frozenset[tuple[str, str]], Excluded]
@@ -112,6 +113,11 @@ def parse_position(headers: Mapping[str, str]) -> Position:
     return Position(agent, locality)
 
 
+def parse_viewpoint(headers: Mapping[str, str]) -> reach.Viewpoint | None:
+    """Return the viewpoint of the client's host from the response to a request with :data:`ASK_FOR_VIEWPOINT`."""
+    return reach.from_header(headers.get(reach.HEADER.lower(), ""))
+
+
 class Sites(NamedTuple):
     """The instances of a service at other sites, by site, and the sites that are unreachable."""
 
@@ -144,7 +150,9 @@ class ServiceState:
         settings: ServiceSettings,
         position: Position,
         sites: Sites = NO_SITES,
+        viewpoint: reach.Viewpoint | None = None,
     ) -> None:
+        self._viewpoint: Final = viewpoint
         self.instances: Final = tuple(instances)
         self.settings: Final = settings
         self._sites: Final = sites
@@ -162,7 +170,7 @@ class ServiceState:
 
     def with_sites(self, sites: Sites) -> ServiceState:
         """Return this state with the instances of other sites."""
-        return ServiceState(self._name, self.instances, self.settings, self._position, sites)
+        return ServiceState(self._name, self.instances, self.settings, self._position, sites, self._viewpoint)
 
     def candidates(self, site: str = "") -> list[Instance]:
         """Return the instances of this site, or of another, whose status allows them to be picked."""
@@ -208,7 +216,8 @@ class ServiceState:
 
     def _evaluate(self, tags: frozenset[str], meta: Mapping[str, str] | None, exclude: Excluded) -> _Result:
         def matching(site: str) -> list[Instance]:
-            found = _without_successors(select(self.candidates(site), None, tags, meta))
+            reachable = seen_from(self._viewpoint, select(self.candidates(site), None, tags, meta))
+            found = _without_successors(reachable)
             return [instance for instance in found if (instance.namespace, instance.id) not in exclude]
 
         candidates, site, stale = matching(""), "", False

@@ -41,6 +41,8 @@ class WatchState(abc.ABC):
 
     _cursor: WatchCursor
 
+    _request_headers: Mapping[str, str] = {}
+
     def __init__(
         self, operations: Operations, subject: str, on_loaded: Callable[[], object], on_change: Callable[[], object]
     ) -> None:
@@ -110,7 +112,7 @@ class WatchState(abc.ABC):
         self._synced, self._opening_since = False, self._operations.clock()
         try:
             response: Response = yield Stream(
-                self._cursor.path, self._on_headers, self._on_line, SERVER_TIMEOUT_S, QUIET_S
+                self._cursor.path, self._on_headers, self._on_line, SERVER_TIMEOUT_S, QUIET_S, self._request_headers
             )
         except Unreachable as error:
             return errors.Unavailable(str(error))

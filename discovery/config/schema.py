@@ -119,6 +119,8 @@ OPTIONS: Final[tuple[Option, ...]] = (
            "Region and zone of this host. Local services inherit it, and clients that query this host are placed in it",
            short="locality"),
     Option("agent.meta", "table", NODE, "KEY=VALUE", "Metadata of this host, shown as Consul node metadata"),
+    Option("agent.keep_addresses", "boolean", NODE, "",
+           "Give this host's callers other hosts' addresses even if those lie in its own container networks"),
     Option("services_dir", "text", NODE, "DIR",
            "Directory of service and check definitions (*.toml, *.json, *.hcl) to register. Reread on change"),
     Option("peers", "table", CLUSTER, "ID=HOST:PORT", "Id and Raft address of a member of the initial cluster",
@@ -265,6 +267,7 @@ class Agent(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     address: str = ""
     meta: dict[str, str] = {}
     locality: str = ""
+    keep_addresses: bool = False
 
 
 class Http(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

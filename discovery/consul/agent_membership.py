@@ -10,6 +10,8 @@ from collections.abc import Awaitable, Callable, Collection, Iterator
 from itertools import islice
 from typing import Final
 
+from msgspec.structs import replace
+
 from discovery import feature_levels, limits, validation
 from discovery.access import host_tokens
 from discovery.consul.instance_plan import NODE_SERVICES_PER_PLAN
@@ -195,6 +197,10 @@ async def register(
     require_level(status, feature_levels.AGENTS)
     members = {member.id for member in status.members}
     holder, gone = find(registry.store, node.name), None
+    network = agent.at_level(status.level).network
+    if network is None and holder is not None and (holder.id, holder.version) == (id, agent.version):
+        network = holder.network  # a restarted edge registers before it has learned the feature level
+    node = replace(node, network=network)
     if is_gone and holder and may_be_copy(node, holder) and not refusal(node, holder, alive=True, members=members):
         if not await is_gone(holder):
             raise Conflict(_taken(node, holder))

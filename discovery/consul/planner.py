@@ -240,7 +240,8 @@ class CatalogPlan:
         if not (self._remove_services(name, only_local=True) and self._delete_checks("", name)):
             self.remainder = lambda catalog: catalog.remove_agent(name)
         elif (node := self.node(name)) is not None:
-            self._write_node(replace(node, role="", url="", version="", record="", boot="", lock="", left=True), node)
+            former = replace(node, role="", url="", version="", record="", boot="", lock="", network=None, left=True)
+            self._write_node(former, node)
             self._remove_if_left(name)
 
     def remove_local_services(self, name: str) -> None:

@@ -48,6 +48,8 @@ from discovery.reserved_keys.consul_records import (
 from discovery.store import Store
 from discovery.traffic import health
 from discovery.traffic.default_port import consul_port
+from discovery.traffic.hosts import record_seen_from
+from discovery.traffic.reach import Viewpoint
 from discovery.traffic.selection import Position
 
 SERVER_SERVICE: Final = consul_names.SERVER_SERVICE  # the name of the service that lists the cluster members
@@ -68,6 +70,13 @@ class ServiceEntry(msgspec.Struct, frozen=True):
     record: ServiceRecord | None
     record_revision: int = 0
     is_mirrored: bool = False
+
+    def seen_from(self, viewpoint: Viewpoint | None) -> ServiceEntry | None:
+        """Return the entry with the address that a caller gets, or ``None`` if it is withheld."""
+        instance = record_seen_from(viewpoint, self.instance)
+        if instance is None:
+            return None
+        return self if instance is self.instance else msgspec.structs.replace(self, instance=instance)
 
     @property
     def name(self) -> str:

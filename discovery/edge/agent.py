@@ -156,6 +156,8 @@ class ClusterClient:
         """Register the agent and return its registration. Raises RegistryError."""
         fields = msgspec.structs.asdict(agent)
         headers: dict[str, str] = {AGENT_LOCK: fields.pop("lock"), AGENT_HELD: self._standing.held(time.monotonic())}
+        if agent.network is None:
+            del fields["network"]
         if not agent.ca:
             del fields["ca"]
         if not agent.record:

@@ -264,6 +264,7 @@ class Edge:
         self._has_address = bool(config.agent.address)
         self._client_files = ClientFiles(find_ca_file(config, settings.config_file))
         self._agent_loop = AgentLoop(self._describe, self._cluster)
+        self._frontend.on_new_network = lambda agent: self._agent_loop.wake()
         self._agent_loop.on_removal = Removal(Path(config.data_dir), self._replica).update
         self._host.is_duplicate = lambda: self._agent_loop.is_duplicate
         self._checks = check_runner(
@@ -293,7 +294,9 @@ class Edge:
         return conditions_of(self._replica) if self._replica.level >= feature_levels.CONTAINERS else ()
 
     def _describe(self) -> AgentInfo | None:
-        return self._client_files.describe(self._frontend.agent) if self._has_address else None
+        if not self._has_address:
+            return None
+        return self._client_files.describe(self._frontend.agent.at_level(self._replica.level))
 
     def _address(self) -> str:
         return self._frontend.agent.address if self._has_address else ""

@@ -1,7 +1,8 @@
 """The keys that DNS workers need, and their form in the feed. No I/O.
 
 Consul nodes, prepared queries, the cluster settings and the state of site syncs are keys in the store. Workers receive
-each as a *pseudo-instance*: an instance in the namespace ``""``, whose ID is the key.
+each as a *pseudo-instance*: an instance in the namespace ``""``, whose ID is the key. That of an agent has its
+:class:`discovery.traffic.hosts.Host` as JSON in the field ``host``, which earlier workers ignore.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ from discovery.reserved_keys.agents import read_settings
 from discovery.reserved_keys.consul_names import NODES, QUERIES, SETTINGS
 from discovery.reserved_keys.prepared_queries import failover_names
 from discovery.reserved_keys.sync_keys import SITE_ROOT
+from discovery.traffic import placement
+from discovery.traffic.hosts import Host, HostNetwork
 
 DNS_LOCATIONS: Final = {
     NODES: ("", "node"),
@@ -28,6 +31,8 @@ DNS_LOCATIONS: Final = {
 
 No DNS name has an empty label, so these cannot be resolved as ordinary services.
 """
+OWN_HOST: Final = ("", "host", "own")
+"""The pseudo-instance with which a daemon describes its own host to its workers. No key corresponds to it."""
 AGENT_TAG: Final = "agent"
 """The tag of a node's pseudo-instance if the node is an agent."""
 TEMPLATE_MARK: Final = "T:"
@@ -45,6 +50,8 @@ class _Node(msgspec.Struct):
     tagged_addresses: dict[str, str] = {}
     meta: dict[str, str] = {}
     role: str = ""
+    locality: object = None
+    network: HostNetwork = HostNetwork()
 
 
 class _Query(msgspec.Struct):
@@ -67,6 +74,7 @@ class _Query(msgspec.Struct):
 
 
 _node_decoder: Final = msgspec.json.Decoder(_Node)
+_host_decoder: Final = msgspec.json.Decoder(Host)
 
 
 def marks_site(key: str) -> bool:
@@ -118,7 +126,23 @@ def _node(key: str, value: bytes) -> model.Instance | None:
         hostname=node.name.lower(),
         tags=(AGENT_TAG,) if node.role else (),
         meta=tuple(sorted(node.meta.items())),
+        host=_encode_host(node) if node.role else "",
     )
+
+
+def _encode_host(node: _Node) -> str:
+    locality = placement.from_consul(node.locality) if isinstance(node.locality, dict) else ""
+    return msgspec.json.encode(Host(node.name, node.address, node.network, locality)).decode()
+
+
+def own_host_instance(host: Host) -> model.Instance:
+    """Return the pseudo-instance :data:`OWN_HOST`."""
+    return model.Instance(*OWN_HOST, (), host=msgspec.json.encode(host).decode())
+
+
+def host_of(spec: model.Instance | None) -> Host | None:
+    """Return the host that a pseudo-instance describes, if any."""
+    return _host_decoder.decode(spec.host) if spec is not None and spec.host else None
 
 
 def mirrored_node(mirror: model.Mirror) -> model.Instance:

@@ -56,8 +56,12 @@ from discovery.naming import sites
 from discovery.reserved_keys import consul_names
 
 PROTOCOL: Final = 1
-FORMAT: Final = 3
-"""Release 0.1.0 has format 0. Format 3 adds host names, policies, mirrors, more query criteria and the settings."""
+FORMAT: Final = 4
+"""Release 0.1.0 has format 0. Format 3 adds host names, policies, mirrors, more query criteria and the settings.
+
+Format 4 adds the hosts of agents.
+"""
+_FORMAT_WITH_MIRRORS: Final = 3  # from this one on, a worker ignores what it does not know
 INCOMPLETE_FORMAT: Final = 1
 """The format of a view from the state that an edge of release 0.1.0 saved. It has no mirrors and may lack policies."""
 ITEMS_PER_FRAME: Final = 256
@@ -391,7 +395,7 @@ def _change_to_format(change: ViewChange, format: int) -> ViewChange:
 def changes_frame(group: Group, format: int = FORMAT) -> bytes | None:
     """Encode the :class:`Changes` frame of one revision. Return ``None`` if the revision does not affect DNS."""
     changes = view_changes(group.changes)
-    if format < FORMAT:
+    if format < _FORMAT_WITH_MIRRORS:
         changes = tuple([_change_to_format(change, format) for change in changes])
     return encode(Changes(group.revision, group.serial, changes)) if changes else None
 
@@ -403,7 +407,8 @@ def full_view(begin: Begin, instances: Sequence[InstanceRecord], services: Seque
         yield encode(Items(services=part))
     for batch in _batches(instances):
         converted = (_to_format(record, begin.format) for record in batch)
-        yield from _fitting_frames(Items, batch if begin.format >= FORMAT else tuple(filter(None, converted)))
+        is_understood = begin.format >= _FORMAT_WITH_MIRRORS
+        yield from _fitting_frames(Items, batch if is_understood else tuple(filter(None, converted)))
     yield encode(End(begin.revision))
 
 

@@ -22,10 +22,11 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 from discovery import limits
-from discovery.feed import frames
+from discovery.feed import consul_keys, frames
 from discovery.feed.connection import WorkerConnection, kernel_pid, last_dns_revision, reject_update, resolve_waiter
 from discovery.model import Group, Instance, InstanceRecord
 from discovery.store import Store
+from discovery.traffic.hosts import Host
 
 logger: Final = logging.getLogger(__name__)
 
@@ -81,6 +82,7 @@ class FeedHub:
         self.on_update: Callable[[WorkerConnection, frames.Update], None] = reject_update
         # None until the first call of `override` or `set_store`. Meanwhile, workers keep those of the last process.
         self.overrides: Mapping[frames.InstanceKey, Instance | None] | None = None
+        self._own_host: dict[frames.InstanceKey, Instance | None] = {}
         self.killed = 0
         self.children: Sequence[tuple[str, int, float]] = ()  # per supervised process: name, starts, restart backoff
 
@@ -123,7 +125,7 @@ class FeedHub:
         """
         self._store = store
         self._store_format = frames.FORMAT if is_complete else frames.INCOMPLETE_FORMAT
-        self.overrides = self.overrides or {}
+        self.overrides = self.overrides or self._own_host
         self._sync_all(store)
 
     def override(self, instances: Mapping[tuple[str, str, str], InstanceRecord | None]) -> None:
@@ -133,6 +135,15 @@ class FeedHub:
         at once, in order with :meth:`publish`. Zone transfers and edges still get the store.
         """
         overrides = {key: None if record is None else record.spec for key, record in instances.items()}
+        self._set_overrides(overrides | self._own_host)
+
+    def set_own_host(self, host: Host) -> None:
+        """Describe this host to the workers. It is an override, so it reaches them without a quorum."""
+        self._own_host = {consul_keys.OWN_HOST: consul_keys.own_host_instance(host)}
+        if self.overrides is not None:
+            self._set_overrides({**self.overrides, **self._own_host})
+
+    def _set_overrides(self, overrides: Mapping[frames.InstanceKey, Instance | None]) -> None:
         if overrides != self.overrides:
             self.overrides = overrides
             for connection in self._connections:

@@ -51,10 +51,15 @@ class NodeAgent:
             await self.loop.wait_decided()
         self._registry.startup_problem = None
 
+    def update(self, agent: AgentInfo) -> None:
+        """Register a new description at once."""
+        self._agent = agent
+        self.loop.wake()
+
     def _describe(self) -> AgentInfo | None:
         registry = self._registry
         is_possible = registry.store.history and registry.status().level >= feature_levels.AGENTS
-        return self._files.describe(self._agent) if is_possible else None
+        return self._files.describe(self._agent.at_level(registry.level)) if is_possible else None
 
     # Transport
 

@@ -36,9 +36,11 @@ from discovery.lease.leadership import BackgroundTasks
 from discovery.model import Token
 from discovery.node.control import Control
 from discovery.node.own_addresses import AddressWatch
+from discovery.node.own_network import NetworkWatch
 from discovery.node.self_registration import own_names
 from discovery.node.tracker_reports import TrackerReports
 from discovery.raft.protocol.status import CertificateStatus
+from discovery.registry.agent_directory import AgentDirectory
 from discovery.reserved_keys.agents import AgentInfo
 from discovery.security import tokens
 from discovery.security.cert_reloader import CertReloader
@@ -47,6 +49,7 @@ from discovery.security.server_tls import TlsFiles, load_https
 from discovery.store import Store
 from discovery.supervisor.launch import NodeSettings
 from discovery.system import host, liveness, log, resources
+from discovery.traffic.hosts import Host
 from discovery.validation import canonical_host, host_rule
 
 if TYPE_CHECKING:
@@ -75,6 +78,7 @@ class Frontend:
         cert_reloader: holds the HTTPS certificate; ``None`` for plain HTTP.
         local_token: the token in the data directory; ``None`` if requests need no token.
         addresses: notices a lost address. Run it as a task.
+        on_new_network: called with ``agent`` when the network of its host has changed.
         xds: the xDS server, if it is enabled. Set it before :meth:`start`.
     """
 
@@ -88,6 +92,9 @@ class Frontend:
         self._server: Server | None = None
         self._runner: web.ServerRunner | None = None
         self.agent = describe_agent(settings)
+        self.on_new_network: Callable[[AgentInfo], None] = lambda agent: None
+        self._network = NetworkWatch(settings.config)
+        self._hub: FeedHub | None = None
         self.xds: XdsServer | None = None
         self.cert_reloader = _https_reloader(settings.config, renewer)
         self.local_token = _create_local_token(settings.config)
@@ -97,6 +104,7 @@ class Frontend:
 
     def _conditions(self) -> Iterator[conditions.Condition]:
         yield from resources.conditions()
+        yield from self._network.conditions()
         if self.cert_reloader is not None and self.cert_reloader.load_error:
             yield conditions.CERTIFICATE_FILES
         if self.local_token is None and self._settings.config.http.anonymous != "operate":
@@ -105,6 +113,9 @@ class Frontend:
 
     async def start_feed(self, hub: FeedHub, control: Control, on_reload: Callable[[dict[str, Any]], None]) -> None:
         """Serve the DNS workers, and listen to the supervisor. ``on_reload`` is as in :meth:`Control.listen`."""
+        self._hub = hub
+        self._refresh_network()
+        self._tasks.spawn("network", self._network.run(self._refresh_network))
         await hub.start(self._settings.feed)
         hub.on_serving(control.serving)
 
@@ -156,12 +167,23 @@ class Frontend:
             self._tasks.spawn("xds", self.xds.watch())
 
     def set_agent(self, agent: AgentInfo) -> None:
-        """Replace the description of this agent, also while serving."""
-        self.agent = agent
+        """Replace the description of this agent, also while serving. Add the current network of its host."""
+        network = self._network.read(agent.address)
+        self.agent = agent = msgspec.structs.replace(agent, network=network)
+        own = Host(agent.name, agent.address, network, agent.locality)
+        AgentDirectory.of(self._registry).set_own(own)
+        if self._hub is not None:
+            self._hub.set_own_host(own)
         self.addresses.note(agent.address)
         if self._server is not None:
             assert isinstance(self._server.app, app.App)
             self._server.app.agent = agent
+
+    def _refresh_network(self) -> None:
+        previous = self.agent
+        self.set_agent(previous)
+        if self.agent != previous:
+            self.on_new_network(self.agent)
 
     def _certificate_names(self) -> tuple[str, ...]:
         credentials = None if self.cert_reloader is None else self.cert_reloader.current
@@ -306,4 +328,4 @@ def _create_resolver(settings: NodeSettings, registry: ServedRegistry) -> Resolv
         return registry.staleness_ms() >= limits.STALE_AFTER_S * 1000
 
     dns = msgspec.convert(settings.dns, DnsSettings)
-    return Resolver(settings.config.zone, dns, source, stale, static_file.read(dns))
+    return Resolver(settings.config.zone, dns, source, stale, static_file.read(dns), AgentDirectory.of(registry).hosts)

@@ -103,6 +103,7 @@ class Node:
         self._frontend.set_agent(self._host.identify(self._frontend.agent))
         self._client_files = ClientFiles(find_ca_file(settings.config, settings.config_file))
         self._agent = NodeAgent(self._registry, self._frontend.agent, self._client_files)
+        self._frontend.on_new_network = self._agent.update
         self._checks = check_runner(
             self._registry, settings.config, lambda: self._frontend.agent.address, abort_process
         )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Callable, Iterator
 from typing import Final, Protocol
 
 import msgspec
@@ -12,6 +14,7 @@ from discovery.reserved_keys.agents import LIVENESS_CHECK, is_loopback, liveness
 from discovery.reserved_keys.consul_names import ALIVE, NODES
 from discovery.store import Store
 from discovery.traffic import placement
+from discovery.traffic.hosts import Host, HostNetwork, Hosts
 
 _AGENT_ALIVE: Final = f"{ALIVE}/"  # a node check has an empty service
 
@@ -35,6 +38,7 @@ class _Node(msgspec.Struct):
     address: str
     role: str = ""
     locality: dict[str, str] = {}
+    network: HostNetwork = HostNetwork()
 
 
 _decode: Final = msgspec.json.Decoder(_Node).decode
@@ -47,6 +51,7 @@ class AgentDirectory:
 
     Attributes:
         version: increases whenever a lookup may return another result.
+        hosts: the hosts of the agents, by the addresses of their callers.
     """
 
     def __init__(self, source: Source) -> None:
@@ -54,6 +59,9 @@ class AgentDirectory:
         self._source: Final = source
         self._entries: Final[dict[str, tuple[str, str]]] = {}  # name -> locality, and address if it identifies a host
         self._names: Final[dict[str, set[str]]] = {}  # by address
+        self.hosts: Final = Hosts()
+        self._watchers: Final[dict[Callable[[], None], None]] = {}
+        self._reported_version = 0  # of the hosts
         self.replaced()
 
     @classmethod
@@ -98,6 +106,37 @@ class AgentDirectory:
         """Return whether an agent is registered and has not failed."""
         return self._source.store.key(liveness_key(name)) is not None
 
+    # Viewpoints
+
+    def set_own(self, host: Host) -> None:
+        """Describe this daemon's host."""
+        self.hosts.set_own(host)
+        self._report_hosts()
+
+    @contextlib.contextmanager
+    def on_new_viewpoint(self, address: str, notify: Callable[[], object]) -> Iterator[None]:
+        """Call ``notify`` whenever the viewpoint of the caller with this address changes within the block."""
+        known = self.hosts.viewpoint_of_caller(address)
+
+        def compare() -> None:
+            nonlocal known
+            current = self.hosts.viewpoint_of_caller(address)
+            if current != known:
+                known = current
+                notify()
+
+        self._watchers[compare] = None
+        try:
+            yield
+        finally:
+            del self._watchers[compare]
+
+    def _report_hosts(self) -> None:
+        if self._reported_version != self.hosts.version:
+            self._reported_version = self.hosts.version
+            for compare in list(self._watchers):
+                compare()
+
     # Change notifications
 
     def applied(self, group: Group) -> None:
@@ -107,6 +146,7 @@ class AgentDirectory:
                 continue
             if change.name.startswith(NODES):
                 self._index(change.name, change.record if isinstance(change.record, KeyRecord) else None)
+                self._report_hosts()
             elif change.name.startswith(_AGENT_ALIVE) and change.name.endswith(LIVENESS_CHECK):
                 self.version += 1
 
@@ -114,13 +154,18 @@ class AgentDirectory:
         """Index all nodes of the current state."""
         self._entries.clear()
         self._names.clear()
+        self.hosts.clear()
         self.version += 1
         for key, record in self._source.store.keys(NODES):
             self._index(key, record)
+        self._report_hosts()
 
     def _index(self, key: str, record: KeyRecord | None) -> None:
         name = key.removeprefix(NODES)
-        old, new = self._entries.pop(name, None), None if record is None else _entry(name, record.value)
+        node = None if record is None else _read(name, record.value)
+        old = self._entries.pop(name, None)
+        new = None if node is None else _entry(node)
+        self.hosts.put(name, _host(node))
         if old is not None and old[1]:
             self._names[old[1]].remove(name)
             if not self._names[old[1]]:
@@ -132,15 +177,24 @@ class AgentDirectory:
         self.version += old != new
 
 
-def _entry(name: str, value: bytes) -> tuple[str, str] | None:
-    """Return the locality and address of a node, or ``None`` if it is invalid or no instance can inherit from it."""
+def _read(name: str, value: bytes) -> _Node | None:
+    """Decode a node. Return ``None`` if it is invalid or no instance can inherit from it."""
     if b'"role"' not in value and b'"locality"' not in value:  # faster than decoding every catalog node
         return None
     try:
         node = _decode(value)
     except (msgspec.MsgspecError, ValueError, RecursionError):
         return None
-    if node.name != name:
+    return node if node.name == name else None
+
+
+def _host(node: _Node | None) -> Host | None:
+    if node is None or not node.role:
         return None
-    identifies_host = node.role and is_label(name) and not is_loopback(node.address)
+    return Host(node.name, node.address, node.network, placement.from_consul(node.locality))
+
+
+def _entry(node: _Node) -> tuple[str, str]:
+    """Return the locality of a node, and its address if that identifies a host."""
+    identifies_host = node.role and is_label(node.name) and not is_loopback(node.address)
     return placement.from_consul(node.locality), node.address if identifies_host else ""

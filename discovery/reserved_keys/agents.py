@@ -11,9 +11,11 @@ from typing import Final, Literal
 
 import msgspec
 
+from discovery import feature_levels
 from discovery.access.acl import AccessTarget
 from discovery.model import KeyRecord, is_label
 from discovery.reserved_keys import consul_names
+from discovery.traffic.hosts import HostNetwork
 from discovery.traffic.selection import Position
 
 PERMISSION_TARGET: Final = AccessTarget("system", "agents")
@@ -71,6 +73,7 @@ class AgentInfo(msgspec.Struct, frozen=True, omit_defaults=True):
             agent that does not update that file.
         lock: identifies an edge's data directory during one boot. Only one process can lock that directory, so an equal
             value proves a restart. Empty for a node, and before release 0.9.0.
+        network: that of its host. It is registered from feature level 14.
     """
 
     name: str
@@ -86,6 +89,11 @@ class AgentInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     boot: str = ""
     ca: str = ""
     lock: str = ""
+    network: HostNetwork | None = None
+
+    def at_level(self, level: int) -> AgentInfo:
+        """Return the description that a cluster at this feature level can store."""
+        return self if level >= feature_levels.ROUTES else msgspec.structs.replace(self, network=None)
 
     @property
     def position(self) -> Position:

@@ -16,6 +16,7 @@ from discovery.model import KeyRecord
 from discovery.reserved_keys import consul_names
 from discovery.reserved_keys.agents import LIVENESS_CHECK, ClientPlace
 from discovery.traffic import health
+from discovery.traffic.hosts import HostNetwork
 
 Status = health.CheckStatus
 STATUSES: Final = health.CHECK_STATUSES
@@ -41,7 +42,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         left: the agent was removed. Its node lasts as long as it has services of remote clients.
         external: ``catalog/register`` created it at feature level 8. Older nodes show a passing ``serfHealth``.
         locality: in Consul's JSON form.
-        record, boot, ca, lock: as in :class:`discovery.reserved_keys.agents.AgentInfo`.
+        record, boot, ca, lock, network: as in :class:`discovery.reserved_keys.agents.AgentInfo`.
         create, modify: the revisions of the key, filled in by :func:`read`.
     """
 
@@ -60,6 +61,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     boot: str = ""
     ca: str = ""
     lock: str = ""
+    network: HostNetwork | None = None
     create: int = 1
     modify: int = 1
 

@@ -18,6 +18,7 @@ _IFA_LABEL: Final = 3
 _IFA_F_DADFAILED: Final = 0x08
 _IFA_F_TEMPORARY_OR_DEPRECATED: Final = 0x01 | 0x20  # in IPv4, the first bit marks a secondary address
 _IFLA_MASTER, _IFLA_LINKINFO, _IFLA_INFO_KIND = 10, 18, 1  # linux/if_link.h
+_RTMGRP_LINKS_AND_ADDRESSES: Final = 0x001 | 0x010 | 0x100
 _SCOPE_UNIVERSE: Final = 0
 _HEADER: Final = struct.Struct("=IHHII")  # struct nlmsghdr
 _ADDRESS: Final = struct.Struct("=BBBBI")  # struct ifaddrmsg
@@ -66,6 +67,17 @@ def labels() -> dict[Address, str]:
     """Return the label of each IPv4 address: its interface's name, or an alias such as ``eth1:1``. Raises OSError."""
     entries = (entry for data in _dump(_RTM_GETADDR, _ADDRESS.size) for entry in _labeled_addresses(data))
     return {address: label for address, label in entries if label}
+
+
+def subscribe() -> socket.socket:
+    """Return a non-blocking socket that gets a message when an interface or an address changes. Raises OSError."""
+    sock = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.NETLINK_ROUTE)
+    try:
+        sock.bind((0, _RTMGRP_LINKS_AND_ADDRESSES))
+    except OSError:
+        sock.close()
+        raise
+    return sock
 
 
 def _dump(request: int, size: int) -> Iterator[bytes]:

@@ -23,6 +23,7 @@ from discovery.dns.lookup.answer import resolve
 from discovery.dns.protocol import codes, presentation
 from discovery.dns.protocol.name import BadName, Labels, from_text, from_wire, to_text
 from discovery.dns.protocol.sections import Response, RRSet
+from discovery.dns.zone.audience import Audience, audience_of
 from discovery.dns.zone.catalog import CONSUL_SWITCH, InstanceFilter, Origin, key_of
 from discovery.dns.zone.instance import packed
 from discovery.dns.zone.mirrors import AllSites, SiteView, may_fail_over, node_label
@@ -37,6 +38,7 @@ from discovery.naming import sites, static_records
 from discovery.naming.static_records import StaticRecords
 from discovery.naming.zones import AliasIndex, is_within
 from discovery.reserved_keys import sync_keys
+from discovery.traffic.hosts import Hosts
 from discovery.traffic.networks import Networks
 
 _UNSUPPORTED_TYPES: Final = frozenset({codes.OPT, codes.TSIG, codes.IXFR, codes.AXFR})
@@ -170,15 +172,22 @@ class StoreCatalog:
     """A :class:`discovery.dns.zone.catalog.Catalog` that reads from a source. It is valid for one query."""
 
     def __init__(
-        self, origin: Origin, source: Source, network: str | None = None, has_policies: bool = True, client: bytes = b""
+        self,
+        origin: Origin,
+        source: Source,
+        network: str | None = None,
+        has_policies: bool = True,
+        client: bytes = b"",
+        hosts: Hosts | None = None,
     ) -> None:
         """Create the catalog for a client on ``network``, or on no known network if that is ``None``.
 
         Without ``has_policies``, every name has the records of all published instances. ``client`` is the packed
-        address that selects a subnet.
+        address that selects a subnet, and one of ``hosts``.
         """
         self._has_policies = has_policies
         self._client = client
+        self._audience = Audience() if hosts is None else audience_of(client, network, hosts)
         self.origin = origin
         self._network = network
         self._source = source
@@ -222,7 +231,13 @@ class StoreCatalog:
         view = self._views.get((namespace, service))
         if view is None:
             view = self._views[namespace, service] = self._build_view(_decode_label(namespace), _decode_label(service))
-        return view if view.exists() or (view.failover and self._has_failover_instances(view)) else None
+        exists = view.exists() or self._is_withheld(view) or (view.failover and self._has_failover_instances(view))
+        return view if exists else None
+
+    def _is_withheld(self, view: ServiceView) -> bool:
+        """Return whether a service whose view is empty has published instances for other clients."""
+        records = self._source.instances(*view.key).values() if self._audience.viewpoint else ()
+        return any(is_published(record.spec, view.settings) for record in records)
 
     def _has_failover_instances(self, local: ServiceView) -> bool:
         """Like :func:`discovery.dns.zone.catalog.has_failover_instances`, without indexing a site."""
@@ -239,8 +254,9 @@ class StoreCatalog:
             self._charge(len(specs))
             local = self._configured_view(namespace.decode(), service.decode())
             view = self._site_views[namespace, service, site] = SiteView.of(local, site, self._network, None)
+            view.position = self._audience.position
             for spec in sorted(specs, key=attrgetter("id")):
-                view.put(spec)
+                view.put_seen(self._audience, spec)
         return view if view.has_instances() else None
 
     def _ready_at(self, namespace: str, service: str, site: str) -> list[Instance]:
@@ -268,6 +284,8 @@ class StoreCatalog:
                 specs = [record.spec for record in records if is_published(record.spec, view.settings)]
             else:
                 specs = self._ready_at(*key, site)
+            if self._audience.viewpoint:
+                specs = list(filter(None, map(self._audience.sees, specs)))
             if specs:
                 views[site] = view
                 for spec in _sample(specs, is_wanted, self.origin.settings.max_answers):
@@ -276,6 +294,7 @@ class StoreCatalog:
 
     def _configured_view(self, namespace: str, service: str) -> ServiceView:
         view = self.origin.new_view(namespace, service, self._network or self._subnet(namespace, service))
+        view.position = self._audience.position
         settings = self._source.service(namespace, service)
         if settings is not None:
             view.configure(settings.spec if self._has_policies else replace(settings.spec, policy=None))
@@ -299,7 +318,7 @@ class StoreCatalog:
                     view.put(spec)
         instances = self._source.instances(namespace, service)
         for instance_id in sorted(instances):
-            view.put(instances[instance_id].spec)
+            view.put_seen(self._audience, instances[instance_id].spec)
         return view
 
     def has_namespace(self, namespace: bytes) -> bool:
@@ -374,6 +393,7 @@ class Resolver:
             node may replace its store.
         stale: returns whether that state may be out of date.
         static: the static records.
+        hosts: the hosts of the agents. Without them, all clients get the registered addresses.
     """
 
     def __init__(
@@ -383,7 +403,9 @@ class Resolver:
         source: Callable[[], Source | None],
         stale: Callable[[], bool],
         static: StaticRecords = static_records.NONE,
+        hosts: Hosts | None = None,
     ) -> None:
+        self._hosts = hosts
         self._zone = zone.lower()
         self._source = source
         self._stale = stale
@@ -441,7 +463,7 @@ class Resolver:
         ttl_max = self.ttl_max
         if source is None:
             return {"rcode": codes.RCODE_TEXT[codes.SERVFAIL], "answers": [], "stale": True, "ttl_max": ttl_max}
-        catalog = StoreCatalog(self._origin, source, self._networks.match(packed), client=packed)
+        catalog = StoreCatalog(self._origin, source, self._networks.match(packed), client=packed, hosts=self._hosts)
         response = catalog.resolve(labels, rtype)
         records = [record for rrset in response.answer for record in _format_records(rrset, labels)]
         return {

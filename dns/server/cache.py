@@ -7,8 +7,8 @@ from the sequences of the answer's plan (:mod:`discovery.dns.zone.plan`).
 A hit needs no validation. Each service's index (its *view*) removes the affected entries when it changes
 (:attr:`ServiceView.on_change`), and a negative response gets the current SOA serial each time it is served.
 
-The key is the entire query after the ID, so a hit has the right RD, CD and EDNS fields by construction. If client
-networks are configured, the key starts with a byte that identifies the network
+The key is the entire query after the ID, so a hit has the right RD, CD and EDNS fields by construction. If answers
+depend on the client, the key starts with a tag that identifies its host and network
 (:mod:`discovery.dns.server.network_responder`).
 
 To withstand floods, the cache stores only common queries (:func:`common_form`) for names that exist. It is bounded in

@@ -1,7 +1,7 @@
-"""A responder whose responses depend on the client's network, a named set of CIDR ranges. No I/O.
+"""A responder whose responses depend on the client's host and network. No I/O.
 
-Each network has a one-byte *tag* that prefixes its keys in the response cache. This adds about 0.1 us per query, so the
-class is used only if networks are configured or the host tracks containers.
+Each audience (:mod:`discovery.dns.zone.audience`) has a *tag* that prefixes its keys in the response cache. This adds
+about 0.1 us per query, so tags are used only if networks are configured or a host of the cluster runs containers.
 """
 
 from __future__ import annotations
@@ -16,61 +16,90 @@ from discovery.dns.protocol.sections import Response
 from discovery.dns.server.edns_options import packed_address
 from discovery.dns.server.responder import Responder
 from discovery.dns.transport.mmsg import SLOT_BYTES, Slots
+from discovery.dns.zone.audience import Audience, audience_of
 from discovery.dns.zone.catalog import Catalog, Zone
-from discovery.dns.zone.networks import NetworkCatalog
+from discovery.dns.zone.networks import AudienceViews, NetworkCatalog
 from discovery.dns.zone.settings import DnsSettings
-from discovery.traffic.networks import Networks
 
 _V4_BYTES: Final = 4
-_NO_NETWORK: Final = b"\0"  # the tag of clients on no known network
+_TAG_BYTES: Final = 2
 
 
 def make_responder(settings: DnsSettings, version: str, cookies: Cookies | None = None) -> Responder:
-    """Create the responder that ``settings`` require."""
-    return (NetworkResponder if settings.has_networks else Responder)(settings, version, cookies)
+    """Create the responder of a worker."""
+    return NetworkResponder(settings, version, cookies)
 
 
 class NetworkResponder(Responder):
-    """A responder that selects the catalog and the cache tag of the client's network before each query.
+    """A responder that selects the catalog and the cache tag of the client's audience before each query.
 
-    Every cache key has a tag, even for clients on no network, so no query can imitate another network's key.
+    Either every cache key has a tag or none does, so no query can imitate another audience's key.
     """
 
     def __init__(self, settings: DnsSettings, *args: Any) -> None:
         super().__init__(settings, *args)
-        self._networks = Networks({})
+        self._zone: Zone | None = None
+        self._uses_tags = False
+        self._hosts_version = 0
+        self._views = AudienceViews()
         self._tags: dict[int | bytes, bytes] = {}  # keyed by client address; an IPv4 address may be an integer
-        self._by_network: dict[str, bytes] = {}
-        self._by_tag: dict[bytes, Catalog | None] = {}
-        self._key_prefix = _NO_NETWORK
+        self._by_audience: dict[Audience, bytes] = {}
+        self._by_tag: dict[bytes, Catalog] = {}
 
     def install(self, catalog: Catalog | None) -> None:
-        """Serve from ``catalog``, with a filtered view of it for each network."""
+        """Serve from ``catalog``, with a filtered view of it for each audience."""
         super().install(catalog)
-        self._by_tag = {_NO_NETWORK: catalog}
-        if isinstance(catalog, Zone):
-            self._networks = catalog.networks
-            self._by_network = {name: bytes((number,)) for number, name in enumerate(self._networks.names, 1)}
+        self._zone = catalog if isinstance(catalog, Zone) else None
+        self._uses_tags = self._needs_tags()
+        self._hosts_version = 0 if self._zone is None else self._zone.hosts.version
+        self._key_prefix = b""
+        self._views.clear()
+        self._tags.clear()
+        self._by_audience.clear()
+        self._by_tag.clear()
+
+    def _needs_tags(self) -> bool:
+        return self._zone is not None and (self.settings.has_networks or self._zone.hosts.have_containers)
+
+    def _follow_hosts(self) -> None:
+        """Catch up with the hosts, and keep the limits. Call this only between queries."""
+        zone = self._zone
+        if zone is not None and zone.hosts.version != self._hosts_version:
+            # An audience holds all that its responses depend on, so only the clients must be classified again.
+            self._hosts_version = zone.hosts.version
             self._tags.clear()
-            self._by_tag |= {tag: NetworkCatalog(catalog, name) for name, tag in self._by_network.items()}
+            if self._uses_tags != self._needs_tags():
+                self.install(zone)
+        if self._uses_tags and (self._views.is_full or len(self._by_tag) > limits.DNS_AUDIENCES_MAX):
+            self.install(zone)
 
     def _classify(self, client: bytes, key: int | bytes) -> bytes:
-        """Return the tag of a client's network, and cache it under ``key``."""
+        """Return the tag of a client's audience, and cache it under ``key``."""
+        zone = self._zone
+        assert zone is not None
         if len(self._tags) >= limits.DNS_ASKERS_MAX:  # the number of client addresses to remember
             self._tags.clear()
-        network = self._networks.match(client)
-        tag = self._tags[key] = _NO_NETWORK if network is None else self._by_network[network]
+        audience = audience_of(client, zone.networks.match(client), zone.hosts)
+        if audience not in self._by_audience:
+            tag = self._by_audience[audience] = len(self._by_tag).to_bytes(_TAG_BYTES)
+            self._by_tag[tag] = zone if audience == Audience() else NetworkCatalog(zone, audience, self._views)
+        tag = self._tags[key] = self._by_audience[audience]
         return tag
 
     def _select_network(self, tag: bytes) -> None:
         self._key_prefix = tag
-        self.catalog = self._by_tag.get(tag)
+        self.catalog = self._by_tag[tag]
 
     def _select_client(self, client: bytes) -> None:
-        self._select_network(self._tags.get(client) or self._classify(client, client))
+        self._follow_hosts()
+        if self._uses_tags:
+            self._select_network(self._tags.get(client) or self._classify(client, client))
 
     def serve_slots(self, slots: Slots, count: int) -> int:
-        """Like :meth:`Responder.serve_slots`, with the client's network tag in each cache key."""
+        """Like :meth:`Responder.serve_slots`, with the client's tag in each cache key."""
+        self._follow_hosts()
+        if not self._uses_tags:
+            return super().serve_slots(slots, count)
         self._start_batch()
         self._address_of = slots.client
         clients: Sequence[int | bytes] = slots.address_prefixes(count)  # complete addresses for IPv4, and much cheaper
@@ -116,6 +145,6 @@ class NetworkResponder(Responder):
         return super().handle_message(packet, client, idle_s)
 
     def resolve_locally(self, query: Query) -> Response:
-        """Resolve a query from local data, as seen from the network of ``query.client``."""
+        """Resolve a query from local data, as seen from the host and network of ``query.client``."""
         self._select_client(query.client)
         return super().resolve_locally(query)

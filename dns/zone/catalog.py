@@ -39,6 +39,7 @@ from discovery.naming import name_text, sites, static_records
 from discovery.naming.static_records import StaticRecords
 from discovery.naming.zones import CONSUL_ZONE, Zones, ancestors, forward_zones, is_reverse, is_within
 from discovery.reserved_keys import consul_names, sync_keys
+from discovery.traffic.hosts import Hosts
 from discovery.traffic.networks import Networks
 from discovery.traffic.selection import Position
 
@@ -293,6 +294,7 @@ class Zone:
         index_bytes_max: the budget of the indexes that queries build for packed services.
 
     Attributes:
+        hosts: the hosts of the agents, which decide the addresses that their callers get.
         overridden: by service and ID, the registry's version of each overridden instance, or ``None`` if it has none.
         unsettled: the services that :meth:`republish` has yet to finish.
     """
@@ -303,6 +305,7 @@ class Zone:
         self._has_consul_zone = self._has_site_syncs = False
         self.serial = 0
         self.networks = Networks(origin.settings.networks, origin.settings.subnets_host)
+        self.hosts: Final = Hosts()
         self.aliases: Final = AliasTable(origin.zones, origin.static_labels)
         self.budget: Final = IndexBudget(index_bytes_max)
         self.mirrors: Final = MirrorTable(self.budget)
@@ -367,7 +370,8 @@ class Zone:
                 continue
             view = self._view(namespace, service)
             types = view.types()
-            published = view.load(instances, self.origin.settings.has_networks)
+            # A pseudo-instance may describe a host, which only put_instance notes.
+            published = view.load(instances, self.origin.settings.has_networks) if namespace else None
             if published is None:
                 for spec in instances:
                     self.put_instance(spec)
@@ -403,6 +407,8 @@ class Zone:
             self._put(mirror, spec)
             self._reindex_site(local, site, mirror)
             return None
+        if not spec.namespace:
+            self._note_host((spec.namespace, spec.service, spec.id), spec)
         view = self._view(spec.namespace, spec.service)
         types = view.types()
         old = self._put(view, spec)
@@ -412,6 +418,13 @@ class Zone:
             self.mirrors.replace_node(old, new)
         self._reindex(view, types)
         return old
+
+    def _note_host(self, key: InstanceKey, spec: Instance | None) -> None:
+        """Update the hosts after a pseudo-instance has changed, or was removed if ``spec`` is ``None``."""
+        if key == consul_keys.OWN_HOST:
+            self.hosts.set_own(consul_keys.host_of(spec))
+        elif key[2].startswith(consul_names.NODES):
+            self.hosts.put(key[2].removeprefix(consul_names.NODES), consul_keys.host_of(spec))
 
     def _put(self, view: ServiceView, spec: Instance) -> Instance | None:
         if spec.networks:
@@ -453,6 +466,8 @@ class Zone:
             mirror.drop(instance_id)
             self._reindex_site(local, site, mirror)
             return None
+        if not namespace:
+            self._note_host((namespace, service, instance_id), None)
         view = self._view(namespace, service)
         types = view.types()
         old = view.drop(instance_id)

@@ -15,11 +15,12 @@ from functools import lru_cache, partial
 from itertools import count, takewhile
 from sys import intern
 from types import MappingProxyType
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
 from discovery.dns.zone import build, packing
+from discovery.dns.zone.audience import Audience
 from discovery.dns.zone.budget import IndexBudget
 from discovery.dns.zone.instance import (
     ENTIRE_SERVICE,
@@ -83,6 +84,13 @@ class SelectionOrigin(Protocol):
     turns: Iterator[int]
 
 
+class _AudienceView(NamedTuple):
+    """The view of an audience, and the instances that it still lacks."""
+
+    view: ServiceView
+    rest: build.Build
+
+
 class ServiceView:
     """A service's settings and instances, indexed for lookups.
 
@@ -91,7 +99,8 @@ class ServiceView:
     a change.
 
     If clients on some networks see different addresses, ``network_views`` holds a view for each such network
-    (:meth:`add_network_views`). This view passes every change on to them.
+    (:meth:`add_network_views`). This view passes every change on to them. It does the same for the views of hosts whose
+    callers get other addresses (:meth:`add_audience`). There can be many hosts, so a query creates those.
 
     Args:
         zone: the zone's wire name.
@@ -100,9 +109,27 @@ class ServiceView:
     """
 
     __slots__ = (
-        "_addresses", "_budget", "_count", "_generation", "_had_alias", "_index", "_network", "_network_builds",
-        "_packed", "_turns", "_types", "_unpublished", "name", "namespace", "network_views", "on_change", "settings",
-        "virtual", "wire",
+        "_addresses",
+        "_audiences",
+        "_budget",
+        "_count",
+        "_generation",
+        "_had_alias",
+        "_index",
+        "_network",
+        "_network_builds",
+        "_packed",
+        "_turns",
+        "_types",
+        "_unpublished",
+        "name",
+        "namespace",
+        "network_views",
+        "on_change",
+        "position",
+        "settings",
+        "virtual",
+        "wire",
     )  # fmt: skip
 
     def __init__(
@@ -117,6 +144,8 @@ class ServiceView:
         self.network_views: Mapping[str, ServiceView] = _NO_NETWORK_VIEWS
         self._network_builds = _NO_BUILDS  # of the network views of a resident service
         self._network = network
+        self._audiences: dict[Audience, _AudienceView | None] | None = None  # None for one that needs no view
+        self.position: Position | None = None  # of the view's clients, if it is not that of this agent
         self._budget = budget
         self._count = 0  # of published instances
         self._types = _NO_TYPES  # of published instances
@@ -167,11 +196,23 @@ class ServiceView:
         """The published instances that have a named port."""
         return (self._index or self._build_index()).with_named_ports
 
-    def for_network(self, network: str) -> ServiceView:
+    def for_network(self, network: str | None) -> ServiceView:
         """Return the view for the clients on a network, or raise :class:`build.IndexIncomplete`."""
+        if network is None:
+            return self
         if network in self._network_builds:
             self._network_builds[network].require()
         return self.network_views.get(network, self)
+
+    def for_audience(self, audience: Audience) -> ServiceView | None:
+        """Return the view for an audience, or ``None`` before :meth:`add_audience`. Raises ``IndexIncomplete``."""
+        if self._audiences is None or audience not in self._audiences:
+            return None
+        own = self._audiences[audience]
+        if own is None:
+            return self.for_network(audience.network)
+        own.rest.require()
+        return own.view
 
     def index(self) -> TagIndex:
         """Return the index that the Consul zone uses. It is built on first use, so other services do not pay for it."""
@@ -201,9 +242,8 @@ class ServiceView:
         self._turns = self._turns or count(next(origin.turns))
         charge = self._charge if self._unpublished is None else _ignore
         instances, settings = self.published.values(), origin.settings
-        return Selector(
-            instances, policy, origin.position, settings.max_answers, self._turns, charge, settings.only_passing
-        )
+        position = self.position or origin.position
+        return Selector(instances, policy, position, settings.max_answers, self._turns, charge, settings.only_passing)
 
     def keep_selected(self, origin: SelectionOrigin) -> None:
         """Build the pool of a resident service that has a policy, so that it grows with the service."""
@@ -412,7 +452,7 @@ class ServiceView:
 
     def report_change(self, changed: frozenset[Dependency] | None = _ANY_INSTANCE) -> None:
         """Call ``on_change`` for the clients of all networks, after a change outside this view."""
-        for view in (self, *self.network_views.values()):
+        for view in (self, *self.network_views.values(), *self._audience_views()):
             if view.on_change is not None:
                 view.on_change(view, changed)
 
@@ -421,6 +461,7 @@ class ServiceView:
 
         A resident service moves none, because it may have too many. Pass each of :meth:`misplaced` to :meth:`put`.
         """
+        self.drop_audiences()
         for view in self.network_views.values():
             view.configure(settings)
         if self.on_change is not None:
@@ -461,9 +502,7 @@ class ServiceView:
         """
         for network in networks:
             if network not in self.network_views and visible_addresses(network, spec) != routed_addresses(spec):
-                view = type(self)(*self.key, b"", network, self._budget if self._unpublished is None else None)
-                view.wire = self.wire
-                view.configure(self.settings)
+                view = self._empty_copy(network)
                 if self._unpublished is None:
                     for other in packing.unpack(self._packed):
                         view.put(other)
@@ -471,6 +510,70 @@ class ServiceView:
                     rest = build.start(self.published.values(), partial(view._put_unchanged, self.published))
                     self._network_builds = {**self._network_builds, network: rest}
                 self.network_views = {**self.network_views, network: view}
+
+    def _empty_copy(self, network: str | None) -> ServiceView:
+        view = type(self)(*self.key, b"", network, self._budget if self._unpublished is None else None)
+        view.wire = self.wire
+        view.configure(self.settings)
+        return view
+
+    def add_audience(self, audience: Audience) -> int:
+        """Create a view for an audience, if it needs one. Return the number of instances that this copies."""
+        if self._audiences is None:
+            self._audiences = {}
+        is_packed = self._unpublished is None
+        specs = self._unpack_published() if is_packed else [instance.spec for instance in self.published.values()]
+        policy = None if self.settings is None else self.settings.policy
+        prefers_others = audience.position is not None and policy is not None and bool(policy.prefer)
+        if not prefers_others and all(audience.sees(spec) is spec for spec in specs):
+            self._audiences[audience] = None
+            return 0
+        view = self._empty_copy(audience.network)
+        view.position = audience.position
+        rest = build.DONE
+        if is_packed:
+            for spec in specs:
+                view.put_seen(audience, spec)
+        else:
+            rest = build.start(self.published.values(), partial(view._put_seen_unchanged, audience, self.published))
+        self._audiences[audience] = _AudienceView(view, rest)
+        return len(specs)
+
+    def drop_audiences(self) -> None:
+        """Drop the views of all audiences, and their cached responses."""
+        if self._audiences is not None:
+            self.report_change(None)
+            for view in self._audience_views():
+                if view._unpublished is None:
+                    view.drop_indexes()  # the budget would keep the view alive
+            self._audiences = None
+
+    def _audience_views(self) -> list[ServiceView]:
+        return [own.view for own in (self._audiences or {}).values() if own is not None]
+
+    def put_seen(self, audience: Audience, spec: Instance) -> None:
+        """Add or replace an instance as an audience sees it, or remove it if it is withheld."""
+        seen = audience.sees(spec)
+        if seen is None:
+            self.drop(spec.id)
+        else:
+            self.put(seen)
+
+    def _put_seen_unchanged(
+        self, audience: Audience, current: Mapping[str, PublishedInstance], instances: Iterable[PublishedInstance]
+    ) -> None:
+        """Like :meth:`_put_unchanged`, for the view of an audience."""
+        for instance in instances:
+            if current.get(instance.spec.id) is instance:
+                self.put_seen(audience, instance.spec)
+
+    def _pass_to_audiences(self, audiences: dict[Audience, _AudienceView | None], spec: Instance) -> None:
+        for audience, own in list(audiences.items()):
+            if own is not None:
+                own.view.put_seen(audience, spec)
+            elif audience.sees(spec) is not spec:  # it now needs a view, which its next query creates
+                del audiences[audience]
+                self.report_change(None)
 
     def _put_unchanged(self, current: Mapping[str, PublishedInstance], instances: Iterable[PublishedInstance]) -> None:
         """Add those instances of the main view that are still ``current``. It has passed on any later version."""
@@ -516,6 +619,8 @@ class ServiceView:
         if self.network_views:
             for view in self.network_views.values():
                 view.put(spec, self._resident_instance(spec.id))
+        if self._audiences:
+            self._pass_to_audiences(self._audiences, spec)
         return old
 
     def drop(self, instance_id: str) -> Instance | None:
@@ -529,8 +634,8 @@ class ServiceView:
                 old = None
             self._update_indexes(instance_id, None)
         self._on_replaced(old, None)
-        if self.network_views:
-            for view in self.network_views.values():
+        if self.network_views or self._audiences:
+            for view in (*self.network_views.values(), *self._audience_views()):
                 view.drop(instance_id)
         return old
 
@@ -543,6 +648,7 @@ class ServiceView:
             return None
         specs = packing.unpack(self._packed)
         kept = [spec for spec in specs if spec.id not in instance_ids]
+        self.drop_audiences()
         self.drop_indexes()
         self._packed = packing.pack(kept) if kept else packing.EMPTY
         self._summarize([spec for spec in kept if is_published(spec, self.settings)])
@@ -578,6 +684,8 @@ class ServiceView:
                 self._add_types(_port_types(new.ports))
             if old is not None and old.ports:
                 self._remove_types(old.ports)
+        if not self._count:
+            self.drop_audiences()  # the name ends, even for an audience that saw none of its instances
         if self.on_change is None:
             return
         if self._had_alias or not had_instances or not self._count:

@@ -58,6 +58,7 @@ INDEX_HEADER: Final = "X-Consul-Index"
 _EMPTY_HEADERS: Final[Mapping[str, str]] = {hdrs.CONTENT_TYPE: TEXT, hdrs.CONTENT_LENGTH: "0"}
 _AGENT_PATHS: Final = "/v1/agent/"
 _ANY_DATACENTER_PATHS: Final = (_AGENT_PATHS, "/v1/catalog/datacenters", "/v1/coordinate/datacenters")
+_ADDRESS_PATHS: Final = ("/v1/health/service/", "/v1/catalog/service/", "/v1/query/")
 _MIRRORED_PATHS: Final = ("/v1/catalog/", "/v1/health/")
 _REQUIRED_PARAMETERS: Final = {"id": "ID", "name": "name", "node": "node name", "state": "check state"}
 _BLOCKING_PARAMETERS: Final = frozenset({"index", "wait"})
@@ -271,7 +272,7 @@ class ConsulRequest:
 
         It includes the agent that the client called and the local address, which some responses report. Only responses
         under ``/v1/agent/`` may also depend on the client's address or ``Accept`` header, so that the watchers of a
-        service on different hosts still share one.
+        service on different hosts still share one, unless their hosts get different addresses.
         """
         request = self.call.request
         if request.method != "GET" or request.transport is None:
@@ -280,7 +281,8 @@ class ConsulRequest:
         query = ((name, *values) for name, values in self._values.items() if name not in _BLOCKING_PARAMETERS)
         agent = (call.forwarded and call.forwarded.agent, str(request.transport.get_extra_info("sockname")))
         client = (call.caller, request.headers.get(hdrs.ACCEPT)) if request.path.startswith(_AGENT_PATHS) else None
-        return ("consul", path, *sorted(query), agent, client, call.access)
+        viewpoint = call.viewpoint if request.path.startswith(_ADDRESS_PATHS) else None
+        return ("consul", path, *sorted(query), agent, client, viewpoint, call.access)
 
     def index(self, *watched: Topic) -> int:
         """Return the ``X-Consul-Index`` of these topics. It is never 0, and never decreases in the same cluster."""

@@ -2,7 +2,7 @@
 
 A large service keeps its encoded endpoints in a cache. Each use first brings them up to the store's revision, so the
 cache needs no invalidation. Only the instances that changed, and those that share an address and port with them, are
-encoded again. The result depends on the agent's position but not on the client, which the caller must authorize.
+encoded again. The result depends on the agent's position and on the client's host. The caller must authorize it.
 
 A service that has failed over gets only the endpoints of the chosen site. They are never sent as a lower priority,
 because Envoy and gRPC would use them whenever a local instance is ready but cannot be reached.

@@ -20,7 +20,9 @@ from discovery.api.schema import codec
 from discovery.model import InstanceRecord, Port, Service, Status
 from discovery.traffic.default_port import default_tcp_port
 from discovery.traffic.health import is_published
+from discovery.traffic.hosts import seen_from
 from discovery.traffic.networks import routed_addresses
+from discovery.traffic.reach import Viewpoint
 from discovery.traffic.socket_owners import Owners, Rank, dual_stack_groups
 
 TYPE: Final = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
@@ -47,6 +49,7 @@ class ResourceName(msgspec.Struct, frozen=True):
         ipv6: whether IPv6 comes first. Envoy uses only the first address for health checks and for UDP.
         proxyless: whether the client is gRPC, which accepts only weighted localities.
         split: the :func:`split_prefix` of the tag whose instances come first, or an empty string.
+        viewpoint: that of the client's host. It is not part of the name, but the addresses depend on it.
     """
 
     namespace: str
@@ -57,6 +60,7 @@ class ResourceName(msgspec.Struct, frozen=True):
     ipv6: bool = False
     proxyless: bool = False
     split: str = ""
+    viewpoint: Viewpoint | None = None
 
 
 def split_prefix(tag: str) -> str:
@@ -132,25 +136,30 @@ class Selector:
         """
         spec = record.spec
         health = _HEALTH_RANKS[self._health[spec.status]]
-        return health, spec.mirror is None, spec.priority, -spec.weight, -len(routed_addresses(spec))
+        return health, spec.mirror is None, spec.priority, -spec.weight, -len(self._addresses(record))
 
     def sockets(self, record: InstanceRecord) -> tuple[str, ...]:
         """Return a key for each address and port that :meth:`claim` claims."""
-        port, addresses = self._instance_port(record), routed_addresses(record.spec)
+        port, addresses = self._instance_port(record), self._addresses(record)
         return () if port is None else tuple([socket_key(address, port.port) for address in addresses])
 
     def claim(self, owners: Owners, record: InstanceRecord) -> None:
         """Claim the addresses of an instance. Envoy ignores all occurrences of an address and port but the first."""
         if (port := self._instance_port(record)) is not None:
-            owners.claim(record, routed_addresses(record.spec), port.port)
+            owners.claim(record, self._addresses(record), port.port)
 
     def endpoints(self, owners: Owners, record: InstanceRecord) -> Iterator[Endpoint]:
         """Yield the endpoints of the addresses that an instance owns. Call this after all claims."""
         spec = record.spec
         if (port := self._instance_port(record)) is not None:
-            owned = owners.owned(record, routed_addresses(spec), port.port)
+            owned = owners.owned(record, self._addresses(record), port.port)
             for addresses in dual_stack_groups(owned, self._resource.ipv6):
                 yield _endpoint(addresses, port, self._health[spec.status], spec.weight, spec.hostname)
+
+    def _addresses(self, record: InstanceRecord) -> tuple[str, ...]:
+        viewpoint = self._resource.viewpoint
+        spec = record.spec if viewpoint is None else seen_from(viewpoint, record.spec)
+        return () if spec is None else routed_addresses(spec)
 
     def _instance_port(self, record: InstanceRecord) -> Port | None:
         # EDS carries only IP addresses. Envoy would reject the entire response if it contained a host name.

@@ -83,6 +83,11 @@ class GrpcCall:
         """The client's address."""
         return self._connection.peer
 
+    @property
+    def address(self) -> str:
+        """The IP address of the client."""
+        return self._connection.address
+
     # Receiving
 
     def received(self, data: bytes) -> None:
@@ -168,6 +173,7 @@ class Connection(asyncio.Protocol):
     """One client connection.
 
     Attributes:
+        address: the IP address of the client.
         peer: the client address that per-client limits apply to.
         calls: the open calls by HTTP/2 stream ID.
         last_received: monotonic time of the last received bytes.
@@ -177,6 +183,7 @@ class Connection(asyncio.Protocol):
     def __init__(self, server: Server) -> None:
         self.server: Final = server
         self.peer = ""
+        self.address = ""
         self.calls: Final[dict[int, GrpcCall]] = {}
         self.last_received = self.last_used = server.now()
         self._h2: Final = H2Connection(H2Configuration(client_side=False, header_encoding="utf-8"))
@@ -193,6 +200,7 @@ class Connection(asyncio.Protocol):
         """Admit the connection, or abort it if there are too many."""
         self._transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
         name = transport.get_extra_info("peername")
+        self.address = name[0] if isinstance(name, tuple) else ""
         self.peer = client_of(name[0]) if isinstance(name, tuple) else ""
         if not self.server.admit(self):
             self._transport.abort()

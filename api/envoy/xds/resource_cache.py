@@ -11,6 +11,8 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from typing import Final, Protocol
 
+from msgspec.structs import replace
+
 from discovery import limits
 from discovery.api.envoy.endpoints import resources
 from discovery.api.envoy.endpoints.assignment import EncodedAssignment, cache_of
@@ -29,6 +31,7 @@ from discovery.naming import sites
 from discovery.reserved_keys.sync_keys import stale_site
 from discovery.store import Store
 from discovery.traffic import selection
+from discovery.traffic.reach import Viewpoint
 from discovery.traffic.selection import Position
 
 SERVICES_PER_TURN: Final = 200  # services invalidated per event loop iteration
@@ -42,7 +45,7 @@ class Subscriber(Protocol):
 
 
 class Resource:
-    """The endpoints of a service under one resource name. It exists while it has subscribers."""
+    """The endpoints of a service under one resource name and viewpoint. It exists while it has subscribers."""
 
     __slots__ = ("changes", "encoded", "name", "query", "subscribers")
 
@@ -208,7 +211,7 @@ class ResourceCache:
         self._position: Final = position
         self._node: Final = node
         self.zone: Final = zone
-        self._resources: Final[dict[str, Resource]] = {}
+        self._resources: Final[dict[tuple[str, Viewpoint | None], Resource]] = {}
         self._by_service: Final[dict[Service, dict[Resource, None]]] = {}
         self._clusters: Final[dict[ClusterOptions, ClusterSet]] = {}
         self._routes: RouteCache | None = None
@@ -241,16 +244,18 @@ class ResourceCache:
 
     # Subscriptions
 
-    def parse(self, name: str) -> ResourceName:
-        """Parse a resource name. Raises InvalidInput."""
-        resource = self._resources.get(name)
-        return resources.parse("resource_names", name, self.zone) if resource is None else resource.query
+    def parse(self, name: str, viewpoint: Viewpoint | None = None) -> ResourceName:
+        """Parse a resource name for a client with this viewpoint. Raises InvalidInput."""
+        resource = self._resources.get((name, viewpoint))
+        if resource is not None:
+            return resource.query
+        return replace(resources.parse("resource_names", name, self.zone), viewpoint=viewpoint)
 
     def subscribe(self, name: str, query: ResourceName, subscriber: Subscriber) -> Resource:
         """Subscribe to the resource with this name, and return it."""
-        resource = self._resources.get(name)
+        resource = self._resources.get((name, query.viewpoint))
         if resource is None:
-            resource = self._resources[name] = Resource(name, query)
+            resource = self._resources[name, query.viewpoint] = Resource(name, query)
             self._by_service.setdefault((query.namespace, query.service), {})[resource] = None
         resource.subscribers[subscriber] = None
         self.subscription_count += 1
@@ -262,7 +267,7 @@ class ResourceCache:
         self.subscription_count -= 1
         if resource.subscribers:
             return
-        del self._resources[resource.name]
+        del self._resources[resource.name, resource.query.viewpoint]
         service = (resource.query.namespace, resource.query.service)
         del self._by_service[service][resource]
         if not self._by_service[service]:

@@ -28,6 +28,7 @@ from discovery.api.envoy.xds.stream import Stream
 from discovery.api.http import listeners
 from discovery.api.request.context import ServedRegistry
 from discovery.errors import Forbidden, Overloaded, RegistryError, Unauthorized
+from discovery.registry.agent_directory import AgentDirectory
 from discovery.system import resources
 from discovery.traffic.selection import Position
 
@@ -82,6 +83,7 @@ class Server:
         position: Position = _NOWHERE,
     ) -> None:
         self.cache: Final = ResourceCache(registry, zone, position)
+        self.agents: Final = AgentDirectory.of(registry)
         self.node_id: Final = registry.node_id
         self.now: Final = now
         self.input_bytes = self.unread_bytes = 0

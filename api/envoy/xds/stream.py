@@ -28,6 +28,7 @@ from discovery.api.envoy.xds.subscription import (
     Subscription,
 )
 from discovery.api.schema.codec import excerpt
+from discovery.traffic.reach import Viewpoint
 
 if TYPE_CHECKING:
     from discovery.api.envoy.xds.connection import GrpcCall
@@ -94,6 +95,11 @@ class Stream:
         """Wake the stream's task."""
         self._wakeup.set()
 
+    @property
+    def viewpoint(self) -> Viewpoint | None:
+        """The current viewpoint of the client's host."""
+        return self._server.agents.hosts.viewpoint_of_caller(self._call.address)
+
     def report_missing(self, kind: str, name: str) -> None:
         """Log that the client requested a resource that cannot exist, once per stream and type."""
         if kind not in self._reported:
@@ -113,7 +119,10 @@ class Stream:
         token = bearer_token(self._call.headers.get("authorization", "")) or await self._metadata_token()
         self._access = await self._server.authenticate(token)
         self._call.is_authenticated = True
-        with self._server.watch_token(self._access, self._call):
+        with (
+            self._server.watch_token(self._access, self._call),
+            self._server.agents.on_new_viewpoint(self._call.address, self.wake),
+        ):
             await self._serve()
 
     async def _metadata_token(self) -> str:

@@ -32,6 +32,7 @@ from discovery.api.envoy.xds.routes import encode_routes
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema.codec import excerpt
 from discovery.errors import InvalidInput, Overloaded
+from discovery.traffic.reach import Viewpoint
 
 log: Final = logging.getLogger(__name__)
 
@@ -51,6 +52,10 @@ class Waker(Protocol):
 
     def wake(self) -> None:
         """Signal that an update may be pending."""
+
+    @property
+    def viewpoint(self) -> Viewpoint | None:
+        """The current viewpoint of the client's host."""
 
     def report_missing(self, kind: str, name: str) -> None:
         """Log that the client requested a resource that cannot exist."""
@@ -84,6 +89,7 @@ class EndpointSubscription:
 
     def __init__(self, cache: ResourceCache, stream: Waker, access: Access, *, is_java: bool) -> None:
         self._is_java: Final = is_java
+        self._viewpoint = stream.viewpoint
         self._cache: Final = cache
         self._stream: Final = stream
         self._access: Final = access
@@ -108,10 +114,18 @@ class EndpointSubscription:
             self._subscribe(name)
         return True
 
+    async def _follow_viewpoint(self) -> None:
+        """Subscribe again if the network of the client's host has changed."""
+        if (viewpoint := self._stream.viewpoint) != self._viewpoint:
+            self._viewpoint = viewpoint
+            async for name in in_slices(list(self._resources)):
+                self._unsubscribe(name)
+                self._subscribe(name)
+
     def _subscribe(self, name: str) -> None:
         check_capacity(self._cache, 1)
         try:
-            query = self._cache.parse(name)
+            query = self._cache.parse(name, self._viewpoint)
         except InvalidInput as error:
             log.warning("ignoring invalid xDS resource name %r: the name %s", excerpt(name), error.errors[0].rule)
             return
@@ -151,6 +165,7 @@ class EndpointSubscription:
 
     async def next_update(self) -> Update | None:
         """Return the changed resources, if any. Those beyond the size limit are left for the next update."""
+        await self._follow_viewpoint()
         parts: list[bytes] = []
         last: dict[Resource, None] = {}
         size = examined = 0

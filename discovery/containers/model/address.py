@@ -85,6 +85,24 @@ def check_endpoint(container: Container, spec: ServiceSpec, port: Port, options:
     return FieldError("SERVICE_CHECK_*", rule)
 
 
+def published_address(container: Container, spec: ServiceSpec, options: Options) -> str:
+    """Return the host address that can replace a container's own, or an empty string.
+
+    An address record has no port, so every port must be published under its own number. A service without ports may
+    be called on any that the container exposes.
+    """
+    ports = spec.ports or container.exposed
+    if spec.addresses or spec.address_mode or not ports:
+        return ""
+    per_port = []
+    for port in ports:
+        bindings = _usable_bindings(container.bindings(port), options.host_address)
+        bound = {binding.host_ip for binding in bindings if binding.host_port == port.port}
+        per_port.append({options.host_address if ip in _WILDCARD_ADDRESSES else ip for ip in bound})
+    usable = [ip for ip in set.intersection(*per_port) if ip and not is_host_name(ip) and not _is_loopback(ip)]
+    return validation.canonical_address(min(usable)) if usable else ""
+
+
 def _host_endpoint(ports: tuple[Port, ...], options: Options) -> Endpoint | FieldError:
     if not options.host_address:
         return FieldError(
@@ -96,6 +114,8 @@ def _host_endpoint(ports: tuple[Port, ...], options: Options) -> Endpoint | Fiel
 
 def _published_endpoint(container: Container, spec: ServiceSpec, options: Options) -> Endpoint | FieldError:
     """Return the published ports. Ports published on a specific host address are registered at that address."""
+    if not spec.ports and container.network_mode != "host":
+        return _endpoint_without_ports(container, options)
     ports, hosts = [], set()
     for port in spec.ports:
         bindings = _usable_bindings(container.bindings(port), options.host_address)
@@ -110,11 +130,27 @@ def _published_endpoint(container: Container, spec: ServiceSpec, options: Option
         return FieldError(
             f"{PREFIX}address", "requires all ports to be published on the same address", ", ".join(sorted(hosts))
         )
-    host_ip = next(iter(hosts), "")
+    return _bound_endpoint(next(iter(hosts), ""), tuple(ports), options)
+
+
+def _endpoint_without_ports(container: Container, options: Options) -> Endpoint | FieldError:
+    """Return the address of a container's published ports, for a service that names none of them."""
+    published = tuple(binding for bindings in container.published.values() for binding in bindings)
+    bindings = _usable_bindings(published, options.host_address)
+    if not bindings and not container.network_owner:  # the engine lists the ports only for the network's owner
+        rule = "is published, but the container publishes no port, so calls would reach another program; add -p"
+        return FieldError(f"{PREFIX}address", rule)
+    bound = [binding.host_ip for binding in bindings]
+    is_on_host_address = not bound or any(ip in (*_WILDCARD_ADDRESSES, options.host_address) for ip in bound)
+    return _bound_endpoint("" if is_on_host_address else bound[0], (), options)
+
+
+def _bound_endpoint(host_ip: str, ports: tuple[Port, ...], options: Options) -> Endpoint | FieldError:
+    """Return the endpoint of ports that are published on one address of the host, or on all if that is empty."""
     if not host_ip:
-        return _host_endpoint(tuple(ports), options)
+        return _host_endpoint(ports, options)
     warning = f"its ports are published on {host_ip}, which other hosts and containers cannot reach"
-    return Endpoint((validation.canonical_address(host_ip),), tuple(ports), warning if _is_loopback(host_ip) else "")
+    return Endpoint((validation.canonical_address(host_ip),), ports, warning if _is_loopback(host_ip) else "")
 
 
 def _usable_bindings(bindings: tuple[Binding, ...], host_address: str) -> list[Binding]:

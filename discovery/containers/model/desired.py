@@ -12,12 +12,14 @@ from collections.abc import Mapping
 
 import msgspec
 
+from discovery import limits
 from discovery.containers.model import address
 from discovery.containers.model.container import Container
 from discovery.containers.model.labels import ServiceSpec
 from discovery.containers.model.selection import Sources, select_services
 from discovery.errors import FieldError
 from discovery.model import CONTAINER_ID, Check, Status, is_label
+from discovery.traffic import reach
 
 Key = tuple[str, str, str]
 """Namespace, service and id of an instance."""
@@ -125,6 +127,8 @@ def _build_claim(
 ) -> Claim:  # fmt: skip
     tracker_meta = {META_ID: container.short_id, META_HOST: options.host, META_ENGINE: container.engine}
     tracker_meta |= {META_NAME: container.name} if container.name else {}
+    room = max(0, limits.META_PAIRS_MAX - len(spec.meta) - len(tracker_meta))
+    tracker_meta |= _route_meta(container, spec, options.address)[:room]
     resolved = dataclasses.replace(
         spec,
         addresses=endpoint.addresses,
@@ -137,6 +141,15 @@ def _build_claim(
     name = container.name or container.short_id
     body = resolved.body() | ({"networks": list(endpoint.networks)} if endpoint.networks else {})
     return Claim(key, container.id, name, container.started_at, body, status, checks)
+
+
+def _route_meta(container: Container, spec: ServiceSpec, options: address.Options) -> list[tuple[str, str]]:
+    """Return the metadata from which :mod:`discovery.traffic.reach` chooses an address for other hosts."""
+    pairs = [
+        (reach.PUBLISHED, address.published_address(container, spec, options)),
+        (reach.HOST_ADDRESS, options.host_address),
+    ]
+    return [(key, value) for key, value in pairs if value]
 
 
 def _hostname(container: Container, spec: ServiceSpec) -> str | None:

@@ -68,3 +68,11 @@ def test_real_bridge_is_recognized() -> None:
     )
     command = ["unshare", "-n", "sh", "-c", script, sys.executable, program]
     assert subprocess.run(command, capture_output=True, text=True, check=True).stdout == "container remote host\n"
+
+
+def test_only_bridges_that_lead_nowhere_else_are_reported():
+    assert list(map(str, HostNetworks(LINKS, ADDRESSES[1:], "10.0.0.4").bridges)) == ["172.17.0.0/16", "fd00:17::/64"]
+
+
+def test_bridge_is_not_reported_if_a_part_of_its_subnet_is_on_another_interface():
+    assert list(map(str, HostNetworks(LINKS, ADDRESSES, "10.0.0.4").bridges)) == ["fd00:17::/64"]

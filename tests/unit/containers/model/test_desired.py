@@ -48,6 +48,7 @@ def test_claim_records_container_host_and_engine() -> None:
         "meta": {
             "container.engine": "/run/d.sock",
             "container.host": "h1",
+            "container.host_address": "10.9.9.9",
             "container.id": ID[:12],
             "container.name": "web-1",
             "v": "2",
@@ -212,3 +213,41 @@ def test_container_state_determines_status(state: dict[str, Any], labels: dict[s
 
 def test_stopping_container_is_draining() -> None:
     assert desired_state(container(), OPTIONS, stopping=True).claims[0].status == "draining"
+
+
+# Other hosts
+
+
+def publishing(*bindings):
+    """Return the network settings of a container with bindings in the form ``IP:HOST_PORT:PORT``."""
+    parts = [binding.split(":") for binding in bindings]
+    ports = {f"{port}/tcp": [{"HostIp": ip, "HostPort": number}] for ip, number, port in parts}
+    return {"Networks": {"bridge": {"IPAddress": "172.17.0.2"}}, "Ports": ports}
+
+
+@pytest.mark.parametrize(
+    ("bindings", "expected"),
+    [
+        (["0.0.0.0:80:80"], "10.9.9.9"),
+        (["10.1.1.1:80:80"], "10.1.1.1"),
+        (["0.0.0.0:80:80", "0.0.0.0:443:443"], "10.9.9.9"),
+        (["0.0.0.0:80:80", "0.0.0.0:8443:443"], None),
+        (["0.0.0.0:8080:80"], None),
+        (["127.0.0.1:80:80"], None),
+        ([], None),
+    ],
+)
+def test_host_address_is_offered_only_if_all_ports_keep_their_numbers(bindings, expected):
+    meta = claim({}, NetworkSettings=publishing(*bindings)).body["meta"]
+    assert meta.get("container.published") == expected
+
+
+def test_published_address_is_refused_without_a_published_port():
+    label, rule = only_error({"discovery.address": "published"}, NetworkSettings=publishing())
+    assert label == "discovery.address"
+    assert "publishes no port" in rule
+
+
+def test_several_ports_on_loopback_are_not_registered_at_the_hosts_address():
+    settings = publishing("127.0.0.1:80:80", "127.0.0.1:443:443")
+    assert addresses({"discovery.address": "published"}, NetworkSettings=settings) == ["127.0.0.1"]

@@ -300,7 +300,6 @@ def test_network_views_exist_only_when_addresses_differ() -> None:
 
 def test_node_without_networks_returns_all_addresses() -> None:
     server = make_responder(DnsSettings(), "1")
-    assert type(server) is Responder
     server.install(zone := Registry().put(instance_on("web", "w1", *BOTH)).zone())
     assert sorted(query(server, "10.1.0.20", WEB)) == ["10.1.0.7", "10.2.0.7"]
     assert zone.find(b"default", b"web").network_views == {}  # type: ignore[union-attr]

@@ -19,8 +19,9 @@ from discovery.dns.primary.journal import JournaledZone
 from discovery.dns.protocol import codes, name
 from discovery.dns.server.network_responder import make_responder
 from discovery.dns.zone import packing, ptr_index, service
+from discovery.dns.zone.audience import Audience
 from discovery.dns.zone.catalog import Catalog, Origin, Zone
-from discovery.dns.zone.networks import NetworkCatalog
+from discovery.dns.zone.networks import AudienceViews, NetworkCatalog
 from discovery.dns.zone.service import ServiceView
 from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.tag_index import Criteria
@@ -140,7 +141,9 @@ def test_packed_zone_answers_like_resident_zone_and_store(seed: int, monkeypatch
         assert transferred(zones[0]) == transferred(zones[1]) == transferred(zones[2])
         for network in (None, "blue"):
             store = StoreCatalog(ORIGIN, registry, network)
-            catalogs = [zone if network is None else NetworkCatalog(zone, network) for zone in zones]
+            catalogs = [
+                zone if network is None else NetworkCatalog(zone, Audience(network), AudienceViews()) for zone in zones
+            ]
             for question in QUESTIONS:
                 expected = answer(store, *question)
                 assert [answer(catalog, *question) for catalog in catalogs] == [expected] * 3, (step, question)

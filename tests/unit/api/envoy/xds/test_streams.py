@@ -12,10 +12,11 @@ from discovery import limits
 from discovery.api.envoy.xds import server
 from discovery.api.envoy.xds.messages import CLUSTER, ENDPOINTS
 from discovery.api.envoy.xds.resource_cache import Resource
-from discovery.command import DropToken, PutToken, SetService, StartHistory
+from discovery.command import DropToken, PutToken, Register, SetService, StartHistory
 from discovery.model import Port, Service, Token
 from discovery.security import tokens
 from discovery.store import Store
+from harness.fakes.container_hosts import DOCKER, container, host
 from harness.waiting import until
 
 HEALTHY, UNHEALTHY, DRAINING = 1, 2, 3
@@ -515,3 +516,16 @@ async def test_disconnect_releases_stream_and_subscriptions(xds: Any) -> None:
     server = xds.server
     await until(lambda: server.stream_count == server.connection_count == server.cache.subscription_count == 0)
     assert xds.server.unread_bytes == 0
+
+
+async def test_endpoints_follow_the_network_of_the_clients_host(xds, registry):
+    spec = container("a", "h1", "172.17.0.2", cluster_address="10.210.1.2")
+    await registry.write(Register(spec, True, None, True, 0, 0, 0))
+    xds.server.agents.set_own(host(2, DOCKER))
+    envoy = await xds.envoy()
+    envoy.send(ENDPOINTS, "web.default")
+    first = await envoy.receive()
+    assert first.resources == {"web.default": []}
+    envoy.accept(first, "web.default")
+    xds.server.agents.set_own(host(2, DOCKER, has_overlay=True))
+    assert (await envoy.receive()).resources == {"web.default": [(0, "10.210.1.2", 80, HEALTHY)]}

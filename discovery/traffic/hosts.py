@@ -1,0 +1,214 @@
+"""The hosts of a cluster: find the one that a caller runs on, and what it sees of an instance. No I/O.
+
+Each agent reports its host's network, so every daemon gives a caller the same answer. A container's requests to another
+host carry the address of its own host, because the engines translate them. The rule is in :mod:`.reach`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from discovery import limits
+from discovery.model import Instance, InstanceRecord
+from discovery.naming import sites
+from discovery.traffic import reach
+from discovery.traffic.reach import Viewpoint
+
+OVERLAY_INTERFACE: Final = "discovery0"
+"""A host has the overlay while this interface has an IPv4 address."""
+
+
+class HostNetwork(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The network of an agent's host. It needs feature level 14.
+
+    Args:
+        addresses: its IP addresses, except those on its container bridges.
+        bridges: the subnets of its container bridges. Those have no port that leads to another machine.
+        keeps_addresses: the option ``agent.keep_addresses``.
+    """
+
+    addresses: tuple[str, ...] = ()
+    bridges: tuple[str, ...] = ()
+    has_overlay: bool = False
+    tracks_containers: bool = False
+    keeps_addresses: bool = False
+
+    @property
+    def has_containers(self) -> bool:
+        """Whether the host is set up to run containers."""
+        return bool(self.bridges) or self.has_overlay or self.tracks_containers
+
+
+class Host(msgspec.Struct, frozen=True, omit_defaults=True):
+    """An agent with the network of its host. That is empty for an agent of a release before 0.10.0."""
+
+    name: str
+    address: str
+    network: HostNetwork = HostNetwork()
+    locality: str = ""
+
+
+class Hosts:
+    """The agents of a cluster, by the addresses from which their callers connect.
+
+    Attributes:
+        version: increases whenever a lookup may return another result.
+        own: this daemon's host. It replaces the registered description, which is out of date during a cut.
+    """
+
+    def __init__(self, hosts: Iterable[Host] = ()) -> None:
+        self.version = 0
+        self.own: Host | None = None
+        self._by_name: Final[dict[str, Host]] = {}
+        self._by_address: Final[dict[str, set[str]]] = {}
+        self._by_bridge: Final[dict[str, set[str]]] = {}
+        self._with_containers: Final[set[str]] = set()
+        self._viewpoints: Final[dict[str, Viewpoint]] = {}
+        for host in hosts:
+            self.put(host.name, host)
+
+    # Changes
+
+    def set_own(self, host: Host | None) -> None:
+        """Describe this daemon's host."""
+        if host != self.own:
+            self.own = host
+            self._changed()
+
+    def put(self, name: str, host: Host | None) -> None:
+        """Add or replace a registered agent, or remove it if ``host`` is ``None``."""
+        old = self._by_name.get(name)
+        if host == old:
+            return
+        if old is not None:
+            del self._by_name[name]
+            _unindex(self._by_address, {old.address, *old.network.addresses}, name)
+            _unindex(self._by_bridge, set(old.network.bridges), name)
+            self._with_containers.discard(name)
+        if host is not None:
+            self._by_name[name] = host
+            _index(self._by_address, {host.address, *host.network.addresses}, name)
+            _index(self._by_bridge, set(host.network.bridges), name)
+            if host.network.has_containers:
+                self._with_containers.add(name)
+        self._changed()
+
+    def clear(self) -> None:
+        """Remove all registered agents."""
+        for name in list(self._by_name):
+            self.put(name, None)
+
+    def _changed(self) -> None:
+        self.version += 1
+        self._viewpoints.clear()
+
+    # Lookups
+
+    @property
+    def have_containers(self) -> bool:
+        """Whether any host is set up to run containers. If none is, all callers get the same addresses."""
+        return bool(self._with_containers) or (self.own is not None and self.own.network.has_containers)
+
+    def named(self, name: str) -> Host | None:
+        """Return the host of an agent."""
+        if self.own is not None and name == self.own.name:
+            return self.own
+        return self._by_name.get(name)
+
+    def of_caller(self, address: str) -> Host | None:
+        """Return the host from which a request with this source address comes, or ``None`` if it has no agent."""
+        address = address.removeprefix("::ffff:").partition("%")[0]
+        if self.own is not None and _alone(self.own).is_here(address):
+            return self.own
+        holders = [self._by_name[name] for name in self._by_address.get(address, ())]
+        if len(holders) > 1:  # an address that many hosts have identifies none, unless an agent advertises it
+            holders = [host for host in holders if host.address == address]
+        return max(holders, key=_knowledge, default=None)
+
+    def viewpoint_of_caller(self, address: str) -> Viewpoint | None:
+        """Return the viewpoint of a source address, or ``None`` if its caller gets the registered addresses."""
+        host = self.of_caller(address) if self.have_containers else None
+        return None if host is None else self.viewpoint(host)
+
+    def viewpoint(self, host: Host) -> Viewpoint:
+        """Return the viewpoint of the callers on one of these hosts."""
+        if host.name not in self._viewpoints:
+            self._viewpoints[host.name] = self._build_viewpoint(self.named(host.name) or host)
+        return self._viewpoints[host.name]
+
+    def _build_viewpoint(self, host: Host) -> Viewpoint:
+        alone = _alone(host)
+        agents = {host.name}
+        for other in self._by_name.values():
+            has_same_interfaces = bool(host.network.addresses) and other.network.addresses == host.network.addresses
+            if has_same_interfaces or alone.is_here(other.address):
+                agents.add(other.name)
+        if len(agents) > limits.HOST_AGENTS_MAX:  # too many for a header; only a simulated fleet has them
+            return alone._replace(keeps_addresses=True)
+        foreign = reach.parse_subnets(tuple([subnet for subnet, names in self._by_bridge.items() if names - agents]))
+        shared = [str(own) for own in reach.parse_subnets(alone.bridges) if any(map(own.overlaps, foreign))]
+        return alone._replace(agents=tuple(sorted(agents)), shared_bridges=tuple(shared))
+
+
+def _alone(host: Host) -> Viewpoint:
+    """Return the viewpoint of a host as if there were no others."""
+    network = host.network
+    return Viewpoint(
+        agents=(host.name,),
+        addresses=tuple(dict.fromkeys((host.address, *network.addresses))),
+        bridges=network.bridges,
+        has_overlay=network.has_overlay,
+        keeps_addresses=network.keeps_addresses,
+    )
+
+
+def _knowledge(host: Host) -> tuple[bool, int, str]:
+    """Rank the agents of one address by how much they report. The name makes every daemon choose the same one."""
+    return host.network.has_overlay, len(host.network.bridges), host.name
+
+
+def _index(names_by_key: dict[str, set[str]], keys: set[str], name: str) -> None:
+    for key in keys:
+        names_by_key.setdefault(key, set()).add(name)
+
+
+def _unindex(names_by_key: dict[str, set[str]], keys: set[str], name: str) -> None:
+    for key in keys:
+        names_by_key[key].remove(name)
+        if not names_by_key[key]:
+            del names_by_key[key]
+
+
+def seen_from(viewpoint: Viewpoint | None, spec: Instance) -> Instance | None:
+    """Return an instance with the addresses that a caller gets, or ``None`` if it is withheld.
+
+    If those are the registered addresses, the result is ``spec`` itself.
+    """
+    # The Consul node of a remote client's service is only the agent that it called.
+    host = spec.host or (spec.node if spec.local else "")
+    if viewpoint is None or not (host or spec.meta):
+        return spec
+    is_other_site = sites.is_mirror(spec.namespace)
+    addresses = reach.decide(viewpoint, spec.addresses, dict(spec.meta), host, is_other_site=is_other_site).addresses
+    if addresses == spec.addresses:
+        return spec
+    if not addresses:
+        return None
+    network_of = dict(zip(spec.addresses, spec.networks, strict=False))
+    networks = tuple(map(network_of.get, addresses))
+    # Checks refer to the registered addresses by their position.
+    return replace(spec, addresses=addresses, networks=networks if any(networks) else (), checks=None)
+
+
+def record_seen_from(viewpoint: Viewpoint | None, record: InstanceRecord | None) -> InstanceRecord | None:
+    """Like :func:`seen_from`, for a stored instance or none."""
+    if viewpoint is None or record is None:
+        return record
+    spec = seen_from(viewpoint, record.spec)
+    if spec is None:
+        return None
+    return record if spec is record.spec else replace(record, spec=spec)

@@ -1,0 +1,168 @@
+"""Decide which addresses of an instance a caller gets, given the caller's host. No I/O.
+
+Every Docker host has its own 172.17.0.2, and every host its own 127.0.0.1. A caller that gets such an address of
+another host reaches whatever has it on its own. :func:`decide` withholds an address only if that is certain, so
+networks that route container addresses keep their answers.
+
+The Python client applies this rule too, so the module needs only the standard library.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import json
+from collections.abc import Mapping
+from functools import lru_cache
+from typing import Final, Literal, NamedTuple
+
+CONTAINER_ID: Final = "container.id"
+HOST_ADDRESS: Final = "container.host_address"
+"""The key of the metadata with the address of a container's host. It matters if that host has no agent."""
+PUBLISHED: Final = "container.published"
+"""The key of the host address at which all registered ports of a container are published under the same numbers."""
+CLUSTER_ADDRESS: Final = "container.cluster_address"
+"""The key of a container's IPv4 address in the overlay."""
+CLUSTER_PORTS: Final = "container.cluster_ports"
+"""The key of the ports that other hosts reach at the cluster address, such as ``80/tcp,53/udp``."""
+HEADER: Final = "X-Registry-Viewpoint"
+"""A request with this header asks for the client's viewpoint. The response has it in the same header."""
+
+_LOOPBACK: Final = ("127.0.0.0/8", "::1/128")
+
+Reason = Literal["registered", "overlay", "published", "bridge", "loopback"]
+
+
+class Viewpoint(NamedTuple):
+    """The facts about a caller's host on which its answers depend.
+
+    Attributes:
+        agents: the names of the agents on this machine. There is usually one.
+        addresses: its IP addresses.
+        bridges: the subnets of its container bridges.
+        shared_bridges: those of them that overlap a container bridge of another machine.
+        keeps_addresses: the operator has turned withholding off.
+    """
+
+    agents: tuple[str, ...]
+    addresses: tuple[str, ...] = ()
+    bridges: tuple[str, ...] = ()
+    shared_bridges: tuple[str, ...] = ()
+    has_overlay: bool = False
+    keeps_addresses: bool = False
+
+    def is_here(self, address: str) -> bool:
+        """Return whether an address is that of this machine or of one of its containers."""
+        return address in self.addresses or is_within(address, _LOOPBACK) or is_within(address, self.bridges)
+
+    def to_header(self) -> str:
+        """Return the value of :data:`HEADER`."""
+        return json.dumps(self._asdict(), separators=(",", ":"))
+
+
+def from_header(text: str) -> Viewpoint | None:
+    """Parse the value of :data:`HEADER`. Return ``None`` if it is empty or malformed."""
+    try:
+        fields = json.loads(text)
+        return Viewpoint(
+            agents=tuple(fields["agents"]),
+            addresses=tuple(fields["addresses"]),
+            bridges=tuple(fields["bridges"]),
+            shared_bridges=tuple(fields["shared_bridges"]),
+            has_overlay=fields["has_overlay"],
+            keeps_addresses=fields["keeps_addresses"],
+        )
+    except (ValueError, LookupError, TypeError):
+        return None
+
+
+class Reach(NamedTuple):
+    """The addresses that a caller gets, and why. Without any, the instance is withheld from it."""
+
+    addresses: tuple[str, ...]
+    reason: Reason
+
+
+def decide(
+    viewpoint: Viewpoint,
+    addresses: tuple[str, ...],
+    meta: Mapping[str, str],
+    host: str,
+    *,
+    is_other_site: bool = False,
+) -> Reach:
+    """Return the addresses of an instance for a caller.
+
+    Args:
+        host: the agent on whose host the instance is known to run, or an empty string.
+        is_other_site: the instance belongs to another cluster, which has its own overlay and its own agents.
+    """
+    cluster_address = meta.get(CLUSTER_ADDRESS, "")
+    if viewpoint.has_overlay and not is_other_site and _is_canonical(cluster_address):
+        return Reach((cluster_address,), "overlay")
+    if viewpoint.keeps_addresses or not _is_elsewhere(viewpoint, meta, "" if is_other_site else host):
+        return Reach(addresses, "registered")
+
+    if CONTAINER_ID in meta:
+        kept = _usable_for_container(viewpoint, addresses)
+    else:
+        # A script may register this host's container from another host, so require a bridge that exists twice.
+        # Loopback stays too, because it can stand for a program that every host runs.
+        kept = tuple([address for address in addresses if not is_within(address, viewpoint.shared_bridges)])
+    if kept == addresses:
+        return Reach(addresses, "registered")
+
+    published = meta.get(PUBLISHED, "")
+    if addresses[0] not in kept and _is_canonical(published) and not viewpoint.is_here(published):
+        return Reach((published,), "published")
+    return Reach(kept, "loopback" if is_within(addresses[0], _LOOPBACK) else "bridge")
+
+
+def _is_elsewhere(viewpoint: Viewpoint, meta: Mapping[str, str], host: str) -> bool:
+    """Return whether an instance is known to run on another machine."""
+    if host:
+        return host not in viewpoint.agents
+    host_address = meta.get(HOST_ADDRESS, "")
+    return _is_canonical(host_address) and not viewpoint.is_here(host_address)
+
+
+def _usable_for_container(viewpoint: Viewpoint, addresses: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the addresses of another host's container that do not lead to the caller's own host."""
+    own_ranges = viewpoint.bridges + _LOOPBACK
+    kept = [address for address in addresses if not is_within(address, own_ranges)]
+    if addresses and addresses[0] not in kept:
+        # Its further networks are meant for its neighbors, so only the other address family can replace the first.
+        is_ipv6 = ":" in addresses[0]
+        kept = [address for address in kept if (":" in address) != is_ipv6]
+    return tuple(kept)
+
+
+def is_within(address: str, subnets: tuple[str, ...]) -> bool:
+    """Return whether an address lies in one of the subnets. A host name lies in none."""
+    ip = _parse_address(address) if subnets else None
+    return ip is not None and any(ip in subnet for subnet in parse_subnets(subnets))
+
+
+def _is_canonical(text: str) -> bool:
+    """Return whether text is an IP address in the registry's form. Any client can write metadata."""
+    ip = _parse_address(text)
+    return ip is not None and str(ip) == text and "%" not in text
+
+
+@lru_cache(4096)
+def _parse_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
+    try:
+        return ipaddress.ip_address(text)
+    except ValueError:
+        return None
+
+
+@lru_cache(4096)
+def parse_subnets(subnets: tuple[str, ...]) -> tuple[ipaddress.IPv4Network | ipaddress.IPv6Network, ...]:
+    """Parse subnets in CIDR notation, and skip those that are malformed."""
+    parsed = []
+    for text in subnets:
+        try:
+            parsed.append(ipaddress.ip_network(text))
+        except ValueError:
+            continue
+    return tuple(parsed)

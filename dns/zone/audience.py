@@ -1,0 +1,51 @@
+"""The clients that get the same answers because they share a host and a network. No I/O."""
+
+from __future__ import annotations
+
+import ipaddress
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from discovery.dns.protocol import name
+from discovery.model import Instance
+from discovery.traffic.hosts import Hosts, seen_from
+from discovery.traffic.reach import Viewpoint
+from discovery.traffic.selection import Position
+
+
+class Audience(NamedTuple):
+    """All that an answer depends on, apart from the query and the zone.
+
+    Attributes:
+        network: the name of the clients' network, or ``None`` if they are on no known one.
+        viewpoint: that of their host, or ``None`` if they get the registered addresses.
+        position: where a policy places them, or ``None`` for the position of this agent.
+    """
+
+    network: str | None = None
+    viewpoint: Viewpoint | None = None
+    position: Position | None = None
+
+    def sees(self, spec: Instance) -> Instance | None:
+        """Like :func:`discovery.traffic.hosts.seen_from`. The instance keeps its name, even if an address gave it."""
+        seen = seen_from(self.viewpoint, spec)
+        if seen is None or seen is spec:
+            return seen
+        return replace(seen, hostname=name.hostname(spec))
+
+
+def audience_of(client: bytes, network: str | None, hosts: Hosts) -> Audience:
+    """Return the audience of a client, given its packed IP address, which may be empty, and its network."""
+    host = hosts.of_caller(_address_text(client)) if client and hosts.have_containers else None
+    if host is None:
+        return Audience(network)
+    # Containers have a second name server, and musl takes whichever answer comes first. So both must agree.
+    is_second_server = host is not hosts.own and host.network.tracks_containers
+    position = Position(host.name, host.locality) if is_second_server else None
+    return Audience(network, hosts.viewpoint(host), position)
+
+
+def _address_text(client: bytes) -> str:
+    address = ipaddress.ip_address(client)
+    return str(address.ipv4_mapped or address) if isinstance(address, ipaddress.IPv6Address) else str(address)

@@ -1,0 +1,142 @@
+"""Every interface that chooses instances gives a caller the same addresses, and lists for operators stay complete."""
+
+import asyncio
+
+import msgspec
+import pytest
+
+from discovery.client import AsyncClient
+from discovery.command import Register
+from discovery.registry.agent_directory import AgentDirectory
+from harness.fakes.container_hosts import DOCKER, container, host
+
+SERVICE = "/api/v1/namespaces/default/services/web"
+JSON = {"Accept": "application/json"}
+REGISTERED = ["172.17.0.2", "172.17.0.3", "172.17.0.4"]
+AT_H2 = ["10.0.0.1", "172.17.0.4"]
+WITH_OVERLAY = ["10.0.0.1", "10.210.1.2", "172.17.0.4"]
+
+
+async def describe(client, member):
+    body = msgspec.json.encode({"address": member.address, "network": member.network})
+    response = await client.request("PUT", f"/api/v1/agents/{member.name}", body)
+    assert response.status == 200, response.body
+
+
+@pytest.fixture(autouse=True)
+async def containers(client, registry):
+    await describe(client, host(1, DOCKER))
+    await describe(client, host(2, DOCKER))
+    for spec in (
+        container("a", "h1", "172.17.0.2", cluster_address="10.210.1.2"),
+        container("b", "h1", "172.17.0.3", published="10.0.0.1"),
+        container("c", "h2", "172.17.0.4"),
+    ):
+        await registry.write(Register(spec, True, None, True, 0, 0, 0))
+
+
+async def get(client, path):
+    response = await client.request("GET", path, headers=JSON)
+    assert response.status == 200, response.body
+    return response.json
+
+
+async def consul_health(client):
+    return [entry["Service"]["Address"] for entry in await get(client, "/v1/health/service/web")]
+
+
+async def consul_catalog(client):
+    return [entry["ServiceAddress"] for entry in await get(client, "/v1/catalog/service/web")]
+
+
+async def prepared_query(client):
+    created = await client.request("POST", "/v1/query", {"Service": {"Service": "web"}})
+    result = await get(client, f"/v1/query/{created.json['ID']}/execute")
+    return [entry["Service"]["Address"] for entry in result["Nodes"]]
+
+
+async def eureka(client):
+    return [each["ipAddr"] for each in (await get(client, "/eureka/apps/WEB"))["application"]["instance"]]
+
+
+async def selection(client):
+    [group] = (await get(client, f"{SERVICE}/selection"))["groups"]
+    return [each["addresses"][0] for each in group["instances"]]
+
+
+async def prometheus(client):
+    return [group["targets"][0].removesuffix(":80") for group in await get(client, "/api/v1/sd/prometheus")]
+
+
+async def envoy(client):
+    response = await client.request("POST", "/v3/discovery:endpoints", {"resource_names": ["web.default"]})
+    [group] = response.json["resources"][0]["endpoints"]
+    return [each["endpoint"]["address"]["socket_address"]["address"] for each in group["lb_endpoints"]]
+
+
+@pytest.mark.parametrize("read", [consul_health, consul_catalog, prepared_query, eureka, selection, prometheus, envoy])
+async def test_addresses_follow_the_callers_host(client, read):
+    h2 = client.remote("10.0.0.2")
+    stranger = client.remote("10.9.9.9")
+    for _ in range(2):
+        at_h2, elsewhere = await asyncio.gather(read(h2), read(stranger))
+        assert sorted(at_h2) == AT_H2
+        assert sorted(elsewhere) == REGISTERED
+    await describe(client, host(2, DOCKER, has_overlay=True))
+    assert sorted(await read(h2)) == WITH_OVERLAY
+
+
+async def test_list_of_instances_stays_complete(client):
+    listed = await get(client.remote("10.0.0.2"), f"{SERVICE}/instances")
+    assert [each["addresses"][0] for each in listed["instances"]] == REGISTERED
+
+
+async def test_new_viewpoint_ends_a_blocking_consul_query(client):
+    h2 = client.remote("10.0.0.2")
+    index = (await h2.request("GET", "/v1/health/service/web")).headers["X-Consul-Index"]
+    waiting = asyncio.create_task(get(h2, f"/v1/health/service/web?index={index}"))
+    await describe(client, host(2, DOCKER, has_overlay=True))
+    assert len(await asyncio.wait_for(waiting, 30)) == 3
+
+
+async def test_eureka_delta_deletes_a_withheld_instance_and_does_not_count_it(client):
+    delta = (await get(client.remote("10.0.0.2"), "/eureka/apps/delta"))["applications"]
+    actions = {each["instanceId"]: each["actionType"] for each in delta["application"][0]["instance"]}
+    assert actions == {"a": "DELETED", "b": "ADDED", "c": "ADDED"}
+    assert delta["apps__hashcode"] == "UP_2_"
+
+
+async def test_eureka_delta_has_the_instances_whose_address_a_new_viewpoint_changes(client, monkeypatch):
+    monkeypatch.setattr("discovery.api.eureka.listing.DELTA_S", 0)
+    h2 = client.remote("10.0.0.2")
+    await get(h2, "/eureka/apps")
+    await describe(client, host(2, DOCKER, has_overlay=True))
+    [application] = (await get(h2, "/eureka/apps/delta"))["applications"]["application"]
+    assert [each["ipAddr"] for each in application["instance"]] == ["10.210.1.2"]
+
+
+def selected(result):
+    return sorted(instance.address for instance in result.groups[0].instances)
+
+
+async def test_python_client_chooses_by_its_host_and_follows_a_change(client, registry):
+    AgentDirectory.of(registry).set_own(host(2, DOCKER))
+    async with AsyncClient(f"http://127.0.0.1:{client.port}") as python, python.watch("web") as cache:
+        assert selected(await python.select("web")) == AT_H2
+        assert selected(cache.select()) == AT_H2
+        assert [instance.address for instance in cache.instances()] == REGISTERED
+        AgentDirectory.of(registry).set_own(host(2, DOCKER, has_overlay=True))
+        async with asyncio.timeout(30):
+            while selected(cache.select()) != WITH_OVERLAY:
+                await asyncio.sleep(0.01)
+
+
+async def test_restarted_edge_keeps_its_network_until_it_reports_one(client):
+    await client.request("PUT", "/api/v1/agents/h2", {"address": "10.0.0.2"})
+    assert sorted(await consul_health(client.remote("10.0.0.2"))) == AT_H2
+
+
+async def test_malformed_subnet_is_refused(client):
+    body = {"address": "10.0.0.3", "network": {"bridges": ["docker0"]}}
+    response = await client.request("PUT", "/api/v1/agents/h3", body)
+    assert response.errors == [("network.bridges[0]", "must be a subnet, such as 172.17.0.0/16")]
