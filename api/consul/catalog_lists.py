@@ -49,7 +49,8 @@ def listed(reader: CatalogReader, entry: ServiceEntry, format: Format | None) ->
 
 def _query(request: ConsulRequest, format: Format) -> Query:
     call = request.call
-    return format, call.parameters["name"], call.raw_query, local_address(request), request.datacenter, call.viewpoint
+    viewpoint = call.viewpoint if call.app.agents.hosts.have_containers else None  # saves a call on a hot path
+    return format, call.parameters["name"], call.raw_query, local_address(request), request.datacenter, viewpoint
 
 
 def cached_response(request: ConsulRequest, label: str, format: Format) -> ShortResponse | None:

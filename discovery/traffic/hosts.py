@@ -20,6 +20,7 @@ from discovery.traffic.reach import Viewpoint
 
 OVERLAY_INTERFACE: Final = "discovery0"
 """A host has the overlay while this interface has an IPv4 address."""
+_CALLERS_MAX: Final = 4096  # source addresses whose host is remembered
 
 
 class HostNetwork(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -57,17 +58,20 @@ class Hosts:
 
     Attributes:
         version: increases whenever a lookup may return another result.
+        have_containers: whether any host is set up to run containers. If none is, all callers get the same addresses.
         own: this daemon's host. It replaces the registered description, which is out of date during a cut.
     """
 
     def __init__(self, hosts: Iterable[Host] = ()) -> None:
         self.version = 0
+        self.have_containers = False
         self.own: Host | None = None
         self._by_name: Final[dict[str, Host]] = {}
         self._by_address: Final[dict[str, set[str]]] = {}
         self._by_bridge: Final[dict[str, set[str]]] = {}
         self._with_containers: Final[set[str]] = set()
         self._viewpoints: Final[dict[str, Viewpoint]] = {}
+        self._callers: Final[dict[str, Host | None]] = {}
         for host in hosts:
             self.put(host.name, host)
 
@@ -104,14 +108,11 @@ class Hosts:
 
     def _changed(self) -> None:
         self.version += 1
+        self.have_containers = bool(self._with_containers) or (self.own is not None and self.own.network.has_containers)
+        self._callers.clear()
         self._viewpoints.clear()
 
     # Lookups
-
-    @property
-    def have_containers(self) -> bool:
-        """Whether any host is set up to run containers. If none is, all callers get the same addresses."""
-        return bool(self._with_containers) or (self.own is not None and self.own.network.has_containers)
 
     def named(self, name: str) -> Host | None:
         """Return the host of an agent."""
@@ -121,6 +122,13 @@ class Hosts:
 
     def of_caller(self, address: str) -> Host | None:
         """Return the host from which a request with this source address comes, or ``None`` if it has no agent."""
+        if address not in self._callers:
+            if len(self._callers) >= _CALLERS_MAX:
+                self._callers.clear()
+            self._callers[address] = self._find(address)
+        return self._callers[address]
+
+    def _find(self, address: str) -> Host | None:
         address = address.removeprefix("::ffff:").partition("%")[0]
         if self.own is not None and _alone(self.own).is_here(address):
             return self.own

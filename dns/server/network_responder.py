@@ -136,7 +136,9 @@ class NetworkResponder(Responder):
 
     def handle_datagram(self, packet: bytes) -> bytes | None:
         """Return the response to a datagram, or ``None``. Never raises."""
-        self._select_client(self._address_of(self._sender))
+        has_new_hosts = self._zone is not None and self._zone.hosts.version != self._hosts_version
+        if self._uses_tags or has_new_hosts:
+            self._select_client(self._address_of(self._sender))
         return super().handle_datagram(packet)
 
     def handle_message(self, packet: bytes, client: str = "", idle_s: float | None = 0.0) -> bytes | None:

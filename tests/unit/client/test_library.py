@@ -347,6 +347,7 @@ def test_client_needs_no_unix_or_server_module_and_deregisters_at_exit(server: A
             "text",
             "traffic",
             "traffic.health",
+            "traffic.reach",
             "traffic.selection",
         )
     }

@@ -136,6 +136,7 @@ async def test_repeated_registration_and_heartbeats_write_nothing(client: Any, r
             "earlier_nodes": [],
             "ca": "",
             "conditions": [],
+            "network": None,
         }
     ]
 

@@ -169,7 +169,7 @@ def test_discovery_container_is_skipped_unless_enabled(config: dict[str, Any], s
         ({}, "80/tcp 81/tcp", OWN),
         ({"discovery.port": "90"}, "80/tcp", f"{OWN} 90/tcp"),
         ({"discovery.address": "published"}, "8000:80/tcp 81/tcp", f"{HOST} 8000/tcp"),
-        ({"discovery.address": "published"}, "80/tcp", HOST),
+        ({"discovery.address": "published"}, "8000:80/tcp 8001:81/tcp", HOST),
         ({"discovery.address": "host"}, "80/tcp", HOST),
         ({"discovery.address": "10.0.0.7"}, "80/tcp", "10.0.0.7"),
     ],

@@ -391,7 +391,7 @@ def test_query_cannot_imitate_cache_key_of_another_network() -> None:
     query(server, "10.1.0.20", WEB)
     packet = query_packet(WEB, edns=1232)
     [key] = server._cache.ready
-    assert key == b"\1" + packet[2:]
+    assert key == b"\0\0" + packet[2:]
     forged = packet[:2] + key
     assert all(b"\x0a\1\0\7" not in reply for reply, _ in server.serve([(forged, ("10.3.0.20", 53))]))
 
