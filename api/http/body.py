@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from typing import Final
 
 from aiohttp import EMPTY_PAYLOAD, HttpVersion11, StreamReader, hdrs, web
@@ -97,7 +96,7 @@ async def read_body(uploads: Uploads, request: web.BaseRequest, max_bytes: int) 
     if declared is not None and int(declared) > max_bytes:
         raise _too_large(max_bytes)
     if not content.is_eof():
-        with translate_read_errors("the request body"):
+        with ReadErrors("the request body"):
             send_continue(request)
             return await _read_with_deadline(uploads, connection_of(request), content, max_bytes)
     try:
@@ -138,7 +137,7 @@ async def _read_with_deadline(uploads: Uploads, connection: Connection, content:
 
 async def stream_body(request: web.BaseRequest) -> AsyncIterator[bytes]:
     """Yield the request body as it arrives. The body timeout applies to each chunk."""
-    with translate_read_errors("the next part of the request body"):
+    with ReadErrors("the next part of the request body"):
         send_continue(request)
         while True:
             async with asyncio.timeout(limits.HTTP_BODY_S_MAX):
@@ -148,17 +147,26 @@ async def stream_body(request: web.BaseRequest) -> AsyncIterator[bytes]:
             yield data
 
 
-@contextlib.contextmanager
-def translate_read_errors(subject: str) -> Iterator[None]:
-    """Convert errors while reading ``subject`` to RequestTimeout or BadRequest."""
-    try:
-        yield
-    except TimeoutError:
-        raise RequestTimeout(f"{subject} must arrive within {limits.HTTP_BODY_S_MAX:.0f} s") from None
-    except ConnectionError:
-        raise BadRequest("the client disconnected before the request body was complete") from None
-    except (web.RequestPayloadError, HttpProcessingError) as error:
-        raise BadRequest(f"invalid request body: {error}") from None
+class ReadErrors:
+    """A context that converts errors while reading ``subject`` to RequestTimeout or BadRequest.
+
+    It is not a generator. In Python 3.13.5, the frames of ``contextmanager`` form a reference cycle with the replaced
+    exception, which keeps the connection and its partial body until the next garbage collection.
+    """
+
+    def __init__(self, subject: str) -> None:
+        self._subject: Final = subject
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if isinstance(error, TimeoutError):
+            raise RequestTimeout(f"{self._subject} must arrive within {limits.HTTP_BODY_S_MAX:.0f} s") from None
+        if isinstance(error, ConnectionError):
+            raise BadRequest("the client disconnected before the request body was complete") from None
+        if isinstance(error, web.RequestPayloadError | HttpProcessingError):
+            raise BadRequest(f"invalid request body: {error}") from None
 
 
 def send_continue(request: web.BaseRequest) -> None:
