@@ -104,6 +104,7 @@ test-system: test-setup
 # The parts run one after another, because some measure speed. A failed part does not stop the others.
 test-long: export TESTS_FULL := 1
 test-long: $(if $(findstring packages,$(or $(T),$(PARTS))),previous-package)
+test-long: $(if $(findstring fresh,$(or $(T),$(PARTS))),$(CLIENTS)/pythons/done)
 test-long: $(STAMP) packages clients programs slow-programs layers wheels
 ifdef T
 	$(PYTEST) -m long -s $(T)
@@ -287,6 +288,9 @@ $(addprefix $(CLIENTS)/bin/,consul consul-go-client etcd-newest coredns-newest $
 
 $(CLIENTS)/bin/helm: requirements/conda-helm.txt
 	@tests/install-programs helm
+
+$(CLIENTS)/pythons/done: pyproject.toml $(UV_LOCK) $(IMAGE_LOCK) $(RUN_LOCK) $(LOCK) $(RELEASED_LOCK)
+	@tests/install-programs pythons
 
 # The root file systems of the hosts that the long tests boot. The script skips those that are current.
 layers: $(STAMP) packages

@@ -14,7 +14,7 @@ SLOW_FILES := $(call files,drills,rolling_upgrade containers_secured containers)
 ORDERED_FILES := $(SLOW_FILES) $(filter-out $(SLOW_FILES),$(PROCESS_FILES))
 
 # Split a part that takes more than 30 minutes on two cores. A file that no part names belongs to `features`.
-LONG_PARTS := properties fleet hosts maintenance year faults load containers engines systemd packages kubernetes kubelets helm consul eureka migration grpc mesh calls guides browser python upgrades features
+LONG_PARTS := properties fleet hosts maintenance year faults load containers engines systemd packages kubernetes kubelets helm consul eureka migration grpc mesh calls guides browser python fresh upgrades features
 LONG_fleet := $(call files,drills,fleet)
 LONG_hosts := $(call files,drills,agents checks edge_hosts partitioned_hosts restore sites drill*)
 LONG_maintenance := $(call files,drills,client_files host_changes host_identity identities login rejoin rotation stranded_edges)
@@ -38,6 +38,7 @@ LONG_guides := $(call files,drills,guides_* etcd_zookeeper_guides)
 LONG_migration := $(call files,drills,migration_guide nomad)
 LONG_browser := $(call files,integration,ui*)
 LONG_python := $(call files,integration,package python_client*)
+LONG_fresh := $(call files,drills,fresh_host)
 LONG_upgrades := $(call files,drills,*_upgrade*)
 LONG_features := $(filter-out $(foreach part,$(LONG_PARTS),$(LONG_$(part))),$(PROCESS_FILES))
 

@@ -84,6 +84,8 @@ def program_version(program: str | Path, *flags: str) -> str:
 
 def describe_commit(tree: Path) -> str:
     """Return the commit of a work tree, marked if the code was edited. Publishing edits ``docs``, which is no code."""
+    if shutil.which("git") is None:
+        return "unknown commit"
 
     def git(*arguments: str) -> str:
         command = ["git", "-C", str(tree), *arguments]

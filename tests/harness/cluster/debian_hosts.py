@@ -270,10 +270,7 @@ class Host(Systemd):
         """Return the host's path of a copy of the working tree, or of a release from the git history."""
         target = self.mounts["/share"] / (release or "checkout")
         if not target.exists():
-            target.mkdir(parents=True)
-            files = "git ls-files -z --cached --others --exclude-standard | tar -c --null --ignore-failed-read -T -"
-            archive = f"git archive {RELEASES[release]}" if release else files
-            run("bash", "-c", f'set -o pipefail; cd "$0" && {archive} | tar -xC "$1"', str(ROOT), str(target))
+            copy_source(target, release)
         return f"/share/{target.name}"
 
     def install(self, release: str | None = None) -> None:
@@ -297,6 +294,14 @@ class Host(Systemd):
         eventually(lambda: self.output("docker info"), TIMEOUT_S, f"docker on {self.name}")
         self.pipe(f"docker import --change 'ENV PATH=/usr/local/bin:/usr/bin:/bin' - {image.BASE}", image.base_image())
         self.output(f"docker build --tag discovery {self.checkout()}", timeout_s=3 * TIMEOUT_S)
+
+
+def copy_source(target: Path, release: str | None = None) -> None:
+    """Copy the working tree, or a release from the git history, to a new directory."""
+    target.mkdir(parents=True)
+    files = "git ls-files -z --cached --others --exclude-standard | tar -c --null --ignore-failed-read -T -"
+    archive = f"git archive {RELEASES[release]}" if release else files
+    run("bash", "-c", f'set -o pipefail; cd "$0" && {archive} | tar -xC "$1"', str(ROOT), str(target))
 
 
 def code_blocks(page: str, title: str, language: str = "sh") -> list[str]:

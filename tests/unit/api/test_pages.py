@@ -44,8 +44,8 @@ async def test_files_outside_the_ui_are_not_served(client: Any, name: str) -> No
 async def test_pages_load_nothing_after_startup(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """A newer version may be installed over the files of a running node."""
     monkeypatch.setitem(sys.modules, openapi.__name__, None)  # makes a late import fail
-    monkeypatch.delattr(Path, "read_bytes")
-    monkeypatch.delattr(Path, "iterdir")
+    monkeypatch.setattr(Path, "read_bytes", None)
+    monkeypatch.setattr(Path, "iterdir", None)
     for path in ("/openapi.json", "/docs", "/docs/docs.js", "/ui", "/ui/main.js"):
         assert (await client.request("GET", path)).status == 200
 

@@ -83,12 +83,12 @@ def test_page_without_markers_is_refused_before_the_measurement(tmp_path: Path) 
         pytest.fail("the benchmark ran")
 
 
-def test_only_edited_code_marks_the_commit_as_dirty(tmp_path: Path) -> None:
+def test_only_edited_code_marks_the_commit_as_dirty(tmp_path: Path, require_tool) -> None:
     page, code = tmp_path / "docs/performance.md", tmp_path / "tests/code.py"
     for path in (page, code):
         path.parent.mkdir()
         path.touch()
-    git = ["git", "-c", "user.name=test", "-c", "user.email=test@example.com"]
+    git = [require_tool("git", "git"), "-c", "user.name=test", "-c", "user.email=test@example.com"]
     for arguments in (["init", "-q"], ["add", "."], ["commit", "-qm", "test"]):
         subprocess.run([*git, *arguments], cwd=tmp_path, check=True)
     commit = describe_commit(code.parent)

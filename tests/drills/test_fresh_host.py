@@ -1,0 +1,106 @@
+"""The README's commands work for an ordinary user on a Debian 13 that has only Python, ``venv`` and make.
+
+The host has no git and no network, so its installers read the packages that ``tests/install-programs`` has fetched.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from harness.cluster.debian_hosts import LAYERS, copy_source
+from harness.cluster.requirements import CLIENTS, require, require_root, require_tool
+from harness.dev.tree import ROOT
+from harness.waiting import eventually
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
+
+PYTHONS = (CLIENTS / "pythons").resolve()
+VERSIONS = re.findall(r"Programming Language :: Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
+# Runs as PID 1 of new namespaces. The shell stays, to reap orphans as an init does.
+INIT = f"""
+ip link set lo up
+hostname fresh
+mount -t overlay overlay -o lowerdir={LAYERS}/readme:{LAYERS}/debian,upperdir=disk,workdir=work root
+cd root
+mount -t proc proc proc
+mount -t sysfs -o ro sysfs sys
+mount -t tmpfs -o mode=755 tmpfs dev
+cp -a /dev/null /dev/zero /dev/full /dev/random /dev/urandom /dev/tty /dev/fd /dev/std* dev/
+mkdir -m 1777 dev/pts dev/shm
+ln -s pts/ptmx dev/ptmx
+mount -t devpts -o newinstance,ptmxmode=0666 devpts dev/pts
+mount --mkdir --bind -o ro {PYTHONS} .{PYTHONS}
+mkdir .old
+pivot_root . .old
+export PATH=/usr/sbin:/usr/bin
+umount --lazy /.old
+printf '127.0.0.1 localhost\\n::1 localhost\\n127.0.1.1 fresh\\n' >/etc/hosts
+echo 'nameserver 127.0.0.1' >/etc/resolv.conf
+useradd user
+chown -R user: /home/user
+cd /home/user/discovery
+setpriv --reuid user --regid user --clear-groups --reset-env env LANG=C.UTF-8 \\
+    PIP_NO_INDEX=1 PIP_FIND_LINKS={PYTHONS}/wheels UV_OFFLINE=1 UV_FIND_LINKS={PYTHONS}/wheels sh -ec "$0"
+exit
+"""
+
+
+@contextlib.contextmanager
+def on_fresh_host(folder: Path, command: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Start a shell command in a copy of the source, with its output in ``folder/log``. Erase the host afterwards."""
+    require_root()
+    require_tool("ip", "iproute2")
+    require((LAYERS / "readme.done").exists(), "the layer readme: make layers")
+    require((PYTHONS / "done").exists(), "the supported Pythons: tests/install-programs pythons")
+    copy_source(folder / "disk/home/user/discovery")
+    (folder / "work").mkdir()
+    (folder / "root").mkdir()
+    unshare = ["unshare", "--mount", "--net", "--uts", "--ipc", "--pid", "--fork", "--kill-child"]
+    with (folder / "log").open("wb") as log:
+        argv = [*unshare, "bash", "-ec", INIT, command]
+        host = subprocess.Popen(argv, cwd=folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+    try:
+        yield host
+    finally:
+        host.kill()
+        host.wait()
+        shutil.rmtree(folder / "disk", ignore_errors=True)
+
+
+def assert_succeeds(folder: Path, command: str) -> None:
+    with on_fresh_host(folder, command) as host:
+        assert host.wait() == 0, (folder / "log").read_text()
+
+
+def test_host_has_no_root_git_or_compiler(tmp_path):
+    assert_succeeds(tmp_path, "id -un; for name in git cc uv make; do command -v $name || true; done")
+    assert (tmp_path / "log").read_text().split() == ["user", "/usr/bin/make"]
+
+
+def test_make_run_serves_the_sample_service(tmp_path):
+    require_tool("dig", "dnsutils")
+    log = tmp_path / "log"
+    with on_fresh_host(tmp_path, "make run") as host:
+        eventually(lambda: "Press Ctrl-C" in log.read_text() or host.poll() is not None, 900, "the greeting")
+        assert host.poll() is None, log.read_text()
+        lookup = f"nsenter --target {host.pid} --net dig @127.0.0.1 -p 8600 hello.default.svc.cluster.local +short"
+        eventually(lambda: subprocess.getoutput(lookup) == "127.0.0.1", 60, "the sample service")
+
+
+def test_make_test_passes(tmp_path):
+    assert_succeeds(tmp_path, "make test")
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_unit_tests_pass_on_supported_python(tmp_path, version):
+    workers = len(os.sched_getaffinity(0)) + 1
+    selection = f"-n {workers} --dist worksteal tests/unit"
+    assert_succeeds(tmp_path, f"make test PYTHON={PYTHONS}/{version}/bin/python3 T='{selection}'")
