@@ -136,9 +136,10 @@ class Coalescer:
         self._subscribers.setdefault(key, {})[subscriber] = None
         try:
             yield
-        except Exception:
+        except Exception as error:
             if not subscriber.served:
                 raise
+            error.__traceback__ = None  # avoids the reference cycle that body.ReadErrors describes
         finally:
             subscriber.gone = True
             subscribers = self._subscribers[key]

@@ -63,9 +63,11 @@ class QuorumMonitor:
             async with asyncio.timeout(None) as timeout:
                 with self.on_loss(lambda: timeout.reschedule(0)):
                     yield
-        except TimeoutError:
+        except TimeoutError as error:
             if not timeout.expired():
                 raise
+            if error.__context__ is not None:  # the cancellation, which forms the cycle that body.ReadErrors describes
+                error.__context__.__traceback__ = None
             raise Unavailable(LOST) from None
 
     async def _run(self) -> None:
