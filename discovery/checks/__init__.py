@@ -9,5 +9,6 @@ Users define checks in these places, each of which names the types that it accep
 - the Consul API: :mod:`discovery.consul.check_definition`, and ``ACTIVE_KINDS`` of the stored records
 - service files: :mod:`discovery.agent.files.toml_format` and :mod:`discovery.agent.files.consul_format`
 - the command line: :mod:`discovery.cli.services.agent_checks`
-- containers: :mod:`discovery.containers.model.environment` and :mod:`discovery.containers.model.registrator`
+- containers: :mod:`discovery.containers.model.environment`, :mod:`discovery.containers.model.check_labels` and
+  :mod:`discovery.containers.model.registrator`
 """

@@ -136,6 +136,25 @@ def steady_lookups(host, names):
     assert {name for name, addresses in answers if not addresses} == set()
 
 
+@pytest.mark.parametrize("number", [pytest.param(3, id="docker"), pytest.param(1, id="podman", marks=pytest.mark.long)])
+def test_frozen_container_with_a_check_label_leaves_dns(hosts, number):
+    host, name = hosts[number], f"frozen{number}"
+    labels = {"discovery.service": name, "discovery.port": "80"}
+    labels |= {"discovery.check.http": "/id", "discovery.check.interval": "1s"}
+    container = host.engine.run(name, "sh", "-c", f"echo {name} >/www/id; exec httpd -f -h /www", labels=labels)
+    eventually(lambda: host.resolve(f"{name}.default") == [container.address()], TIMEOUT_S, "the first probe")
+
+    container.kill(signal.SIGSTOP)
+    wait_until_everywhere(hosts, f"{name}.default", [])
+    assert "not_ready" in host.run(f"discovery instances {name}")
+
+    container.kill(signal.SIGCONT)
+    [address] = eventually(lambda: host.resolve(f"{name}.default"), TIMEOUT_S, "the container's return")
+    assert host.run(f"busybox wget -Y off -qO- http://{address}/id").strip() == name
+    container.stop()
+    container.remove()
+
+
 def test_container_on_the_edge_resolves_containers_of_both_engines_until_they_are_killed(hosts):
     n1, n2, _, worker = hosts
     setting = json.loads(re.search(r"(?m)^  (\{.*\})$", worker.output)[1])

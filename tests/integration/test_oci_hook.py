@@ -137,6 +137,14 @@ def test_container_with_two_services_registers_both(hook_host: HookHost, runc: R
     web.delete()
 
 
+def test_check_annotation_is_refused(hook_host: HookHost, runc: Runtime) -> None:
+    web, _ = start(hook_host, runc, "checked", **{"check.tcp": "80"})
+    refusal = "not registered: invalid labels: discovery.check.tcp cannot be run"
+    eventually(lambda: refusal in hook_host.last_message(f"oci-{web.id}"), TIMEOUT_S)
+    web.delete(force=True)
+    eventually(lambda: hook_host.records.read(f"oci-{web.id}") is None, TIMEOUT_S)
+
+
 def test_invalid_annotation_is_reported_and_container_keeps_running(hook_host: HookHost, runc: Runtime) -> None:
     web, _ = start(hook_host, runc, "odd", weight="heavy")
     assert web.state()["status"] == "running"

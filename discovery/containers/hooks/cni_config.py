@@ -123,7 +123,7 @@ def instance_labels(config: Mapping[str, Any], args: Mapping[str, str]) -> dict[
     if result and _NAMESPACE not in result and (namespace := _pod_namespace(args)):
         result[_NAMESPACE] = _derived_name("K8S_POD_NAMESPACE", namespace, "namespace")
     try:
-        services.parse_services(result)
+        services.parse_hook_services(result)
     except labels.InvalidLabels as error:
         raise CniError(ERR_INVALID_CONFIG, f"invalid instance settings: {error}") from error
     return result

@@ -147,7 +147,7 @@ class TrackedContainer:
     def _prepare(self) -> float:
         """Create the registrations. Return 0 on success, otherwise the seconds until the next attempt."""
         try:
-            specs = services.parse_services(self.record.labels)
+            specs = services.parse_hook_services(self.record.labels)
         except labels.InvalidLabels as error:
             self.log(f"not registered: invalid labels: {error}")
             return IDLE_S

@@ -68,7 +68,7 @@ def check_endpoint(container: Container, spec: ServiceSpec, port: Port, options:
     else its published port, else the address that it would have without the label.
     """
     spec = dataclasses.replace(spec, ports=(port,))
-    if not spec.overrides_address:
+    if not spec.overrides_address and spec.address_mode != PUBLISHED:  # a check's port need not be published
         return resolve_endpoint(container, spec, options)
     own = {validation.canonical_address(ip) for network in container.networks for ip in (network.ipv4, network.ipv6)}
     if addresses := tuple(address for address in spec.addresses if address in own):
@@ -82,7 +82,7 @@ def check_endpoint(container: Container, spec: ServiceSpec, port: Port, options:
         "start the tracker with --host-address, attach the container to a network, "
         "or replace the check by a HEALTHCHECK"
     )
-    return FieldError("SERVICE_CHECK_*", rule)
+    return FieldError(f"{PREFIX}check.* or SERVICE_CHECK_*", rule)
 
 
 def published_address(container: Container, spec: ServiceSpec, options: Options) -> str:

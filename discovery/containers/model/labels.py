@@ -17,7 +17,8 @@
     discovery.network=front          the network whose addresses are registered
     discovery.address=10.0.0.7       comma-separated addresses that replace the detected ones; or "host" (the
                                      host's address); or "published" (the host's address and published ports)
-    discovery.health=ignore          the health check does not affect readiness  [require]
+    discovery.health=ignore          the engine's health check does not affect readiness  [require]
+    discovery.check.http=/healthz    a check that the tracker runs; see :mod:`.check_labels`
     discovery.overlay=false          keep the container out of the overlay  [true]
 
 :mod:`discovery.containers.model.services` splits the labels of a container with several services.
@@ -30,10 +31,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, cast
 
 from discovery import validation
+from discovery.containers.model import check_labels
 from discovery.errors import FieldError
 from discovery.model import Check, Instance, Port, Protocol
 from discovery.syntax import inputs
@@ -98,6 +100,20 @@ class ServiceSpec:
     def overrides_address(self) -> bool:
         """Whether a label gives an endpoint that need not be the container's."""
         return bool(self.addresses) or self.address_mode == HOST
+
+    def with_check_ports(self) -> ServiceSpec:
+        """Give each check without a port the service's only TCP port. Raises :class:`InvalidLabels`."""
+        numbers = {port.port for port in self.ports if port.protocol == "tcp"}
+        checks = []
+        for port, check in self.checks:
+            if port != check_labels.SERVICE_PORT:
+                checks.append((port, check))
+            elif len(numbers) == 1:
+                checks.append((Port(None, min(numbers)), check))
+            else:
+                rule = f"needs a port before the /, because {self.service} has {len(numbers)} registered TCP ports"
+                raise InvalidLabels((FieldError(check_labels.PREFIX + check.type, rule),))
+        return replace(self, checks=tuple(checks))
 
     def body(self, addresses: tuple[str, ...] = ()) -> dict[str, Any]:
         """Return the body of the registration request. ``addresses`` is used if the labels specify none."""
@@ -213,7 +229,9 @@ def parse_service(labels: Mapping[str, str]) -> ServiceSpec | None:
         return None
     state = _ParseState()
     for label in sorted(label for label in labels if label.startswith(PREFIX)):
-        _parse_label(state, label, labels[label])
+        if label not in check_labels.LABELS:
+            _parse_label(state, label, labels[label])
+    state.fields["checks"] = check_labels.parse_checks(labels, state.ports, state.errors)
     if not state.errors:
         meta = tuple(sorted(state.meta.items()))
         spec = ServiceSpec(**state.fields, ports=tuple(state.ports), has_labeled_ports=bool(state.ports), meta=meta)
@@ -236,6 +254,8 @@ def _parse_label(state: _ParseState, label: str, text: str) -> None:
         state.meta[rest] = text
     elif kind == "address" and not rest and inputs.name(text) in (HOST, PUBLISHED):
         state.fields["address_mode"] = inputs.name(text)
+    elif kind == "check":
+        state.errors.append(FieldError(label, f"{_UNKNOWN_RULE}; checks are {', '.join(check_labels.PROBES)}"))
     elif rest or kind not in _PARSERS:
         state.errors.append(FieldError(label, _UNKNOWN_RULE, text[:128]))
     else:

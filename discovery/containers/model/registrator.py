@@ -118,7 +118,7 @@ def _spec(
     *,
     several: bool,
 ) -> ServiceSpec:
-    """Return the service of one port, without its check. Raises :class:`InvalidLabels`."""
+    """Return the service of one port, without the check of its variables. Raises :class:`InvalidLabels`."""
     values = _usable_values(settings)
     name = values.get("name") or _default_name(container)
     if several and not ("name" in values and settings["name"].port):
@@ -162,6 +162,10 @@ def _with_check(
     container: Container, spec: ServiceSpec, port: Port, settings: Mapping[str, _Setting], *, strict: bool
 ) -> tuple[ServiceSpec, dict[str, str]]:
     """Return the service with the check of its port, and warnings by variable. Raises :class:`InvalidLabels`."""
+    if spec.checks:
+        replaced = [setting.variable for key, setting in settings.items() if key.startswith(CHECK_PREFIX)]
+        notes = {name: f"ignoring {name}: the {PREFIX}check.* labels replace it" for name in replaced}
+        return spec.with_check_ports(), notes
     values = _usable_values(settings)
     kind = next((kind for kind in CHECK_TYPES if CHECK_PREFIX + kind in values), None)
     warnings = {}
@@ -247,6 +251,7 @@ def _check(kind: CheckType, values: Mapping[str, str], settings: Mapping[str, _S
         path=f"/{path}" if is_http else "",
         interval_ms=milliseconds("interval", limits.CHECK_INTERVAL_MS_MIN, limits.CHECK_INTERVAL_MS_MAX),
         timeout_ms=milliseconds("timeout", limits.CHECK_TIMEOUT_MS_MIN, limits.CHECK_TIMEOUT_MS_MAX),
+        failures=1,
         method=method.upper(),
         tls=kind == "grpc" and _is_on(own.get("grpc_use_tls")),
         tls_skip_verify=_is_on(own.get("tls_skip_verify")),

@@ -1,8 +1,9 @@
 """Split the labels of a container with several services into one label set per service. No I/O.
 
 ``discovery.service=web,admin`` declares two services with identical settings. ``discovery.service.2=admin`` declares a
-numbered service, and labels such as ``discovery.2.port.http=9000`` apply only to it. Its ports replace the common
-ports, and its other settings override the common ones. :mod:`discovery.containers.model.labels` parses each set.
+numbered service, and labels such as ``discovery.2.port.http=9000`` apply only to it. Its ports and its checks
+replace the common ones, and its other settings override them one by one.
+:mod:`discovery.containers.model.labels` parses each set.
 
 If any ``discovery.`` label is invalid, none of the container's services is registered, because a partial registration
 is worse than none. The container keeps running and the error is reported.
@@ -14,6 +15,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
+from discovery.containers.model import check_labels
 from discovery.containers.model.labels import (
     DEFAULT_NAMESPACE,
     PREFIX,
@@ -72,7 +74,7 @@ def parse_services(labels: Mapping[str, str], namespace: str = DEFAULT_NAMESPACE
     """
     common, numbered = _split_labels(labels)
     specs: list[ServiceSpec] = []
-    errors: list[FieldError] = []
+    errors = _unused_check_options(common, numbered)
     for label_set in _label_sets(common, numbered, errors):
         label_set.setdefault(_NAMESPACE, (_NAMESPACE, namespace))
         try:
@@ -90,6 +92,25 @@ def parse_services(labels: Mapping[str, str], namespace: str = DEFAULT_NAMESPACE
     if errors:
         raise InvalidLabels(tuple({(error.field, error.rule): error for error in errors}.values()))
     return tuple(specs)
+
+
+def parse_hook_services(labels: Mapping[str, str]) -> tuple[ServiceSpec, ...]:
+    """Parse like :func:`parse_services`, but refuse checks, which the OCI hooks and the CNI plugin cannot run."""
+    specs = parse_services(labels)
+    if kinds := sorted({check.type for spec in specs for _, check in spec.checks}):
+        rule = "cannot be run by an OCI hook or the CNI plugin: remove it, or use the container tracker"
+        raise InvalidLabels(tuple(FieldError(check_labels.PREFIX + kind, rule) for kind in kinds))
+    return specs
+
+
+def _unused_check_options(common: Labels, numbered: Mapping[str, Labels]) -> list[FieldError]:
+    """Return an error for each option without a check. A common option needs one in only one of the services."""
+    everywhere = set(common).union(*numbered.values())
+    errors = [error for error in check_labels.unused_options(everywhere) if error.field in common]
+    for own in numbered.values():
+        probes = own.keys() & check_labels.PROBES or common.keys() & check_labels.PROBES
+        errors += [_with_original_label(error, own) for error in check_labels.unused_options({*own, *probes})]
+    return errors
 
 
 def _split_labels(labels: Mapping[str, str]) -> tuple[Labels, dict[str, Labels]]:
@@ -119,6 +140,8 @@ def _label_sets(common: Labels, numbered: Mapping[str, Labels], errors: list[Fie
             continue
         replaces_ports = any(map(_is_port, overrides))
         inherited = {label: original for label, original in common.items() if not (replaces_ports and _is_port(label))}
+        if overrides.keys() & check_labels.PROBES:
+            inherited = {label: original for label, original in inherited.items() if label not in check_labels.PROBES}
         yield {**inherited, **overrides}
 
 

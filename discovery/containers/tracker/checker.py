@@ -2,7 +2,8 @@
 
 The tracker probes because it may be the only one that can reach a container, and because it also combines the result
 with the container's own health. A claim is held back until its checks have results. An instance therefore never appears
-unchecked, and a restarted tracker adopts a registration without changing its status.
+unchecked, and a restarted tracker adopts a registration without changing its status. After that first result, a check
+changes only when it reaches its threshold of consecutive successes or failures.
 """
 
 from __future__ import annotations
@@ -71,6 +72,7 @@ class ClaimChecker:
         is_loopback = not is_host_name(check.target) and ipaddress.ip_address(check.target).is_loopback
         privileges = Privileges(is_loopback, check.target)
         attempts, is_starting = 0, True
+        contrary = 0  # consecutive results that differ from the published one
         while True:
             try:
                 with resources.detecting_shortage():
@@ -84,11 +86,15 @@ class ClaimChecker:
             attempts, passes = attempts + 1, result.status != "critical"
             delay_s = retry_delay_s(attempts + 1, interval_s)
             is_starting = is_starting and not passes and delay_s < min(interval_s, _STARTING_DELAY_S_MAX)
-            if not (passes or is_starting):
+            published = self._passing.get(key)
+            contrary = 0 if passes == published else contrary + 1
+            threshold = check.successes if passes else check.failures
+            if published is None or contrary >= threshold:
+                contrary = 0
+                self._passing[key] = passes
+                self._publish(claim.container, *self._claims[claim.container])
+            if not (passes or is_starting or self._passing[key]):
                 reason = result.error or f"status {result.http_status}"
                 message = f"{claim.key[1]} is not ready, because its {check.type} check failed: {reason}"
                 self._telemetry.container_warning(claim.container, claim.name, message)
-            if self._passing.get(key) != passes:
-                self._passing[key] = passes
-                self._publish(claim.container, *self._claims[claim.container])
             await asyncio.sleep(delay_s if is_starting else interval_s)

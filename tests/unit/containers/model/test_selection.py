@@ -312,7 +312,9 @@ def test_container_that_was_started_by_image_id_is_named_after_itself(image: str
 def test_registrator_check_probes_the_published_port(env: str, fields: dict[str, Any]) -> None:
     desired = state(REGISTRATOR, {}, "8000:80/tcp 81:81/tcp", " ".join(f"SERVICE_80_CHECK_{v}" for v in env.split()))
     statuses = (429,) if "HTTP" in env else ()
-    check = Check(**{"port": 8000, "target": HOST, "timeout_ms": 10_000, "warning_statuses": statuses, **fields})
+    check = Check(
+        failures=1, **{"port": 8000, "target": HOST, "timeout_ms": 10_000, "warning_statuses": statuses, **fields}
+    )
     assert ([claim.checks for claim in desired.claims], desired.warnings, meta(desired)) == ([(check,), ()], (), {})
 
 
