@@ -157,7 +157,13 @@ def test_labels_and_cni_settings_accept_the_spellings_of_the_api() -> None:
     config = {"service": "proj_db ", "port": "53/UDP", "ttl": "1m30s", "dns_ttl": "5s", "tags": "v2", "meta": None}
     spec = labels.parse_service(cni_config.instance_labels(config, {}) | {"discovery.health": "IGNORE"})
     assert spec == labels.ServiceSpec(
-        "proj_db", ports=(labels.Port(None, 53, "udp"),), ttl_ms=90_000, dns_ttl=5, tags=("v2",), require_healthy=False
+        "proj_db",
+        ports=(labels.Port(None, 53, "udp"),),
+        ttl_ms=90_000,
+        dns_ttl=5,
+        tags=("v2",),
+        require_healthy=False,
+        has_labeled_ports=True,
     )
     network = cni_config.parse_network({"servers": "localhost", "wait": "1s500ms", "token_file": None})
     assert (network.servers, network.wait_s) == (["http://localhost:8500"], 1.5)
