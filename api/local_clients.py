@@ -6,6 +6,7 @@ deregistration by itself only for a recorded entry, and only from a client that 
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator
@@ -39,6 +40,9 @@ from discovery.reserved_keys import consul_names
 
 Handler = Callable[[Call], Awaitable[web.StreamResponse]]
 Wrapper = Callable[[Host, Handler, Call], Awaitable[web.StreamResponse]]
+
+SLOW_REMOVAL_S: Final = 0.1
+"""How long the host's DNS waits for the registry to remove a container. A cut takes seconds to notice."""
 
 
 def with_record(routes: Iterable[Route], host: Host) -> Iterator[Route]:
@@ -242,10 +246,14 @@ def _location(call: Call) -> Location:
     return codec.ascii_lower(parameters["namespace"]), codec.ascii_lower(parameters["service"]), parameters["id"]
 
 
+def _is_local_writer(call: Call, location: Location) -> bool:
+    return _is_local(call) and call.access.allows("register", AccessTarget(*location[:2]))
+
+
 def _note_renewal(
     host: Host, call: Call, location: Location, lease: int, *, is_active: bool = True, sent_s: float = math.inf
 ) -> bool:
-    if host.record.is_settled or not (_is_local(call) and call.access.allows("register", AccessTarget(*location[:2]))):
+    if host.record.is_settled or not _is_local_writer(call, location):
         return False
     return host.renewing(Name.of_instance(*location), lease, request_token(call), is_active=is_active, sent_s=sent_s)
 
@@ -329,12 +337,31 @@ async def _deregister_instance(host: Host, handler: Handler, call: Call) -> web.
             host.died(name, lease)
 
     note_end()
-    async with host.requesting(name):
-        try:
-            return await handler(call)
-        except ServerError:  # the agent may have noticed the cut only meanwhile
-            note_end()
-            raise
+    with _hiding_container(host, call, location, lease):
+        async with host.requesting(name):
+            try:
+                return await handler(call)
+            except ServerError:  # the agent may have noticed the cut only meanwhile
+                note_end()
+                raise
+
+
+@contextlib.contextmanager
+def _hiding_container(host: Host, call: Call, location: Location, lease: int) -> Iterator[None]:
+    """Take a container out of the host's DNS if its deregistration in the block is slow or fails."""
+    name = Name.of_instance(*location)
+    is_local_container = lease and host.record.is_container(name) and _is_local_writer(call, location)
+    if not (is_local_container and host.is_client_of(name, request_token(call))):
+        yield
+        return
+    timer = asyncio.get_running_loop().call_later(SLOW_REMOVAL_S, host.died, name, lease)
+    try:
+        yield
+    except ServerError:
+        host.died(name, lease)
+        raise
+    finally:
+        timer.cancel()
 
 
 _WRAPPERS: Final[dict[tuple[str, str], Wrapper]] = {

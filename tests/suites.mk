@@ -23,7 +23,7 @@ LONG_faults := $(call files,drills,clocks* disk* expiry_bound failover host_faul
 LONG_load := $(call files,drills,edge_load first_use mass_expiry read_storm stall transfer_ttls visibility watch_load) \
 	$(call files,integration,disk_bound dns_floods dns_transfer dns_worker quotas raft*)
 LONG_containers := $(call files,drills,compose_hosts containers* image) $(call files,integration,engines)
-LONG_engines := $(call files,drills,debian_containers)
+LONG_engines := $(call files,drills,debian_containers debian_container_moves)
 LONG_systemd = $(filter-out $(LONG_engines) $(LONG_upgrades),$(call files,drills,debian_*))
 LONG_packages := $(call files,drills,packages)
 LONG_kubernetes := $(call files,drills,kubernetes_export kubernetes_pods) $(call files,integration,kube*)

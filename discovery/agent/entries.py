@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from discovery.model import OWN_SERVICE, Instance, InstanceRecord
+from discovery.model import CONTAINER_ID, OWN_SERVICE, Instance, InstanceRecord
 from discovery.reserved_keys import consul_names, consul_records
 from discovery.reserved_keys.agents import is_loopback
 from discovery.reserved_keys.consul_records import LIVENESS, MAINTENANCE, CheckRecord, ServiceRecord
@@ -71,6 +71,14 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     def is_from_file(self) -> bool:
         """Whether a service file defines it."""
         return bool(self.checks[0].file_agent if self.instance is None else self.service and self.service.file_agent)
+
+    @property
+    def is_container(self) -> bool:
+        """Whether it is a container, which the heartbeats of a tracker or an attendant keep registered."""
+        if self.instance is None or self.service is not None:
+            return False
+        spec = self.instance.spec
+        return spec.checks is None and any(key == CONTAINER_ID for key, _ in spec.meta)
 
     def is_on(self, agent: str) -> bool:
         """Return whether an agent may remove this entry and report its checks.

@@ -126,7 +126,7 @@ class Host:
         self.clock: Final = clock
         self.record: Final[HostRecord] = file.open_record(clock())
         self.prove: Callable[[Key], bool] = lambda key: False
-        self.is_duplicate: Callable[[], bool] = bool
+        self.is_duplicate: Callable[[], bool] = lambda: False
         self.wake: Callable[[], None] = lambda: None
         self.tokens: Final = ClientTokens(file.vouchers, lambda: state.store, own_token)
         self._requests: Final[dict[Name, int]] = {}
@@ -448,7 +448,7 @@ class Host:
 
     def registered(self, name: Name, token: str, at_s: float) -> None:
         """Note a registration that the registry has acknowledged."""
-        self.record.registered(self._state.store, name, at_s)
+        self.record.registered(self._state.store, name, at_s, is_stale=self._is_stale)
         self._accept_token(name, token)
         self._changed()
 
@@ -520,9 +520,13 @@ class Host:
         await self.save()
         self._require_saved(version)
 
+    def is_client_of(self, name: Name, token: str) -> bool:
+        """Return false if an entry is known to have been registered with another token."""
+        return name not in self.tokens or self.tokens.knows(name, token)
+
     def renewing(self, name: Name, lease: int, token: str, *, is_active: bool = True, sent_s: float = math.inf) -> bool:
         """Note that a client tries to renew a lease, or has stopped. Return whether its instance may be restored."""
-        if name in self.tokens and not self.tokens.knows(name, token):
+        if not self.is_client_of(name, token):
             return False
         if not self.record.renewing(name, lease, self.clock() if is_active else None, sent_s):
             return False

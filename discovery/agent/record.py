@@ -9,6 +9,9 @@ pause of the process, a restart or a restore puts every entry *in doubt*: the re
 such entries, the host's DNS answers from the record. Once contact returns, the agent sends corrections until the
 registry agrees, which *settles* the doubt.
 
+An engine gives a stopped container's address to the next one. After a reboot or a long stop of the agent, every
+container therefore counts as stopped until its client renews the lease, which it does only for a present address.
+
 A *history* is the registry's sequence of revisions. A restore starts a new one, in which the entries from the backup
 have revisions up to ``store.base``. All times are arguments, in seconds of a monotonic clock. See
 ``docs/decisions/043-host-record.md``.
@@ -121,6 +124,7 @@ class _Doubt(msgspec.Struct):
     Args:
         renewed_s: when the client last tried to renew the lease.
         died_s: when the instance was reported to have stopped, unless its lease was renewed since.
+        is_presumed: nobody has reported that. The agent was stopped for long, but its host has not rebooted.
         status, status_s: the last status that the instance's own client tried to set, and when that request began.
         status_until_s: when that status stops counting, even if another cut has begun. Once there is contact, the
             client can give another agent a newer one.
@@ -129,6 +133,7 @@ class _Doubt(msgspec.Struct):
 
     renewed_s: float = -math.inf
     died_s: float | None = None
+    is_presumed: bool = False
     status: Status = "ready"
     status_s: float = -math.inf
     status_until_s: float = math.inf
@@ -165,12 +170,22 @@ class HostRecord:
         self._lost_s = -math.inf  # when contact was last lost while the agent was running
         self._resumed_s = now
         self._was_absent = False  # until contact returns after a long pause or stop
+        self._distrusts_containers = absent_s > ABSENCE_S  # until the first contact
+        self._has_rebooted: Final = absent_s == math.inf
         for name, item in saved.items:
             item.results = {id: replace(result, at_s=now) for id, result in item.results.items()}
             self._put(name, item)
         self.resume(now, absent_s)
         for name in saved.stopped:
             self.died(name, 0, now)
+        for name in self.items:
+            self._distrust_container(name, now)
+
+    def _distrust_container(self, name: Name, now: float) -> None:
+        """Count a container as stopped if it may have lost its address while the agent was not running."""
+        if self._distrusts_containers and self.is_container(name) and not self._is_stopped_container(name):
+            self.died(name, 0, now)
+            self._doubts[name].is_presumed = not self._has_rebooted
 
     def contents(self) -> Contents:
         """Return what to save. It shares the items, so encode it at once."""
@@ -247,7 +262,7 @@ class HostRecord:
             self._compare(store, name, now)
         for doubt in self._doubts.values():
             doubt.status_until_s = min(doubt.status_until_s, now + REPORT_S)
-        self._was_absent = False
+        self._was_absent = self._distrusts_containers = False
         self.version += 1
         return True
 
@@ -372,12 +387,15 @@ class HostRecord:
             elif own.status != result.status and own.source != "pending" and name not in self._doubts:
                 own = replace(result, at_s=now)
             results[id] = own
-        if old is not None and name in self._doubts and _lease_of(old.entry) != _lease_of(stored):
+        has_new_lease = old is None or _lease_of(old.entry) != _lease_of(stored)
+        if has_new_lease and name in self._doubts:
             self._doubts[name] = _Doubt()  # it was about another client
         self._set_removal(name, None)
         self._put(name, Item(stored, results))
         if self._contact_s is None:
             self._doubt(name, now)
+        if has_new_lease:  # it may be from just before a crash, so that the saved record lacks it
+            self._distrust_container(name, self._resumed_s)
 
     def _put(self, name: Name, item: Item) -> None:
         self.version += self.items.get(name) != item
@@ -457,11 +475,14 @@ class HostRecord:
         if doubt.died_s is not None and sent_s <= doubt.died_s:
             return False
         self.version += doubt.died_s is not None
+        doubt.is_presumed = False
         doubt.renewed_s, doubt.died_s = -math.inf if at_s is None else max(doubt.renewed_s, at_s), None
         return True
 
     def died(self, name: Name, lease: int, now: float) -> None:
         """Note that an instance or its container has exited. While that is in doubt, the host's DNS leaves it out."""
+        if self.is_container(name) and lease in (0, _lease_of(self.items[name].entry)):
+            self._doubt(name, now)  # its address may be reused before the agent notices a cut
         if self.renewing(name, lease, None):
             self._doubts[name].died_s = now
             self.version += 1
@@ -472,14 +493,20 @@ class HostRecord:
             doubt.status, doubt.status_s = status, sent_s
             doubt.status_until_s = math.inf if self._contact_s is None else max(self._contact_s, sent_s) + REPORT_S
 
-    def registered(self, store: Store, name: Name, at_s: float) -> None:
-        """Note a registration that the registry has acknowledged. It replaces whatever the record has."""
+    def registered(self, store: Store, name: Name, at_s: float, *, is_stale: bool = False) -> None:
+        """Note a registration that the registry has acknowledged. It replaces whatever the record has.
+
+        Args:
+            is_stale: the store may not show the registration yet.
+        """
         self._set_removal(name, None)
         if (item := self.items.get(name)) is not None and item.is_inherited:
             item.is_inherited = False
             self.version += 1
         if self._is_following and store.history == self._history and store.revision >= self._revision:
             self._compare(store, name, at_s)
+        if is_stale and self.is_container(name):
+            return  # the entry may still have the address from before a restart
         if self.renewing(name, 0, at_s):
             self.set_status(name, "ready", at_s)
 
@@ -532,6 +559,14 @@ class HostRecord:
         name = self._index.get(location)
         return name is not None and _is_renewed_by_client(self.items[name].entry)
 
+    def is_container(self, name: Name) -> bool:
+        """Return whether the record has an entry, and that is a container."""
+        return name in self.items and self.items[name].entry.is_container
+
+    def _is_stopped_container(self, name: Name) -> bool:
+        doubt = self._doubts.get(name)
+        return doubt is not None and doubt.died_s is not None and self.is_container(name)
+
     def is_withdrawn(self, name: Name) -> bool:
         """Return whether the registry still has an entry that the host has removed."""
         return name in self._removed and self._removed[name].pending
@@ -573,6 +608,8 @@ class HostRecord:
             return self.is_withdrawn(name)
         if item is None or (correction.action == "restore" and item.is_inherited != correction.is_inherited):
             return False
+        if not correction.created and self._is_stopped_container(name):
+            return False
         reported = (check for check in correction.entry.checks if check.kind == "ttl" and check.id in item.results)
         return all(check.status == self._result(item, check.id, now).status for check in reported)
 
@@ -600,6 +637,8 @@ class HostRecord:
         """Return false if only a client's heartbeats keep an entry alive, and none has come within the TTL."""
         if not _is_renewed_by_client(entry):
             return True
+        if self._is_stopped_container(name):
+            return False
         return name in self._doubts and now - self._doubts[name].renewed_s < entry.ttl_ms / 1000
 
     def _may_still_fail(self, name: Name, entry: Entry, now: float) -> bool:
@@ -612,7 +651,12 @@ class HostRecord:
         clear_s = self._contact_s + IN_FLIGHT_S
         if not _is_renewed_by_client(entry):
             return NATIVE in self.items[name].results and now < clear_s
-        return self._doubts[name].renewed_s < clear_s and now < clear_s + entry.ttl_ms / 1000
+        doubt = self._doubts[name]
+        if doubt.is_presumed:  # its client may have moved to another agent meanwhile
+            return now < self._contact_s + REPORT_S
+        if doubt.died_s is not None and entry.is_container:  # its removal may still be under way
+            clear_s = max(clear_s, doubt.died_s)
+        return doubt.renewed_s < clear_s and now < clear_s + entry.ttl_ms / 1000
 
     def _reports(self, name: Name, item: Item, now: float) -> tuple[CheckRecord, ...]:
         """Return the TTL checks whose result the registry lacks."""
@@ -639,7 +683,9 @@ class HostRecord:
         own, record = self._own_instance(item, node_checks, now), item.entry.instance
         agrees = all(_ttl_s(item.entry, id) for id in differing)
         if is_overdue or (agrees and (own is None or record is None or own.spec.status == record.spec.status)):
-            self.version += self._doubts.pop(name).died_s is not None
+            doubt = self._doubts.pop(name)
+            if doubt.died_s is not None:  # stopped instances are saved
+                self.version += 1
 
     def corrected(self, store: Store, correction: Correction, outcome: Outcome | None, sent_s: float) -> None:
         """Take note of the outcome of a correction, which ``store`` shows. ``None`` means that it was refused."""

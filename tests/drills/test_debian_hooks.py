@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from functools import partial
 
 import pytest
 
@@ -94,6 +95,30 @@ def test_cni_plugin_registers_through_the_profile(hosts: dict[str, Host], name: 
 
     host.output(f"{variables} CNI_COMMAND=DEL /opt/cni/bin/discovery-cni", json.dumps(plugin))
     wait_for(hosts, "web", [])
+
+
+def test_old_address_leaves_the_dns_of_a_cut_edge(hosts: dict[str, Host]) -> None:
+    host = hosts["worker"]
+    changes = {
+        "restarted": "podman kill restarted; podman start restarted",
+        "rewired": "podman network disconnect podman rewired; podman network connect podman rewired",
+    }
+    for name in changes:
+        host.output(f"podman run --detach --name {name} --annotation discovery.service={name} {BUSYBOX} sleep 1000")
+        eventually(partial(addresses, host, name), TIMEOUT_S, name)
+
+    def are_hidden() -> bool:
+        return not any(addresses(host, name) for name in changes)
+
+    host.network.isolate(host.number)
+    try:
+        host.output("\n".join(changes.values()))
+        eventually(are_hidden, TIMEOUT_S, "the removal of the old addresses")
+        throughout(are_hidden, 20, "the absence of the old addresses")
+    finally:
+        host.network.heal()
+    for name in changes:
+        wait_for({"worker": host}, name, [address_of(host, name)])
 
 
 def test_attendant_follows_a_rotation_of_the_ca(hosts: dict[str, Host]) -> None:

@@ -18,7 +18,7 @@ from discovery.client.servers import to_list
 from discovery.containers.hooks.records import Record, RecordDirectory
 from discovery.containers.linux import liveness, netns
 from discovery.containers.model import labels, services
-from discovery.containers.model.desired import META_ID
+from discovery.containers.model.desired import META_ID, MOVED
 from discovery.retry.backoff import retry_delay_s
 from discovery.retry.server_list import ServerList
 from discovery.security import client_tls
@@ -102,6 +102,7 @@ class TrackedContainer:
         self._leases = dict(leases)
         self._registrations: list[Registration] = []
         self._due: list[float] = []
+        self._found: list[tuple[labels.ServiceSpec, list[str]]] = []  # the addresses of the registrations
         self._address_failures = 0
         self._deregister_deadline: float | None = None
 
@@ -124,6 +125,11 @@ class TrackedContainer:
         with self._lock:
             if self.inactive:
                 return None
+            if self._has_lost_address():
+                done = [registration.deregister("deregistered", MOVED) for registration in self._registrations]
+                if not all(done):
+                    return DEREGISTER_RETRY_S
+                self._reset()
             if not self._registrations and (delay_s := self._prepare()) > 0:
                 return delay_s
             for position, registration in enumerate(self._registrations):
@@ -132,6 +138,20 @@ class TrackedContainer:
                     self._due[position] = now + registration.step()
             self._save_leases()
             return max(0.0, min(self._due) - time.monotonic())
+
+    def _has_lost_address(self) -> bool:
+        """Return whether an address has left the network namespace. No OCI hook reports a change of networks."""
+        for spec, addresses in self._found:
+            if spec.overrides_address or self.record.addresses:
+                continue
+            with suppress(OSError):  # the attendant notices by itself if the container is gone
+                if not set(addresses) <= set(netns.addresses(self._netns_path)):
+                    return True
+        return False
+
+    @property
+    def _netns_path(self) -> str:
+        return self.record.netns or f"/proc/{self.record.pid}/ns/net"
 
     def _save_leases(self) -> None:
         """Store the leases once all of the container's services are registered."""
@@ -151,12 +171,14 @@ class TrackedContainer:
         except labels.InvalidLabels as error:
             self.log(f"not registered: invalid labels: {error}")
             return IDLE_S
-        registrations = []
+        found = []
         for spec in specs:
             addresses, reason = self._find_addresses(spec)
             if not addresses:
                 return self._address_retry_s(reason)
-            registrations.append(self._new_registration(spec, addresses))
+            found.append((spec, addresses))
+        self._found = found
+        registrations = [self._new_registration(spec, addresses) for spec, addresses in found]
         self._registrations, self._due = registrations, [0.0] * len(registrations)
         return 0.0 if registrations else IDLE_S
 
@@ -184,7 +206,7 @@ class TrackedContainer:
         explicit = list(spec.addresses) or ([] if spec.address_mode else list(self.record.addresses))
         if explicit:
             return explicit, ""
-        netns_path = self.record.netns or f"/proc/{self.record.pid}/ns/net"
+        netns_path = self._netns_path
         if spec.address_mode == labels.HOST or liveness.netns_id(netns_path) == liveness.netns_id("/proc/self/ns/net"):
             servers = map(urlsplit, _settings(self.record.servers).servers)
             sources = (source_address(server.hostname or "", server.port or 80) for server in servers)
@@ -224,5 +246,6 @@ class TrackedContainer:
     def _reset(self) -> None:
         """Discard the registration state, and remove the files if the container is finished."""
         self._leases, self._deregister_deadline, self._registrations = {}, None, []
+        self._found = []
         if self.finished and self._records.read(self.key) in (None, self.record):
             self._records.remove(self.key)

@@ -26,6 +26,9 @@ Key = tuple[str, str, str]
 
 META_ID, META_NAME, META_HOST, META_ENGINE = CONTAINER_ID, "container.name", "container.host", "container.engine"
 
+MOVED = "the container no longer has this address or port"
+"""The detail of the event for a registration that is removed for that reason."""
+
 
 class Options(msgspec.Struct, frozen=True):
     """The tracker's settings that affect registrations.

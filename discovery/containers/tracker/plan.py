@@ -3,20 +3,24 @@
 A claim is a registration that a running container should have. The actual state comes from the registry's responses.
 Each instance has at most one next action. The caller performs it, records the outcome and repeats until no action is
 left. The result therefore does not depend on the order of events or on lost events.
+
+A registration is *outdated* if it has an address or a port that its container no longer has. Another container may have
+it by now, so the lease must not be renewed: a heartbeat tells a cut-off agent to serve the registration and restore it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 import msgspec
 
-from discovery.containers.model.desired import Claim, Key
+from discovery.containers.model.desired import MOVED, Claim, Key
 from discovery.model import Status
 
 DIED: Final = "container_died"
 DEREGISTERED: Final = "deregistered"
+_ADDRESS_META: Final = ("container.published", "container.cluster_address")
 
 
 class Cause(msgspec.Struct, frozen=True):
@@ -37,6 +41,7 @@ class Registered(msgspec.Struct, frozen=True):
         lease: the lease id, or ``None`` if it has no lease.
         revision: the last known modification revision.
         unknown: the field that a request without a response may have changed in the registry.
+        is_abandoned: an update has taken too long, so the registration is removed instead while it is outdated.
     """
 
     container: str
@@ -45,6 +50,7 @@ class Registered(msgspec.Struct, frozen=True):
     body: Mapping[str, object]
     status: Status
     unknown: Literal["body", "status"] | None = None
+    is_abandoned: bool = False
 
 
 class Register(msgspec.Struct, frozen=True):
@@ -75,6 +81,16 @@ class Remove(msgspec.Struct, frozen=True):
 
 
 Action = Register | Update | SetStatus | Remove
+
+
+def _endpoints(body: Mapping[str, Any]) -> set[object]:
+    """Return the addresses and ports that callers can get from a registration, or from the API's view of it."""
+    meta = body.get("meta", {})
+    return {
+        *body.get("addresses", ()),
+        *((port.get("name") or "", port["port"], port["protocol"]) for port in body.get("ports", ())),
+        *((key, meta[key]) for key in _ADDRESS_META if key in meta),
+    }
 
 
 class Planner:
@@ -135,9 +151,24 @@ class Planner:
             return claims[current.container]
         return min(claims.values(), key=lambda claim: (claim.started_at, claim.container))
 
-    def is_claimed(self, key: Key) -> bool:
-        """Return whether the container of the current registration still claims it."""
-        return key in self.registered and self.registered[key].container in self._claims.get(key, {})
+    def is_outdated(self, key: Key) -> bool:
+        """Return whether there is a registration with an address or a port that its container does not claim."""
+        current = self.registered.get(key)
+        if current is None:
+            return False
+        claim = self._claims.get(key, {}).get(current.container)
+        if claim is None:
+            return True
+        return claim.body != current.body and not _endpoints(current.body) <= _endpoints(claim.body)
+
+    def may_renew(self, key: Key) -> bool:
+        """Return whether there is a registration, and a heartbeat would attract no calls that must not come."""
+        current = self.registered.get(key)
+        if current is None or self.is_outdated(key):
+            return False
+        claim = self._claims[key][current.container]
+        is_wrongly_ready = current.status == "ready" and claim.status != "ready"
+        return not (is_wrongly_ready and claim.body != current.body)  # an agent takes no status from a failed update
 
     def rejected_claims(self, key: Key) -> list[Claim]:
         """Return the claims that lose to the owner's claim on the same key."""
@@ -172,11 +203,22 @@ class Planner:
             return None if owner is None else Register(owner)
         if owner is None or owner.container != current.container:
             return Remove(current, self._causes.get(current.container, NO_CAUSE))
+        if current.is_abandoned and self.is_outdated(key):
+            return Remove(current, Cause(detail=MOVED))
         if owner.body != current.body or current.unknown == "body":
             return Update(owner, current)
         if owner.status != current.status or current.unknown == "status":
             return SetStatus(owner, current)
         return None
+
+    def abandon(self, key: Key) -> Remove | None:
+        """Give up on updating an outdated registration, and return its removal; ``None`` if it is not outdated."""
+        if not self.is_outdated(key):
+            return None
+        self.registered[key] = msgspec.structs.replace(self.registered[key], is_abandoned=True)
+        action = self._decide(key)
+        assert isinstance(action, Remove)
+        return action
 
     # Outcomes
 

@@ -3,6 +3,9 @@
 Each task gets the next action from the planner, performs it, records the outcome and repeats. Server failures are
 retried with exponential backoff and jitter. A registration that the registry rejects is reported once and retried
 less often. If another running container, on any host, holds the instance id, the task waits until the id is free.
+
+An agent that cannot reach the registry learns from the attempts. A deregistration takes an instance out of its host's
+DNS, and a heartbeat puts it back.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import random
 import re
 from collections.abc import Awaitable, Callable, Sequence
@@ -26,6 +30,7 @@ from discovery.containers.model.desired import META_ENGINE, META_HOST, META_ID, 
 from discovery.containers.tracker.plan import (
     DIED,
     NO_CAUSE,
+    Action,
     Cause,
     Planner,
     Register,
@@ -47,6 +52,7 @@ BATCH_WINDOW: Final = 0.2  # of the heartbeat interval; leases that are due with
 ID_TAKEN_RETRY_S: Final = 1.0
 REJECTED_RETRY_S: Final = 5.0  # well within the default TTL, because the instance may be one to adopt
 LAST_RENEWAL_TIMEOUT_S: Final = 1.0
+OUTDATED_S_MAX: Final = 0.5  # how long an outdated registration waits for another request before it is removed
 CONCURRENT_REQUESTS_MAX: Final = 64
 PREDECESSORS_MAX: Final = 16
 CRASHES_MAX: Final = 1_000  # containers whose exit the engine may yet report as a requested stop
@@ -103,6 +109,11 @@ class Reconciler:
         self._crashed: dict[str, list[tuple[Key, str]]] = {}  # by container, its last instances and their leases
         self._schedule_changed = asyncio.Event()  # set when a heartbeat is scheduled
         self._request_slots = asyncio.Semaphore(CONCURRENT_REQUESTS_MAX)
+        self._removal_slots = asyncio.Semaphore(CONCURRENT_REQUESTS_MAX)  # in an outage, the others are all taken
+        self._removing: set[Key] = set()  # the keys whose task is sending a removal
+        self._retracting: set[Key] = set()
+        self._refused: set[str] = set()  # the short ids of running containers that were denied a claim
+        self._inherited: dict[str, list[dict[str, Any]]] = {}  # by short id, instances whose claims wait for checks
 
     def set_claims(self, container: str, claims: Sequence[Claim], cause: Cause = NO_CAUSE) -> None:
         """Replace a container's claims. Returns immediately; the registry is updated in the background."""
@@ -116,6 +127,12 @@ class Reconciler:
                 message = f"instance id {key[2]} of service {key[1]} is in use by running container {owner.name}"
                 self._report_refusal(rejected, ID_TAKEN, message)
             self._trigger(key)
+        short_id = container[:12]
+        self._refused.discard(short_id)
+        if cause.detail and cause.reason != DIED:
+            self._refused.add(short_id)
+        for instance in self._inherited.pop(short_id, ()):
+            self._inherit(instance, is_unwanted=cause != NO_CAUSE)
 
     def _note_crash(self, container: str) -> None:
         held = ((key, self.planner.registered.get(key)) for key in self.planner.keys_of(container))
@@ -142,6 +159,32 @@ class Reconciler:
         elif self.planner.next_action(key) is not None:
             self._wakeups[key] = asyncio.Event()
             self._start_task(self._reconcile(key))
+        if key not in self._retracting and self.planner.is_outdated(key):
+            self._retracting.add(key)
+            self._start_task(self._retract(key))
+
+    async def _retract(self, key: Key) -> None:
+        """Remove a registration that stays outdated, without waiting for the request that its task is sending."""
+        await asyncio.sleep(OUTDATED_S_MAX)
+        self._retracting.discard(key)
+        removal = self.planner.abandon(key)
+        if removal is None or key in self._removing:
+            return
+        with contextlib.suppress(*REGISTRY_ERRORS):  # the task repeats it
+            async with self._removal_slots:
+                await self._remove(key, removal)
+            self._trigger(key)
+
+    async def _perform(self, key: Key, action: Action) -> float:
+        if not isinstance(action, Remove):
+            async with self._request_slots:
+                return await _HANDLERS[type(action)](self, key, action)
+        self._removing.add(key)
+        try:
+            async with self._removal_slots:
+                return await self._remove(key, action)
+        finally:
+            self._removing.discard(key)
 
     async def _reconcile(self, key: Key) -> None:
         """Perform the planner's actions for a key until none is left."""
@@ -150,8 +193,7 @@ class Reconciler:
             while (action := self.planner.next_action(key)) is not None:
                 self._wakeups[key].clear()
                 try:
-                    async with self._request_slots:
-                        wait_s = await _HANDLERS[type(action)](self, key, action)
+                    wait_s = await self._perform(key, action)
                     failures = 0
                 except REGISTRY_ERRORS as error:
                     failures += 1
@@ -229,7 +271,9 @@ class Reconciler:
         self.planner.mark_unknown(key, "body")
         response = await self._put(claim, current.lease, current.revision)
         if response.ok:
-            return self._record_success(key, claim, response, "updated")
+            self._record_success(key, claim, response, "updated")
+            self._renew_now(key)  # an agent that has just started waits for that
+            return 0.0
         if response.status == 412:
             self._mark_lost(key, current.lease)
             return 0.0
@@ -300,6 +344,11 @@ class Reconciler:
 
     # Heartbeats
 
+    def _renew_now(self, key: Key) -> None:
+        if key in self._renewals:
+            self._renewals[key].due_at = -math.inf
+            self._schedule_changed.set()
+
     async def run_heartbeats(self) -> None:
         """Renew the leases of all registrations in batches, forever."""
         while True:
@@ -339,7 +388,7 @@ class Reconciler:
 
     async def _renew(self, due: list[tuple[Key, Renewal]]) -> set[Key]:
         """Send one batch of heartbeats, and return the instances that their leases no longer hold."""
-        due = [(key, renewal) for key, renewal in due if self.planner.is_claimed(key)]  # the others await their removal
+        due = [(key, renewal) for key, renewal in due if self.planner.may_renew(key)]
         if not due:
             return set()
         timeout_s = min(renewal.timeout_s for _, renewal in due)
@@ -356,7 +405,7 @@ class Reconciler:
     # Cleanup after a previous tracker
 
     async def sweep(self, engines: Sequence[str], live_ids: Sequence[str]) -> int:
-        """Deregister the instances of containers that are no longer running.
+        """Deregister the instances of containers that are no longer running, and adopt the others.
 
         Args:
             engines: the socket paths of the engines that are synced. Other engines' instances are not touched.
@@ -369,18 +418,46 @@ class Reconciler:
             Unreachable: no server responded.
         """
         alive, exited = frozenset(live_ids), []
-        for instance in await self._client.list_instances(f"{META_HOST}={self._host}"):
+        instances = await self._client.list_instances(f"{META_HOST}={self._host}")
+        self._inherited.clear()
+        for instance in instances:
             meta = instance["meta"]
-            key = (instance["namespace"], instance["service"], instance["id"])
-            known = key in self.planner.registered or key in self._wakeups or meta.get(META_ID) in alive
-            if known or meta.get(META_HOST) != self._host or meta.get(META_ENGINE) not in engines:
+            is_own = meta.get(META_HOST) == self._host and meta.get(META_ENGINE) in engines
+            if not is_own or _key_of(instance) in self.planner.registered:
                 continue
-            exited.append(instance)
+            if meta.get(META_ID) in alive or self._claim_for(instance) is not None:
+                self._inherit(instance, is_unwanted=meta[META_ID] in self._refused)
+            else:
+                exited.append(instance)
         # Attempt all, because even a failed attempt takes a container out of the DNS of a host that is cut off.
         outcomes = await asyncio.gather(*map(self._remove_exited, exited), return_exceptions=True)
         for error in filter(None, outcomes):
             raise error
         return len(exited)
+
+    def _claim_for(self, instance: dict[str, Any]) -> Claim | None:
+        """Return the claim that the container of a registered instance has on it."""
+        key, short_id = _key_of(instance), instance["meta"].get(META_ID)
+        claims = filter(None, (self.planner.owner(key), *self.planner.rejected_claims(key)))
+        return next((claim for claim in claims if _meta(claim)[META_ID] == short_id), None)
+
+    def _inherit(self, instance: dict[str, Any], *, is_unwanted: bool) -> None:
+        """Take over a previous tracker's registration, so that it is renewed or removed even without a quorum.
+
+        Args:
+            is_unwanted: if the container does not claim it, that is not because its checks have no results yet.
+        """
+        key, claim = _key_of(instance), self._claim_for(instance)
+        if key in self.planner.registered:
+            return
+        if claim is None and not is_unwanted:
+            self._inherited.setdefault(instance["meta"][META_ID], []).append(instance)
+            return
+        self.planner.mark_registered(key, _from_response("" if claim is None else claim.container, instance))
+        if lease := instance["lease"]:
+            self._renewals[key] = Renewal(float(lease["ttl"]), lease["id"])
+            self._renew_now(key)
+        self._trigger(key)
 
     async def sweep_predecessor(self, previous: Predecessor, is_running: Callable[[str], Awaitable[bool]]) -> None:
         """Deregister a previous tracker's instances whose containers have exited. Raises :class:`Unreachable`.
@@ -397,8 +474,11 @@ class Reconciler:
 
     async def _remove_exited(self, instance: dict[str, Any]) -> None:
         cause = Cause(DIED, f"exited while no tracker was running; container {instance['meta'].get(META_NAME)}")
-        key = (instance["namespace"], instance["service"], instance["id"])
-        await self._remove(key, Remove(_from_response("", instance), cause))
+        await self._remove(_key_of(instance), Remove(_from_response("", instance), cause))
+
+
+def _key_of(instance: dict[str, Any]) -> Key:
+    return instance["namespace"], instance["service"], instance["id"]
 
 
 def _meta(claim: Claim) -> dict[str, str]:
@@ -410,12 +490,11 @@ def _meta(claim: Claim) -> dict[str, str]:
 def _from_response(container: str, instance: dict[str, Any]) -> Registered:
     """Convert an instance returned by the API to a :class:`Registered`."""
     lease = instance["lease"]
-    return Registered(container, lease and lease["id"], instance["revision"], {}, instance["status"])
+    return Registered(container, lease and lease["id"], instance["revision"], instance, instance["status"])
 
 
-_HANDLERS: Final[dict[type, Any]] = {
+_HANDLERS: Final[dict[type, Callable[..., Awaitable[float]]]] = {
     Register: Reconciler._register,
     Update: Reconciler._update,
     SetStatus: Reconciler._set_status,
-    Remove: Reconciler._remove,
 }

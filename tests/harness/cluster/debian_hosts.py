@@ -59,6 +59,8 @@ mount -t proc proc proc
 mount --bind proc/sys proc/sys
 mount --bind proc/sys/net proc/sys/net
 mount -o remount,bind,ro proc/sys
+cat proc/sys/kernel/random/uuid >../boot_id
+mount --bind ../boot_id proc/sys/kernel/random/boot_id
 [ ! -e proc/sysrq-trigger ] || mount --bind /dev/null proc/sysrq-trigger
 mount -t sysfs sysfs sys
 mount -o remount,bind,ro sys

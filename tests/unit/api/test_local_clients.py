@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -611,3 +612,65 @@ async def test_node_without_a_leader_acknowledges_only_what_it_saved(agent: Agen
     obstacle.rmdir()
     assert await agent.put(path) == 200
     assert list(agent.host.conditions()) == []
+
+
+async def register_container(agent: Agent) -> int:
+    assert await agent.put(DB, {"address": "172.17.0.2", "ttl": 10, "meta": {"container.id": "c1"}}) == 201
+    return agent.registry.store.instance("default", "db", "db").lease
+
+
+async def test_container_is_hidden_after_a_boot_until_its_lease_is_renewed(agent: Agent, tmp_path: Path) -> None:
+    lease = await register_container(agent)
+    await agent.host.save()
+    assert Agent(agent.registry, tmp_path).overrides == {}
+
+    assert Agent(agent.registry, tmp_path, "next boot").overrides == {"db": None}
+    restarted = Agent(agent.registry, tmp_path, "next boot")
+    assert restarted.overrides == {"db": None}
+
+    restarted.host.renewing(Name.of_instance("default", "db", "db"), lease, "")
+    await until(lambda: restarted.overrides == {"db": "ready"})
+
+
+async def test_container_that_only_the_log_has_is_hidden_after_a_boot(agent: Agent, tmp_path: Path) -> None:
+    await agent.host.save()
+    booted = Agent(agent.registry, tmp_path, "next boot")
+
+    await register_container(agent)
+
+    await until(lambda: booted.overrides == {"db": None})
+
+
+async def test_dead_container_is_hidden_before_the_agent_notices_a_cut(agent: Agent) -> None:
+    lease = await register_container(agent)
+    await agent.run_for(20)
+    agent.registry.failure = NotApplied("no leader")
+
+    await agent.client.request("DELETE", f"{DB}?lease={lease + 1:016x}")
+    assert agent.overrides == {}
+    await agent.client.request("DELETE", f"{DB}?lease={lease:016x}")
+    await agent.run_for(5)
+    assert agent.overrides == {"db": None}
+
+
+async def test_registration_that_a_lagging_store_lacks_does_not_revive_a_container(agent: Agent) -> None:
+    lease = await register_container(agent)
+    agent.cut()
+    await agent.client.request("DELETE", f"{DB}?lease={lease:016x}")
+
+    agent.host.registered(Name.of_instance("default", "db", "db"), "", agent.now)
+    await asyncio.sleep(0)
+
+    assert agent.overrides == {"db": None}
+
+
+async def test_container_that_renews_elsewhere_returns_after_a_long_stop(agent: Agent, tmp_path: Path) -> None:
+    await register_container(agent)
+    await agent.host.save()
+    os.utime(tmp_path / FILE, (0, 0))
+
+    restarted = Agent(agent.registry, tmp_path)
+    assert restarted.overrides == {"db": None}
+
+    await restarted.run_for(9)
+    assert restarted.overrides == {}

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
@@ -99,6 +100,35 @@ def test_oldest_container_wins_free_id() -> None:
     planner.set_claims("c2", [claim("c2", started_at="2")])
     planner.set_claims("c1", [claim("c1", started_at="1")])
     assert planner.next_action(WEB) == Register(claim("c1", started_at="1"))
+
+
+@pytest.mark.parametrize(
+    ("change", "is_outdated"),
+    [
+        ({"addresses": ["10.0.0.8"]}, True),
+        ({"ports": [{"port": 32769, "protocol": "tcp"}]}, True),
+        ({"meta": {"container.cluster_address": "10.210.1.3"}}, True),
+        ({"meta": {}}, True),
+        ({"meta": {"container.cluster_address": "10.210.1.2", "container.published": "10.0.0.1"}}, False),
+        ({"addresses": ["10.0.0.8", "10.0.0.7"]}, False),
+        ({"hostname": "renamed"}, False),
+    ],
+)
+def test_registration_is_outdated_only_if_its_container_lost_an_endpoint(change: Any, is_outdated: bool) -> None:
+    body: Any = {
+        "addresses": ["10.0.0.7"],
+        "ports": [{"port": 32768, "protocol": "tcp"}],
+        "meta": {"container.cluster_address": "10.210.1.2"},
+    }
+    planner = Planner()
+    planner.mark_registered(WEB, as_registered(claim(**body)))
+
+    planner.set_claims("c1", [claim(**body | change)])
+
+    assert planner.may_renew(WEB) != is_outdated
+    assert isinstance(planner.next_action(WEB), Update)
+    planner.abandon(WEB)
+    assert isinstance(planner.next_action(WEB), Remove if is_outdated else Update)
 
 
 def test_loss_of_older_lease_is_ignored() -> None:

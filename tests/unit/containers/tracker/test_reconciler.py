@@ -463,3 +463,86 @@ async def test_sweep_reports_every_exited_container_although_each_removal_fails(
         await reconciler.sweep([ENGINE], [])
 
     assert sorted(api.paths("DELETE")) == ["c1", "c2"]
+
+
+async def renews(reconciler: Reconciler, api: Api) -> bool:
+    api.requests.clear()
+    await reconciler.renew_last()
+    return "heartbeats" in api.paths("POST")
+
+
+async def test_old_address_is_removed_and_not_renewed_during_an_outage(reconciler: Reconciler, api: Api) -> None:
+    reconciler.set_claims("c1", [claim()])
+    await until(lambda: reconciler.planner.registered)
+    api.unreachable = True
+
+    reconciler.set_claims("c1", [claim(address="10.0.0.8")])
+
+    assert not await renews(reconciler, api)
+    await until(lambda: api.paths("DELETE"))
+    api.unreachable = False
+    await until(lambda: [spec.addresses for spec in api.instances.values()] == [("10.0.0.8",)])
+
+
+async def test_removal_does_not_wait_for_a_request_that_hangs(reconciler: Reconciler, api: Api, monkeypatch) -> None:
+    reconciler.set_claims("c1", [claim()])
+    await until(lambda: reconciler.planner.registered)
+    monkeypatch.setattr(reconciler, "_put", lambda *_: asyncio.Future())
+
+    reconciler.set_claims("c1", [claim(address="10.0.0.8")])
+
+    await until(lambda: not api.instances)
+
+
+def inherit_without_quorum(api: Api) -> str:
+    """Leave a previous tracker's registration in a registry that accepts no writes, and return its address."""
+    meta = tuple(sorted(claim().body["meta"].items()))
+    api.registry.register("c1", meta=meta, ports=(), ttl_ms=1_000)
+    api.registry.failure = NotApplied("no leader")
+    return api.instances["c1"].addresses[0]
+
+
+@pytest.mark.parametrize("has_checks", [False, True])
+async def test_inherited_container_is_renewed_and_removed_without_a_quorum(
+    reconciler: Reconciler, api: Api, has_checks: bool
+) -> None:
+    claims = [claim(address=inherit_without_quorum(api))]
+    reconciler.set_claims("c1", [] if has_checks else claims)
+    await reconciler.sweep([ENGINE], ["c1"])
+    reconciler.set_claims("c1", claims)
+    assert await renews(reconciler, api)
+
+    reconciler.set_claims("c1", [], Cause(DIED))
+
+    await until(lambda: api.paths("DELETE"))
+
+
+@pytest.mark.parametrize("claims", [[claim(address="10.9.9.9")], []], ids=["moved", "disconnected"])
+async def test_inherited_old_address_is_removed_without_a_quorum(
+    reconciler: Reconciler, api: Api, claims: list[Claim]
+) -> None:
+    inherit_without_quorum(api)
+    reconciler.set_claims("c1", claims, Cause(detail="" if claims else "no address"))
+
+    await reconciler.sweep([ENGINE], ["c1"])
+
+    assert not await renews(reconciler, api)
+    await until(lambda: api.paths("DELETE"))
+
+
+async def test_inherited_container_that_is_not_ready_is_not_renewed_as_ready(reconciler: Reconciler, api: Api) -> None:
+    reconciler.set_claims("c1", [claim(address=inherit_without_quorum(api), status="not_ready")])
+
+    await reconciler.sweep([ENGINE], ["c1"])
+
+    assert not await renews(reconciler, api)
+
+
+async def test_sweep_reports_an_exited_container_whose_id_has_a_new_claim(reconciler: Reconciler, api: Api) -> None:
+    inherit_without_quorum(api)
+    reconciler.set_claims("c2", [claim("c2", id="c1")])
+
+    with pytest.raises(Unreachable):
+        await reconciler.sweep([ENGINE], ["c2"])
+
+    assert api.paths("DELETE") == ["c1"]
