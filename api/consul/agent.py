@@ -22,6 +22,7 @@ from discovery.api.consul.protocol.filter_fields import CHECK, SERVICE
 from discovery.api.consul.protocol.formats import check_json, service_json
 from discovery.api.consul.protocol.request import ConsulRequest, report_of
 from discovery.api.http.problem import TEXT
+from discovery.api.request import loopback
 from discovery.api.request.fence import OUTDATED_STATUS, Fence
 from discovery.api.request.pagination import in_slices
 from discovery.command import Register
@@ -151,6 +152,8 @@ async def register_service(request: ConsulRequest) -> web.StreamResponse:
         lambda catalog: scope_for(request).register(catalog, registration, replace_checks=replace_checks),
         request.call.app.group_commit,
     )
+    if note := loopback.headers(request.call, [registration.address]):
+        return request.call.app.respond(200, b"", TEXT, note)
     return request.respond_empty()
 
 

@@ -21,6 +21,7 @@ from discovery.api.agents import instance_status
 from discovery.api.eureka import fetches, formats, mapping
 from discovery.api.handlers import instances
 from discovery.api.http.body import read_body
+from discovery.api.request import loopback
 from discovery.api.request.context import Call
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, requests
@@ -78,7 +79,7 @@ async def register(call: Call) -> web.StreamResponse:
         await call.write_and_wait(SetStatus(*_location(call), "draining"))
     else:
         await call.write_and_wait(command)
-    return call.app.respond(204, None, "")
+    return call.app.respond(204, None, "", loopback.headers(call, command.instance.addresses))
 
 
 async def heartbeat(call: Call) -> web.StreamResponse:

@@ -14,7 +14,7 @@ from discovery import feature_levels, limits, validation
 from discovery.access import acl
 from discovery.access.acl import AccessTarget
 from discovery.api.http import read_budget
-from discovery.api.request import containers
+from discovery.api.request import containers, loopback
 from discovery.api.request.context import JSON, Call
 from discovery.api.request.list_cache import CachedList, build_list, list_body
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, SLICE, in_slices, names_after, page_of, take_page
@@ -141,8 +141,10 @@ def registered_view(call: Call, result: Written, remaining_ms: int | None) -> vi
     """Return the instance after its registration, with notes about what has less effect than requested."""
     assert result.instance is not None
     view = views.instance(result.instance, result.lease, remaining_ms, call.app.zone)
+    notes = loopback.notes(call, view.addresses)
     if view.dns_ttl is not None:
-        view.notes = views.ttl_notes(view.dns_ttl, call.app.resolver.ttl_max) or msgspec.UNSET
+        notes += views.ttl_notes(view.dns_ttl, call.app.resolver.ttl_max)
+    view.notes = notes or msgspec.UNSET
     return view
 
 
