@@ -17,7 +17,10 @@ import msgspec
 
 from discovery import conditions
 from discovery.access import host_tokens, trust
+from discovery.client.instance import Instance
 from discovery.conditions import DISK_REMEDY, RENEW_REMEDY, Condition
+from discovery.explain import obstacles
+from discovery.explain.host_diagnosis import brief
 from discovery.reserved_keys.agents import learns_members
 from discovery.security import rotation_plan
 
@@ -112,7 +115,8 @@ class Finding(msgspec.Struct, frozen=True):
 class ClusterView(msgspec.Struct, frozen=True):
     """The cluster status from one node, every node's report on itself, and the lists that the client may read.
 
-    ``outages`` is the body of ``/api/v1/outages``, or ``None`` if that is not available.
+    ``outages`` is the body of ``/api/v1/outages``, or ``None`` if that is not available. ``instances`` has ready
+    instances, and only in a cluster with containers and several hosts.
     """
 
     cluster: Mapping[str, Any]
@@ -121,6 +125,7 @@ class ClusterView(msgspec.Struct, frozen=True):
     tokens: Sequence[Mapping[str, Any]] = ()
     syncs: Sequence[Mapping[str, Any]] = ()
     outages: Mapping[str, Any] | None = None
+    instances: Sequence[Mapping[str, Any]] = ()
 
     @property
     def failed_hosts(self) -> list[str]:
@@ -604,6 +609,24 @@ def _check_brakes(view: ClusterView) -> Iterator[Finding]:
         )
 
 
+def _check_calls(view: ClusterView) -> Iterator[Finding]:
+    """Report where calls cannot arrive. That is advice, because nobody may need to call from there."""
+    fleet = obstacles.Fleet(view.agents)
+    if lacking := fleet.lacking_overlay():
+        what = f"has the overlay, but not on {brief(lacking)}, so calls between containers there and elsewhere may fail"
+        yield Finding("advice", "", what, obstacles.REMEDIES["no_overlay"])
+    blocked: dict[obstacles.Obstacle, dict[str, str]] = {}  # for each service, a host that cannot call it
+    for instance in map(Instance.from_json, view.instances):
+        for obstacle, host in fleet.obstacles(instance).items():
+            blocked.setdefault(obstacle, {}).setdefault(f"{instance.namespace}/{instance.service}", host)
+    blocked.pop("no_overlay", None)
+    for obstacle, services in blocked.items():
+        service, host = next(iter(services.items()))
+        what = f"has instances of {brief(services)} that a host such as {host} {obstacles.verb(obstacle)}"
+        remedy = f"{obstacles.REMEDIES[obstacle]}; for details, run `discovery explain {service} --from-host {host}`"
+        yield Finding("advice", "", f"{what}: {obstacles.CAUSES[obstacle]}", remedy)
+
+
 def _check_syncs(view: ClusterView) -> Iterator[Finding]:
     """Report failing syncs as advice, because the cluster itself works."""
     for sync in view.syncs:
@@ -677,6 +700,7 @@ RULES: Final[tuple[Callable[[ClusterView], Iterator[Finding]], ...]] = (
     _check_cluster_size,
     _check_replication_lag,
     _check_edges,
+    _check_calls,
     _check_syncs,
     _check_quotas,
     _check_brakes,

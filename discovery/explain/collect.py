@@ -6,6 +6,7 @@ The number of requests does not grow with the catalog.
 from __future__ import annotations
 
 import contextlib
+import ipaddress
 import os
 import socket
 import threading
@@ -23,6 +24,7 @@ from discovery.client import http
 from discovery.client.protocol import Unreachable
 from discovery.explain import instances, mirrors, policy, syncs, target
 from discovery.explain.facts import Facts, Gap, Host, Json, Lookup
+from discovery.explain.obstacles import Fleet
 from discovery.explain.target import Target
 from discovery.model import OWN_SERVICE, STATUSES, is_instance_id, is_name
 from discovery.naming import sites
@@ -30,6 +32,7 @@ from discovery.naming.zones import CONSUL_ZONE
 from discovery.reserved_keys import consul_names
 from discovery.syntax import inputs
 from discovery.system import user_files
+from discovery.traffic import reach
 from discovery.traffic.selection import Position
 
 INSTANCES_MAX: Final = 1_000
@@ -56,7 +59,7 @@ class Collector:
     """The requests for one explanation. A request that fails becomes a gap in the facts.
 
     Args:
-        get: sends a GET request. Raises Unreachable.
+        get: sends a GET request that asks for the viewpoint (:data:`reach.HEADER`). Raises Unreachable.
         client_ip: the address to resolve for, or ``None`` for that of this host.
         position: the position to select for, or ``None`` for that of the server.
         caller: the service whose call in the mesh to explain, as the user wrote it.
@@ -71,6 +74,7 @@ class Collector:
         self._client_ip = client_ip
         self._facts = Facts(Target("other", ""), target.DEFAULT_ZONE, position=position)
         self._status = 0
+        self._own_viewpoint: reach.Viewpoint | None = None
 
     def collect(self, text: str, namespace: str) -> Facts:
         """Return the facts about a typed name, except those of this host."""
@@ -92,10 +96,13 @@ class Collector:
             self._query()
         elif facts.target.kind == "node":
             self._node()
+        elif facts.target.kind == "other" and _is_ip(text):
+            self._cluster_address(text)
         if self._caller:
             facts.caller = mesh.qualify(self._caller, facts.target.namespace or namespace)
             facts.target = target.with_mesh_port(facts.target)
         if facts.target.service:
+            self._hosts()
             self._service()
         self._resolve()
         if facts.service is not None:
@@ -103,12 +110,10 @@ class Collector:
             self._identities()
         if facts.service_missing:
             self._service_names(namespaces)
-        if facts.target.service:
-            self._conditions()
         return facts
 
-    def _conditions(self) -> None:
-        """Read the hosts' conditions. A server without a leader knows only its own."""
+    def _hosts(self) -> None:
+        """Read the hosts' networks and conditions. A server without a leader knows only its own conditions."""
         cluster = self._facts.cluster or {}
         agents = []
         if "conditions" in cluster and cluster["leader"]:
@@ -116,6 +121,34 @@ class Collector:
                 agents = self._list(http.path("agents"), "agents")
         hosts = [*agents, {**cluster, "name": cluster.get("node")}]
         self._facts.conditions = {host["name"]: host["conditions"] for host in hosts if host.get("conditions")}
+        self._facts.fleet = Fleet(agents)
+
+    def _place_caller(self) -> None:
+        """Set the viewpoint: that of the caller that the user has named, or else that of this host."""
+        facts, hosts = self._facts, self._facts.fleet.hosts
+        server = (facts.cluster or {}).get("node", "")
+        facts.viewpoint = self._own_viewpoint
+        if self._client_ip is not None:
+            own = facts.viewpoint  # a server without a leader lists no agents, but it still knows its own host
+            if own is None or server not in own.agents or not own.is_here(self._client_ip):
+                hosts.set_own(hosts.named(server))
+                facts.viewpoint = hosts.viewpoint_of_caller(self._client_ip)
+        elif facts.position is not None and any(reach.CONTAINER_ID in each["meta"] for each in facts.instances):
+            host = hosts.named(facts.position.agent)
+            if host is not None and hosts.have_containers and _is_ip(host.address):
+                self._client_ip = host.address
+                facts.viewpoint = hosts.viewpoint(host)
+                facts.is_answer_for_position = True
+
+    def _cluster_address(self, address: str) -> None:
+        """Explain the container that has an address in the overlay, if there is one."""
+        facts = self._facts
+        found = self._list(http.path("instances"), "instances", meta=f"{reach.CLUSTER_ADDRESS}={address}")
+        owner = next((each for each in found if not sites.is_mirror(each["namespace"])), None)
+        if owner is not None:
+            path = f"{owner['namespace']}/{owner['service']}/{owner['id']}"
+            facts.target = target.parse(path, namespace="", zone=facts.zone, namespaces=(), consul_zone=CONSUL_ZONE)
+            facts.cluster_address = address
 
     def _get(self, path: str, what: str = "", **query: object) -> Any:
         """Return the body of a successful response, or ``None``. A failure to read ``what`` is recorded."""
@@ -123,6 +156,8 @@ class Collector:
         self._status, facts.server = response.status, response.server
         staleness = response.headers.get("x-registry-staleness-ms", "")
         facts.staleness_ms = int(staleness) if staleness.isdecimal() else facts.staleness_ms
+        if viewpoint := response.headers.get(reach.HEADER.lower()):
+            self._own_viewpoint = reach.from_header(viewpoint)
         try:
             body = response.json()
         except ValueError:
@@ -233,6 +268,7 @@ class Collector:
             for site in facts.named_sites[: SITES_READ_MAX + 1]:
                 self._instances(site)
             facts.instances_complete &= len(facts.named_sites) <= SITES_READ_MAX + 1
+            self._place_caller()
             if facts.policy_applies:
                 self._selection()
             self._results([instance["id"] for instance in instances.listed(facts) if not instance.get("site")])
@@ -309,6 +345,9 @@ class Collector:
             return
         if facts.position is not None:
             query |= {"host": facts.position.agent, "locality": self._locality(facts.position)}
+        elif self._client_ip is not None and facts.viewpoint != self._own_viewpoint:
+            host = facts.fleet.hosts.named(facts.caller_host)
+            query |= {} if host is None else {"host": host.name, "locality": host.locality}
         query["site"] = facts.other_site or None
         path = _service_path(facts.target.namespace, facts.target.service, "selection")
         facts.selection = self._get(path, "the selection", limit=INSTANCES_MAX, **query)
@@ -316,7 +355,8 @@ class Collector:
             return
         for group in facts.selection["groups"]:
             group["instances"] = list(map(mirrors.qualified, group["instances"]))
-        facts.instances = list({instance["id"]: instance for instance in facts.instances + facts.selected}.values())
+        known = {instance["id"] for instance in facts.instances}  # these have the registered addresses
+        facts.instances += {each["id"]: each for each in facts.selected if each["id"] not in known}.values()
         site = facts.selection.get("site")
         ids = {instances.stored_id(each): each["id"] for each in instances.listed(facts) if each.get("site") == site}
         if ids:
@@ -400,6 +440,14 @@ class Collector:
             limit = limits.LIST_LIMIT_MAX if namespace == own else limits.LIST_LIMIT_DEFAULT
             services = self._list(http.path("namespaces", namespace, "services"), "services", limit=limit)
             self._facts.known_names += [f"{namespace}/{service['name']}" for service in services]
+
+
+def _is_ip(text: str) -> bool:
+    try:
+        ipaddress.ip_address(text)
+    except ValueError:
+        return False
+    return True
 
 
 def _service_path(namespace: str, service: str, *rest: str) -> str:

@@ -10,7 +10,7 @@ from typing import Final
 
 from discovery import limits
 from discovery.access import mesh
-from discovery.explain import calls, host_diagnosis, instances, mirrors, policy
+from discovery.explain import addresses, calls, host_diagnosis, instances, mirrors, policy
 from discovery.explain.calls import MeshReport
 from discovery.explain.facts import Facts, Finding, Host, Json
 from discovery.explain.host_diagnosis import brief
@@ -92,6 +92,7 @@ def diagnose(facts: Facts) -> Explanation:
     resolves, names = _resolves(facts), _similar(facts)
     findings = [*_about_server(facts), *_about_name(facts, resolves, names), *_about_source(facts)]
     findings += [*_about_settings(facts), *_about_instances(facts, reports, resolves)]
+    findings += addresses.diagnose(facts, resolves)
     findings += _about_hosts(facts, resolves)
     findings += [*policy.diagnose(facts), *mirrors.diagnose(facts, resolves), *host_diagnosis.diagnose(facts)]
     if resolves is False and not any(finding.severity == "error" for finding in findings):
@@ -135,8 +136,12 @@ def _resolves(facts: Facts) -> bool | None:
 
 def _verdict(facts: Facts, resolves: bool | None, findings: list[Finding]) -> str:
     name = facts.target.name
+    if facts.cluster_address:
+        name = f"{facts.cluster_address} is the cluster address of {name}, which"
     if not resolves:
-        outcome = f"Cannot tell whether {name} resolves." if resolves is None else f"{name} does not resolve."
+        outcome = f"{name} does not resolve."
+        if resolves is None:
+            outcome = f"Cannot tell whether {facts.target.name} resolves."
         reasons = [*findings[:1], *(finding for finding in findings[1:] if finding.code in ("edge_token", "stale"))]
         return " ".join([outcome, *(finding.message for finding in reasons)])
     if facts.target.kind == "outside" and facts.host and facts.host.name:

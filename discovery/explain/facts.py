@@ -5,7 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal
 
+from discovery.explain.obstacles import Fleet
 from discovery.explain.target import Target
+from discovery.traffic.reach import Viewpoint
 from discovery.traffic.selection import Position
 
 Json = dict[str, Any]
@@ -88,6 +90,9 @@ class Facts:
         identity_refusal: the server's reason why the cluster issues no identities.
         conditions: the conditions of the hosts that have any, by host.
         refusal_note: what is known about the client's token, in case the server refuses it.
+        viewpoint: that of the caller's host; ``None`` if the caller gets the registered addresses.
+        is_answer_for_position: the DNS answer is for the host of ``position``, and not for this one.
+        cluster_address: what the user typed, if ``target`` is the container that has this address in the overlay.
     """
 
     target: Target
@@ -122,6 +127,15 @@ class Facts:
     identity_refusal: str = ""
     conditions: dict[str, list[Json]] = field(default_factory=dict)
     refusal_note: str = ""
+    fleet: Fleet = field(default_factory=Fleet)
+    viewpoint: Viewpoint | None = None
+    is_answer_for_position: bool = False
+    cluster_address: str = ""
+
+    @property
+    def caller_host(self) -> str:
+        """The name of the host that has the viewpoint, or an empty string."""
+        return "" if self.viewpoint is None else self.viewpoint.agents[0]
 
     @property
     def other_site(self) -> str:

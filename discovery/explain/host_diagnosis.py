@@ -32,7 +32,9 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
     ours, theirs = _our_addresses(facts), _canonical(host.name.addresses if host.name else ())
     nodes = _canonical(address for node in facts.nodes for address in node["addresses"])
     control = _canonical(host.control.addresses)
-    is_ours = ours & theirs or (facts.policy_applies and theirs and _belong_to(theirs, instances.candidates(facts)))
+    is_ours = ours & theirs or (
+        facts.policy_applies and theirs and _belong_to(facts, theirs, instances.candidates(facts))
+    )
     if not is_ours and not (control & nodes if nodes else control):
         yield _not_connected(facts, host, host.control, zone)
         if not theirs:
@@ -59,15 +61,18 @@ def _our_addresses(facts: Facts) -> set[str]:
     return _canonical(record["data"] for record in facts.answers if record["type"] in ("A", "AAAA"))
 
 
+def _addresses_of(facts: Facts, members: list[Json]) -> set[str]:
+    """Return the addresses that this host gets for some instances."""
+    return _canonical(address for instance in members for address in instances.reach(facts, instance).addresses)
+
+
 def _agree(facts: Facts, ours: set[str], theirs: set[str]) -> bool:
     """Return whether the answers match. Two answers for a huge service can be different parts of it."""
     if not ours:
         return bool(facts.answers) == bool(theirs)  # a CNAME that leaves our zones can have any address
     if facts.policy_applies:
         return bool(theirs) and _can_be_selected(facts, theirs - ours)
-    registered = _canonical(
-        address for instance in facts.instances if instance["status"] == "ready" for address in instance["addresses"]
-    )
+    registered = _addresses_of(facts, [instance for instance in facts.instances if instance["status"] == "ready"])
     is_partial = facts.service is not None and facts.service["ready"] > len(ours)
     return bool(theirs) and (theirs <= ours or (is_partial and (theirs <= registered or not facts.instances_complete)))
 
@@ -76,13 +81,13 @@ def _can_be_selected(facts: Facts, addresses: set[str]) -> bool:
     """Return whether another answer under the policy can have these addresses, for example from another group."""
     groups = (facts.selection or {}).get("groups")
     if groups is None:
-        return not facts.instances_complete or _belong_to(addresses, instances.candidates(facts))
-    return any("next" in group for group in groups) or _belong_to(addresses, facts.selected)
+        return not facts.instances_complete or _belong_to(facts, addresses, instances.candidates(facts))
+    return any("next" in group for group in groups) or _belong_to(facts, addresses, facts.selected)
 
 
-def _belong_to(addresses: set[str], members: list[Json]) -> bool:
+def _belong_to(facts: Facts, addresses: set[str], members: list[Json]) -> bool:
     """Return whether the instances have all these addresses. One with a host name can have any address."""
-    known = _canonical(address for instance in members for address in instance["addresses"])
+    known = _addresses_of(facts, members)
     return addresses <= known or not all(map(_is_ip, known))
 
 
@@ -96,7 +101,7 @@ def _is_from_elsewhere(facts: Facts, addresses: set[str]) -> bool:
         return False
     others = {id for id, outcome in facts.outcomes.items() if outcome["rule"] not in (None, "locality")}
     members = [instance for instance in instances.candidates(facts) if instance["id"] not in others]
-    return not facts.instances_complete or _belong_to(addresses, members)
+    return not facts.instances_complete or _belong_to(facts, addresses, members)
 
 
 def _differs(facts: Facts, lookup: Lookup, ours: set[str]) -> Finding:
@@ -178,7 +183,7 @@ def _short_name(facts: Facts, host: Host, *, is_connected: bool) -> Iterator[Fin
     domain = target.name.removeprefix(f"{target.typed}.")
     full = set(host.name.addresses if host.name else ())
     is_same_service = not facts.instances_complete or (
-        facts.policy_applies and _belong_to(_canonical(short.addresses), instances.candidates(facts))
+        facts.policy_applies and _belong_to(facts, _canonical(short.addresses), instances.candidates(facts))
     )
     if is_connected and full and (full.intersection(short.addresses) or (is_same_service and short.addresses)):
         return

@@ -9,11 +9,13 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
+from discovery.client.instance import Instance, reach_of
 from discovery.dns.protocol import name as dns_name
 from discovery.explain.facts import Facts, Json
 from discovery.explain.target import Target
 from discovery.naming import sites
 from discovery.traffic import health
+from discovery.traffic.reach import Reach
 
 _HOLD: Final = re.compile(r"status .*(draining|maintenance)")  # the event of a hold says nothing about checks
 LISTED_MAX: Final = 20
@@ -27,6 +29,7 @@ class InstanceReport:
     """An instance and the reason for its status.
 
     Args:
+        caller_addresses: what the caller gets in place of the registered ``addresses``; empty if they are withheld.
         in_dns: the name's answer can include it.
         cause: a stable name for ``reason``; empty for an instance that is simply ready.
         last_heartbeat_s, remaining_s: the time since its lease was renewed, and until it expires.
@@ -37,6 +40,7 @@ class InstanceReport:
     id: str
     name: str
     addresses: list[str]
+    caller_addresses: list[str]
     networks: list[str | None]
     ports: list[Json]
     status: str
@@ -110,6 +114,20 @@ def is_published(facts: Facts, instance: Json) -> bool:
     return health.is_published(instance["status"], publishes_not_ready)
 
 
+def reach(facts: Facts, instance: Json) -> Reach:
+    """Return the addresses of an instance that the caller gets, and why."""
+    if facts.viewpoint is None:
+        return Reach(tuple(instance["addresses"]), "registered")
+    return reach_of(facts.viewpoint, Instance.from_json(instance))
+
+
+def _describe_reach(facts: Facts, seen: Reach) -> str:
+    if not seen.addresses:
+        return f"is withheld from callers on {facts.caller_host}"
+    kind = {"overlay": "its cluster address", "published": "its host's address"}.get(seen.reason, "only")
+    return f"callers on {facts.caller_host} get {kind} {', '.join(seen.addresses)}"
+
+
 def candidates(facts: Facts) -> list[Json]:
     """Return the instances that have the name's port and tags, and a status that lets them appear in DNS."""
     return [each for each in facts.instances if is_published(facts, each) and mismatch(facts, each) is None]
@@ -149,17 +167,25 @@ def report(facts: Facts, instance: Json) -> InstanceReport:
     excluded = mismatch(facts, instance)
     cause, reason = excluded or why(instance, result, facts.events)
     outcome = facts.outcomes.get(instance["id"], {})
-    if rule := outcome.get("rule"):
+    seen = reach(facts, instance)
+    is_candidate = excluded is None and is_published(facts, instance)
+    if is_candidate and seen.reason != "registered":
+        reason = "; ".join(filter(None, (reason, _describe_reach(facts, seen))))
+    rule = outcome.get("rule")
+    if not seen.addresses:
+        cause = cause or "withheld"
+    elif rule:
         cause = cause or _EXCLUSIONS.get(rule, str(rule))
         reason = "; ".join(filter(None, (reason, outcome["detail"])))
     return InstanceReport(
         id=instance["id"],
         name=instance["dns"][1],
         addresses=instance["addresses"],
+        caller_addresses=list(seen.addresses),
         networks=instance.get("networks") or [],
         ports=instance["ports"],
         status=instance["status"],
-        in_dns=excluded is None and not rule and is_published(facts, instance),
+        in_dns=is_candidate and not rule and bool(seen.addresses),
         cause=cause,
         reason=reason,
         ttl_s=ttl_s,

@@ -92,7 +92,7 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
         remedy = "Run discovery members to list the agents, or pass --from-locality."
         yield Finding("warning", "no_agent", message, remedy)
     if facts.selection is not None:
-        if facts.position is not None:
+        if facts.position is not None and not facts.is_answer_for_position:
             message = f"The DNS answer is for the clients of {facts.server}. The selection is for the given position."
             yield Finding("note", "position", message)
         yield from _about_position(facts, facts.selection["position"])
@@ -103,7 +103,9 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
     elif facts.policy and facts.answers:
         message = "The service has a selection policy, so the answer may leave out instances that are listed as in DNS."
         yield Finding("note", "policy", message, f"Run: discovery explain {facts.target.path}")
-    elif facts.position is not None and facts.service is not None and not facts.policy:
+    elif (
+        facts.position is not None and facts.service is not None and not (facts.policy or facts.is_answer_for_position)
+    ):
         yield Finding("note", "position", "The service has no selection policy, so the position has no effect.")
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Iterator
 
 import pytest
@@ -83,13 +84,36 @@ def check_cut_and_return(host: Host) -> None:
     eventually(has_recovered, TIMEOUT_S, "the new addresses")
 
 
+def test_explain_and_status_name_the_remedy_for_a_withheld_address(site: Site) -> None:
+    for service, options in (("plain", ""), ("published", "--publish 80:80")):
+        run = f"docker run --detach --name {service} --label discovery.service={service} {options} {BUSYBOX}"
+        site.node.output(f"{run} sh -c 'echo {service} >/index.html; exec httpd -f -h /'")
+        site.containers[service] = site.node
+    eventually(lambda: call(site.edge, "published") == ["published"], TIMEOUT_S, "the call to the published port")
+
+    withheld = site.edge.shell("discovery explain plain")
+    published = site.edge.output("discovery explain published")
+    status = site.edge.output("discovery status")
+    print(withheld.stdout, published, status)
+    site.remove_containers()
+
+    assert withheld.returncode == 1
+    assert "error: Callers on worker cannot reach" in withheld.stdout
+    assert "--overlay" in withheld.stdout
+    assert f"get its host's address {site.node.address}" in published
+    assert "cannot reach" not in published
+    assert "has instances of default/plain that" in status
+
+
 @pytest.mark.parametrize("swap", SWAPS)
 def test_swapped_addresses_stay_out_of_dns(host: Host, swap: str) -> None:
     before = lookup(host, "orders")
 
     host.output(SWAPS[swap])
+    swapped_s = time.monotonic()
 
     eventually(lambda: none_goes_astray(host), 30, "the removal of the old addresses")
+    print(f"\n{swap} on {host.name}: right answers after {time.monotonic() - swapped_s:.1f} s")
     check_cut_and_return(host)
     assert lookup(host, "billing") == before
 

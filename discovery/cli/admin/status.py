@@ -20,18 +20,20 @@ from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
 from discovery.client.http import API, Client, Response, Unreachable
 from discovery.explain.cluster import ClusterView, Finding, NodeReport, Samples, diagnose, summarize
+from discovery.explain.obstacles import Fleet
 
 PATH: Final = f"{API}cluster"
 NODE_TIMEOUT_S: Final = 3.0  # per request, so that a hung node does not delay the report
 OUTAGE_STATES: Final = ("down", "degraded", "drained")
 ROWS_MAX: Final = 20  # services or hosts in the text; --json has more
+INSTANCE_PAGES_MAX: Final = 10
 EPILOG: Final = """\
 Checks reachability, readiness, leadership, fault tolerance, disks, certificates, tokens, backups, quotas, versions,
 clocks, DNS workers, edges, eviction brakes, and each host's container tracker and last reload. A problem needs action
 now; advice can wait. A certificate is advice 30 days before it expires, and a problem 7 days before.
 
-Also lists the services that are down, degraded or drained, and the hosts that have failed. Services do not affect the
-exit code.
+Also lists the services that are down, degraded or drained, and the hosts that have failed. Gives advice if calls
+cannot reach the containers of another host. Services do not affect the exit code.
 
 Exit codes: 0 healthy, with or without advice; 1 there is a problem, or no server is reachable.
 
@@ -72,7 +74,20 @@ def _collect_view(cluster: Mapping[str, Any], server: str, token: str, timeout_s
         tokens = _fetch_list(node, "tokens", "?limit=10000") if lists_tokens else ()
         syncs = _fetch_list(node, "syncs") if level >= feature_levels.SITES else ()
         outages = options.read_optional(node, f"{API}outages") if level >= feature_levels.SITES else None
-    return ClusterView(cluster, nodes, all_agents, tokens, syncs, outages)
+        instances = _fetch_ready_instances(node) if Fleet(all_agents).may_have_obstacles else []
+    return ClusterView(cluster, nodes, all_agents, tokens, syncs, outages, instances)
+
+
+def _fetch_ready_instances(node: Client) -> list[Mapping[str, Any]]:
+    """Return the ready instances; of a huge registry, only the first ones."""
+    instances: list[Mapping[str, Any]] = []
+    after = None
+    for _ in range(INSTANCE_PAGES_MAX):
+        page = options.read_optional(node, f"{API}instances", status="ready", after=after) or {}
+        instances += page.get("instances", ())
+        if (after := page.get("next")) is None:
+            break
+    return instances
 
 
 def _probe_members(cluster: Mapping[str, Any], server: str, token: str, timeout_s: float) -> list[NodeReport]:

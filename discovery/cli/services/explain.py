@@ -7,6 +7,7 @@ import dataclasses
 import ipaddress
 import re
 import sys
+from functools import partial
 from typing import Final
 
 import click
@@ -20,6 +21,7 @@ from discovery.client.http import Client
 from discovery.explain import collect, diagnosis, target
 from discovery.explain.collect import Collector
 from discovery.syntax import inputs
+from discovery.traffic import reach
 from discovery.traffic.selection import Position
 
 NAME_CHARS_MAX: Final = 300  # a DNS name has 253, but NAMESPACE/SERVICE/ID can be longer
@@ -103,7 +105,8 @@ def explain(
     """
     client_ip, caller = origin
     position = Position(from_host, from_locality) if from_host or from_locality else None
-    facts = Collector(client.get, client_ip, position, caller).collect(name, inputs.name(namespace))
+    get = partial(client.send, "GET", headers={reach.HEADER: "1"})
+    facts = Collector(get, client_ip, position, caller).collect(name, inputs.name(namespace))
     if not skip_resolver and client_ip is None and position is None and not caller:
         facts.host = collect.inspect_host(facts, collect.system_resolver)
     facts.refusal_note = output.refusal_note()

@@ -17,10 +17,11 @@ import msgspec
 
 from discovery.containers.model.desired import MOVED, Claim, Key
 from discovery.model import Status
+from discovery.traffic import reach
 
 DIED: Final = "container_died"
 DEREGISTERED: Final = "deregistered"
-_ADDRESS_META: Final = ("container.published", "container.cluster_address")
+_ADDRESS_META: Final = (reach.PUBLISHED, reach.CLUSTER_ADDRESS)
 
 
 class Cause(msgspec.Struct, frozen=True):

@@ -1,0 +1,80 @@
+"""Report the addresses of a service at which calls cannot arrive, from the caller's host or from others. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from discovery.client.instance import Instance
+from discovery.explain import instances, obstacles
+from discovery.explain.facts import Facts, Finding, Json
+from discovery.explain.host_diagnosis import brief
+from discovery.explain.obstacles import Obstacle
+from discovery.reserved_keys.agents import is_loopback
+
+
+def diagnose(facts: Facts, resolves: bool | None) -> Iterator[Finding]:
+    """Yield the findings about the addresses of the instances that the name selects."""
+    if facts.cluster_address:
+        instance = f"{facts.target.path}/{facts.target.instance}"
+        yield Finding("note", "cluster_address", f"{facts.cluster_address} is the cluster address of {instance}.")
+    if (facts.service or {}).get("type") != "headless" and not (facts.target.host or facts.target.instance):
+        return  # the name does not give the addresses of instances
+    named = [each for each in instances.candidates(facts) if instances.is_named(facts, each)]
+    own, others = _blocked(facts, named)
+    is_cause = resolves is False and not any(instances.reach(facts, each).addresses for each in named)
+    for obstacle, blocked in own.items():
+        yield _finding(obstacle, facts.caller_host, blocked, is_cause=is_cause)
+    for obstacle, (host, blocked) in others.items():
+        yield _finding(obstacle, f"other hosts, such as {host},", blocked, is_cause=False)
+    if "loopback_port" not in {*own, *others}:
+        yield from _about_loopback(facts, named)
+
+
+def _blocked(
+    facts: Facts, named: list[Json]
+) -> tuple[dict[Obstacle, list[Json]], dict[Obstacle, tuple[str, list[Json]]]]:
+    """Return the instances that the caller cannot reach, and those that others cannot, with one of their hosts."""
+    own: dict[Obstacle, list[Json]] = {}
+    others: dict[Obstacle, tuple[str, list[Json]]] = {}
+    if facts.viewpoint is None and not facts.fleet.may_have_obstacles:
+        return own, others
+    for view in named:
+        instance = Instance.from_json(view)
+        here = None if facts.viewpoint is None else facts.fleet.obstacle(facts.viewpoint, instance)
+        if here is not None:
+            own.setdefault(here, []).append(view)
+        for obstacle, host in facts.fleet.obstacles(instance).items():
+            if obstacle != here:
+                others.setdefault(obstacle, (host, []))[1].append(view)
+    return own, others
+
+
+def _finding(obstacle: Obstacle, callers: str, blocked: list[Json], *, is_cause: bool) -> Finding:
+    message = f"Callers on {callers} {obstacles.verb(obstacle)} {_describe(blocked)}: {obstacles.CAUSES[obstacle]}."
+    return Finding("error" if is_cause else "warning", obstacle, message, f"Remedy: {obstacles.REMEDIES[obstacle]}.")
+
+
+def _describe(views: list[Json]) -> str:
+    def describe(view: Json) -> str:
+        place = f" on {view['host']}" if view.get("host") else ""
+        return f"{view['id']} ({view['addresses'][0]}{place})"
+
+    return brief(map(describe, views))
+
+
+def _about_loopback(facts: Facts, named: list[Json]) -> Iterator[Finding]:
+    """Yield a finding for loopback addresses that callers on other hosts get."""
+    machines = {node["addresses"][0] for node in facts.nodes} | {host.address for host in facts.fleet.callers}
+    if all(map(is_loopback, machines)):
+        return
+    stays_on_host = len(machines) == 1 or "host" in facts.policy.get("prefer", ())
+    on_loopback = [each for each in named if any(map(is_loopback, each["addresses"]))]
+    if misleading := [each for each in on_loopback if not (stays_on_host and _has_known_host(each))]:
+        message = f"A loopback address leads each caller to its own host, and not to {_describe(misleading)}."
+        remedy = "Register an address that other hosts reach, or none. Debian resolves a host's own name to 127.0.1.1."
+        yield Finding("warning", "loopback", message, remedy)
+
+
+def _has_known_host(view: Json) -> bool:
+    """Return false for a remote client's instance. Its Consul node is only the agent that the client called."""
+    return bool(view.get("local")) or view.get("host") != view.get("node")

@@ -1,0 +1,148 @@
+"""Find out why calls from one host cannot arrive at an instance on another, for ``explain`` and ``status``. No I/O.
+
+:mod:`discovery.traffic.reach` decides which address a caller gets. This module judges its result.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Final, Literal
+
+import msgspec
+
+from discovery.client.instance import Instance, reach_of
+from discovery.traffic import reach
+from discovery.traffic.hosts import Host, HostNetwork, Hosts
+from discovery.traffic.reach import Viewpoint
+
+Obstacle = Literal["withheld", "loopback_port", "default_range", "no_cluster_ports", "no_overlay"]
+
+_OVERLAY: Final = "repeat `discovery init` or `join` with --overlay"
+_GUIDE: Final = "docs/guides/explain.md"
+_ROUTE: Final = "give each host a distinct, routed container subnet"
+CAUSES: Final[dict[Obstacle, str]] = {
+    "withheld": "the address is withheld there, because it lies in a container network of that host",
+    "loopback_port": "the ports are published only on loopback",
+    "default_range": "the address is in a container engine's default range, which is rarely routed between hosts",
+    "no_cluster_ports": "no port is open at the cluster address",
+    "no_overlay": "only one of the two hosts has the overlay",
+}
+REMEDIES: Final[dict[Obstacle, str]] = {
+    "withheld": f"{_OVERLAY} on each host ({_GUIDE}), publish each port under the same number (-p 80:80), or {_ROUTE}",
+    "loopback_port": "publish the ports on the host's address (-p 80:80, without 127.0.0.1)",
+    "default_range": f"{_OVERLAY} on each host ({_GUIDE}), publish each port under the same number (-p 80:80) with "
+    f"the label discovery.address=published, or {_ROUTE}",
+    "no_cluster_ports": f"name the container's port in the label discovery.port ({_GUIDE})",
+    "no_overlay": f"{_OVERLAY} on each host that lacks it ({_GUIDE})",
+}
+
+_FIRST_SUBNETS: Final = frozenset({"172.17.0.0/16", "10.88.0.0/16", "10.89.0.0/24"})
+"""The bridges that Docker and Podman create first. A host with only other ones has had its subnets planned."""
+_DEFAULT_SUBNETS: Final = _FIRST_SUBNETS.union(
+    (f"172.{number}.0.0/16" for number in range(18, 32)),
+    (f"192.168.{number}.0/20" for number in range(0, 256, 16)),
+    (f"10.89.{number}.0/24" for number in range(256)),
+)
+_SAMPLE_SIZE: Final = 3  # hosts of one kind; the instance's own machine can have a node and an edge
+_Subnet = ipaddress.IPv4Network | ipaddress.IPv6Network
+
+
+class Fleet:
+    """The hosts of a cluster, from ``GET /api/v1/agents``.
+
+    Hosts with the same settings and the same bridge get the same answer. An instance is therefore judged from a few
+    hosts of each kind, so that the work for it does not grow with the number of hosts.
+
+    Attributes:
+        callers: the live hosts that report their network.
+    """
+
+    def __init__(self, agents: Iterable[Mapping[str, Any]] = ()) -> None:
+        self.hosts: Final = Hosts()
+        self.callers: Final[list[Host]] = []
+        self._by_kind: Final[dict[tuple[bool, ...], list[Host]]] = {}
+        self._by_bridge: Final[dict[tuple[_Subnet, bool], list[Host]]] = {}
+        for agent in agents:
+            network = msgspec.convert(agent.get("network") or {}, HostNetwork)
+            host = Host(agent["name"], agent.get("address", ""), network, agent.get("locality") or "")
+            self.hosts.put(host.name, host)
+            if agent.get("network") and agent["status"] == "alive":
+                self._add_caller(host)
+        self._prefix_lengths: Final = sorted({subnet.prefixlen for subnet, _ in self._by_bridge})
+
+    def _add_caller(self, host: Host) -> None:
+        self.callers.append(host)
+        network = host.network
+        kind = network.has_overlay, network.has_containers, network.keeps_addresses, _has_defaults(network.bridges)
+        self._by_kind.setdefault(kind, []).append(host)
+        if not network.keeps_addresses:
+            for subnet in reach.parse_subnets(network.bridges):
+                self._by_bridge.setdefault((subnet, network.has_overlay), []).append(host)
+
+    @property
+    def may_have_obstacles(self) -> bool:
+        """Whether there are several hosts, and containers on any of them."""
+        return self.hosts.have_containers and len({host.address for host in self.callers}) > 1
+
+    def lacking_overlay(self) -> list[str]:
+        """Return the container hosts without the overlay, if any other host has it."""
+        if not any(host.network.has_overlay for host in self.callers):
+            return []
+        return [host.name for host in self.callers if host.network.has_containers and not host.network.has_overlay]
+
+    def obstacles(self, instance: Instance) -> dict[Obstacle, str]:
+        """Return what keeps calls from an instance, each with one of the hosts that it affects."""
+        found: dict[Obstacle, str] = {}
+        for host in self._sample(instance) if self.hosts.have_containers else ():
+            obstacle = self.obstacle(self.hosts.viewpoint(host), instance)
+            # A host without containers may be a dedicated node, which calls nothing.
+            if obstacle and (host.network.has_containers or obstacle == "loopback_port"):
+                found.setdefault(obstacle, host.name)
+        return found
+
+    def _sample(self, instance: Instance) -> Iterator[Host]:
+        groups = list(self._by_kind.values())
+        for length in self._prefix_lengths:
+            with contextlib.suppress(ValueError):  # a host name, or a length of the other address family
+                subnet = ipaddress.ip_network((instance.address, length), strict=False)
+                groups += [self._by_bridge.get((subnet, has_overlay), []) for has_overlay in (False, True)]
+        return (host for group in groups for host in group[:_SAMPLE_SIZE] if host.name != instance.host)
+
+    def obstacle(self, viewpoint: Viewpoint, instance: Instance) -> Obstacle | None:
+        """Return what keeps the calls of one host from an instance, if anything does."""
+        addresses, reason = reach_of(viewpoint, instance)
+        owner = None if instance.site else self.hosts.named(instance.host)
+        is_on_other_host = instance.host not in viewpoint.agents
+        if reason == "overlay":
+            return "no_cluster_ports" if is_on_other_host and not instance.meta.get(reach.CLUSTER_PORTS) else None
+        if not addresses and reason == "loopback":
+            return "loopback_port"
+
+        is_unrouted = reason == "registered" and is_on_other_host and _seems_unrouted(viewpoint, instance, owner)
+        if addresses and not is_unrouted:
+            return None
+        if owner is not None and owner.network.has_overlay != viewpoint.has_overlay:
+            return "no_overlay"
+        return "default_range" if addresses else "withheld"
+
+
+def _has_defaults(bridges: tuple[str, ...]) -> bool:
+    """Return whether a host seems to leave its subnets to the engine. Podman has no bridge while it is idle."""
+    return not bridges or not _FIRST_SUBNETS.isdisjoint(bridges)
+
+
+def _seems_unrouted(viewpoint: Viewpoint, instance: Instance, owner: Host | None) -> bool:
+    """Return whether a container is on a bridge that its engine has numbered, and neither host has planned subnets."""
+    if owner is None or viewpoint.keeps_addresses or reach.CONTAINER_ID not in instance.meta:
+        return False
+    bridges = owner.network.bridges
+    default_bridges = tuple(bridge for bridge in bridges if bridge in _DEFAULT_SUBNETS)
+    is_unplanned = _has_defaults(bridges) and _has_defaults(viewpoint.bridges)
+    return is_unplanned and reach.is_within(instance.address, default_bridges)
+
+
+def verb(obstacle: Obstacle) -> str:
+    """Return the words between the callers and the instances in a message."""
+    return "probably cannot reach" if obstacle == "default_range" else "cannot reach"
