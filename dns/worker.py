@@ -20,6 +20,7 @@ import ipaddress
 import logging
 import os
 import signal
+import socket
 import time
 from collections.abc import Sequence
 from functools import partial
@@ -40,6 +41,7 @@ from discovery.dns.server.feed_client import FeedClient
 from discovery.dns.server.network_responder import make_responder
 from discovery.dns.server.query_log import LoggedHandler, LoggedServer, QueryLog
 from discovery.dns.server.rate_limit import RateLimitedServer, RateLimiter
+from discovery.dns.server.site_clients import SiteClients
 from discovery.dns.transport.loop import READ, Loop
 from discovery.dns.transport.tcp import TcpServer
 from discovery.dns.transport.udp import Server, UdpSocket
@@ -48,7 +50,6 @@ from discovery.dns.zone.catalog import Origin, Zone
 from discovery.dns.zone.settings import FORWARD_CLIENTS, DnsSettings
 from discovery.errors import ConfigError
 from discovery.feed import frames
-from discovery.naming.private_names import SHARED_RANGE
 from discovery.system import liveness, process, shared_range, syscalls
 from discovery.system import log as logs
 from discovery.system.socket_keeper import Depositor
@@ -96,9 +97,11 @@ class Worker:
         if settings.forward:
             from discovery.dns.forward.handler import ForwardHandler
 
-            self.forwarding = ForwardHandler(self.loop, self.responder, origin, options.listen, time.monotonic)
-        self._is_in_shared_range = False
-        self._follow_shared_range()
+            self.forwarding = ForwardHandler(
+                self.loop, self.responder, origin, options.listen, time.monotonic, lambda: self.feed.zone
+            )
+        self._site_clients = SiteClients([host for host, _ in options.listen])
+        self._follow_site_clients()
         self._waiter = IndexWaiter(self.responder, self.forwarding, time.monotonic)
         self._deferred: DeferredHandler = self._waiter
         self._query_log = QueryLog(settings.query_log, time.monotonic) if settings.query_log else None
@@ -183,7 +186,8 @@ class Worker:
         if self.notifier is not None and self.feed.zone is not None:
             wait_s = min(wait_s, self.notifier.tick(self.feed.zone.serial))
         if not self.udp:
-            if self.options.join == "first" and self.feed.connected:
+            has_waiting_queries = bool(self.responder.settings.parked_fds)  # they need the state, not SERVFAIL
+            if self.options.join == "first" and self.feed.connected and not has_waiting_queries:
                 self._listen_deadline = min(self._listen_deadline, time.monotonic() + SYNC_S_MAX)
             wait_s = min(wait_s, max(0.0, self._listen_deadline - time.monotonic()))
         busy = (
@@ -203,7 +207,7 @@ class Worker:
             self._liveness.touch()
             self._stopping = self._stopping or os.getppid() != self._parent
             self.tcp.tick()
-            self._follow_shared_range()
+            self._follow_site_clients()
             if self._query_log is not None:
                 self._query_log.admit(0)  # reports what was skipped before a pause
             if self.tsig_handler is not None and self.keys is not None and self.keys.reload():
@@ -214,30 +218,30 @@ class Worker:
                 self.encrypted.tick()
             self.feed.report(self._samples())
 
-    def _follow_shared_range(self) -> None:
-        """Include 100.64.0.0/10 in the default lists of private clients while this host is in that range."""
-        if (is_inside := shared_range.has_host()) == self._is_in_shared_range:
+    def _follow_site_clients(self) -> None:
+        """Update the clients that may use forwarding and have no rate limit, unless the operator has listed them."""
+        hosts = None if self.feed.zone is None else self.feed.zone.hosts
+        if not self._site_clients.update(hosts, is_in_shared_range=shared_range.has_host()):
             return
-        self._is_in_shared_range = is_inside
         settings = self.responder.settings
-        private = (*FORWARD_CLIENTS, str(SHARED_RANGE)) if is_inside else FORWARD_CLIENTS
         if settings.rate_exempt == FORWARD_CLIENTS:
-            self._limiter.set_exempt(private)
+            self._limiter.set_exempt(self._site_clients.ranges)
         if self.forwarding is not None and settings.forward_clients == FORWARD_CLIENTS:
-            self.forwarding.set_clients(private)
+            self.forwarding.set_clients(self._site_clients.ranges)
 
     def _start_listening(self) -> None:
         """Bind the UDP ports and accept on the inherited listeners. Do nothing if already listening."""
         if self.udp:
             return
+        self._follow_site_clients()
         syscalls.release_free_memory()  # of the imports and the first sync, while no query can be delayed
         batched = self.responder.settings.udp_batches
         only_postponed = self.tsig_handler is None and self.forwarding is None
-        offered = iter(self._depositor.accept_offer() if self._depositor else ())
+        offered = self._sockets_of_predecessor()
         for host, port in self.options.listen:
             deferring = DeferringServer(self.tsig_handler or self._deferred, only_postponed=only_postponed)
             server = self._udp_server(host, deferring)
-            self.udp.append(UdpSocket(self.loop, host, port, server, batched=batched, bound=next(offered, None)))
+            self.udp.append(UdpSocket(self.loop, host, port, server, batched=batched, bound=offered.get((host, port))))
             deferring.sock = self.udp[-1].sock
         if self._depositor is not None:
             self._depositor.deposit([udp.sock for udp in self.udp])
@@ -247,6 +251,15 @@ class Worker:
             self.encrypted.listen(self.tcp)
         self.feed.mark_bound()
         log.info("DNS worker is listening", extra={"synced": self.feed.synced})
+
+    def _sockets_of_predecessor(self) -> dict[tuple[str, int], socket.socket]:
+        """Return the UDP sockets that an earlier worker or daemon has left open, by host and port."""
+        sockets = [socket.socket(fileno=fd) for fd in self.responder.settings.parked_fds]
+        for sock in sockets:
+            sock.setblocking(False)
+        if self._depositor is not None:
+            sockets += self._depositor.accept_offer()
+        return {sock.getsockname()[:2]: sock for sock in sockets}
 
     def _udp_server(self, host: str, server: Server) -> Server:
         """Return the server for one UDP address.

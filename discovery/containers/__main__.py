@@ -3,7 +3,12 @@
 from __future__ import annotations
 
 import argparse
+import signal
 import sys
+
+if __name__ == "__main__":
+    # The imports are slow, and a tracker that is stopped during them must still renew the leases.
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
 
 import msgspec
 

@@ -178,7 +178,10 @@ class Children:
         on_port = any(worker.pid in self.serving for worker in self.workers)
         first = index == 0 and not self.ready and not on_port
         keeper_fd = self.udp_keeper.open_channel() if len(self.workers) == 1 else None
-        return launch.spawn(*self._launch.worker(index, "first" if first else "synced", keeper_fd))
+        popen = launch.spawn(*self._launch.worker(index, "first" if first else "synced", keeper_fd))
+        while self._launch.parked_udp:  # they now belong to this worker, and must close with it
+            self._launch.parked_udp.pop().close()
+        return popen
 
     def _start_helper(self, child: Child) -> subprocess.Popen[bytes]:
         return launch.spawn(*self._launch.helpers()[child.name])

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
@@ -185,6 +186,7 @@ class Launcher:
         self.config = config
         self._config_file = config_file
         self.sockets = sockets
+        self.parked_udp: list[socket.socket] = []  # the queries of a restart wait in them for the first worker
         self.directory = directory
         self._feed = str(directory / FEED_SOCKET)
         self._dns = [bound_address(sock) for sock in sockets.dns]
@@ -252,6 +254,9 @@ class Launcher:
         settings = _brief(self.settings()) | {"cookie_fd": self._cookie_fd}
         if keeper_fd is not None:
             settings["keeper_fd"] = keeper_fd
+        parked_fds = tuple(sock.fileno() for sock in self.parked_udp)
+        if parked_fds:
+            settings["parked_fds"] = parked_fds
         arguments = ["discovery.dns.worker", "--index", str(index), "--feed", self._feed, "--zone", self.config.zone]
         for address, fd in zip(self._dns, fds, strict=True):
             arguments += ["--listen", address, "--tcp-fd", str(fd)]
@@ -263,7 +268,7 @@ class Launcher:
         arguments += ["--settings", json.dumps(settings), "--join", join]
         arguments += ["--pulse", self._liveness_argument(NODE_SLOT + 1 + index)]  # the liveness slot, FD:SLOT
         fds += () if keeper_fd is None else (keeper_fd,)
-        return arguments, (*fds, self._cookie_fd, self._liveness.fd)
+        return arguments, (*fds, *parked_fds, self._cookie_fd, self._liveness.fd)
 
     def _liveness_argument(self, slot: int) -> str:
         """Clear a liveness slot for a new process, and return the argument that identifies it."""

@@ -32,11 +32,11 @@ from msgspec.structs import replace
 from discovery import __version__
 from discovery.config.schema import Config
 from discovery.errors import ConfigError
-from discovery.supervisor import launch, upgrade, upgrade_status, watchdog
+from discovery.supervisor import launch, parked, upgrade, upgrade_status, watchdog
 from discovery.supervisor.child import Child
 from discovery.supervisor.children import Children
 from discovery.supervisor.config_reader import ConfigReader, Reading, Reread, Sources
-from discovery.supervisor.sockets import Sockets, adopt, effective_config, open_sockets
+from discovery.supervisor.sockets import Sockets, adopt, effective_config, keep_configured, open_sockets
 from discovery.system import log, log_file, process, sd_notify, syscalls
 
 logger: Final = logging.getLogger(__name__)
@@ -45,7 +45,7 @@ SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2, 
 REPORT_INTERVAL_S: Final = 3.0
 START_WAIT_S: Final = 10.0  # how long a node that cannot serve DNS may hold up the boot, once it has read its disk
 DRAIN_TIMEOUT_S: Final = 20.0  # for the leadership transfer and requests in flight
-HELPER_STOP_S: Final = 1.5  # how long the node keeps serving a container tracker that renews its leases at shutdown
+HELPER_STOP_S: Final = 8.0  # at shutdown, the node serves a container tracker that adopts or renews leases this long
 STOP_TIMEOUT_S: Final = 3.0  # for workers, and after a second signal
 FORCE_STOP_AFTER_S: Final = 0.3  # a terminal and a process manager may both forward the same Ctrl-C
 
@@ -91,13 +91,15 @@ def run(startup: Startup) -> int:
     os.set_inheritable(directory.fd, False)
     with process.signal_pipe(SIGNALS) as signals, contextlib.ExitStack() as undo:
         undo.callback(directory.remove)
+        inherited = keep_configured(parked.inherit(), config)
         try:
-            sockets = open_sockets(config) if handover is None else adopt(handover.listeners(), config)
+            sockets = open_sockets(config, inherited) if handover is None else adopt(handover.listeners(), config)
             undo.callback(sockets.close)
             launcher = _create_launcher(startup, sockets)
         except ConfigError as error:
             logger.error("cannot start the daemon: %s", error.detail)
             return 2
+        launcher.parked_udp = [sock for sock in inherited if sock.type == socket.SOCK_DGRAM]
         return Supervisor(launcher, signals, directory.fd, handover, startup.sources, startup.records.contents).run()
 
 
@@ -288,6 +290,9 @@ class Supervisor:
             return
         self._deadline = self._linger_until
         if time.monotonic() >= self._linger_until:
+            # Containers may have no other name server. Other clients fail over sooner if the port is closed.
+            if self._launcher.config.containers.engines:
+                parked.park(self._notifier, self._launcher.sockets.dns)
             self._stop_workers()
 
     def _stop_node_after_helpers(self) -> None:

@@ -118,8 +118,28 @@ def _addresses_match(configured: Sequence[str], bound: Sequence[str]) -> bool:
     )
 
 
-def open_sockets(config: Config) -> Sockets:
-    """Bind all listeners and probe the DNS ports.
+def keep_configured(parked: Sequence[socket.socket], config: Config) -> list[socket.socket]:
+    """Return the parked sockets (:mod:`.parked`) of the addresses in ``dns.listen``, and close the others.
+
+    An address needs both its TCP listener and its UDP socket. A full store may have taken only one.
+    """
+    kept = []
+    for address in config.dns.listen:
+        found = {sock.type: sock for sock in parked if _is_bound_to(sock, address)}
+        if found.keys() == {socket.SOCK_STREAM, socket.SOCK_DGRAM}:
+            kept += list(found.values())
+    for sock in parked:
+        if sock not in kept:
+            sock.close()
+    return kept
+
+
+def _is_bound_to(sock: socket.socket, address: str) -> bool:
+    return _parse_address(bound_address(sock)) == _parse_address(address)
+
+
+def open_sockets(config: Config, parked: Sequence[socket.socket] = ()) -> Sockets:
+    """Bind all listeners and probe the DNS ports, except those that have a listener in ``parked``.
 
     Raises:
         ConfigError: a port is in use or privileged, or the address is not local. The message names the option.
@@ -128,7 +148,7 @@ def open_sockets(config: Config) -> Sockets:
     with contextlib.ExitStack() as undo:
         undo.callback(sockets.close)
         sockets.http += [_listen_tcp("http.listen", address) for address in config.http.listen]
-        sockets.dns += [_listen_dns(address) for address in config.dns.listen]
+        sockets.dns += [_listen_dns(address, parked) for address in config.dns.listen]
         sockets.raft += [] if config.edge.follow else [_listen_tcp("raft.listen", config.raft.listen)]
         for group, key, addresses in _optional_groups(sockets, config):
             group += [_listen_tcp(key, address) for address in addresses]
@@ -155,8 +175,11 @@ def preferred_address(sockets: list[socket.socket]) -> str:
     return dialable((fixed or addresses)[0])
 
 
-def _listen_dns(address: str) -> socket.socket:
+def _listen_dns(address: str, parked: Sequence[socket.socket]) -> socket.socket:
     """Return the TCP listener for a DNS address, after checking that its UDP port is free too."""
+    for sock in parked:
+        if sock.type == socket.SOCK_STREAM and _is_bound_to(sock, address):
+            return sock
     host, port = _parse_address(address)
     retry_s = RETRY_S if port else 0.0
     for _ in range(1 if port else PORT_SEARCHES_MAX):

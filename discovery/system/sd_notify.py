@@ -35,6 +35,11 @@ class Notifier:
         is_ours = watchdog_pid in ("", str(os.getpid() if pid is None else pid))
         self.watchdog_s = int(usec) / 1e6 if self._address and is_ours and usec.isdecimal() and int(usec) else None
 
+    @property
+    def has_manager(self) -> bool:
+        """Whether a service manager receives the notifications."""
+        return bool(self._address)
+
     def send(self, *lines: str, fds: Sequence[int] = ()) -> None:
         """Send one notification, with any file descriptors."""
         if not self._address:

@@ -1,4 +1,4 @@
-"""Keep the UDP sockets of a lone DNS worker open when it dies, so that queries wait for its successor.
+"""Open the UDP sockets of DNS workers. Keep those of a lone one when it dies, so that queries wait for its successor.
 
 The supervisor and the worker share a Unix socket pair. The worker deposits its sockets there (SCM_RIGHTS, unix(7)),
 where the unread message keeps them open. When the worker exits, the supervisor takes them and offers them to the next
@@ -15,6 +15,36 @@ from typing import Final
 
 OFFER_S: Final = 5.0  # the timeout of most resolvers; after it, a closed port sends clients to another server at once
 _SOCKETS_MAX: Final = 253  # SCM_MAX_FD
+RECEIVE_BUFFER_BYTES: Final = 4 * 1024 * 1024  # the kernel's default buffer holds only 256 queries
+_IP_PKTINFO: Final = 8  # linux/in.h; not in Python's socket module before 3.14
+_SO_RCVBUFFORCE: Final = 33  # asm-generic/socket.h
+WILDCARDS: Final = frozenset({"0.0.0.0", "::"})  # noqa: S104 -- only compared, not bound
+
+
+def bind_shared(host: str, port: int) -> socket.socket:
+    """Return a UDP socket for a DNS worker, on a port that all workers share. Raises OSError."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    sock = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
+    try:
+        _configure(sock, family, host in WILDCARDS)
+        sock.bind((host, port))
+    except OSError:
+        sock.close()
+        raise
+    return sock
+
+
+def _configure(sock: socket.socket, family: int, wildcard: bool) -> None:
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)  # capped by net.core.rmem_max
+    with contextlib.suppress(OSError):  # CAP_NET_ADMIN lifts that cap
+        sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, RECEIVE_BUFFER_BYTES)
+    if family == socket.AF_INET6:
+        sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+    if wildcard and family == socket.AF_INET6:
+        sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
+    elif wildcard:
+        sock.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
 
 
 class Keeper:

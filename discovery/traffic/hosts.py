@@ -114,6 +114,13 @@ class Hosts:
 
     # Lookups
 
+    def caller_ranges(self) -> list[str]:
+        """Return the addresses of all hosts, and the subnets of this host's container bridges."""
+        ranges = list(self._by_address)
+        if self.own is not None:
+            ranges += [self.own.address, *self.own.network.addresses, *self.own.network.bridges]
+        return ranges
+
     def named(self, name: str) -> Host | None:
         """Return the host of an agent."""
         if self.own is not None and name == self.own.name:

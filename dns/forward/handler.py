@@ -20,6 +20,8 @@ from collections.abc import Callable, Container, Sequence
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from discovery.config.upstreams import (
     InvalidTarget,
     is_cname_only,
@@ -28,7 +30,7 @@ from discovery.config.upstreams import (
     resolv_conf,
     split,
 )
-from discovery.dns.forward import policy
+from discovery.dns.forward import policy, short_names
 from discovery.dns.forward.cache import CacheKey, ForwardCache
 from discovery.dns.forward.forwarder import Forwarder
 from discovery.dns.forward.message import PATH_ID_BYTES, read_path
@@ -36,7 +38,7 @@ from discovery.dns.forward.policy import SITE, ForwardPolicy, Routes
 from discovery.dns.forward.sockets import SocketTransport
 from discovery.dns.forward.upstreams import Pool, Upstream
 from discovery.dns.protocol import codes, name
-from discovery.dns.protocol.message import CD, RA, RD, Query, QueryRejected, error_response, parse_query
+from discovery.dns.protocol.message import CD, HEADER_BYTES, RA, RD, Query, QueryRejected, error_response, parse_query
 from discovery.dns.protocol.name import Labels
 from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.server.cache import cache_key, common_form
@@ -46,7 +48,7 @@ from discovery.dns.server.responder import Responder
 from discovery.dns.transport.loop import Loop
 from discovery.dns.transport.mmsg import SLOTS
 from discovery.dns.zone import reverse
-from discovery.dns.zone.catalog import Origin
+from discovery.dns.zone.catalog import Origin, Zone
 from discovery.feed import frames
 from discovery.naming import private_names
 from discovery.system import file_changes
@@ -54,6 +56,8 @@ from discovery.system import file_changes
 log: Final = logging.getLogger(__name__)
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
+_RCODE_AT: Final = 1  # both offsets are relative to the end of the ID
+_NAME_AT: Final = HEADER_BYTES - 2
 
 
 class ForwardHandler:
@@ -65,6 +69,7 @@ class ForwardHandler:
         origin: the local zone, as it applies before the first sync.
         listen: host and port of each address that this server listens on.
         clock: returns monotonic seconds.
+        zone: returns the worker's zone, or ``None`` before the first sync.
 
     Attributes:
         refused: queries from clients that may not use forwarding.
@@ -77,11 +82,13 @@ class ForwardHandler:
         origin: Origin,
         listen: Sequence[tuple[str, int]],
         clock: Callable[[], float],
+        zone: Callable[[], Zone | None] = lambda: None,
     ) -> None:
         settings = responder.settings
         self.responder = responder
         self.refused = 0
         self._clock = clock
+        self._zone = zone
         random = secrets.SystemRandom().getrandbits
         self._listen = listen
         self._chains: deque[tuple[tuple[Labels, int], Response]] = deque(maxlen=SLOTS)  # of the current batch
@@ -111,8 +118,18 @@ class ForwardHandler:
             return None
         forwarder = self.forwarder
         reply = forwarder.cache.get_encoded(body, bytes_max, self._clock())
-        forwarder.cache_hits += reply is not None
+        if reply is None:
+            return None
+        if reply[_RCODE_AT] & 0xF == codes.NXDOMAIN and self._may_be_short_name(body):
+            return None  # the response depends on the client and the registry
+        forwarder.cache_hits += 1
         return reply
+
+    def _may_be_short_name(self, body: bytes) -> bool:
+        zone = self._zone()
+        if zone is None or not zone.hosts.have_containers:
+            return False
+        return short_names.complete(zone, name.read(body, _NAME_AT)[0]) is not None
 
     def set_clients(self, clients: Sequence[str]) -> None:
         """Replace the CIDR ranges that may use forwarding."""
@@ -180,17 +197,50 @@ class ForwardHandler:
         target = self._target(query, response)
         if target is None:
             return None
-        if not self._policy.allows(query.client):
-            self.refused += 1
-            return self.responder.encode(query, _prohibited(response, query))
+        has_forward_zone = self._routes.zone(target) not in (None, (), SITE)
+        if not response.answer and not has_forward_zone and short_names.precedes_upstreams(target):
+            reply = self._answer_short_name(query, packet, host, send)
+            if reply is not None:
+                return reply
         return self._forward(query, packet, response, target, host, send)
 
-    def _forward(
-        self, query: Query, packet: bytes, local: Response, target: Labels, host: str, send: Send
-    ) -> bytes | None:
+    def _answer_short_name(self, query: Query, packet: bytes, host: str, send: Send) -> bytes | None:
+        """Respond as to the full name, or return ``None`` if that does not exist or the client is on no member host.
+
+        The response is never cached, because its addresses depend on the client.
+        """
+        if query.rtype not in short_names.TYPES:
+            return None
+        if self.responder.catalog is None and self.responder.settings.subnets_host:
+            # musl would prefer a denial to the answer of its other name server.
+            not_ready = Response(rcode=codes.SERVFAIL, authoritative=False, ede=codes.EDE_NOT_READY)
+            return self.responder.encode(query, not_ready)
+        zone = self._zone()
+        if zone is None:
+            return None
+        labels = short_names.complete(zone, query.labels)
+        if labels is None or zone.hosts.of_caller(host) is None:
+            return None
+        completed = replace(query, labels=labels)  # its question, which owns the records, keeps the short name
+        response = self.responder.resolve_locally(completed)
+        if response.rcode == codes.NXDOMAIN:
+            return None
+        target = self._target(completed, response)
+        if target is None:
+            return self.responder.encode(completed, response)
+        return self._forward(completed, packet, response, target, host, send)
+
+    def _forward(self, query: Query, packet: bytes, local: Response, target: Labels, host: str, send: Send) -> bytes:
+        """Return the response, or ``b""`` if ``send`` will receive it."""
+        if not self._policy.allows(query.client):
+            self.refused += 1
+            return self.responder.encode(query, _prohibited(local, query))
         zone = self._routes.zone(target, is_cname_target=bool(local.answer))
 
         def finish(response: Response) -> bytes:
+            is_unknown_outside = response.rcode == codes.NXDOMAIN and not (local.answer or response.answer)
+            if is_unknown_outside and (reply := self._answer_short_name(query, packet, host, send)) is not None:
+                return reply
             if zone == SITE and response.rcode == codes.SERVFAIL and _is_denial(local):
                 return self.responder.encode(query, local)  # the site's resolver may forward these names to this server
             if zone is not None:
@@ -200,6 +250,10 @@ class ForwardHandler:
                 response = Response(rcode=codes.SERVFAIL, authoritative=False, ede=codes.EDE_OTHER)
             return self.responder.encode(query, response)
 
+        def finish_later(response: Response) -> None:
+            if reply := finish(response):  # the short name of an external service is forwarded once more
+                send(reply)
+
         if zone is None:
             return finish(policy.special_use_response(target, query.rtype))
         dnssec_ok = query.edns is not None and query.edns.dnssec_ok
@@ -208,12 +262,10 @@ class ForwardHandler:
         path = read_path(packet) if query.edns is not None and query.edns.has_options else []
         client = policy.quota_key(host)
         now = self._clock()
-        immediate = self.forwarder.resolve(
-            key, path, query.question, client, now, lambda response: send(finish(response))
-        )
+        immediate = self.forwarder.resolve(key, path, query.question, client, now, finish_later)
         if immediate is None:
             return b""
-        needs_registry = local.answer or reverse.is_reverse(target)
+        needs_registry = local.answer or reverse.is_reverse(target) or short_names.precedes_upstreams(target)
         if not needs_registry and not policy.has_cname_loop(target, immediate.answer):
             self._cache_encoded(query, key, now)
         return finish(immediate)

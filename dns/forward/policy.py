@@ -3,6 +3,7 @@
 A *forward zone* is a domain with its own upstreams (``ZONE=ADDRESS``). Names in the local zone are never forwarded.
 Special-use names (RFC 6761, 6762, 7686, 9462, 9476, 8375) and reverse names of private addresses (RFC 6303, 7793) need
 a forward zone, except that *site names* (:mod:`discovery.naming.private_names`) go to the private default upstreams.
+Podman's ``dns.podman`` counts as special-use, because it is in the search list even on networks that do not serve it.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ SITE: Final[Labels] = (b"",)
 _SITE_ZONES: Final[frozenset[Labels]] = frozenset(map(name.from_text, private_names.SITE_ZONES))
 _PRIVATE_DOMAINS: Final[frozenset[Labels]] = frozenset(map(name.from_text, private_names.PRIVATE_DOMAINS))
 _SPECIAL_USE_TEXT: Final = (
-    "localhost", "invalid", "onion", "alt", "resolver.arpa", "0.in-addr.arpa", "127.in-addr.arpa",
+    "localhost", "invalid", "onion", "alt", "resolver.arpa", "dns.podman", "0.in-addr.arpa", "127.in-addr.arpa",
     "254.169.in-addr.arpa", "2.0.192.in-addr.arpa", "100.51.198.in-addr.arpa", "113.0.203.in-addr.arpa",
     "255.255.255.255.in-addr.arpa", f"{'0.' * 31}0.ip6.arpa", f"1.{'0.' * 31}ip6.arpa",
     "8.e.f.ip6.arpa", "9.e.f.ip6.arpa", "a.e.f.ip6.arpa", "b.e.f.ip6.arpa", "8.b.d.0.1.0.0.2.ip6.arpa",

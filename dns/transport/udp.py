@@ -13,6 +13,7 @@ from discovery import limits
 from discovery.dns.transport import mmsg
 from discovery.dns.transport.loop import READ, Loop
 from discovery.dns.transport.mmsg import Slots
+from discovery.system import socket_keeper
 
 log: Final = logging.getLogger(__name__)
 
@@ -21,11 +22,7 @@ _BATCHES_PER_EVENT: Final = 4  # about a millisecond; then registry changes, TCP
 _BUSY_BATCH: Final = 8  # after this many datagrams more have probably arrived, and reading is cheaper than polling
 _EVENT_S: Final = 0.005  # expensive queries end the event after fewer batches
 DRAIN_BATCHES_MAX: Final = 256  # batches still served while a socket is being closed
-RECEIVE_BUFFER_BYTES: Final = 4 * 1024 * 1024  # the kernel's default buffer holds only 256 queries
-_IP_PKTINFO: Final = 8  # linux/in.h; not in Python's socket module before 3.14
-_SO_RCVBUFFORCE: Final = 33  # asm-generic/socket.h
 _CONTROL_BYTES: Final = socket.CMSG_SPACE(struct.calcsize("=I4s4s")) + socket.CMSG_SPACE(20)
-_WILDCARDS: Final = frozenset({"0.0.0.0", "::"})  # noqa: S104 -- only compared, not bound
 
 
 class Server(Protocol):
@@ -143,17 +140,9 @@ class UdpSocket:
         batched: bool = True,
         bound: socket.socket | None = None,
     ) -> None:
-        wildcard = host in _WILDCARDS
+        wildcard = host in socket_keeper.WILDCARDS
         self._loop = loop
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        self.sock = bound or socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
-        try:
-            if bound is None:
-                self._configure(family, wildcard)
-                self.sock.bind((host, port))
-        except OSError:
-            self.sock.close()
-            raise
+        self.sock = bound or socket_keeper.bind_shared(host, port)
         self.errors = 0
         self.exchange = make_exchange(self.sock, server, wildcard=wildcard, batched=batched)
         loop.add(self.sock.fileno(), READ, self._on_event)
@@ -162,18 +151,6 @@ class UdpSocket:
     def lost(self) -> int:
         """The number of responses that the kernel did not accept."""
         return self.exchange.lost
-
-    def _configure(self, family: int, wildcard: bool) -> None:
-        self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-        self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)  # capped by net.core.rmem_max
-        with contextlib.suppress(OSError):  # CAP_NET_ADMIN lifts that cap
-            self.sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, RECEIVE_BUFFER_BYTES)
-        if family == socket.AF_INET6:
-            self.sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        if wildcard and family == socket.AF_INET6:
-            self.sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
-        elif wildcard:
-            self.sock.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
 
     def _run_batch(self) -> int:
         """Receive, handle and send one batch. Never raises, so an internal error loses datagrams but not the worker."""

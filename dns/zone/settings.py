@@ -49,6 +49,7 @@ class DnsSettings(msgspec.Struct, frozen=True):
         locality: the agent's locality. With ``node``, it is the position of the clients.
         cookie_fd: an inherited descriptor that holds the cookie secret. If ``None``, the worker generates one.
         keeper_fd: an inherited channel of :mod:`discovery.system.socket_keeper`, if this is the only worker.
+        parked_fds: inherited UDP sockets that have stayed open during a restart of the daemon.
         udp_batches: whether to use ``recvmmsg`` and ``sendmmsg`` where they work.
         query_log: the maximum number of queries to log per second.
         log_format, log_level: see :func:`discovery.system.log.setup`.
@@ -83,6 +84,7 @@ class DnsSettings(msgspec.Struct, frozen=True):
     locality: str = ""
     cookie_fd: int | None = None
     keeper_fd: int | None = None
+    parked_fds: tuple[int, ...] = ()
     udp_batches: bool = True
     query_log: int = 0
     log_format: str = "text"

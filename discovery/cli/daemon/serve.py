@@ -74,9 +74,10 @@ def load_at_start(file: Path | None, flags: dict[str, Any]) -> Config:
 
 def run_daemon(command: str, file: Path | None, flags: dict[str, Any]) -> NoReturn:
     """Run ``serve`` or ``edge`` until it stops. Exit with 2 if the configuration is invalid, or is for the other."""
-    from discovery.supervisor import start  # imported late to keep --help and completion quick
+    from discovery.supervisor import parked, start  # imported late to keep --help and completion quick
     from discovery.supervisor.config_reader import Sources
 
+    parked.empty_store()
     try:
         config = load_at_start(file, flags)
         if command == "serve" and config.edge.follow:

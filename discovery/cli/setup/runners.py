@@ -44,6 +44,17 @@ HIDDEN_FROM_UNIT: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  #
 STOP_TIMEOUT_S: Final = 45.0
 LOG_TAIL_BYTES: Final = 4096
 LOG_TAIL_LINES: Final = 5
+_FOR_CONTAINERS: Final = """\
+[Unit]
+# Containers need their name server from their start until they have stopped.
+Before=docker.service podman-restart.service
+
+[Service]
+# The DNS ports stay open during a restart. Each address has two sockets.
+FileDescriptorStoreMax=64
+# The container tracker watches processes of other users.
+ProtectProc=default
+"""
 
 
 class Runner(Protocol):
@@ -223,8 +234,7 @@ class Systemd:
     def share_sockets(self, sockets: Sequence[Path]) -> bool:
         before = ENGINE_DROP_IN.read_text("utf-8") if ENGINE_DROP_IN.exists() else ""
         groups = {*re.findall(r"(?m)^SupplementaryGroups=(.+)$", before), *map(_socket_group, sockets)} - {USER}
-        lines = ["[Service]", "# The container tracker watches processes of other users.", "ProtectProc=default"]
-        text = "".join(f"{line}\n" for line in (*lines, *(f"SupplementaryGroups={name}" for name in sorted(groups))))
+        text = _FOR_CONTAINERS + "".join(f"SupplementaryGroups={name}\n" for name in sorted(groups))
         ENGINE_DROP_IN.parent.mkdir(exist_ok=True)
         write(ENGINE_DROP_IN, text, PUBLIC)
         _run("systemctl", "daemon-reload")

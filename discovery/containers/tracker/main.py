@@ -38,6 +38,8 @@ logger: Final = logging.getLogger(__name__)
 
 SWEEP_INTERVAL_S: Final = 600.0
 REPORT_INTERVAL_S: Final = 1.0
+ADOPTION_S_MAX: Final = 6.0  # how long after its start the daemon's tracker may put off a stop
+ADOPTION_POLL_S: Final = 0.05
 
 
 class Tracker:
@@ -85,6 +87,7 @@ class Tracker:
         stop = asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stop.set)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})  # see __main__.py
         async with self._client:
             runner = await self._listen()
             try:
@@ -104,9 +107,24 @@ class Tracker:
             tasks += [group.create_task(self._reconciler.run_heartbeats()), group.create_task(self._sweep())]
             tasks += [group.create_task(self._sweep_predecessors()), group.create_task(self._tasks.wait_for_failure())]
             tasks += [group.create_task(self._report())] if self._settings.report_socket else []
+            adoption_deadline = asyncio.get_running_loop().time() + ADOPTION_S_MAX
             await stop.wait()
+            if self._settings.report_socket:
+                await self._finish_adoption(adoption_deadline)
             for task in tasks:
                 task.cancel()
+
+    async def _finish_adoption(self, deadline: float) -> None:
+        """Wait until the previous tracker's registrations are adopted, unless something prevents that.
+
+        Otherwise, restarts of the daemon in quick succession would leave nobody to renew their leases.
+        """
+        while asyncio.get_running_loop().time() < deadline:
+            has_adopted = all(watcher.synced for watcher in self._watchers) and self._reconciler.is_idle
+            has_no_engine = self._telemetry.unreachable_engines == len(self._watchers)
+            if has_adopted or has_no_engine:
+                return
+            await asyncio.sleep(ADOPTION_POLL_S)
 
     async def _report(self) -> None:
         """Send the conditions to the daemon, once the tracker has reached its engine and the registry, or failed to."""

@@ -134,6 +134,11 @@ class Reconciler:
         for instance in self._inherited.pop(short_id, ()):
             self._inherit(instance, is_unwanted=cause != NO_CAUSE)
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether the registry has accepted all claims."""
+        return not self._wakeups
+
     def _note_crash(self, container: str) -> None:
         held = ((key, self.planner.registered.get(key)) for key in self.planner.keys_of(container))
         self._crashed[container] = [

@@ -103,6 +103,11 @@ class Telemetry:
 
     # Engines
 
+    @property
+    def unreachable_engines(self) -> int:
+        """The number of engines whose last connection has failed."""
+        return len(self._engine_errors)
+
     def engine_status(self, path: str, up: bool, detail: str) -> None:
         """Record that an engine became available or unavailable. Each change of the reason is logged."""
         self._up.labels(path).set(up)

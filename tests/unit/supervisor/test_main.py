@@ -56,7 +56,8 @@ class Factory:
     ) -> Supervisor:
         launcher = SimpleNamespace(
             sockets=SimpleNamespace(http=(), raft=(), xds=(), addresses=lambda: {}),
-            config=SimpleNamespace(dns=SimpleNamespace(workers=2, linger=0)),
+            config=SimpleNamespace(dns=SimpleNamespace(workers=2, linger=0), containers=SimpleNamespace(engines=())),
+            parked_udp=[],
             directory=self._path,
             node=lambda fd: ("node", 0, ""),
             worker=lambda index, join, keeper_fd: ("worker", index, join),

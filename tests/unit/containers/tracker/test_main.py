@@ -18,6 +18,8 @@ from discovery.cli.root import group
 from discovery.containers.model.settings import TrackerSettings
 from discovery.containers.model.settings_rules import validate_settings
 from discovery.containers.tracker.main import Tracker
+from harness.api.registry import MemoryRegistry
+from harness.api.server import serving
 from harness.containers.samples import ID, inspection
 from harness.fakes.container_engine import FakeEngine
 
@@ -63,6 +65,23 @@ async def test_listener_serves_health_events_and_metrics(running_agent: Tracker)
     assert f'discovery_containers_engine_up{{engine="{path}"}} 1.0' in metrics
     assert "discovery_containers_refused 1.0" in metrics
     assert "discovery_containers_registry_up 0.0" in metrics
+
+
+async def test_tracker_of_a_daemon_registers_before_it_obeys_an_early_stop(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("discovery.containers.tracker.main.ADOPTION_S_MAX", 60)
+    registry = MemoryRegistry()
+    async with FakeEngine(tmp_path / "engine.sock") as engine, serving(registry) as api:
+        engine.containers[ID] = inspection(State={"Status": "running", "Pid": os.getpid(), "StartedAt": "1"})
+        server = f"http://127.0.0.1:{api.port}"
+        tracker = Tracker(TrackerSettings((engine.url,), (server,), "h1", report_socket=str(tmp_path / "reports")))
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})  # as during its imports
+        signal.raise_signal(signal.SIGTERM)
+
+        await tracker.run()
+
+    assert len(list(registry.store.all_instances())) == 1
 
 
 async def test_background_task_exception_terminates_agent(tmp_path: Path) -> None:

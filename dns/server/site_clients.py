@@ -1,0 +1,59 @@
+"""The clients that by default may use forwarding and have no rate limit. No I/O.
+
+They are those with private addresses, and the cluster's own hosts. A container's query carries the address of its host,
+which may be public, if the container shares the host's network or asks another host.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Sequence
+from typing import Final
+
+from discovery.dns.zone.settings import FORWARD_CLIENTS
+from discovery.naming.private_names import SHARED_RANGE
+from discovery.traffic.hosts import Hosts
+
+_PRIVATE: Final = tuple(map(ipaddress.ip_network, FORWARD_CLIENTS))
+
+
+class SiteClients:
+    """The current list of these clients.
+
+    Args:
+        listen: the server's own addresses, which count even before it knows any host.
+
+    Attributes:
+        ranges: CIDR ranges and single addresses.
+    """
+
+    def __init__(self, listen: Sequence[str]) -> None:
+        self.ranges: tuple[str, ...] = FORWARD_CLIENTS
+        self._listen = listen
+        self._inputs: tuple[Hosts | None, int, bool] | None = None
+        self._is_public: dict[str, bool] = {}  # parsing all addresses at each change of a large fleet would be slow
+
+    def update(self, hosts: Hosts | None, *, is_in_shared_range: bool) -> bool:
+        """Return whether the list has changed. It has 100.64.0.0/10 while this host is in that range."""
+        inputs = (hosts, 0 if hosts is None else hosts.version, is_in_shared_range)
+        if inputs == self._inputs:
+            return False
+        self._inputs = inputs
+        candidates = list(self._listen)
+        if hosts is not None:
+            candidates += hosts.caller_ranges()
+        if is_in_shared_range:
+            candidates.append(str(SHARED_RANGE))
+        known = self._is_public
+        self._is_public = {text: known[text] if text in known else _is_public(text) for text in candidates}
+        previous = self.ranges
+        self.ranges = (*FORWARD_CLIENTS, *filter(self._is_public.get, self._is_public))
+        return self.ranges != previous
+
+
+def _is_public(text: str) -> bool:
+    try:
+        first = ipaddress.ip_network(text).network_address
+    except ValueError:  # an agent may advertise a host name
+        return False
+    return not first.is_unspecified and not any(first in network for network in _PRIVATE)

@@ -1,0 +1,158 @@
+"""Short names such as ``web`` and ``web.shop``, through the responder and the forwarder, with a scripted upstream."""
+
+from __future__ import annotations
+
+import dnslib
+import pytest
+
+from discovery.dns.forward import handler
+from discovery.dns.server.deferred import DeferringServer
+from discovery.dns.server.network_responder import make_responder
+from discovery.dns.zone.settings import DnsSettings
+from discovery.traffic.hosts import Host, HostNetwork
+from harness.fakes.dns_case import Registry, instance, query_packet
+
+CONTAINER, MEMBER, STRANGER = "172.17.0.5", "10.0.0.2", "10.0.0.99"
+NETWORK = HostNetwork(bridges=("172.17.0.0/16",), tracks_containers=True)
+OUTSIDE = {"real.shop.": "192.0.2.1", "nas.": "192.0.2.2", "corp.": "192.0.2.3", "db.example.net.": "192.0.2.4"}
+
+
+class Server:
+    """A worker without sockets. It is also its forwarder's transport, and the socket of its deferred responses."""
+
+    def __init__(self, monkeypatch):
+        monkeypatch.setattr(handler, "SocketTransport", lambda *_: self)
+        settings = DnsSettings(forward=("192.0.2.53", "corp=192.0.2.54"), subnets_host="n1")
+        registry = Registry().put(instance("web", "a", "10.1.0.1"), instance("cart", "a", "10.1.0.2", namespace="shop"))
+        self.zone = registry.zone(settings)
+        self.zone.hosts.set_own(Host("n1", "10.0.0.1", NETWORK))
+        self.zone.hosts.put("n1", self.zone.hosts.own)
+        self.zone.hosts.put("n2", Host("n2", MEMBER, NETWORK))
+        self.responder = make_responder(settings, "")
+        self.responder.install(self.zone)
+        self.handler = handler.ForwardHandler(
+            None, self.responder, self.zone.origin, [], lambda: 0.0, lambda: self.zone
+        )
+        self.attempts = []
+        self.forwarded = []
+        self.replies = []
+        self.has_upstream = True
+
+    def start(self, attempt):
+        if self.has_upstream:
+            self.attempts.append(attempt)
+        return self.has_upstream
+
+    def stop(self, attempt):
+        pass
+
+    def fileno(self):
+        return 0
+
+    def sendto(self, reply, sender):
+        self.replies.append((reply, sender))
+
+    def ask(self, name, client=CONTAINER, rtype="A"):
+        """Return the data of the last record, or else the RCODE."""
+        server = DeferringServer(self.handler)
+        server.sock = self
+        self.replies = server.serve([(query_packet(name, rtype, rd=True), (client, 5353))])
+        while self.attempts:
+            self._answer_as_upstream(self.attempts.pop())
+        [(reply, _)] = self.replies
+        message = dnslib.DNSRecord.parse(reply)
+        if not message.rr:
+            return dnslib.RCODE[message.header.rcode]
+        assert message.rr[0].rname == name
+        return str(message.rr[-1].rdata)
+
+    def _answer_as_upstream(self, attempt):
+        response = dnslib.DNSRecord.parse(attempt.query.packet).reply()
+        name = str(response.q.qname).lower()
+        self.forwarded.append(name)
+        if name in OUTSIDE:
+            response.add_answer(*dnslib.RR.fromZone(f"{name} 60 A {OUTSIDE[name]}"))
+        else:
+            response.header.rcode = dnslib.RCODE.NXDOMAIN
+            response.add_auth(*dnslib.RR.fromZone(". 60 SOA ns. mail. 1 60 60 60 60"))
+        self.handler.forwarder.received(attempt, bytes(response.pack()), 0.0)
+
+
+@pytest.fixture
+def server(monkeypatch):
+    return Server(monkeypatch)
+
+
+@pytest.mark.parametrize("client", [CONTAINER, MEMBER, "127.0.0.1"])
+@pytest.mark.parametrize("name", ["web", "WeB", "web.default", "a.web.default"])
+def test_name_in_the_default_namespace_needs_no_upstream(server, name, client):
+    assert server.ask(name, client) == "10.1.0.1"
+    assert server.ask(name, client, "AAAA") == "NOERROR"
+    assert server.forwarded == []
+
+
+@pytest.mark.parametrize(("name", "address"), [("web", "10.1.0.1"), ("cart.shop", "10.1.0.2")])
+def test_strangers_and_members_never_get_each_others_response(server, name, address):
+    for _ in range(3):
+        assert server.ask(name, STRANGER) == "NXDOMAIN"
+        assert server.ask(name, MEMBER) == address
+
+
+def test_short_name_has_the_addresses_for_the_host_of_its_caller(server):
+    server.zone.put_instance(instance("local", "a", "172.17.0.2", host="n1"))
+    for _ in range(3):
+        assert server.ask("local.default", CONTAINER) == "172.17.0.2"
+        assert server.ask("local.default", MEMBER) == server.ask("local.default.svc.cluster.local", MEMBER)
+        assert server.ask("local.default", MEMBER) != "172.17.0.2"
+
+
+@pytest.mark.parametrize(
+    ("name", "namespace"), [("new", "default"), ("new.shop", "shop"), ("new.test", "test"), ("new.team", "team")]
+)
+def test_cached_denial_does_not_hide_a_new_service(server, name, namespace):
+    for _ in range(3):
+        assert server.ask(name) == "NXDOMAIN"
+    server.zone.put_instance(instance("new", "a", "10.1.0.3", namespace=namespace))
+    assert server.ask(name) == "10.1.0.3"
+
+
+def test_service_hides_no_outside_name(server):
+    server.zone.put_instance(instance("real", "a", "10.1.0.3", namespace="shop"))
+    server.zone.put_instance(instance("corp", "a", "10.1.0.3"))
+    server.zone.put_instance(instance("localhost", "a", "10.1.0.3"))
+    assert server.ask("real.shop") == "192.0.2.1"
+    assert server.ask("nas") == "192.0.2.2"
+    assert server.ask("corp") == "192.0.2.3"
+    assert server.ask("localhost") == "127.0.0.1"
+    assert server.ask("web", rtype="NS") == "NXDOMAIN"
+
+
+def test_failure_of_the_upstreams_does_not_give_an_outside_name_to_a_service(server):
+    server.has_upstream = False
+    assert server.ask("cart.shop") == "SERVFAIL"
+    assert server.ask("web.default") == "10.1.0.1"
+
+
+@pytest.mark.parametrize("namespace", ["default", "shop"])
+def test_short_name_follows_a_cname_to_the_outside(server, namespace):
+    server.zone.put_instance(instance("db", "a", "db.example.net", namespace=namespace))
+    assert server.ask(f"db.{namespace}") == "192.0.2.4"
+
+
+def test_worker_without_the_state_does_not_deny_a_short_name(server):
+    server.zone = None
+    server.responder.install(None)
+    assert server.ask("web") == "SERVFAIL"
+    assert server.ask("cart.shop") == "SERVFAIL"
+    assert server.ask("real.shop") == "192.0.2.1"
+
+
+def test_cluster_without_containers_completes_no_name(server):
+    server.zone.hosts.set_own(Host("n1", "10.0.0.1"))
+    server.zone.hosts.clear()
+    assert server.ask("web", "10.0.0.1") == "NXDOMAIN"
+
+
+def test_domain_of_podman_is_not_forwarded(server):
+    assert server.ask("web.dns.podman") == "NXDOMAIN"
+    assert server.forwarded == []
