@@ -158,6 +158,7 @@ def test_frozen_container_with_a_check_label_leaves_dns(hosts, number):
 def test_container_on_the_edge_resolves_containers_of_both_engines_until_they_are_killed(hosts):
     n1, n2, _, worker = hosts
     setting = json.loads(re.search(r"(?m)^  (\{.*\})$", worker.output)[1])
+    setting["dns-opt"] = setting.pop("dns-opts")  # the flag has another name than the key
     worker.engine.kill(signal.SIGTERM)
     worker.engine.options += tuple(f"--{key}={value}" for key, values in setting.items() for value in values)
     worker.engine.start()
@@ -179,7 +180,8 @@ def test_setup_prints_the_setting_of_its_engine_and_a_warning(hosts):
     podman_setting = tomllib.loads(re.search(r"(?s)\[containers\].*", n2.output)[0])["containers"]
 
     assert podman_setting["dns_servers"] == [n2.machine.address]
-    assert podman_setting["dns_searches"] == ["default.svc.cluster.local", "svc.cluster.local"]
+    assert "No other node" in n2.output  # without a resolv.conf, these machines do not forward
+    assert podman_setting["dns_searches"] == ["dns.podman", "default.svc.cluster.local", "svc.cluster.local"]
     assert "daemon.json" not in n2.output
     assert "equals root access" in n1.output
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import re
+import shutil
 import sys
 import time
 from collections.abc import Mapping, Sequence
@@ -18,6 +20,7 @@ from discovery.access import host_tokens
 from discovery.cli.admin.cluster import edge_table, fetch_agents
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
+from discovery.cli.setup.layout import default_layout
 from discovery.client.http import API, Client, Response, Unreachable
 from discovery.explain.cluster import ClusterView, Finding, NodeReport, Samples, diagnose, summarize
 from discovery.explain.obstacles import Fleet
@@ -31,6 +34,8 @@ EPILOG: Final = """\
 Checks reachability, readiness, leadership, fault tolerance, disks, certificates, tokens, backups, quotas, versions,
 clocks, DNS workers, edges, eviction brakes, and each host's container tracker and last reload. A problem needs action
 now; advice can wait. A certificate is advice 30 days before it expires, and a problem 7 days before.
+
+Run as root on a host with containers, it also checks that host's engine setting and ufw rules for their DNS queries.
 
 Also lists the services that are down, degraded or drained, and the hosts that have failed. Gives advice if calls
 cannot reach the containers of another host. Services do not affect the exit code.
@@ -53,12 +58,24 @@ def status(as_json: bool, client: Client) -> None:
     view = _collect_view(
         response.json(), response.server, cast(str, client.token), min(client.timeout_s, NODE_TIMEOUT_S)
     )
-    findings = diagnose(view)
+    findings = [*diagnose(view), *_advice_for_this_host(view)]
     output.show(_to_json(view, findings), _format_status(view, findings), as_json)
     sys.exit(any(finding.kind == "problem" for finding in findings))
 
 
 # Collecting reports
+
+
+def _advice_for_this_host(view: ClusterView) -> list[Finding]:
+    """Return what only a command on a host of containers can see: the engines' settings and the firewall."""
+    layout = default_layout(is_root=True, environ=os.environ)
+    has_engine = shutil.which("docker") or shutil.which("podman")
+    if not (has_engine and os.access(layout.config, os.R_OK)):
+        return []
+    from discovery.cli.setup import containers  # imported late, because it is slow to load
+
+    addresses = {agent["name"]: agent["address"] for agent in view.agents}
+    return [Finding(each.kind, host, each.what, each.remedy) for host, each in containers.advice(layout, addresses)]
 
 
 def _collect_view(cluster: Mapping[str, Any], server: str, token: str, timeout_s: float) -> ClusterView:

@@ -3,24 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import shutil
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
+from urllib.parse import urlsplit
 
 from discovery.cli.common import output
-from discovery.cli.setup import preflight, runners, toml_edit
+from discovery.cli.setup import firewall, name_servers, preflight, runners, toml_edit
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.join_tokens import CONTAINERS_HINT
 from discovery.cli.setup.layout import Layout, rewrite
 from discovery.cli.setup.local import LocalDaemon
-from discovery.config.addresses import WILDCARDS, is_loopback, listen_address, parse_ip
+from discovery.conditions import Condition
+from discovery.config.addresses import parse_ip
 from discovery.config.loader import load
 from discovery.config.schema import Config
 from discovery.config.upstreams import DNS_PORT
+from discovery.errors import ConfigError
 from discovery.node.tracker_reports import STARTING
 from discovery.syntax.inputs import join_host_port
 from discovery.system import host, user_files
@@ -28,15 +30,9 @@ from discovery.system import host, user_files
 DOCKER_SOCKET: Final = Path("/run/docker.sock")
 RETRY_WAIT_S: Final = 10.0
 _UNIX: Final = "unix://"
-_DOCKER_SETTING: Final = """\
-To make containers resolve names through this host, add these keys to /etc/docker/daemon.json. Then run
-`systemctl restart docker`, which stops the running containers:
-  {{"dns": {servers}, "dns-search": {search}}}"""
-_PODMAN_SETTING: Final = """\
-To make new containers resolve names through this host, put this in /etc/containers/containers.conf.d/discovery.conf:
-  [containers]
-  dns_servers = {servers}
-  dns_searches = {search}"""
+_NO_SECOND_SERVER: Final = """\
+No other node of this version forwards queries for this host on port 53, so its containers cannot resolve names while
+this daemon is stopped. To add a second name server, see docs/deploy/hosts.md#a-second-name-server."""
 
 
 @dataclass(frozen=True)
@@ -114,11 +110,11 @@ def configure(layout: Layout, engines: Sequence[FoundEngine], address: str, runn
     values: dict[tuple[str, str], str | list[str]] = {}
     if added:
         values["containers", "engines"] = [*config.containers.engines, *added]
-    if not _name_server(config, address) and _can_serve_dns(address):
+    if not name_servers.own(config, address) and _can_serve_dns(address):
         values["dns", "listen"] = [*config.dns.listen, join_host_port(address, DNS_PORT)]
         if config.edge.follow:  # `discovery set-address` then moves the listener too
             values["agent", "address"] = address
-    serves_dns = _name_server(config, address) or ("dns", "listen") in values
+    serves_dns = name_servers.own(config, address) or ("dns", "listen") in values
     if serves_dns and not config.dns.forward and host.RESOLVER_FILE.exists():
         values["dns", "forward"] = [str(host.RESOLVER_FILE)]
     text = before
@@ -131,12 +127,6 @@ def configure(layout: Layout, engines: Sequence[FoundEngine], address: str, runn
     if text != before:
         rewrite(layout.config, text)
     return has_new_access or text != before
-
-
-def _name_server(config: Config, address: str) -> str:
-    """Return the address at which containers reach the daemon's DNS, or an empty string. They use only port 53."""
-    listeners = filter(None, (listen_address(text) for text in config.dns.listen if not is_loopback(text)))
-    return next((address if ip in WILDCARDS else ip for ip, port in listeners if port == DNS_PORT), "")
 
 
 def _can_serve_dns(address: str) -> bool:
@@ -176,9 +166,38 @@ def summary(daemon: LocalDaemon, engines: Sequence[FoundEngine]) -> str:
 def engine_settings(daemon: LocalDaemon, engines: Sequence[FoundEngine] = ()) -> list[str]:
     """Return the instructions that make the daemon the name server of these engines, or of the configured ones."""
     config = daemon.config
-    engines = engines or [FoundEngine(url, "podman" in url) for url in config.containers.engines]
-    if not (engines and (server := _name_server(config, daemon.address()))):
+    found = [name_servers.Podman() if engine.is_podman else name_servers.Docker() for engine in engines]
+    kinds = list(dict.fromkeys(found)) or name_servers.engines_at(config.containers.engines)
+    if not (kinds and (server := name_servers.own(config, daemon.address()))):
         return []
-    search = json.dumps([f"default.svc.{config.zone}", f"svc.{config.zone}"])
-    settings = dict.fromkeys(_PODMAN_SETTING if engine.is_podman else _DOCKER_SETTING for engine in engines)
-    return [setting.format(servers=json.dumps([server]), search=search) for setting in settings]
+    others = [member for member in daemon.members() if member["id"] != config.id and member["http"]]
+    nodes = {member["id"]: urlsplit(member["http"]).hostname for member in others}
+    second = name_servers.find_second(config.id, nodes)
+    servers = [server, second] if second else [server]
+    queries = [traffic for kind in kinds for traffic in kind.traffic]
+    paragraphs = [firewall.instructions("the DNS queries of containers", queries)]
+    if nodes and not second:
+        paragraphs.append(_NO_SECOND_SERVER)
+    paragraphs += [kind.setting(servers, config.zone) for kind in kinds]
+    return list(filter(None, paragraphs))
+
+
+def advice(layout: Layout, addresses: Mapping[str, str]) -> Iterator[tuple[str, Condition]]:
+    """Yield this host's name with each reason why its containers cannot resolve names.
+
+    A command must look for these, because the daemon's user may not read the firewall's rules.
+
+    Args:
+        addresses: those of a cluster's agents, by name. A host of another cluster gets no advice.
+    """
+    try:
+        config = load(layout.config, {}, {})
+    except ConfigError:
+        return
+    if config.id not in addresses or not (server := name_servers.own(config, addresses[config.id])):
+        return
+    # Any other engine has its settings in an unknown place.
+    usual = {DOCKER_SOCKET, runners.PODMAN_SOCKET}
+    urls = [url for url in config.containers.engines if Path(url.removeprefix(_UNIX)).resolve() in usual]
+    for condition in name_servers.advice(name_servers.engines_at(urls), server):
+        yield config.id, condition

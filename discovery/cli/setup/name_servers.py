@@ -1,0 +1,196 @@
+"""The name servers of a host's containers: choose them, print the engines' settings, and check what is in effect."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import socket
+import time
+import tomllib
+import zlib
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+import dnslib
+
+from discovery import __version__
+from discovery.cli.setup import firewall
+from discovery.cli.setup.firewall import Traffic
+from discovery.conditions import Condition
+from discovery.config.addresses import WILDCARDS, is_loopback, listen_address
+from discovery.config.schema import Config
+from discovery.config.upstreams import DNS_PORT
+
+DOCKER_FILE: Final = Path("/etc/docker/daemon.json")
+DOCKER_PID_FILE: Final = Path("/run/docker.pid")
+PODMAN_FILE: Final = Path("/etc/containers/containers.conf.d/discovery.conf")
+PROBE_TIMEOUT_S: Final = 1.0
+SEARCH_S: Final = 3.0  # a node's DNS workers need a moment to learn of a host that has just joined
+SEARCH_INTERVAL_S: Final = 0.25
+_RESPONSE_BYTES_MAX: Final = 512
+# The queries of a restart wait for the next daemon. By default, musl gives up after 5 s.
+_OPTIONS_FOR_ONE_SERVER: Final = ("timeout:15", "attempts:4")
+_DOCKER_SETTING: Final = """\
+To make containers resolve names through this host, add these keys to {file}. Then run
+`systemctl restart docker`, which stops the running containers:
+  {keys}"""
+_PODMAN_SETTING: Final = """\
+To make new containers resolve names through this host, put this in {file}:
+  [containers]
+  {keys}"""
+
+
+@dataclass(frozen=True)
+class Docker:
+    """How Docker's containers get their name servers."""
+
+    name = "Docker"
+    traffic = (
+        Traffic(DNS_PORT, "172.17.0.0/16", interface="docker0"),
+        Traffic(DNS_PORT, "172.18.0.0/16", interface="br-+"),
+    )
+
+    def setting(self, servers: Sequence[str], zone: str) -> str:
+        """Return the instructions for these name servers."""
+        keys = {"dns": servers, "dns-search": _search_list(zone)}
+        if len(servers) == 1:
+            keys["dns-opts"] = _OPTIONS_FOR_ONE_SERVER
+        return _DOCKER_SETTING.format(file=DOCKER_FILE, keys=json.dumps(keys))
+
+    def flaw(self, server: str) -> str:
+        """Return what is wrong with the setting, or an empty string. Raises OSError or ValueError."""
+        pid = _read(DOCKER_PID_FILE).strip()
+        arguments = _read(Path("/proc", pid, "cmdline")).split("\0") if pid else []
+        if any(argument.startswith(("--dns", "--config-file")) for argument in arguments):
+            return ""  # the operator keeps the setting elsewhere
+        keys = json.loads(_read(DOCKER_FILE).strip() or "{}")
+        return "" if server in _list_at(keys, "dns") else f"{DOCKER_FILE} does not have {server} in dns"
+
+
+@dataclass(frozen=True)
+class Podman:
+    """How Podman's containers get their name servers."""
+
+    name = "Podman"
+    own_domain = "dns.podman"  # of the containers on a network; `dns_searches` would replace it
+    traffic = (
+        Traffic(DNS_PORT, "10.88.0.0/15", interface="podman+"),
+        # Unlike Docker's, Podman's own rules do not take its containers past ufw to a second name server.
+        Traffic(DNS_PORT, "10.88.0.0/15", interface="podman+", is_routed=True),
+    )
+
+    def setting(self, servers: Sequence[str], zone: str) -> str:
+        """Return the instructions for these name servers."""
+        keys = {"dns_servers": servers, "dns_searches": [self.own_domain, *_search_list(zone)]}
+        if len(servers) == 1:
+            keys["dns_options"] = _OPTIONS_FOR_ONE_SERVER
+        lines = [f"{key} = {json.dumps(value)}" for key, value in keys.items()]
+        return _PODMAN_SETTING.format(file=PODMAN_FILE, keys="\n  ".join(lines))
+
+    def flaw(self, server: str) -> str:
+        """Return what is wrong with the setting, or an empty string. Raises OSError or ValueError."""
+        directory = PODMAN_FILE.parent
+        servers: list[Any] = []
+        searches: list[Any] = []
+        for file in (directory.with_suffix(""), *sorted(directory.glob("*.conf"))):  # the last value counts
+            keys = tomllib.loads(_read(file)).get("containers")
+            servers = _list_at(keys, "dns_servers") or servers
+            searches = _list_at(keys, "dns_searches") or searches
+        if server not in servers:
+            return f"{PODMAN_FILE} does not have {server} in dns_servers"
+        if searches and searches[0] != self.own_domain:
+            return f"dns_searches does not start with {self.own_domain}, so services hide a network's own names"
+        return ""
+
+
+Engine = Docker | Podman
+
+
+def _search_list(zone: str) -> list[str]:
+    return [f"default.svc.{zone}", f"svc.{zone}"]
+
+
+def _read(file: Path) -> str:
+    try:
+        return file.read_text("utf-8")
+    except FileNotFoundError:
+        return ""
+
+
+def _list_at(table: object, key: str) -> list[Any]:
+    value = table.get(key) if isinstance(table, dict) else None
+    return value if isinstance(value, list) else []
+
+
+def engines_at(urls: Sequence[str]) -> list[Engine]:
+    """Return the kinds of engines, going by their URLs."""
+    return list(dict.fromkeys(Podman() if "podman" in url else Docker() for url in urls))
+
+
+def own(config: Config, address: str) -> str:
+    """Return the address at which containers reach the daemon's DNS, or an empty string. They use only port 53."""
+    listeners = filter(None, (listen_address(text) for text in config.dns.listen if not is_loopback(text)))
+    return next((address if ip in WILDCARDS else ip for ip, port in listeners if port == DNS_PORT), "")
+
+
+def find_second(host: str, nodes: Mapping[str, str]) -> str:
+    """Return the address of a node that can stand in for a host's name server, or an empty string.
+
+    Args:
+        host: the host's name. Hosts prefer different nodes, because musl sends every query to both servers.
+        nodes: the addresses or host names of the other nodes, by their IDs.
+    """
+    names = sorted(nodes, key=lambda name: zlib.crc32(f"{host} {name}".encode()))
+    deadline = time.monotonic() + SEARCH_S
+    while names and time.monotonic() < deadline:
+        for name in list(names):
+            try:
+                address = str(socket.getaddrinfo(nodes[name], DNS_PORT)[0][4][0])  # an engine accepts no host name
+                if _answers_alike(name, (address, DNS_PORT)):
+                    return address
+            except ConnectionRefusedError:
+                names.remove(name)
+            except OSError:
+                continue  # a packet may have been lost
+        time.sleep(SEARCH_INTERVAL_S)
+    return ""
+
+
+def _answers_alike(node: str, server: tuple[str, int]) -> bool:
+    """Return whether a server is this node, runs this version, and forwards for this host. Raises OSError.
+
+    musl takes the first response of any name server, so one that knows fewer names is worse than none.
+    """
+    return (
+        _ask(server, "id.server", "TXT", "CH") == [node]
+        and _ask(server, "version.server", "TXT", "CH") == [f"discovery {__version__}"]
+        and _ask(server, "localhost", "A", "IN") == ["127.0.0.1"]  # the forwarder answers this without an upstream
+    )
+
+
+def _ask(server: tuple[str, int], name: str, rtype: str, rclass: str) -> list[str]:
+    family = socket.AF_INET6 if ":" in server[0] else socket.AF_INET
+    with socket.socket(family, socket.SOCK_DGRAM) as sock:
+        sock.settimeout(PROBE_TIMEOUT_S)
+        sock.connect(server)
+        sock.send(dnslib.DNSRecord.question(name, rtype, rclass).pack())
+        response = sock.recv(_RESPONSE_BYTES_MAX)
+    try:
+        return [str(record.rdata).strip('"') for record in dnslib.DNSRecord.parse(response).rr]
+    except dnslib.DNSError:
+        return []
+
+
+def advice(engines: Sequence[Engine], server: str) -> Iterator[Condition]:
+    """Yield what keeps this host's containers from resolving names through ``server``, as far as this user can see."""
+    for engine in engines:
+        with contextlib.suppress(OSError, ValueError):  # the engine itself reports an invalid file
+            if flaw := engine.flaw(server):
+                what = f"lacks the name server setting for {engine.name}'s containers: {flaw}"
+                remedy = "apply the setting that `init` or `join` has printed; see docs/guides/containers.md"
+                yield Condition("container_dns", what, remedy, "advice")
+        if commands := firewall.missing_commands(engine.traffic):
+            what = f"has no ufw rule for the DNS queries of {engine.name}'s containers"
+            yield Condition("container_dns", what, f"run `{'; '.join(commands)}`", "advice")

@@ -1,0 +1,254 @@
+"""Names resolve in every container: with musl and glibc, on each engine and kind of network, and during restarts.
+
+The whole setup is `init`, the `join` commands that it prints, and what those commands print. Every host runs ufw.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import subprocess
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from harness.cluster.container_site import TIMEOUT_S, Site
+from harness.cluster.debian_hosts import (
+    DOCKER_28,
+    ENGINES,
+    NETWORK_TOOLS,
+    OUTSIDE_ADDRESS,
+    OUTSIDE_NAME,
+    PODMAN,
+    Host,
+    code_blocks,
+    debian_hosts,
+    set_up_cluster,
+)
+from harness.cluster.hosts import NETWORK, run
+from harness.cluster.setup_hosts import join_commands
+from harness.containers.workloads import GLIBC, MUSL, NO_ADDRESS, call, import_images, start, steady_calls
+from harness.waiting import eventually
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
+
+ENGINE_OF = {"n1": DOCKER_28, "n2": PODMAN, "n3": ENGINES}
+NETWORKS = {"default": "", "project": "--network project", "host": "--network host"}
+CALLERS = {f"{image}-{name}": (image, option) for image in (MUSL, GLIBC) for name, option in NETWORKS.items()}
+PORT = 8080
+CALLS = 5
+RESTARTS = 10
+
+
+class Cluster(NamedTuple):
+    """The hosts by name, and what `discovery status` said on each before its printed settings were applied."""
+
+    hosts: dict[str, Host]
+    first_status: dict[str, str]
+
+
+def follow_instructions(host: Host, printed: str) -> None:
+    for command in re.findall(r"(?m)^  (ufw .*)$", printed):
+        host.output(command)
+    Site(host.engine, [host]).apply_engine_setting(host, printed)
+
+
+def start_callers(host: Host) -> None:
+    host.output(f"{host.engine} network create project")
+    for name, (image, network) in CALLERS.items():
+        host.output(f"{host.engine} run --detach --name {name} {network} {image} sleep inf")
+
+
+def start_service(host: Host, service: str, hosts: Sequence[Host], port: int = PORT) -> None:
+    """Start a container that all hosts reach without an overlay, and wait until they resolve it."""
+    start(host, f"{service}-0", f"--network host --env PORTS={port} --label discovery.port={port}", service=service)
+    Site(host.engine, hosts).wait_for(service, [host.address])
+
+
+def wait_until_healthy(host: Host) -> None:
+    eventually(lambda: host.output("discovery status"), TIMEOUT_S, "a healthy cluster")
+
+
+def check_restarts(host: Host, other: Host, service: str) -> None:
+    """Restart a host's daemon without a pause, while its containers and one of another host call its service."""
+    with contextlib.ExitStack() as stack:
+        results = {other.name: stack.enter_context(steady_calls(other, service, port=PORT))}
+        for name, (image, network) in CALLERS.items():
+            results[name] = stack.enter_context(steady_calls(host, service, network, port=PORT, image=image))
+        for _ in range(RESTARTS):
+            host.output("systemctl restart discovery")
+        wait_until_healthy(host)
+    print(f"\ncalls during {RESTARTS} restarts of {host.name}: {results}")
+    for caller, answers in results.items():
+        assert set(answers) == {f"{service}-0"}, caller
+
+
+@pytest.fixture(scope="class")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    layers = {name: [engine, NETWORK_TOOLS] for name, engine in ENGINE_OF.items()}
+    with debian_hosts(tmp_path_factory.mktemp("names"), list(layers), layers) as hosts:
+        for host in hosts:
+            host.install()
+            import_images(host)
+            host.output(f"ufw allow from {NETWORK}.0/24; ufw allow {PORT}:{PORT + 1}/tcp; ufw --force enable")
+            host.output(f"ufw route allow proto tcp to any port 80,{PORT}:{PORT + 1}")  # for the calls, not for DNS
+        hosts[2].output("systemctl disable --now podman.socket; rm -f /run/podman/podman.sock")  # it has both engines
+        printed = set_up_cluster(hosts, options="--containers")
+        first_status = {host.name: host.shell("discovery status").stdout for host in hosts}
+        for host in hosts:
+            follow_instructions(host, printed[host.name])
+            start_callers(host)
+            start_service(host, f"web-{host.name}", hosts)
+        start_service(hosts[0], "door", hosts, PORT + 1)
+        hosts[0].output(f"discovery register cart -n shop --id cart-0 --address {hosts[0].address} --ttl none")
+        hosts[0].output("discovery register example -n com --id www --address 10.9.9.9 --ttl none")
+        yield Cluster({host.name: host for host in hosts}, first_status)
+
+
+class TestThreeEngines:
+    @pytest.fixture(params=ENGINE_OF)
+    def host(self, request: pytest.FixtureRequest, cluster: Cluster) -> Host:
+        wait_until_healthy(cluster.hosts["n1"])
+        return cluster.hosts[request.param]
+
+    def test_status_advises_until_the_printed_settings_are_applied(self, cluster: Cluster, host: Host) -> None:
+        assert "ufw allow in on" in cluster.first_status[host.name]
+        assert "lacks the name server setting" in cluster.first_status[host.name]
+        status = host.output("discovery status")
+        assert "ufw" not in status
+        assert "lacks the name server setting" not in status
+
+    def test_every_form_of_a_name_reaches_its_container(self, host: Host) -> None:
+        for caller in CALLERS:
+            for name in ("web-n1", "web-n1.default", "web-n1.default.svc.cluster.local", "cart.shop"):
+                assert call(host, caller, name, port=PORT, count=CALLS) == {"web-n1-0": CALLS}, (caller, name)
+            assert call(host, caller, "missing.shop") == {NO_ADDRESS: 1}, caller
+
+    def test_outside_name_wins_over_a_service(self, host: Host) -> None:
+        for caller in CALLERS:
+            assert call(host, caller, f"{OUTSIDE_NAME}.svc.cluster.local", protocol="lookup") == {"10.9.9.9": 1}
+            assert call(host, caller, OUTSIDE_NAME, protocol="lookup", count=CALLS) == {OUTSIDE_ADDRESS: CALLS}, caller
+
+    def test_own_name_of_a_project_wins_over_a_service(self, host: Host) -> None:
+        start(host, "door", f"--network project --env PORTS={PORT + 1}")
+        for image in MUSL, GLIBC:
+            assert call(host, f"{image}-project", "door", port=PORT + 1, count=CALLS) == {"door": CALLS}
+            assert call(host, f"{image}-project", "door.default", port=PORT + 1) == {"door-0": 1}
+            assert call(host, f"{image}-default", "door", port=PORT + 1) == {"door-0": 1}
+
+    def test_compose_project_reaches_its_own_service_and_those_of_the_cluster(self, cluster: Cluster) -> None:
+        host = cluster.hosts["n1"]
+        services = {"door": {"image": GLIBC, "environment": ["IDENTITY=own"]}, "app": {"image": MUSL}}
+        host.write("/root/site/compose.yaml", json.dumps({"services": services}))
+        host.output("cd site; docker compose up --detach")
+        assert call(host, "site-app-1", "door") == {"own": 1}
+        assert call(host, "site-app-1", "web-n2", port=PORT) == {"web-n2-0": 1}
+
+    def test_restarts_of_the_daemon_fail_no_call(self, cluster: Cluster, host: Host) -> None:
+        other = next(each for each in cluster.hosts.values() if each is not host)
+        check_restarts(host, other, f"web-{host.name}")
+
+    @pytest.mark.parametrize("name", ["n2", "n3"])
+    def test_second_name_server_answers_while_the_daemon_is_stopped(self, cluster: Cluster, name: str) -> None:
+        host = cluster.hosts[name]
+        wait_until_healthy(cluster.hosts["n1"])
+        host.output("systemctl stop discovery")
+        try:
+            assert host.output(f"ss -Hlntu src {host.address}:53") == ""
+            for caller in CALLERS:
+                assert call(host, caller, "web-n1", port=PORT) == {"web-n1-0": 1}, caller
+                assert call(host, caller, "cart.shop", port=PORT) == {"web-n1-0": 1}, caller
+                assert call(host, caller, OUTSIDE_NAME, protocol="lookup") == {OUTSIDE_ADDRESS: 1}, caller
+        finally:
+            host.output("systemctl start discovery")
+
+    def test_restart_with_an_invalid_configuration_closes_the_port(self, cluster: Cluster) -> None:
+        host = cluster.hosts["n3"]
+        host.output("echo 'bogus = = 1' >>/etc/discovery/discovery.toml")
+        try:
+            assert host.shell("systemctl restart discovery").returncode != 0
+            assert host.output(f"ss -Hlntu src {host.address}:53") == ""
+        finally:
+            host.output("sed -i /^bogus/d /etc/discovery/discovery.toml; systemctl restart discovery")
+
+    @pytest.mark.parametrize("name", ["n1", "n2"])
+    def test_first_lookup_after_a_boot_succeeds(self, cluster: Cluster, name: str) -> None:
+        host = cluster.hosts[name]
+        wait_until_healthy(host)
+        engine = host.engine
+        unit = "docker.service" if engine == "docker" else "podman-restart.service"
+        host.output(f"systemctl enable {unit}; {engine} kill {' '.join(CALLERS)}")
+        script = "identity lookup cart.shop 0 1 0; exec start"
+        host.output(f"{engine} run --detach --name early --restart always {MUSL} sh -c '{script}'")
+        eventually(lambda: host.output(f"{engine} logs early"), TIMEOUT_S, "the lookup before the boot")
+
+        host.reboot()
+
+        eventually(lambda: host.output(f"{engine} logs early").count("\n") == 2, TIMEOUT_S, "the lookup after the boot")
+        assert set(host.output(f"{engine} logs early").splitlines()) == {cluster.hosts["n1"].address}
+        assert unit in host.show("Before").split()
+
+
+def test_lone_node_and_edge_on_public_addresses(tmp_path: Path) -> None:
+    layers = {"n1": [PODMAN], "worker": [DOCKER_28]}
+    with debian_hosts(tmp_path, list(layers), layers) as hosts:
+        node, edge = hosts
+        for host in hosts:
+            host.address = f"198.51.100.{host.number + 1}"
+            host.output(f"ip address add {host.address}/24 dev eth0")
+            host.install()
+            import_images(host)
+        with node.network.inside():
+            run("ip", "address", "add", "198.51.100.254/24", "dev", "br0")
+        two_workers = "[Service]\nEnvironment=DISCOVERY_DNS_WORKERS=2\n"  # only one of them gets the waiting queries
+        node.write("/etc/systemd/system/discovery.service.d/workers.conf", two_workers)
+        printed = node.output(f"discovery init --systemd --containers --address {node.address}")
+        follow_instructions(node, printed)
+        follow_instructions(edge, edge.output(join_commands(printed)[1]))
+        for host in hosts:
+            start_callers(host)
+            start_service(host, f"web-{host.name}", hosts)
+
+        def check_names(host: Host) -> None:
+            for caller in CALLERS:
+                assert call(host, caller, "web-n1.default", port=PORT) == {"web-n1-0": 1}, caller
+                assert call(host, caller, OUTSIDE_NAME, protocol="lookup") == {OUTSIDE_ADDRESS: 1}, caller
+
+        check_names(node)
+        check_names(edge)
+        with node.network.inside():
+            stranger = subprocess.check_output(["dig", f"@{node.address}", OUTSIDE_NAME], text=True)
+        assert "status: REFUSED" in stranger
+
+        check_restarts(node, edge, "web-n1")
+        check_restarts(edge, node, "web-worker")
+        edge.output("systemctl stop discovery")
+        check_names(edge)
+
+
+def test_routed_subnets_of_docker_28_as_the_manual_says(tmp_path: Path) -> None:
+    [create] = code_blocks("deploy/hosts.md", "Routed container subnets")
+    with debian_hosts(tmp_path, ["n1", "n2"], [DOCKER_28]) as (server, client):
+        import_images(server)
+        import_images(client)
+        client.output(f"ip route add 10.77.0.0/16 via {server.address}")
+        server.output(f"{create}\ndocker network create --subnet 10.77.9.0/24 plain")
+        start(server, "open", "--network routed --ip 10.77.1.2")
+        start(server, "plain", "--network plain --ip 10.77.9.2 --publish 8080:80 --env PORTS='80 81' --restart always")
+        assert call(client, None, "10.77.1.2") == {"open": 1}
+        assert call(client, None, "10.77.9.2") == {"error: timed out": 1}
+
+        server.output("iptables -I DOCKER-USER -d 10.77.9.0/24 -j ACCEPT")
+        assert call(client, None, "10.77.9.2") == {"error: timed out": 1}
+        server.output("iptables -D DOCKER-USER 1")
+
+        server.write("/etc/docker/daemon.json", '{"allow-direct-routing": true}')
+        server.output("systemctl restart docker")
+        eventually(lambda: call(client, None, "10.77.9.2") == {"plain": 1}, TIMEOUT_S, "the published port")
+        assert call(client, None, "10.77.9.2", port=81) == {"error: timed out": 1}
+
+        server.output("iptables -I DOCKER-USER -d 10.77.9.0/24 -j ACCEPT")
+        assert call(client, None, "10.77.9.2", port=81) == {"plain": 1}
