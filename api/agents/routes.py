@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import Final
 
 from discovery import limits
-from discovery.api.agents import check_results, corrections, membership, settings, vouchers
+from discovery.api.agents import check_results, corrections, membership, overlay, settings, vouchers
 from discovery.api.request.router import Endpoint, Route
 from discovery.registry import topics
 from discovery.reserved_keys.agents import ClusterSettings, Registration
+from discovery.reserved_keys.overlay_blocks import OverlayHosts
 
 ROUTES: Final = (
     Route.of(
@@ -77,6 +78,31 @@ ROUTES: Final = (
         "agent_vouchers",
         "/api/v1/agents/{name}/vouchers",
         POST=Endpoint(vouchers.issue, "write", responses={200: vouchers.Issued}, permission="register", scope="each"),
+    ),
+    Route.of(
+        "agent_overlay",
+        "/api/v1/agents/{name}/overlay",
+        PUT=Endpoint(
+            overlay.claim,
+            "write",
+            body=overlay.BODY,
+            responses={200: OverlayHosts},
+            permission="register",
+            scope="each",
+        ),
+        DELETE=Endpoint(overlay.release, "write", responses={204: None}, permission="register", scope="each"),
+    ),
+    Route.of(
+        "overlay",
+        "/api/v1/overlay",
+        GET=Endpoint(
+            overlay.list_hosts,
+            "read",
+            topic=lambda call: topics.ANYTHING,
+            responses={200: OverlayHosts},
+            permission="read",
+            scope="all",
+        ),
     ),
     Route.of(
         "settings",

@@ -214,6 +214,10 @@ OPTIONS: Final[tuple[Option, ...]] = (
            "Register each exposed port at the container's address, as Registrator does with -internal"),
     Option("containers.registrator_strict", "boolean", CONTAINERS, "",
            "Register as Registrator does, and refuse a service whose SERVICE_CHECK_* check cannot be run"),
+    Option("containers.overlay", "text", CONTAINERS, "CIDR",
+           "Range of the containers' cluster addresses; `discovery overlay add` sets it and starts the overlay"),
+    Option("containers.overlay_public", "boolean", CONTAINERS, "",
+           "Allow the overlay's unencrypted tunnel between public addresses"),
     Option("containers.listen", "text", CONTAINERS, "IP:PORT",
            "Address of the container tracker's /metrics, /healthz and /events"),
     Option("checks.allow", "list", INTEGRATIONS, "CIDR",
@@ -333,6 +337,8 @@ class Containers(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     registrator: bool = False
     registrator_internal: bool = False
     registrator_strict: bool = False
+    overlay: str = ""
+    overlay_public: bool = False
 
 
 class Checks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -306,6 +306,9 @@ class Launcher:
             log_level=self.config.log.level,
             ca_file=self._own_ca_file(),
             report_socket=str(self.directory / TRACKER_SOCKET),
+            overlay=containers.overlay,
+            agent=self.config.id,
+            data_dir=self.config.data_dir,
         )
 
     def _own_ca_file(self) -> str:

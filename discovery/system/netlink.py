@@ -80,17 +80,22 @@ def subscribe() -> socket.socket:
     return sock
 
 
-def _dump(request: int, size: int) -> Iterator[bytes]:
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as sock:
+def _dump(kind: int, size: int) -> Iterator[bytes]:
+    return request(socket.NETLINK_ROUTE, kind, bytes(size))
+
+
+def request(protocol: int, kind: int, body: bytes, flags: int = _NLM_F_REQUEST_DUMP) -> Iterator[bytes]:
+    """Send a message, and yield the datagrams of the response. Raises OSError."""
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, protocol) as sock:
         sock.settimeout(1)
-        sock.send(_HEADER.pack(_HEADER.size + size, request, _NLM_F_REQUEST_DUMP, 1, 0) + bytes(size))
+        sock.send(_HEADER.pack(_HEADER.size + len(body), kind, flags, 1, 0) + body)
         while True:
             yield (data := sock.recv(_RECV_BYTES))
             if is_last_message(data):
                 return
 
 
-def _messages(data: bytes) -> Iterator[tuple[int, bytes]]:
+def messages(data: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield the type and payload of each netlink message."""
     while len(data) >= _HEADER.size:
         length, kind = _HEADER.unpack_from(data)[:2]
@@ -102,7 +107,7 @@ def _messages(data: bytes) -> Iterator[tuple[int, bytes]]:
 
 def is_last_message(data: bytes) -> bool:
     """Return whether ``data`` ends the netlink dump. Raises :class:`OSError` if the kernel returned an error."""
-    terminators = [(kind, payload) for kind, payload in _messages(data) if kind in (_NLMSG_ERROR, _NLMSG_DONE)]
+    terminators = [(kind, payload) for kind, payload in messages(data) if kind in (_NLMSG_ERROR, _NLMSG_DONE)]
     for kind, payload in terminators:
         code = -struct.unpack_from("=i", payload)[0] if kind == _NLMSG_ERROR else 0
         if code:
@@ -118,7 +123,7 @@ def parse_addresses(data: bytes, lasting: bool = False) -> Iterator[Address]:
 
 
 def _labeled_addresses(data: bytes, lasting: bool = False) -> Iterator[tuple[Address, str]]:
-    for kind, payload in _messages(data):
+    for kind, payload in messages(data):
         if kind != _RTM_NEWADDR or len(payload) < _ADDRESS.size:
             continue
         family, prefix, flags, scope, index = _ADDRESS.unpack_from(payload)
@@ -126,7 +131,7 @@ def _labeled_addresses(data: bytes, lasting: bool = False) -> Iterator[tuple[Add
             continue
         if lasting and family == socket.AF_INET6 and flags & _IFA_F_TEMPORARY_OR_DEPRECATED:
             continue
-        attributes = dict(_attributes(payload[_ADDRESS.size :]))
+        attributes = dict(attributes_of(payload[_ADDRESS.size :]))
         packed = attributes.get(_IFA_LOCAL) or attributes.get(_IFA_ADDRESS)
         if packed is not None:
             label = os.fsdecode(attributes.get(_IFA_LABEL, b"").rstrip(b"\0"))
@@ -135,11 +140,11 @@ def _labeled_addresses(data: bytes, lasting: bool = False) -> Iterator[tuple[Add
 
 def parse_links(data: bytes) -> Iterator[Link]:
     """Yield each interface."""
-    for kind, payload in _messages(data):
+    for kind, payload in messages(data):
         if kind != _RTM_NEWLINK or len(payload) < _LINK.size:
             continue
-        attributes = dict(_attributes(payload[_LINK.size :]))
-        driver = dict(_attributes(attributes.get(_IFLA_LINKINFO, b""))).get(_IFLA_INFO_KIND, b"")
+        attributes = dict(attributes_of(payload[_LINK.size :]))
+        driver = dict(attributes_of(attributes.get(_IFLA_LINKINFO, b""))).get(_IFLA_INFO_KIND, b"")
         master = attributes.get(_IFLA_MASTER, b"")
         yield Link(
             _LINK.unpack_from(payload)[2],
@@ -148,7 +153,8 @@ def parse_links(data: bytes) -> Iterator[Link]:
         )
 
 
-def _attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
+def attributes_of(data: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yield the type and value of each attribute."""
     while len(data) >= _ATTRIBUTE.size:
         length, kind = _ATTRIBUTE.unpack_from(data)
         if not _ATTRIBUTE.size <= length <= len(data):

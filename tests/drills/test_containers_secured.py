@@ -9,87 +9,19 @@ import signal
 import threading
 import tomllib
 from collections.abc import Iterator
-from dataclasses import dataclass
-from pathlib import Path
 
 import pytest
 
-from harness.cluster.dns_query import query_dns
+from harness.cluster.engine_hosts import TIMEOUT_S, Host, docker_on, hosts_with_engines
 from harness.cluster.requirements import require_client
-from harness.cluster.setup_hosts import Machine, join_commands, machines
-from harness.containers.engine_base import IMAGE, Container, Engine
-from harness.containers.engines import docker, podman
+from harness.cluster.setup_hosts import join_commands
+from harness.containers.engine_base import IMAGE, Container
+from harness.containers.engines import podman
 from harness.dev.tree import ROOT
 from harness.guides import Reader, steps
 from harness.waiting import eventually
 
 pytestmark = pytest.mark.system
-TIMEOUT_S = 60.0
-SOCKETS = {"docker": "/run/docker.sock", "podman": "/run/podman/podman.sock"}
-
-
-@dataclass
-class Host:
-    machine: Machine
-    engine: Engine
-    output: str = ""
-
-    def run(self, command):
-        return self.machine.output(command)
-
-    def set_up(self, command):
-        self.output = self.run(command)
-        return self.output
-
-    def start_container(self, service, **labels) -> Container:
-        labels = {f"discovery.{name}": value for name, value in {"service": service, **labels}.items()}
-        return self.engine.run(service, labels=labels)
-
-    def resolve(self, name):
-        return query_dns((self.machine.address, 53), f"{name}.svc.cluster.local", timeout_s=1).addresses
-
-    def main_process(self):
-        lock = self.machine.folder / "lib/discovery/lock"
-        return int(eventually(lambda: lock.read_text().split())[1])
-
-    def supervisor(self):
-        return int(self.run(f"ps -o ppid= {self.main_process()}"))
-
-    def stop_and_start(self):
-        """Stop the daemon, and start it with the command that the setup has printed."""
-        pid = self.supervisor()
-        self.run(f"kill {pid}; while [ -e /proc/{pid}/exe ]; do sleep 0.05; done")
-        self.run(re.search(r"(?m)^start +(.+)$", self.output)[1])
-
-    def restart(self):
-        self.stop_and_start()
-        eventually(self.has_no_condition, TIMEOUT_S, f"the tracker of {self.machine.name}")
-
-    def has_no_condition(self):
-        status = json.loads(self.machine.shell("discovery status --json").stdout or "{}")
-        return status.get("node") == self.machine.name and not status["conditions"]
-
-    def findings(self):
-        return json.loads(self.machine.shell("discovery status --json").stdout)["findings"]
-
-
-@contextlib.contextmanager
-def hosts_with_engines(folder: Path, engines: dict) -> Iterator[list[Host]]:
-    """Run machines whose engines have their sockets in the usual places."""
-    with machines(folder, list(engines)) as found, contextlib.ExitStack() as stack:
-        hosts = []
-        for machine, start in zip(found, engines.values(), strict=True):
-            engine = stack.enter_context(start(machine.network.names[machine.number]))
-            machine.output(
-                f"mount -t tmpfs tmpfs /run; mkdir /run/podman; ln -s {engine.socket} {SOCKETS[engine.kind]}"
-            )
-            hosts.append(Host(machine, engine))
-        with found[0].network.inside():
-            yield hosts
-
-
-def docker_on(subnet):
-    return lambda network: docker(network, ["--live-restore"], f"172.30.{subnet}.1/24")
 
 
 @pytest.fixture(scope="module")

@@ -206,8 +206,9 @@ def join(
         raise click.UsageError("--namespace limits the containers of an edge, so it needs --edge and --containers")
     allowed = _container_namespaces(namespaces) if containers else []
     systemd, ttl_s = join_tokens.uses_systemd(client), join_tokens.DEFAULT_TTL_S if ttl is None else ttl
+    overlay = join_tokens.overlay_flags(client) if containers else []
     token = join_tokens.create(client, "edge" if edge else "node", ttl_s, containers=allowed)
-    command, expires = join_tokens.command(token, systemd), output.timestamp(token.expires)
+    command, expires = join_tokens.command(token, systemd, overlay), output.timestamp(token.expires)
     if as_json:
         text = join_token.encode(token)
         output.print_json(

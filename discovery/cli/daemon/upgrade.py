@@ -23,7 +23,7 @@ import click
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
 from discovery.cli.daemon import health_target
-from discovery.cli.setup import runners
+from discovery.cli.setup import overlay_runner, runners
 from discovery.cli.setup.errors import SetupError
 from discovery.client.http import API, Client, Response, Unreachable
 from discovery.errors import ConfigError, NotFound, RegistryError, Unavailable
@@ -97,6 +97,10 @@ def _upgrade(directory: Path, deadline: float, report: Callable[[str], None]) ->
     except (SetupError, ConfigError, OSError) as error:
         hint = error.hint if isinstance(error, SetupError) else "fix the cause, then run this command again"
         output.warn(f"the daemon cannot update the clients' CA file: {error}; {hint}")
+    try:
+        overlay_runner.upgrade(directory)
+    except OSError as error:
+        output.warn(f"the overlay process keeps its version: {error}; run `discovery overlay add` as root")
     return before, after
 
 

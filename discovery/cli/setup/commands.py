@@ -24,6 +24,7 @@ from discovery.cli.setup.layout import Layout, default_layout
 from discovery.client import profile
 from discovery.client.http import API, Client, Unreachable
 from discovery.errors import RegistryError
+from discovery.reserved_keys import overlay_blocks
 from discovery.reserved_keys.agents import LOCALITY_RULE, is_locality
 from discovery.syntax import inputs
 from discovery.system import own_address, user_files
@@ -31,6 +32,7 @@ from discovery.system import own_address, user_files
 if TYPE_CHECKING:
     from discovery.cli.setup.containers import FoundEngine
     from discovery.cli.setup.local import LocalDaemon
+    from discovery.cli.setup.overlay import OverlayOptions
     from discovery.cli.setup.steps import Options
 
 TOKEN_VARIABLE: Final = "DISCOVERY_JOIN_TOKEN"  # noqa: S105
@@ -123,16 +125,26 @@ def _peer(text: str) -> tuple[str, str]:
     return inputs.name(id), _address(address)
 
 
+def overlay_range(text: str) -> str:
+    """Parse the range of the overlay, which may be empty. Raises ValueError."""
+    if text and not overlay_blocks.is_range(text.strip()):
+        raise ValueError(overlay_blocks.RANGE_RULE)
+    return text.strip()
+
+
 _NAME: Final = Parsed(inputs.name)
 _PORT: Final = Parsed(inputs.port)
-_config_dir_option: Final = click.option(
+config_dir_option: Final = click.option(
     "--config-dir", type=Parsed(_directory), metavar="DIR",
     help="Directory of the configuration  [default: /etc/discovery for root, else ~/.config/discovery]",
 )  # fmt: skip
-_wait_option: Final = click.option(
+wait_option: Final = click.option(
     "--wait", "timeout_s", type=options.Duration(), default=120.0, show_default=True, metavar="TIME",
     help="Time to wait for the daemon at each step",
 )  # fmt: skip
+overlay_public_option: Final = click.option(
+    "--overlay-public", is_flag=True, help="Allow the overlay's unencrypted tunnel between public addresses"
+)
 _host_options: Final = options.combined(
     click.option("--systemd", is_flag=True, help="Install and start discovery.service; needs root"),
     click.option(
@@ -140,6 +152,12 @@ _host_options: Final = options.combined(
         help="Register this host's containers and serve them DNS. Without URL, finds Docker or Podman "
              "(repeatable). Access to an engine's socket equals root access",
     ),
+    click.option(
+        "--overlay", is_flag=False, flag_value="", default=None, metavar="[CIDR]",
+        help="Give registered containers addresses that other hosts reach; needs --containers and root. CIDR "
+             f"defaults to the cluster's range, or {overlay_blocks.DEFAULT_RANGE}",
+    ),
+    overlay_public_option,
     click.option("--id", type=_NAME, metavar="ID", help="Unique name of this host  [default: the host name]"),
     click.option(
         "--address", type=Parsed(_own_address), metavar="IP",
@@ -154,12 +172,12 @@ _host_options: Final = options.combined(
     click.option("--http-port", type=_PORT, metavar="PORT", help="Port of the API  [default: 8500]"),
     click.option("--dns-port", type=_PORT, metavar="PORT", help="Port for DNS  [default: 8600]"),
     click.option("--raft-port", type=_PORT, metavar="PORT", help="Port for Raft on a node  [default: 8300]"),
-    _config_dir_option,
+    config_dir_option,
     click.option(
         "--data-dir", type=Parsed(_directory), metavar="DIR",
         help="Data directory  [default: /var/lib/discovery for root, else ~/.local/state/discovery]",
     ),
-    _wait_option,
+    wait_option,
     options.json_flag,
 )  # fmt: skip
 """The options that ``init`` and ``join`` share."""
@@ -190,21 +208,22 @@ def init(as_json: bool, **flags: Any) -> None:
     from discovery.cli.setup import steps  # imported late to keep --help and completion quick
 
     settings = _settings(**flags)
-    with _running(settings.layout) as progress:
+    with running(settings.layout) as progress:
         daemon = steps.init(settings, progress)
         profile_file = daemon.write_profile()
         summary = _summary(daemon, profile_file) + _about_containers(daemon, settings)
     click.echo(summary + (RESTORED if settings.restore else ""), err=as_json)
-    label, namespaces = "restore" if settings.restore else "", ["*"] if settings.engines else []
-    with _running(settings.layout), daemon.client() as client:
+    label, namespaces = "restore" if settings.restore else "", ["*"] if settings.engines or settings.overlay else []
+    with running(settings.layout), daemon.client() as client:
         if settings.restore:
             output.warn_of_restored_tokens(_restored_tokens(client, daemon.config.id))
         systemd = settings.systemd or join_tokens.uses_systemd(client)
+        overlay = join_tokens.overlay_flags(client) if namespaces else []
         node = join_tokens.create(client, "node", join_tokens.DEFAULT_TTL_S, label, namespaces)
         edge = join_tokens.create(client, "edge", join_tokens.DEFAULT_TTL_S, label, namespaces)
     if as_json:
         invitations = {
-            token.role: {"token": join_token.encode(token), "command": join_tokens.command(token, systemd)}
+            token.role: {"token": join_token.encode(token), "command": join_tokens.command(token, systemd, overlay)}
             for token in (node, edge)
         }
         output.print_json(_document(daemon, profile_file) | {"token_file": str(daemon.token_file), "join": invitations})
@@ -213,8 +232,8 @@ def init(as_json: bool, **flags: Any) -> None:
         f"\nThe web UI is at {daemon.config.http.advertise}/ui\n"
         f"Let the browser trust {daemon.layout.client_ca}, and sign in with the token in {daemon.token_file}.\n\n"
         "To add a node (use three or five in all), run this on its host:\n"
-        f"  {join_tokens.command(node, systemd)}\n\nTo add a worker host as an edge, run this on it:\n"
-        f"  {join_tokens.command(edge, systemd)}\n\n"
+        f"  {join_tokens.command(node, systemd, overlay)}\n\nTo add a worker host as an edge, run this on it:\n"
+        f"  {join_tokens.command(edge, systemd, overlay)}\n\n"
         "Keep both secret. They expire in 24 hours; `discovery tokens join` prints new ones."
     )
 
@@ -240,8 +259,10 @@ def join(token: str | None, edge: bool, token_file: str | None, as_json: bool, *
     from discovery.cli.setup import steps  # imported late to keep --help and completion quick
 
     for value in flags["containers"]:  # in `--containers TOKEN`, the option has taken the token for its value
-        if token is None and (value == "-" or value.startswith("discovery-")):
+        if token is None and _is_token(value):
             token, flags["containers"] = value, ["" if each == value else each for each in flags["containers"]]
+    if token is None and _is_token(flags["overlay"] or ""):
+        token, flags["overlay"] = flags["overlay"], ""
     parsed = join_tokens.read(token, token_file, TOKEN_VARIABLE)
     if parsed.role == "edge" and not edge:
         hint = "add --edge, or run `discovery tokens join` on a node for a node's token"
@@ -255,7 +276,7 @@ def join(token: str | None, edge: bool, token_file: str | None, as_json: bool, *
         hint = join_tokens.CONTAINERS_HINT
         output.fail("this join token does not let an edge register containers", code=2, hint=hint)
     settings = _settings(**flags)
-    with _running(settings.layout) as progress:
+    with running(settings.layout) as progress:
         daemon = steps.join(settings, parsed, progress)
         profile_file = daemon.write_profile()
         summary = _summary(daemon, profile_file) + _about_containers(daemon, settings)
@@ -264,14 +285,18 @@ def join(token: str | None, edge: bool, token_file: str | None, as_json: bool, *
         output.print_json(_document(daemon, profile_file))
 
 
+def _is_token(value: str) -> bool:
+    return value == "-" or value.startswith("discovery-")
+
+
 @click.command("set-address", cls=Command, epilog=SET_ADDRESS_EPILOG)
 @click.argument("chosen", metavar="IP", type=Parsed(_own_address))
 @click.option(
     "--peer", "peers", type=Parsed(_peer), multiple=True, metavar="ID=IP",
     help="New address of another node, needed if half of the nodes or more have moved (repeatable)",
 )  # fmt: skip
-@_config_dir_option
-@_wait_option
+@config_dir_option
+@wait_option
 def set_address(
     chosen: own_address.Choice, peers: tuple[tuple[str, str], ...], config_dir: Path | None, timeout_s: float
 ) -> None:
@@ -283,8 +308,8 @@ def set_address(
     """
     from discovery.cli.setup import address, containers  # imported late to keep --help and completion quick
 
-    layout, ip = _settings(config_dir, data_dir=None, systemd=False, timeout_s=timeout_s).layout, chosen.ip
-    with _running(layout) as progress:
+    layout, ip = layout_of(config_dir, timeout_s), chosen.ip
+    with running(layout) as progress:
         daemon, old = address.move(layout, chosen, dict(peers), timeout_s, progress)
         left = address.left_behind(daemon, old, ip)
         summary = _summary(daemon, daemon.write_profile())
@@ -309,7 +334,7 @@ def set_address(
 
 @click.command("save", cls=Command)
 @click.argument("file", type=Parsed(_directory))
-@_config_dir_option
+@config_dir_option
 def save_ca(file: Path, config_dir: Path | None) -> None:
     """Save the CA and the cluster secret of this node's cluster.
 
@@ -318,10 +343,26 @@ def save_ca(file: Path, config_dir: Path | None) -> None:
     """
     from discovery.cli.setup import saved_ca, steps  # imported late to keep --help and completion quick
 
-    layout = _settings(config_dir, data_dir=None, systemd=False, timeout_s=1).layout
-    with _running(layout):
+    layout = layout_of(config_dir)
+    with running(layout):
         saved_ca.save(saved_ca.of_node(*steps.existing(layout)), file)
     click.echo(f"saved the CA to {file}; keep it secret, and save it again after each rotation")
+
+
+def layout_of(config_dir: Path | None, timeout_s: float = 1) -> Layout:
+    """Return the layout for a command that changes an existing host, after checking its ``--wait``."""
+    return _settings(config_dir, data_dir=None, systemd=False, timeout_s=timeout_s).layout
+
+
+def _overlay_options(cidr: str | None, allows_public: bool) -> OverlayOptions | None:
+    from discovery.cli.setup.overlay import OverlayOptions
+
+    if cidr is None and allows_public:
+        raise click.UsageError("--overlay-public needs --overlay")
+    try:
+        return None if cidr is None else OverlayOptions(overlay_range(cidr), allows_public)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--overlay") from None
 
 
 def _settings(config_dir: Path | None, containers: Sequence[str] = (), **flags: Any) -> Options:
@@ -329,6 +370,7 @@ def _settings(config_dir: Path | None, containers: Sequence[str] = (), **flags: 
 
     if flags["timeout_s"] <= 0 or flags.get("cert_lifetime_s") == 0:
         raise click.UsageError("--wait and --cert-lifetime must be longer than 0")
+    flags["overlay"] = _overlay_options(flags.get("overlay"), flags.pop("overlay_public", False))
     default = default_layout(os.geteuid() == 0, os.environ)
     layout = Layout(config_dir or default.config_dir, flags["data_dir"] or default.data_dir)
     return Options(layout, engines=_engines(containers, layout, flags["systemd"]) if containers else (), **flags)
@@ -340,7 +382,7 @@ def _engines(values: Sequence[str], layout: Layout, systemd: bool) -> Sequence[F
     from discovery.config.addresses import is_engine_url
     from discovery.config.spelling import engine_url
 
-    with _running(layout):
+    with running(layout):
         urls = [value and engine_url(value) for value in values]
         if not all(map(is_engine_url, filter(None, urls))):  # the value may be a token, so it is not quoted
             raise click.BadParameter("must be unix:///PATH or tcp://HOST:PORT", param_hint="--containers")
@@ -350,14 +392,15 @@ def _engines(values: Sequence[str], layout: Layout, systemd: bool) -> Sequence[F
 
 
 def _about_containers(daemon: LocalDaemon, settings: Options) -> str:
-    from discovery.cli.setup import containers
+    from discovery.cli.setup import containers, overlay
 
     text = containers.summary(daemon, settings.engines) if settings.engines else containers.hint(daemon.config)
-    return text and f"\n\n{text}"
+    paragraphs = [overlay.summary(daemon) if settings.overlay else "", text]
+    return "".join(f"\n\n{paragraph}" for paragraph in paragraphs if paragraph)
 
 
 @contextlib.contextmanager
-def _running(layout: Layout) -> Iterator[Progress]:
+def running(layout: Layout) -> Iterator[Progress]:
     """Show progress during the block, and report its errors."""
     try:
         with preflight.exclusive(layout), Progress("checking this host") as progress:

@@ -10,7 +10,7 @@ import time
 from collections.abc import Sequence
 from datetime import datetime
 from http import HTTPStatus
-from typing import Final
+from typing import Any, Final
 
 import click
 import msgspec
@@ -21,12 +21,13 @@ from discovery.access.join_token import JoinToken, Role
 from discovery.cli.common import output
 from discovery.client.http import API, Client
 from discovery.errors import InvalidInput
+from discovery.reserved_keys import overlay_blocks
 from discovery.system import user_files
 
 DEFAULT_TTL_S: Final = 24 * 3600.0
 CONTAINERS_HINT: Final = "run `discovery tokens join --edge --containers` on a node, and the printed command here"
 _COMMAND_WORDS: Final = re.compile(
-    r"^\W*(?:sudo\s+)?discovery\s+(?:join|login)\s|(?<!\S)--(?:edge|systemd|containers\S*)(?!\S)"
+    r"^\W*(?:sudo\s+)?discovery\s+(?:join|login)\s|(?<!\S)--(?:edge|systemd|containers\S*|overlay\S*)(?!\S)"
 )
 
 
@@ -73,10 +74,31 @@ def uses_systemd(node: Client) -> bool:
     return bool(output.require_success(node.get(f"{API}cluster")).json().get("systemd"))
 
 
-def command(token: JoinToken, systemd: bool = False) -> str:
-    """Return the command that joins a host with a token."""
+def overlay_range(node: Client) -> str:
+    """Return the range of the cluster's overlay, or an empty string if no host has it. Raises Unreachable, or exits."""
+    return str(_overlay(node).get("range", ""))
+
+
+def overlay_flags(node: Client) -> list[str]:
+    """Return the options that give a new host the overlay of the others. Raises Unreachable, or exits."""
+    overlay = _overlay(node)
+    if not overlay.get("hosts"):
+        return []
+    is_public = not any(overlay_blocks.is_private(host["address"]) for host in overlay["hosts"])
+    return [f"--overlay={overlay['range']}", *["--overlay-public"] * is_public]
+
+
+def _overlay(node: Client) -> dict[str, Any]:
+    response = node.get(f"{API}overlay")
+    if response.status == HTTPStatus.NOT_FOUND:  # a node of an earlier release
+        return {}
+    return dict(output.require_success(response).json())
+
+
+def command(token: JoinToken, systemd: bool = False, overlay: Sequence[str] = ()) -> str:
+    """Return the command that joins a host with a token. ``overlay`` has the :func:`overlay_flags`."""
     flags = ["--edge"] * (token.role == "edge") + ["--systemd"] * systemd + ["--containers"] * token.containers
-    return " ".join(["discovery join", join_token.encode(token), *flags])
+    return " ".join(["discovery join", join_token.encode(token), *flags, *overlay])
 
 
 def parse(text: str) -> JoinToken:

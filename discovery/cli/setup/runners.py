@@ -119,17 +119,11 @@ class Detached:
             return
         if layout.data_dir.stat().st_uid != os.geteuid():
             raise SetupError(f"{layout.data_dir} belongs to another user", "run this as that user, or add --systemd")
-        # A variable would override the configuration file, and one of them may hold the join token.
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("DISCOVERY_")}
-        with open(os.open(layout.log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, PRIVATE), "ab") as log:
-            self._process = subprocess.Popen(  # noqa: S603
-                self._command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd="/", env=environment,
-                start_new_session=True,
-            )  # fmt: skip
+        self._process = spawn(self._command, layout.log)
 
     def restart(self) -> None:
         if pid := running_pid(self._layout):
-            _terminate(pid)
+            terminate(pid)
         self.start()
 
     def share_sockets(self, sockets: Sequence[Path]) -> bool:
@@ -163,7 +157,19 @@ class Detached:
         return [("log", str(self._layout.log)), ("stop", f"kill {pid}"), ("start", start)]
 
 
-def _terminate(pid: int) -> None:
+def spawn(arguments: Sequence[str], log_file: Path) -> subprocess.Popen[bytes]:
+    """Start a process in its own session, with its output appended to a file."""
+    # A variable would override the configuration file, and one of them may hold the join token.
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("DISCOVERY_")}
+    with open(os.open(log_file, os.O_WRONLY | os.O_CREAT | os.O_APPEND, PRIVATE), "ab") as log:
+        return subprocess.Popen(  # noqa: S603
+            arguments, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd="/", env=environment,
+            start_new_session=True,
+        )  # fmt: skip
+
+
+def terminate(pid: int) -> None:
+    """Stop a process gracefully, and wait for its exit."""
     with contextlib.suppress(ProcessLookupError), open(syscalls.pidfd_open(pid), "rb") as process:
         syscalls.pidfd_send_signal(process.fileno(), signal.SIGTERM)
         if not select.select([process], [], [], STOP_TIMEOUT_S)[0]:
@@ -219,7 +225,7 @@ class Systemd:
     def restart(self) -> None:
         _systemctl("stop")
         if pid := running_pid(self._layout):  # it was started by hand
-            _terminate(pid)
+            terminate(pid)
         _systemctl("start", "--no-block")
 
     def _give_files_to(self, user: pwd.struct_passwd) -> None:
@@ -237,7 +243,7 @@ class Systemd:
         text = _FOR_CONTAINERS + "".join(f"SupplementaryGroups={name}\n" for name in sorted(groups))
         ENGINE_DROP_IN.parent.mkdir(exist_ok=True)
         write(ENGINE_DROP_IN, text, PUBLIC)
-        _run("systemctl", "daemon-reload")
+        run_command("systemctl", "daemon-reload")
         return text != before
 
     def check(self) -> None:
@@ -257,7 +263,7 @@ class Systemd:
             DROP_IN.unlink(missing_ok=True)
             shutil.rmtree(self._layout.config_dir / MANAGED_DIR, ignore_errors=True)
             with contextlib.suppress(SetupError):
-                _run("systemctl", "daemon-reload")
+                run_command("systemctl", "daemon-reload")
 
     def log_hint(self) -> str:
         return "journalctl -u discovery"
@@ -285,18 +291,18 @@ def _share_ca_file(ca_file: Path, is_running: bool) -> None:
         link.symlink_to(shared.relative_to(ca_file.parent))
         link.replace(ca_file)
     DROP_IN.parent.mkdir(exist_ok=True)
-    write(DROP_IN, f"[Service]\nReadWritePaths={_quote(f'-{directory}')}\n", PUBLIC)
-    _run("systemctl", "daemon-reload")
+    write(DROP_IN, f"[Service]\nReadWritePaths={quote(f'-{directory}')}\n", PUBLIC)
+    run_command("systemctl", "daemon-reload")
     if is_running and not _can_write(_systemctl("show", "--value", "--property=MainPID"), directory):
         try:
-            _run("systemctl", "bind", UNIT.name, str(directory))  # a running unit keeps the mounts of its start
+            run_command("systemctl", "bind", UNIT.name, str(directory))  # a running unit keeps the mounts of its start
         except SetupError as error:
             raise SetupError(str(error), "run `systemctl restart discovery`, which has the same effect") from error
 
 
 def enable_podman_socket() -> None:
     """Make systemd serve Podman's API, now and after a reboot."""
-    _run("systemctl", "enable", "--now", "podman.socket")
+    run_command("systemctl", "enable", "--now", "podman.socket")
 
 
 def _socket_group(path: Path) -> str:
@@ -328,7 +334,7 @@ def _share_podman_socket() -> None:
     PODMAN_DROP_IN.parent.mkdir(exist_ok=True)
     write(PODMAN_DROP_IN, "[Socket]\n" + "".join(f"ExecStartPost=-{' '.join(each)}\n" for each in commands), PUBLIC)
     for each in commands:
-        _run(*each)
+        run_command(*each)
 
 
 def _can_write(pid: str, directory: Path) -> bool:
@@ -399,16 +405,16 @@ def _service_groups() -> list[int]:
 
 def unit_text(template: str, arguments: Sequence[str], data_dir: Path) -> str:
     """Return the unit with a command line from :func:`command`, and with write access to the data directory."""
-    words = [_quote(argument).replace("$", "$$") for argument in arguments]
+    words = [quote(argument).replace("$", "$$") for argument in arguments]
     check = [*words[: len(program())], "check-config", "--quiet", "--config", words[words.index("--config") + 1]]
     template = re.sub(r"(?m)^ExecReload=.* check-config .*$", lambda _: "ExecReload=" + " ".join(check), template)
     lines = "ExecStart=" + " ".join(words)
     if data_dir != SYSTEM_DATA_DIR:
-        lines += f"\nReadWritePaths={_quote(str(data_dir))}"
+        lines += f"\nReadWritePaths={quote(str(data_dir))}"
     return re.sub(r"(?m)^ExecStart=.*$", lambda _: lines, template)
 
 
-def _quote(word: str) -> str:
+def quote(word: str) -> str:
     """Quote a word as in systemd.syntax(7)."""
     if re.fullmatch(r"[\w/.-]+", word):
         return word
@@ -419,15 +425,16 @@ def _service_user() -> pwd.struct_passwd:
     """Return the unit's user, creating it if necessary."""
     with contextlib.suppress(KeyError):
         return pwd.getpwnam(USER)
-    _run("systemd-sysusers", "--inline", f'u {USER} - "Service discovery" {SYSTEM_DATA_DIR}')
+    run_command("systemd-sysusers", "--inline", f'u {USER} - "Service discovery" {SYSTEM_DATA_DIR}')
     return pwd.getpwnam(USER)
 
 
 def _systemctl(*arguments: str) -> str:
-    return _run("systemctl", *arguments, UNIT.name)
+    return run_command("systemctl", *arguments, UNIT.name)
 
 
-def _run(*arguments: str) -> str:
+def run_command(*arguments: str) -> str:
+    """Run a step of a setup with systemd, and return its output. Raises SetupError."""
     try:
         result = subprocess.run(arguments, capture_output=True, text=True, timeout=2 * STOP_TIMEOUT_S, check=False)  # noqa: S603
     except (OSError, subprocess.TimeoutExpired) as error:

@@ -24,14 +24,16 @@ from discovery.access import join_token
 from discovery.access.join_token import JoinToken
 from discovery.cli.common import output
 from discovery.cli.common.progress import Progress
-from discovery.cli.setup import configuration, containers, preflight, remote, repair, runners, saved_ca
+from discovery.cli.setup import configuration, containers, overlay, preflight, remote, repair, runners, saved_ca
 from discovery.cli.setup.configuration import Cluster, Host
 from discovery.cli.setup.errors import Refused, SetupError
 from discovery.cli.setup.layout import PRIVATE, PUBLIC, Layout, NewFiles, write
 from discovery.cli.setup.local import LocalDaemon
+from discovery.cli.setup.overlay import OverlayOptions
 from discovery.config.loader import load, load_with_errors
 from discovery.config.schema import Config
 from discovery.node import bootstrap
+from discovery.reserved_keys.overlay_blocks import DEFAULT_RANGE
 from discovery.security import ca
 from discovery.store.snapshot.backup import Header
 from discovery.syntax import inputs
@@ -63,6 +65,7 @@ class Options:
     restore: Path | None = None
     ca: tuple[Path, ...] = ()
     engines: Sequence[containers.FoundEngine] = ()
+    overlay: OverlayOptions | None = None
 
 
 def init(options: Options, progress: Progress) -> LocalDaemon:
@@ -73,6 +76,8 @@ def init(options: Options, progress: Progress) -> LocalDaemon:
         _start(daemon, progress)
         daemon = _add_containers(daemon, options, progress)
     else:
+        if options.overlay and not options.overlay.range and not options.restore:  # a backup may have a range
+            options = dataclasses.replace(options, overlay=dataclasses.replace(options.overlay, range=DEFAULT_RANGE))
         host = _choose_host(options, options.address.ip if options.address else this_host.default_address())
         _check_host(options, host, is_edge=False)
         header = None
@@ -83,7 +88,7 @@ def init(options: Options, progress: Progress) -> LocalDaemon:
         cluster = choose_cluster(options.layout, host.id, given, options.ca, header)
         with _first_setup(options, host, cluster, is_edge=False, header=header) as daemon:
             _start(daemon, progress)
-    _finish(daemon, options, progress)
+    daemon = _finish(daemon, options, progress)
     daemon.layout.backup.unlink(missing_ok=True)
     return daemon
 
@@ -183,6 +188,8 @@ def _check_host(options: Options, host: Host, is_edge: bool) -> None:
         runners.check_systemd(options.layout)
     preflight.check_directories(options.layout, _restore_files(options.layout) if options.restore else ())
     preflight.check_ports(host, is_edge)
+    if options.overlay:
+        overlay.check(options.overlay, host.address, bool(options.engines))
 
 
 @contextlib.contextmanager
@@ -206,6 +213,8 @@ def _first_setup(
         files.write(layout.config, text, PUBLIC)
         if options.engines:
             containers.configure(layout, options.engines, host.address, runner)
+        if options.overlay:
+            overlay.configure(layout, options.overlay)
         yield LocalDaemon(layout, load(layout.config, {}, {}), runner, options.timeout_s)
     except Exception:
         runner.undo()
@@ -344,6 +353,8 @@ def _finish(daemon: LocalDaemon, options: Options, progress: Progress) -> LocalD
     if options.engines:
         progress.label = "waiting for the container tracker"
         containers.wait_for_tracker(daemon)
+    if options.overlay or daemon.config.containers.overlay:
+        daemon = overlay.add(daemon, options.overlay or OverlayOptions(), progress)
     return daemon
 
 

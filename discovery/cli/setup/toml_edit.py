@@ -1,4 +1,4 @@
-"""Change strings and lists of strings in a TOML text, and keep its comments and layout. No I/O.
+"""Change strings, booleans and lists of strings in a TOML text, and keep its comments and layout. No I/O.
 
 The parser decides what each edit means, so the edits need to know little of the syntax.
 """
@@ -43,12 +43,13 @@ def _find_probe(value: object, key: Key = ()) -> Key | None:
     return key if value == _PROBE or (isinstance(value, list) and _PROBE in value) else None
 
 
-def put(text: str, table: str, key: str, value: str | list[str]) -> str:
+def put(text: str, table: str, key: str, value: str | bool | list[str]) -> str:
     """Set a value in a top-level table. Raises ValueError if the table is written in a form that prevents it."""
     expected = tomllib.loads(text)
     expected.setdefault(table, {})[key] = value
     line = f"{key} = {json.dumps(value)}"
-    replacements = iter([[value] if isinstance(value, str) else value])  # the first old string takes them all
+    strings = value if isinstance(value, list) else [str(value)]
+    replacements = iter([strings])  # the first old string takes them all
     assignments = re.finditer(rf"(?m)^[ \t]*(?:{table}\.)?{key}[ \t]*=[ \t]*(.*)$", text)
     candidates = (
         map_strings(text, lambda found, old: next(replacements, []) if found == (table, key) else [old]),

@@ -50,6 +50,15 @@ class Network(msgspec.Struct, frozen=True):
     prefix_length: int = 0
 
 
+class EngineNetwork(msgspec.Struct, frozen=True):
+    """A network as the engine lists it. ``has_icc`` is whether its containers may call each other."""
+
+    driver: str
+    is_internal: bool = False
+    has_icc: bool = True
+    subnets: tuple[str, ...] = ()
+
+
 class Binding(msgspec.Struct, frozen=True):
     """The host address and port at which a container port is published."""
 
@@ -77,6 +86,7 @@ class Container(msgspec.Struct, frozen=True):
         runs_discovery: whether its command is a discovery daemon.
         variables: its ``SERVICE_*`` variables, if requested; see :mod:`discovery.containers.model.environment`.
         network_owners: the ids of the containers through which it shares a network.
+        published_by_owner: the bindings of the last of those, which publishes the ports of all.
     """
 
     engine: str
@@ -102,6 +112,7 @@ class Container(msgspec.Struct, frozen=True):
     runs_discovery: bool = False
     variables: Mapping[str, str | None] = {}
     network_owners: tuple[str, ...] = ()
+    published_by_owner: Mapping[str, tuple[Binding, ...]] = {}
 
     @property
     def short_id(self) -> str:
@@ -156,7 +167,8 @@ def with_shared_network(chain: Sequence[Container]) -> Container:
         return msgspec.structs.replace(guest, networks=owner.networks, network_mode="host")
     is_current = owner.alive and _timestamp(owner.started_at) <= _timestamp(guest.started_at)
     networks = (guest.networks or owner.networks) if is_current else ()
-    return msgspec.structs.replace(guest, networks=networks, network_owners=tuple(other.id for other in chain[1:]))
+    owners = tuple(other.id for other in chain[1:])
+    return msgspec.structs.replace(guest, networks=networks, network_owners=owners, published_by_owner=owner.published)
 
 
 def format_exit(exit_code: int | None, *, oom: bool = False) -> str:
@@ -217,6 +229,19 @@ def parse_inspection(engine: str, response: Any, *, variables: bool = False) -> 
         exposed=_exposed([*_as_dict(config.get("ExposedPorts")), *_as_dict(network.get("Ports"))]),
         runs_discovery=_DISCOVERY_COMMAND.search(" ".join(command)) is not None,
         variables=environment.service_variables(config.get("Env")) if variables else {},
+    )
+
+
+def parse_network(response: Any) -> EngineNetwork:
+    """Parse an entry of the response to ``GET /networks``."""
+    entry = _as_dict(response)
+    icc = _as_str(_as_dict(entry.get("Options")).get("com.docker.network.bridge.enable_icc"))
+    pools = _as_dict(entry.get("IPAM")).get("Config")
+    return EngineNetwork(
+        driver=_as_str(entry.get("Driver")),
+        is_internal=entry.get("Internal") is True,
+        has_icc=icc.lower() not in ("0", "f", "false"),
+        subnets=tuple(_as_str(_as_dict(pool).get("Subnet")) for pool in pools) if isinstance(pools, list) else (),
     )
 
 

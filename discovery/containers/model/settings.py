@@ -27,6 +27,8 @@ class TrackerSettings(msgspec.Struct, frozen=True, omit_defaults=True):
         registrator_strict: like ``registrator``, and no service is registered without its check.
         ca_file: the certificates to trust, in place of ``DISCOVERY_CA_FILE``.
         report_socket: where the daemon receives the tracker's conditions; empty for a tracker that runs on its own.
+        overlay: the range of the overlay; empty without one.
+        agent, data_dir: the name and the data directory of the daemon, for the overlay.
     """
 
     engines: tuple[str, ...]
@@ -49,3 +51,6 @@ class TrackerSettings(msgspec.Struct, frozen=True, omit_defaults=True):
     ca_file: str = ""
     report_socket: str = ""
     jwt_file: str = ""
+    overlay: str = ""
+    agent: str = ""
+    data_dir: str = ""

@@ -19,7 +19,7 @@ from discovery.checks.allowlist import Allowlist, Privileges
 from discovery.checks.probes import Prober
 from discovery.containers.model.desired import Claim
 from discovery.containers.tracker.plan import Cause
-from discovery.containers.tracker.reconciler import Reconciler
+from discovery.containers.tracker.sink import ClaimSink
 from discovery.containers.tracker.tasks import BackgroundTasks
 from discovery.containers.tracker.telemetry import Telemetry
 from discovery.model import Check, is_host_name
@@ -34,8 +34,8 @@ _Subject = tuple[str, Check]
 class ClaimChecker:
     """The checks of one engine's containers. ``host`` is the tracker's name in ``User-Agent``."""
 
-    def __init__(self, reconciler: Reconciler, host: str, telemetry: Telemetry, tasks: BackgroundTasks) -> None:
-        self._reconciler: Final = reconciler
+    def __init__(self, sink: ClaimSink, host: str, telemetry: Telemetry, tasks: BackgroundTasks) -> None:
+        self._sink: Final = sink
         self._prober: Final = Prober(host, Allowlist())
         self._telemetry: Final = telemetry
         self._tasks: Final = tasks
@@ -63,7 +63,7 @@ class ClaimChecker:
             results = [self._passing.get((container, (claim.started_at, check))) for check in claim.checks]
             if None not in results:
                 checked.append(claim if all(results) or claim.status != "ready" else replace(claim, status="not_ready"))
-        self._reconciler.set_claims(container, checked, cause)
+        self._sink.set_claims(container, checked, cause)
 
     async def _probe(self, claim: Claim, check: Check) -> None:
         """Probe at the check's interval, and more often while the application may still be starting."""

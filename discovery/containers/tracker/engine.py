@@ -23,7 +23,7 @@ from aiodocker.exceptions import DockerError
 
 from discovery.client.async_http import describe_error
 from discovery.containers.model import compose, container
-from discovery.containers.model.container import Container
+from discovery.containers.model.container import Container, EngineNetwork
 
 REQUEST_TIMEOUT_S: Final = 5.0
 LINE_BYTES_MAX: Final = 1024 * 1024  # per event; an event's attributes include the container's labels
@@ -201,6 +201,11 @@ class Engine:
                     return frozenset()
                 raise
             return frozenset(str(network["Name"]) for network in networks if network.get("Ingress") is True)
+
+    async def list_networks(self) -> dict[str, EngineNetwork]:
+        """Return the networks by name. Raises :class:`EngineUnavailable`."""
+        async with _translate_errors():
+            return {str(entry["Name"]): container.parse_network(entry) for entry in await self._client.networks.list()}
 
     async def _inspect(self, id: str) -> Container | None:
         async with _translate_errors():

@@ -23,11 +23,14 @@ from discovery import conditions
 from discovery.client.async_http import AsyncClient
 from discovery.client.login import Login
 from discovery.client.servers import to_list
-from discovery.containers.model import address, desired
+from discovery.containers.model import address, desired, overlay_files
 from discovery.containers.model.selection import Sources
 from discovery.containers.model.settings import TrackerSettings
+from discovery.containers.tracker.cluster_addresses import ClusterAddresses
+from discovery.containers.tracker.overlay_membership import OverlayMembership
 from discovery.containers.tracker.reconciler import Reconciler, backoff_s, describe_error
 from discovery.containers.tracker.registrar import REGISTRY_ERRORS
+from discovery.containers.tracker.sink import ClaimSink
 from discovery.containers.tracker.tasks import BackgroundTasks
 from discovery.containers.tracker.telemetry import Telemetry
 from discovery.containers.tracker.watcher import EngineWatcher
@@ -76,9 +79,14 @@ class Tracker:
         )
         self.listen_address: tuple[str, int] | None = None
         self._resynced = asyncio.Event()
+        sink: ClaimSink = self._reconciler
+        self._overlay_parts: list[ClusterAddresses | OverlayMembership] = []
+        if settings.overlay:
+            directory = Path(settings.data_dir, overlay_files.DIRECTORY)
+            sink = ClusterAddresses(sink, directory)
+            self._overlay_parts = [sink, OverlayMembership(self._client, directory, settings.agent, settings.overlay)]
         self._watchers = [
-            EngineWatcher(url, self._reconciler, options, self._telemetry, self._tasks, self._on_resync)
-            for url in settings.engines
+            EngineWatcher(url, sink, options, self._telemetry, self._tasks, self._on_resync) for url in settings.engines
         ]
 
     async def run(self) -> None:
@@ -108,6 +116,7 @@ class Tracker:
             tasks += [group.create_task(self._sweep_predecessors()), group.create_task(self._tasks.wait_for_failure())]
             tasks += [group.create_task(self._report())] if self._settings.report_socket else []
             adoption_deadline = asyncio.get_running_loop().time() + ADOPTION_S_MAX
+            tasks += [group.create_task(part.run()) for part in self._overlay_parts]
             await stop.wait()
             if self._settings.report_socket:
                 await self._finish_adoption(adoption_deadline)
@@ -130,8 +139,10 @@ class Tracker:
         """Send the conditions to the daemon, once the tracker has reached its engine and the registry, or failed to."""
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock:
             while True:
-                raised = conditions.bounded([*self._telemetry.conditions(), *resources.conditions()])
-                if raised or self._has_swept:
+                own = [*self._telemetry.conditions(), *resources.conditions()]
+                if own or self._has_swept:
+                    of_overlay = (condition for part in self._overlay_parts for condition in part.conditions())
+                    raised = conditions.bounded([*own, *of_overlay])
                     with contextlib.suppress(OSError):  # the daemon's main process is restarting
                         sock.sendto(msgspec.json.encode(raised), self._settings.report_socket)
                 await asyncio.sleep(REPORT_INTERVAL_S)

@@ -28,7 +28,8 @@ from discovery.containers.model.desired import Options, desired_state
 from discovery.containers.tracker.checker import ClaimChecker
 from discovery.containers.tracker.engine import Engine, EngineUnavailable, Event
 from discovery.containers.tracker.plan import DIED, Cause
-from discovery.containers.tracker.reconciler import Reconciler, backoff_s
+from discovery.containers.tracker.reconciler import backoff_s
+from discovery.containers.tracker.sink import ClaimSink
 from discovery.containers.tracker.tasks import BackgroundTasks, wait_for_event
 from discovery.containers.tracker.telemetry import ID_TAKEN, INVALID_LABELS, REJECTED_BY_REGISTRY, Telemetry
 from discovery.errors import FieldError
@@ -63,23 +64,27 @@ class EngineWatcher:
         url: the URL of the engine's socket.
         tasks: runs the per-container tasks.
         on_resync: called after each full resync.
+        runs_checks: whether claims wait for their checks, and get their status from them.
     """
 
     def __init__(
         self,
         url: str,
-        reconciler: Reconciler,
+        sink: ClaimSink,
         options: Options,
         telemetry: Telemetry,
         tasks: BackgroundTasks,
         on_resync: Callable[[], None],
+        *,
+        runs_checks: bool = True,
     ) -> None:
         self.engine = Engine(url, variables=options.sources.registrator)
         self.running: dict[str, Container] = {}
         self.synced = False
+        self.engine_name = ""
         self._failures = 0
-        self._checker = ClaimChecker(reconciler, options.host, telemetry, tasks)
-        self._reconciler = reconciler
+        self._checker = ClaimChecker(sink, options.host, telemetry, tasks) if runs_checks else sink
+        self._sink = sink
         self._options = options
         self._telemetry = telemetry
         self._on_resync = on_resync
@@ -114,7 +119,7 @@ class EngineWatcher:
 
     async def _watch_engine(self) -> None:
         """Subscribe to events, resync, then process events until the stream ends. Raises :class:`EngineUnavailable`."""
-        name = await self.engine.version()
+        self.engine_name = await self.engine.version()
         self._trusts_pids = self.engine.is_socket and pidfd.is_local_engine(self.engine.path)
         self._resync_at = math.inf
         subscribed = asyncio.get_running_loop().create_future()
@@ -129,7 +134,7 @@ class EngineWatcher:
                 await self.engine.ping()
             tasks.append(asyncio.create_task(self._ping_and_resync()))
             await self._resync(first=True)
-            self._telemetry.engine_status(self.engine.path, True, name)
+            self._telemetry.engine_status(self.engine.path, True, self.engine_name)
             self._failures = 0
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
@@ -170,7 +175,7 @@ class EngineWatcher:
                     self._schedule_inspection(guest.id)
         container = self.running.get(event.id)
         if action == "stop" and container is None:
-            self._start_task(self._reconciler.report_stop(event.id))
+            self._start_task(self._sink.report_stop(event.id))
         elif action == "stop":
             self._stopped.add(event.id)
         elif action == "start":
@@ -456,6 +461,10 @@ class EngineWatcher:
         self._telemetry.container_died(self.engine.path, source, container.name, detail)
         self._telemetry.clear_refusals(container.id, INVALID_LABELS, ID_TAKEN, REJECTED_BY_REGISTRY)
         self._checker.set_claims(container.id, (), Cause(DIED, detail))
+
+    def has_exited(self, container: Container) -> bool:
+        """Return whether the kernel has reported the exit of a container that may still be in ``running``."""
+        return self._exited.get(container.id) == container.incarnation
 
     async def is_running(self, id: str) -> bool:
         """Return whether a container may be running. That includes the case that the engine cannot be asked."""

@@ -101,6 +101,8 @@ REQUESTS = [
     ("POST", "/api/v1/agents/e1/checks", {"renewals": [["default", "web", "i1", 0]]}),
     ("POST", "/api/v1/agents/e1/corrections", {"action": "remove", "name": ["service", "web"], "history": "h1"}),
     ("POST", "/api/v1/agents/e1/vouchers", None),
+    ("PUT", "/api/v1/agents/e1/overlay", {"range": "10.210.0.0/16"}),
+    ("DELETE", "/api/v1/agents/e1/overlay", None),
     ("DELETE", "/api/v1/agents/e1", None),
     ("PUT", "/api/v1/settings", {"consul_ids": "cluster", "consul_zone": True}),
     ("POST", "/api/v1/renewals", {"leases": ["$lease"]}),

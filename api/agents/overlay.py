@@ -1,0 +1,127 @@
+"""Handlers that list the hosts with the overlay, and give each its block of cluster addresses."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterator
+from typing import Final
+
+import msgspec
+from aiohttp import web
+
+from discovery import feature_levels, limits
+from discovery.access import host_tokens
+from discovery.api.request.context import ALREADY_VISIBLE, JSON, Call
+from discovery.api.request.token_access import require_agent
+from discovery.api.schema import codec, requests
+from discovery.api.schema.types import TEXT, Body, Field
+from discovery.command import Put
+from discovery.consul import agent_membership
+from discovery.errors import Conflict, NotApplied, NotFound, PreconditionFailed
+from discovery.lease.leadership import require_level
+from discovery.registry import host_removal
+from discovery.reserved_keys import overlay_blocks
+from discovery.reserved_keys.consul_records import NodeRecord
+from discovery.reserved_keys.overlay_blocks import Holder, OverlayHost, OverlayHosts, Table
+
+ATTEMPTS_MAX: Final = 8
+BODY: Final = Body(
+    {
+        "range": Field(TEXT, "The overlay's range, which is the same on all hosts", required=True),
+        "block": Field(TEXT, "The block that the host already uses"),
+    }
+)
+
+
+def _stored(call: Call) -> tuple[Table, int]:
+    stored = call.store.key(overlay_blocks.KEY)
+    return (Table(), 0) if stored is None else (overlay_blocks.read(stored.value), stored.mod_revision)
+
+
+def _hosts(call: Call, table: Table) -> Iterator[OverlayHost]:
+    for block, holder in table.holders.items():
+        agent = agent_membership.find(call.store, holder.name)
+        if holder.vacated_s or agent is None or agent.record != holder.record:
+            continue
+        is_alive = agent_membership.is_alive(call.store, agent.name)
+        if is_alive or not _was_removed(call, agent):
+            yield OverlayHost(agent.name, agent.address, block, is_alive)
+
+
+def _was_removed(call: Call, agent: NodeRecord) -> bool:
+    """Return whether a failed agent is no member. A node's record outlasts its removal, and a restore revives any."""
+    if agent.role == "node":
+        return not call.registry.is_member(agent.name)
+    return host_removal.is_revoked(call.store, host_tokens.of_edge(agent.name))
+
+
+def _view(call: Call) -> OverlayHosts:
+    table, _ = _stored(call)
+    hosts = tuple(sorted(_hosts(call, table), key=lambda host: host.name))
+    return OverlayHosts(table.range if hosts else "", hosts, call.store.history, call.store.revision)
+
+
+async def list_hosts(call: Call) -> web.StreamResponse:
+    """List the members that have the overlay, with their blocks."""
+    return call.read_response(_view(call), call.store.revision, call.store.revision)
+
+
+async def claim(call: Call) -> web.StreamResponse:
+    """Give an agent a block of the overlay, or confirm the one that it uses. 409 if it is taken, or none is free."""
+    name = _own_name(call)
+    fields = BODY.read(call.body)
+    cidr, saved = fields["range"], fields.get("block", "")
+    if not overlay_blocks.is_range(cidr):
+        codec.reject("range", overlay_blocks.RANGE_RULE, cidr)
+    blocks = overlay_blocks.blocks_of(cidr)
+    if saved and saved not in blocks:
+        codec.reject("block", f"must be a /{overlay_blocks.BLOCK_PREFIX} network in the range", saved)
+
+    def with_claim(table: Table, now_s: int) -> Table:
+        if not saved:  # a rebuilt cluster may still be raising its level, and 409 would make the host withdraw
+            require_level(call.registry.status(), feature_levels.ROUTES)
+        if (agent := agent_membership.find(call.store, name)) is None:
+            raise NotFound(f"there is no agent named {name}")
+        abandoned = table.holders.keys() - {host.block for host in _hosts(call, table)}
+        table = overlay_blocks.vacate(table, abandoned, now_s)
+        return overlay_blocks.claim(table, Holder(name, agent.record), cidr, saved, call.store.history, now_s)[0]
+
+    table = await _update(call, with_claim)
+    if not _held_by(table, name):
+        raise Conflict(
+            f"the range {cidr} is full: it has blocks for {len(blocks)} hosts, "
+            f"and that of a removed host is free after {limits.OVERLAY_QUARANTINE_S // 60} minutes"
+        )
+    return call.json_response(_view(call), ALREADY_VISIBLE)
+
+
+async def release(call: Call) -> web.StreamResponse:
+    """Take an agent out of the overlay. If it still runs the overlay, it claims its block again."""
+    name = _own_name(call)
+    await _update(call, lambda table, now_s: overlay_blocks.vacate(table, _held_by(table, name), now_s))
+    return call.app.respond(204, None, JSON, ALREADY_VISIBLE)
+
+
+def _own_name(call: Call) -> str:
+    name = requests.label("name", call.parameters["name"])
+    require_agent(call, name)
+    return name
+
+
+def _held_by(table: Table, name: str) -> list[str]:
+    return [block for block, holder in table.holders.items() if holder.name == name and not holder.vacated_s]
+
+
+async def _update(call: Call, change: Callable[[Table, int], Table]) -> Table:
+    """Apply a function of the table and the Unix time with a guarded write, and return the new table."""
+    for _ in range(ATTEMPTS_MAX):
+        await call.registry.barrier()
+        before, revision = _stored(call)
+        after = change(before, int(time.time()))
+        with contextlib.suppress(PreconditionFailed):
+            if after != before:
+                command = Put(overlay_blocks.KEY, msgspec.json.encode(after), if_revision=revision)
+                await call.registry.write(command, actor=call.actor)
+            return after
+    raise NotApplied("cannot change the overlay's blocks because of concurrent changes; try again")

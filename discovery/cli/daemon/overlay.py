@@ -1,0 +1,139 @@
+"""``discovery overlay``: add, remove and run the overlay of this host, and list the hosts that have it."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from discovery.cli.common import options, output
+from discovery.cli.common.command import Group
+from discovery.cli.setup import commands
+from discovery.client import http
+
+if TYPE_CHECKING:
+    from discovery.cli.setup.layout import Layout
+    from discovery.cli.setup.local import LocalDaemon
+
+# The commands import most modules late, to keep --help and completion quick.
+
+
+@click.group(
+    cls=Group,
+    epilog="""\b
+Examples:
+  discovery overlay add       # on each host of a cluster that was set up with --containers
+  discovery overlay list
+  discovery overlay remove""",
+)
+def overlay() -> None:
+    """Let containers on different hosts call each other."""
+
+
+def _local_daemon(layout: Layout, timeout_s: float) -> LocalDaemon:
+    from discovery.cli.setup import runners, steps
+    from discovery.cli.setup.local import LocalDaemon
+
+    layout, config = steps.existing(layout)
+    return LocalDaemon(layout, config, runners.installed(layout, bool(config.edge.follow)), timeout_s)
+
+
+@overlay.command()
+@click.argument("cidr", required=False, type=commands.Parsed(commands.overlay_range))
+@commands.overlay_public_option
+@commands.config_dir_option
+@commands.wait_option
+def add(cidr: str | None, overlay_public: bool, config_dir: Path | None, timeout_s: float) -> None:
+    """Add the overlay to this host.
+
+    CIDR is the range of the cluster addresses. It defaults to that of the other hosts, or else to 10.210.0.0/16. The
+    daemon restarts once, and containers keep running. Running the command again is harmless.
+    """
+    from discovery.cli.setup import overlay as setup
+    from discovery.cli.setup import runners
+
+    layout = commands.layout_of(config_dir, timeout_s)
+    with commands.running(layout) as progress:
+        daemon = _local_daemon(layout, timeout_s)
+        if not runners.running_pid(daemon.layout):
+            daemon.runner.start()
+        daemon.wait_until_ready()
+        summary = setup.summary(setup.add(daemon, setup.OverlayOptions(cidr or "", overlay_public), progress))
+    click.echo(summary)
+
+
+@overlay.command()
+@commands.config_dir_option
+@commands.wait_option
+def remove(config_dir: Path | None, timeout_s: float) -> None:
+    """Remove the overlay from this host.
+
+    Removes the unit, the interface and the rules, and gives the host's block back. The daemon restarts once, and
+    containers keep running. Connections to cluster addresses end.
+    """
+    from discovery.cli.setup import overlay as setup
+
+    layout = commands.layout_of(config_dir, timeout_s)
+    with commands.running(layout) as progress:
+        daemon = _local_daemon(layout, timeout_s)
+        setup.remove(daemon, progress)
+    click.echo(f"{daemon.config.id} does not have the overlay now")
+
+
+@overlay.command("list")
+@options.client
+def show(as_json: bool, client: http.Client) -> None:
+    """List the hosts that have the overlay, with their blocks."""
+    body = options.read(client, http.path("overlay"))
+    rows = [
+        (each["name"], each["address"], each["block"], "alive" if each["alive"] else "failed") for each in body["hosts"]
+    ]
+    text = output.table(("HOST", "ADDRESS", "BLOCK", "STATUS"), rows) if rows else "no host has the overlay"
+    output.show(body, text, as_json)
+
+
+@overlay.command()
+@click.option(
+    "--config", "file", type=click.Path(exists=True, dir_okay=False, path_type=Path), required=True, metavar="FILE",
+    help="Configuration file of this host's daemon",
+)  # fmt: skip
+def run(file: Path) -> None:
+    """Run the overlay process, as discovery-overlay.service does.
+
+    It needs CAP_NET_ADMIN and the engines' sockets. The tunnel and the rules stay when it exits. It executes itself
+    again on SIGHUP, and when the section [containers] changes.
+    """
+    import asyncio
+
+    from discovery.cli.setup import overlay_runner
+    from discovery.overlay import lock, main
+    from discovery.overlay.settings import SettingsFile
+    from discovery.system import log, process
+
+    settings = SettingsFile(file)
+    if settings.error:
+        output.fail(settings.error, code=2, hint="correct the file, or run `discovery overlay add`")
+    log.setup(settings.config.log.format, settings.config.log.level, process="overlay")
+    process.raise_file_limit()
+    try:
+        lock.acquire(settings.directory)
+    except BlockingIOError:
+        output.fail("the overlay process is already running")
+    except OSError as error:
+        output.fail(str(error), hint="start the daemon first, and run this as root")
+    if asyncio.run(main.run(settings)):
+        arguments = overlay_runner.command(file)
+        os.execv(arguments[0], arguments)  # noqa: S606
+
+
+@overlay.command()
+def down() -> None:
+    """Remove only the tunnel and the rules, until the overlay process next runs."""
+    from discovery.overlay import kernel
+
+    try:
+        kernel.remove()
+    except OSError as error:
+        output.fail(str(error), hint="run this as root")

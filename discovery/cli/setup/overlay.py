@@ -1,0 +1,175 @@
+"""Add the overlay to this host or remove it, for ``--overlay`` and ``discovery overlay``."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import time
+from dataclasses import dataclass
+from ipaddress import IPv4Network
+from typing import Final
+
+from discovery.cli.common.progress import Progress
+from discovery.cli.setup import firewall, join_tokens, overlay_runner, runners, toml_edit
+from discovery.cli.setup.errors import SetupError
+from discovery.cli.setup.layout import Layout, rewrite
+from discovery.cli.setup.local import LocalDaemon
+from discovery.client.http import Unreachable, path
+from discovery.client.problem import format_problem
+from discovery.conditions import Condition
+from discovery.config.addresses import parse_ip
+from discovery.config.loader import load
+from discovery.containers.model import overlay_files
+from discovery.containers.model.overlay_files import Membership, Report
+from discovery.node.tracker_reports import STARTING
+from discovery.overlay import kernel, plan
+from discovery.reserved_keys import overlay_blocks
+from discovery.system import user_files
+from discovery.system.state_file import StateFile
+
+DRAIN_S_MAX: Final = 30
+
+
+@dataclass(frozen=True)
+class OverlayOptions:
+    """The command line. An empty ``range`` stands for that of the cluster, or else the default."""
+
+    range: str = ""
+    allows_public: bool = False
+
+
+def _require_root() -> None:
+    if os.geteuid() != 0:
+        raise SetupError("changing the overlay needs root", "run this with sudo")
+
+
+def _error(condition: Condition) -> SetupError:
+    return SetupError(f"this host {condition.what}", condition.remedy)
+
+
+def check(wanted: OverlayOptions, address: str, has_engines: bool) -> None:
+    """Check that a host with this address can have the overlay, and change nothing."""
+    if not has_engines:
+        hint = "add --containers to `discovery init` or `discovery join`"
+        raise SetupError("the overlay needs a host that registers its containers", hint)
+    _require_root()
+    if missing := kernel.missing_program():
+        raise _error(missing)
+    if obstacle := plan.obstacle(kernel.observe(), wanted.range, address, wanted.allows_public):
+        raise _error(obstacle)
+
+
+def configure(layout: Layout, wanted: OverlayOptions) -> None:
+    """Write the options to the configuration. Here, an empty range turns the overlay off."""
+    current, text = load(layout.config, {}, {}).containers, user_files.read_text(layout.config)
+    try:
+        if wanted.range != current.overlay:
+            text = toml_edit.put(text, "containers", "overlay", wanted.range)
+        if wanted.allows_public != current.overlay_public:
+            text = toml_edit.put(text, "containers", "overlay_public", wanted.allows_public)
+    except ValueError as error:
+        raise SetupError(f"{layout.config}: {error}", "add that line yourself, then run this command again") from error
+    rewrite(layout.config, text)
+
+
+def add(daemon: LocalDaemon, wanted: OverlayOptions, progress: Progress) -> LocalDaemon:
+    """Give the overlay to a daemon that is ready, wait until it works, and return the daemon."""
+    layout, current = daemon.layout, daemon.config.containers
+    wanted = OverlayOptions(_choose_range(daemon, wanted.range), wanted.allows_public or current.overlay_public)
+    check(wanted, daemon.address(), bool(current.engines))
+    runner = runners.installed(layout, daemon.is_edge)
+    if wanted.range != current.overlay or not overlay_runner.directory_of(layout).exists():
+        layout.restart_marker.touch()
+    configure(layout, wanted)
+    progress.label = "starting the overlay"
+    overlay_runner.restart(layout, isinstance(runner, runners.Systemd))
+    if layout.restart_marker.exists():
+        daemon = daemon.restarted(runner)
+        layout.restart_marker.unlink()
+        daemon.wait_until_ready()
+    _wait_for_tunnel(daemon)
+    return daemon
+
+
+def _choose_range(daemon: LocalDaemon, given: str) -> str:
+    with daemon.client() as client:
+        in_use = join_tokens.overlay_range(client)
+    if given and in_use and given != in_use:
+        hint = "omit the range. To change it, first run `discovery overlay remove` on every host"
+        raise SetupError(f"the cluster's overlay has the range {in_use}, not {given}", hint)
+    return given or in_use or daemon.config.containers.overlay or overlay_blocks.DEFAULT_RANGE
+
+
+def _wait_for_tunnel(daemon: LocalDaemon) -> None:
+    report = StateFile(overlay_runner.directory_of(daemon.layout) / overlay_files.REPORT, Report())
+
+    def has_tunnel() -> bool:
+        for condition in daemon.conditions() or ():
+            if condition.name == overlay_files.BLOCK_REFUSED:
+                raise _error(condition)
+        if not report.refresh():  # it may be that of the previous process
+            return False
+        if report.value.conditions and not report.value.block:
+            raise _error(report.value.conditions[0])
+        return bool(report.value.block)
+
+    if not daemon.wait(has_tunnel):
+        hint = f"`discovery status` or {overlay_files.LOG_HINT} shows the cause; fix it, then run this command again"
+        raise SetupError(f"the overlay did not start within {daemon.timeout_s:g} s", hint)
+
+
+def summary(daemon: LocalDaemon) -> str:
+    """Return what the user must know about a host that has the overlay."""
+    saved = StateFile(overlay_runner.directory_of(daemon.layout) / overlay_files.MEMBERSHIP, Membership()).value
+    if saved.own is None:
+        return ""
+    paragraphs = [
+        f"Registered containers get cluster addresses in {saved.own.block}. All hosts with the overlay, and their\n"
+        f"containers, reach their labeled or exposed ports. The tunnel uses UDP port {plan.PORT}, and is not encrypted."
+    ]
+    if not overlay_runner.DROP_IN.exists():
+        paragraphs.append("After a reboot, start the daemon, and then the overlay with `discovery overlay add`.")
+    paragraphs.append(firewall.instructions("the overlay's tunnel", _tunnel_traffic(saved.own.address, saved)))
+    return "\n\n".join(filter(None, paragraphs))
+
+
+def _tunnel_traffic(address: str, saved: Membership) -> list[firewall.Traffic]:
+    """Return the packets of the present peers, and of later ones in this host's subnet."""
+    link = kernel.observe().link_with(address)
+    subnet = link.subnets[address] if link else IPv4Network(address)
+    elsewhere = [host.address for host in saved.cluster.hosts if (ip := parse_ip(host.address)) and ip not in subnet]
+    return [firewall.Traffic(plan.PORT, source, "udp") for source in (str(subnet), *elsewhere)]
+
+
+def remove(daemon: LocalDaemon, progress: Progress) -> None:
+    """Take this host out of the overlay. Its containers lose their cluster addresses before the tunnel closes."""
+    _require_root()
+    layout = daemon.layout
+    if daemon.config.containers.overlay:
+        layout.restart_marker.touch()
+        configure(layout, OverlayOptions())
+    if layout.restart_marker.exists() and runners.running_pid(layout):
+        progress.label = f"restarting {daemon.config.id}"
+        daemon = daemon.restarted(daemon.runner)
+        progress.label = "waiting for cached answers to expire"
+        daemon.wait(lambda: (raised := daemon.conditions()) is not None and STARTING not in raised, DRAIN_S_MAX)
+        time.sleep(min(daemon.config.dns.ttl + 1, DRAIN_S_MAX))
+    layout.restart_marker.unlink(missing_ok=True)
+    # The peers must stop trusting this host before it stops filtering its containers' packets.
+    failure = _release_block(daemon)
+    overlay_runner.uninstall(layout)
+    kernel.remove()
+    shutil.rmtree(overlay_runner.directory_of(layout), ignore_errors=True)
+    if failure:
+        hint = "unless this host has left the cluster, run this command again when the daemon reaches a quorum"
+        raise SetupError(f"removed the overlay from this host, but could not tell the cluster: {failure}", hint)
+
+
+def _release_block(daemon: LocalDaemon) -> str:
+    """Give this host's block back. Return why that failed, or an empty string."""
+    try:
+        with daemon.client() as client:
+            response = client.write("DELETE", path("agents", daemon.config.id, "overlay"))
+    except Unreachable as error:
+        return str(error)
+    return "" if response.ok else format_problem(response)

@@ -1,0 +1,89 @@
+"""Start and stop the overlay process, in the same way as the daemon: as a systemd unit, or detached."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+from pathlib import Path
+from typing import Final
+
+from discovery.cli.setup import runners
+from discovery.cli.setup.layout import PUBLIC, Layout, make_way, write
+from discovery.cli.setup.runners import quote, run_command
+from discovery.containers.model import overlay_files
+from discovery.overlay import lock
+
+UNIT: Final = runners.UNIT.with_name("discovery-overlay.service")
+UNIT_TEMPLATE: Final = Path(__file__).with_name(UNIT.name)
+PACKAGED_UNIT: Final = runners.PACKAGED_UNIT.with_name(UNIT.name)
+DROP_IN: Final = Path(f"{UNIT}.d/host.conf")
+
+
+def directory_of(layout: Layout) -> Path:
+    """Return the directory of the overlay's files."""
+    return layout.data_dir / overlay_files.DIRECTORY
+
+
+def command(config: Path) -> list[str]:
+    """Return the command line of the overlay process."""
+    return [*runners.program(), "overlay", "run", "--config", str(config)]
+
+
+def restart(layout: Layout, systemd: bool) -> None:
+    """Start a new overlay process in place of any that runs. Calls continue meanwhile."""
+    directory, owner = directory_of(layout), layout.data_dir.stat()
+    directory.mkdir(0o700, exist_ok=True)
+    os.chown(directory, owner.st_uid, owner.st_gid, follow_symlinks=False)
+    if systemd:
+        _write_unit(layout)
+        run_command("systemctl", "stop", UNIT.name)
+    if pid := lock.holder(directory):
+        runners.terminate(pid)
+    if systemd:
+        run_command("systemctl", "reenable", UNIT.name)
+        run_command("systemctl", "start", UNIT.name)
+    else:
+        runners.spawn(command(layout.config), layout.log)
+
+
+def _write_unit(layout: Layout) -> None:
+    if PACKAGED_UNIT.exists():
+        make_way(UNIT)
+    else:
+        text = UNIT_TEMPLATE.read_text("utf-8")
+        make_way(UNIT, text)
+        write(UNIT, text, PUBLIC)
+    groups = run_command("systemctl", "show", "--value", "--property=SupplementaryGroups", runners.UNIT.name)
+    lines = [
+        "[Service]",
+        "ExecStart=",
+        "ExecStart=" + " ".join(quote(word).replace("$", "$$") for word in command(layout.config)),
+        f"SupplementaryGroups={groups}",
+        "# Hide the daemon's keys and tokens.",
+        f"TemporaryFileSystem={quote(str(layout.data_dir))}",
+        f"BindPaths={quote(str(directory_of(layout)))}",
+        f"InaccessiblePaths={quote(f'-{layout.edge_token}')} -/run/discovery",
+    ]
+    DROP_IN.parent.mkdir(exist_ok=True)
+    write(DROP_IN, "".join(f"{line}\n" for line in lines), PUBLIC)
+    run_command("systemctl", "daemon-reload")
+
+
+def uninstall(layout: Layout) -> None:
+    """Stop the overlay process, and remove its unit."""
+    if DROP_IN.exists():
+        run_command("systemctl", "disable", "--now", UNIT.name)
+        UNIT.unlink(missing_ok=True)
+        DROP_IN.unlink()
+        with contextlib.suppress(OSError):  # it has drop-ins of the operator
+            DROP_IN.parent.rmdir()
+        run_command("systemctl", "daemon-reload")
+    if pid := lock.holder(directory_of(layout)):
+        runners.terminate(pid)
+
+
+def upgrade(data_dir: Path) -> None:
+    """Make a running overlay process switch to the installed version. Raises OSError."""
+    if pid := lock.holder(data_dir / overlay_files.DIRECTORY):
+        os.kill(pid, signal.SIGHUP)

@@ -1,0 +1,9 @@
+"""The overlay: a cluster address for each registered container, carried over VXLAN and translated by nftables.
+
+It runs as its own process, and no packet passes through it. The daemon does not import this package; the two talk
+through :mod:`discovery.containers.model.overlay_files`.
+
+Without I/O: ``host`` (the host's links and routes), ``targets`` (who may reach what in a container), ``ledger``
+(which container has which address), ``plan`` (the tunnel) and ``rules`` (the input for ``ip`` and ``nft``).
+With I/O: ``engines``, ``kernel``, ``conntrack``, ``probes``, and ``main``, which connects them.
+"""

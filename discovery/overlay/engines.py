@@ -1,0 +1,104 @@
+"""Follow one engine's containers with the tracker's watcher, and look up their networks."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Final
+from urllib.parse import urlsplit
+
+from discovery.conditions import Condition
+from discovery.containers.model.container import EngineNetwork
+from discovery.containers.model.desired import Claim, Options
+from discovery.containers.tracker.engine import Engine, EngineUnavailable
+from discovery.containers.tracker.plan import Cause
+from discovery.containers.tracker.tasks import BackgroundTasks
+from discovery.containers.tracker.telemetry import Telemetry
+from discovery.containers.tracker.watcher import EngineWatcher
+from discovery.overlay.targets import Inspected
+from discovery.reserved_keys.agents import is_loopback
+
+RETRY_S: Final = 1.0
+
+
+class LocalEngine:
+    """An engine's running containers and networks. ``on_change`` is called whenever they may have changed.
+
+    Attributes:
+        is_known: whether the containers and their networks have been listed once.
+    """
+
+    def __init__(self, url: str, options: Options, tasks: BackgroundTasks, on_change: Callable[[], None]) -> None:
+        self.is_known = False
+        self.networks: Mapping[str, EngineNetwork] = {}
+        self._on_change = on_change
+        self._outdated = asyncio.Event()
+        self._telemetry = Telemetry()
+        self._watcher = EngineWatcher(url, self, options, self._telemetry, tasks, self.refresh, runs_checks=False)
+        self._listed_runs: set[tuple[str, str]] = set()
+        self._is_podman = False
+        self._is_foreign = False
+        self._error = ""
+        tasks.start(self._watcher.run())
+        tasks.start(self._follow_networks())
+
+    def set_claims(self, container: str, claims: Sequence[Claim], cause: Cause) -> None:
+        if claims:
+            self.refresh()
+        else:
+            self._on_change()  # a death must not wait for the engine
+
+    async def report_stop(self, container: str) -> None:
+        """Do nothing: the reason for an exit does not matter here."""
+
+    def refresh(self) -> None:
+        """List the networks again."""
+        self._outdated.set()
+
+    def containers(self) -> Iterator[Inspected]:
+        """Yield the containers that have run since before the last listing. A network's name can be used again."""
+        for container in self._watcher.running.values():
+            if (container.id, container.started_at) in self._listed_runs and not self._watcher.has_exited(container):
+                yield Inspected(container, self.networks, self._is_podman)
+
+    def conditions(self) -> Iterator[Condition]:
+        """Yield why the engine's containers get no cluster addresses."""
+        what = f"gives no cluster addresses to new containers of {self._watcher.engine.path}"
+        if self._is_foreign:
+            remedy = "publish their ports, or use an engine that runs as root on this host"
+            yield Condition("overlay", f"{what}, which is rootless or remote", remedy, "advice")
+        elif self._error or any(each.name == "engine" for each in self._telemetry.conditions()):
+            remedy = "start the engine. If it runs, repeat `discovery overlay add`; a socket proxy must allow /networks"
+            yield Condition("overlay", f"{what}: {self._error or 'the overlay process cannot reach it'}", remedy)
+
+    async def _follow_networks(self) -> None:
+        while True:
+            await self._outdated.wait()
+            self._outdated.clear()
+            try:
+                await self._list_networks()
+                self._error = ""
+                self._on_change()
+            except (EngineUnavailable, OSError) as error:
+                self._error = f"cannot list its networks: {error}"
+                await asyncio.sleep(RETRY_S)
+                self.refresh()
+
+    async def _list_networks(self) -> None:
+        engine = self._watcher.engine
+        if not self._watcher.synced:
+            return
+        runs = {(container.id, container.started_at) for container in self._watcher.running.values()}
+        self._is_foreign = _is_foreign(engine)
+        self.networks = {} if self._is_foreign else await engine.list_networks()
+        self._is_podman = "podman" in self._watcher.engine_name.lower()
+        self._listed_runs = runs
+        self.is_known = True
+
+
+def _is_foreign(engine: Engine) -> bool:
+    """Return whether an engine's bridges are elsewhere. Their addresses may belong to other containers here."""
+    if engine.is_socket:
+        return os.stat(engine.path).st_uid != 0
+    return not is_loopback(urlsplit(engine.url).hostname or "")

@@ -1,0 +1,54 @@
+"""Assign the addresses of this host's block to containers. No I/O.
+
+A stopped container keeps its address during a quarantine. A cached answer then reaches no other container, and a crash
+loop uses only one address. The times are not saved: a new process starts each quarantine again, whatever the clock did.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from ipaddress import IPv4Network
+from typing import Final
+
+import msgspec
+
+from discovery import limits
+
+FIRST: Final = 2  # 1 is the host's own address
+SIZE: Final = limits.OVERLAY_CONTAINERS_MAX
+
+
+class Ledger(msgspec.Struct, frozen=True):
+    """The assignments, as they are saved.
+
+    Args:
+        slots: the position in the block of each container that runs or is in quarantine, by id.
+        cursor: the position at which the search for a free one starts.
+    """
+
+    slots: dict[str, int] = {}
+    cursor: int = 0
+
+    def address(self, block: str, container: str) -> str:
+        """Return a container's cluster address."""
+        return str(IPv4Network(block)[FIRST + self.slots[container]])
+
+
+def assign(
+    ledger: Ledger, stopped_s: Mapping[str, float], running: Collection[str], now_s: float
+) -> tuple[Ledger, dict[str, float]]:
+    """Give each running container a slot, as far as there are free ones. Return the new first two arguments.
+
+    Args:
+        stopped_s: the monotonic time at which each quarantine began.
+    """
+    stopped = {id: stopped_s.get(id, now_s) for id in ledger.slots if id not in running}
+    expired = {id for id, since_s in stopped.items() if now_s - since_s >= limits.OVERLAY_QUARANTINE_S}
+    slots = {id: slot for id, slot in ledger.slots.items() if id not in expired}
+    taken, cursor = set(slots.values()), ledger.cursor
+    free = [slot for slot in (*range(cursor, SIZE), *range(cursor)) if slot not in taken]
+    waiting = [id for id in running if id not in slots]
+    for id, slot in zip(waiting, free, strict=False):
+        slots[id] = slot
+        cursor = slot + 1
+    return Ledger(slots, cursor), stopped

@@ -1,0 +1,230 @@
+"""The overlay process: keep the kernel in step with this host's containers and the cluster's hosts.
+
+It saves an assignment, installs it, and only then reports it to the tracker. It leaves everything in place when it
+exits, so calls continue.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import signal
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+from discovery import __version__, conditions, limits
+from discovery.conditions import Condition
+from discovery.config.schema import Containers
+from discovery.containers.model import address, overlay_files
+from discovery.containers.model.desired import Options
+from discovery.containers.model.overlay_files import ClusterAddress, Membership, Report
+from discovery.containers.model.selection import Sources
+from discovery.containers.tracker.tasks import BackgroundTasks, wait_for_event
+from discovery.overlay import kernel, ledger
+from discovery.overlay.engines import LocalEngine
+from discovery.overlay.host import HostState, Link
+from discovery.overlay.plan import Plan, Tunnel, closed_bridges, plan_tunnel
+from discovery.overlay.probes import Probes
+from discovery.overlay.rules import ALLOWED_MARK
+from discovery.overlay.settings import SettingsFile
+from discovery.overlay.targets import Inspected, Target, target_of
+from discovery.system.state_file import StateFile
+
+logger: Final = logging.getLogger(__name__)
+
+LEDGER_FILE: Final = "ledger.json"
+CHECK_INTERVAL_S: Final = 2.0
+POLL_S: Final = 0.2
+ENGINE_WAIT_S: Final = 15.0
+FAILING_S_MAX: Final = 5.0  # a command may fail while a firewall reloads
+DROPS_REPORTED_S: Final = 60.0
+FIREWALL_DROPS: Final = Condition(
+    "overlay_firewall",
+    "has a firewall that drops forwarded calls to cluster addresses",
+    f"make it forward packets with the mark {ALLOWED_MARK} (docs/guides/overlay.md#firewalls)",
+)
+
+
+class Overlay:
+    """The overlay of one host. Create it inside a running event loop."""
+
+    def __init__(self, settings: Containers, directory: Path, tasks: BackgroundTasks) -> None:
+        self._settings = settings
+        self._options = _options(settings)
+        self._changed = asyncio.Event()
+        self._engines = [LocalEngine(url, self._options, tasks, self._changed.set) for url in settings.engines]
+        self._membership = StateFile(directory / overlay_files.MEMBERSHIP, Membership())
+        self._report = StateFile(directory / overlay_files.REPORT, Report())
+        self._ledger = StateFile(directory / LEDGER_FILE, ledger.Ledger())
+        self._stopped_s: Mapping[str, float] = {}
+        self._kernel = kernel.Kernel()
+        self._bridges: Sequence[Link] = ()
+        self._probes = Probes()
+        self._logged: Sequence[Condition] = ()
+        self._failing_since_s = math.inf
+        self._dropped_at_s = -math.inf
+        tasks.start(self._probes.run())
+        tasks.start(self._follow_membership())
+
+    async def run(self) -> None:
+        """Run until canceled."""
+        await self._wait_for_engines()
+        while True:
+            self._changed.clear()
+            try:
+                report = await self._reconcile()
+            except OSError as error:
+                await self._handle_failure(error)
+            else:
+                self._failing_since_s = math.inf
+                self._publish(report)
+            await wait_for_event(self._changed, CHECK_INTERVAL_S)
+
+    async def _wait_for_engines(self) -> None:
+        """Leave the mappings of the previous process alone until their containers are known."""
+        with contextlib.suppress(OSError):  # includes the timeout
+            if kernel.observe().tunnel is None:
+                return
+            async with asyncio.timeout(ENGINE_WAIT_S):
+                while not all(engine.is_known for engine in self._engines):
+                    await self._changed.wait()
+                    self._changed.clear()
+
+    async def _follow_membership(self) -> None:
+        while True:
+            await asyncio.sleep(POLL_S)
+            if self._membership.refresh():
+                self._changed.set()
+
+    def _containers(self) -> dict[str, Inspected]:
+        return {each.container.id: each for engine in self._engines for each in engine.containers()}
+
+    def _without_tunnel(self, raised: Sequence[Condition]) -> Report:
+        self._probes.peers = ()
+        entries = {id: ClusterAddress(each.container.started_at) for id, each in self._containers().items()}
+        return Report("", entries, conditions.bounded(raised))
+
+    async def _reconcile(self) -> Report:
+        state = await asyncio.to_thread(kernel.observe)
+        if state.bridges != self._bridges:  # a new one may be internal
+            self._bridges = state.bridges
+            for engine in self._engines:
+                engine.refresh()
+        settings = self._settings
+        tunnel, raised = plan_tunnel(self._membership.value, state, settings.overlay, settings.overlay_public)
+        if tunnel is not None:
+            return await self._install(tunnel, state, raised)
+        if state.tunnel is not None:
+            await asyncio.to_thread(kernel.remove)
+        return self._without_tunnel(raised)
+
+    async def _install(self, tunnel: Tunnel, state: HostState, raised: list[Condition]) -> Report:
+        containers = self._containers()
+        bridges = state.container_bridges(tunnel.own.address)
+        targets = {id: found for id, each in containers.items() if (found := target_of(each, self._options, bridges))}
+        raised += self._assign(targets, tunnel.own.block)
+        assigned = self._ledger.value
+        addresses = {id: assigned.address(tunnel.own.block, id) for id in targets if id in assigned.slots}
+
+        networks = (network for engine in self._engines for network in engine.networks.values())
+        internal = {subnet for network in networks if network.is_internal for subnet in network.subnets}
+        closed = closed_bridges(state, tunnel.own.address, internal)
+        await self._apply(Plan(tunnel, {addresses[id]: targets[id] for id in addresses}, closed), state)
+
+        entries = {id: ClusterAddress(each.container.started_at) for id, each in containers.items()}
+        for id, cluster_address in addresses.items():
+            ports = tuple(f"{port}/{protocol}" for port, protocol in sorted(targets[id].ports))
+            entries[id] = ClusterAddress(entries[id].started_at, cluster_address, ports, targets[id].instances)
+        return Report(tunnel.own.block, entries, conditions.bounded([*raised, *self._conditions()]))
+
+    def _assign(self, targets: Mapping[str, Target], block: str) -> list[Condition]:
+        """Update the ledger, and return why some containers are not in it."""
+        updated, self._stopped_s = ledger.assign(self._ledger.value, self._stopped_s, targets, time.monotonic())
+        try:
+            self._ledger.save(updated)
+        except OSError as error:
+            return [conditions.unsaved("new cluster addresses", error)]
+        if left_out := len(targets.keys() - updated.slots.keys()):
+            what = f"has no cluster address for {left_out} of its containers, because its block {block} is full"
+            remedy = (
+                "move containers to other hosts, or label some with discovery.overlay=false; "
+                f"a stopped container's address is free after {limits.OVERLAY_QUARANTINE_S // 60} minutes"
+            )
+            return [Condition("overlay_full", what, remedy)]
+        return []
+
+    async def _apply(self, plan: Plan, state: HostState) -> None:
+        dropped_before = self._kernel.dropped_calls
+        await asyncio.to_thread(self._kernel.apply, plan, state)
+        if self._kernel.dropped_calls > dropped_before:
+            self._dropped_at_s = time.monotonic()
+        self._probes.peers = plan.tunnel.peers
+
+    def _conditions(self) -> Iterator[Condition]:
+        yield from self._probes.conditions()
+        for engine in self._engines:
+            yield from engine.conditions()
+        if time.monotonic() - self._dropped_at_s < DROPS_REPORTED_S:
+            yield FIREWALL_DROPS
+
+    async def _handle_failure(self, error: OSError) -> None:
+        """Close the tunnel if the failure lasts. Its rules may be missing or out of date."""
+        self._failing_since_s = min(self._failing_since_s, time.monotonic())
+        if time.monotonic() - self._failing_since_s < FAILING_S_MAX:
+            logger.info("retrying a change of the overlay: %s", error)
+            return
+        with contextlib.suppress(OSError):
+            await asyncio.to_thread(kernel.remove)
+        remedy = "check that its kernel has VXLAN and nftables (docs/guides/overlay.md#limits)"
+        failed = Condition("overlay", f"cannot set up the overlay: {error}", remedy)
+        self._publish(self._without_tunnel([kernel.missing_program() or failed]))
+
+    def _publish(self, report: Report) -> None:
+        raised = list(report.conditions)
+        for id, entry in report.containers.items():
+            if entry.address and entry != self._report.value.containers.get(id):
+                logger.info("mapped a cluster address", extra={"container": id[:12], "address": entry.address})
+        try:
+            self._report.save(report, durable=False)
+            self._report.path.touch()
+        except OSError as error:  # the tracker notices the silence
+            raised.append(conditions.unsaved("the overlay's report", error))
+        for condition in raised:
+            if condition not in self._logged:
+                logger.warning("overlay needs attention: this host %s; %s", condition.what, condition.remedy)
+        self._logged = raised
+
+
+def _options(settings: Containers) -> Options:
+    """Return the options with which the tracker selects services and their networks. No host name is needed."""
+    uses_registrator = settings.registrator or settings.registrator_internal or settings.registrator_strict
+    sources = Sources(settings.compose, uses_registrator, settings.registrator_internal, settings.registrator_strict)
+    return Options("local", address.Options(network=settings.network, host="local"), sources=sources)
+
+
+async def run(settings: SettingsFile) -> bool:
+    """Run until a signal, or until the settings change. Return whether to start again, as after SIGHUP."""
+    # The tracker already logs what happens to each container.
+    logging.getLogger("discovery.containers").setLevel(logging.ERROR)
+    logger.info("overlay process started", extra={"version": __version__})
+    outcomes: asyncio.Queue[bool] = asyncio.Queue()
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        asyncio.get_running_loop().add_signal_handler(number, outcomes.put_nowait, number == signal.SIGHUP)
+
+    async def watch_settings() -> None:
+        while not settings.is_outdated():  # noqa: ASYNC110 -- a file has no event
+            await asyncio.sleep(CHECK_INTERVAL_S)
+        outcomes.put_nowait(True)
+
+    with contextlib.closing(BackgroundTasks()) as tasks:
+        tasks.start(Overlay(settings.config.containers, settings.directory, tasks).run())
+        tasks.start(watch_settings())
+        async with asyncio.TaskGroup() as group:
+            failure = group.create_task(tasks.wait_for_failure())
+            starts_again = await outcomes.get()
+            failure.cancel()
+    return starts_again

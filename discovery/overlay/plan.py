@@ -1,0 +1,121 @@
+"""Decide whether this host may have a tunnel, and to which peers. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from ipaddress import IPv4Address, IPv4Network
+from typing import Final
+
+import msgspec
+
+from discovery.conditions import Condition
+from discovery.containers.model.overlay_files import Membership
+from discovery.overlay.host import HostState
+from discovery.overlay.targets import Target
+from discovery.reserved_keys import overlay_blocks
+from discovery.reserved_keys.overlay_blocks import OverlayHost
+
+PORT: Final = 4790  # Swarm uses VXLAN's usual port, 4789
+VNI: Final = 210
+MTU: Final = 1500
+"""That of a container, which would lose its first large datagram to a lower one. The outer packet is fragmented."""
+HEADER_BYTES: Final = 50 + 40  # those that VXLAN adds (RFC 7348), and those of IPv4 and TCP
+_PUBLIC_REMEDY: Final = (
+    "use private addresses, such as those of WireGuard (docs/guides/overlay.md#over-wireguard), "
+    "or insist with --overlay-public"
+)
+
+
+class Tunnel(msgspec.Struct, frozen=True):
+    """The ends of the tunnel. All addresses and blocks are valid, and TCP segments of ``mss`` bytes fit."""
+
+    range: str
+    own: OverlayHost
+    peers: tuple[OverlayHost, ...] = ()
+    mss: int = MTU - HEADER_BYTES
+
+
+class Plan(msgspec.Struct, frozen=True):
+    """What the kernel should have.
+
+    Args:
+        targets: by cluster address.
+        closed_bridges: those from which no cluster address can be called.
+    """
+
+    tunnel: Tunnel
+    targets: dict[str, Target] = {}
+    closed_bridges: tuple[str, ...] = ()
+
+    def translations(self) -> set[tuple[str, str]]:
+        """Return each cluster address with each bridge address that it may lead to."""
+        return {(address, each.address) for address, target in self.targets.items() for each in target.attachments}
+
+
+def gateway(host: OverlayHost) -> str:
+    """Return a host's own address in the overlay. It is the source of all calls from that host."""
+    return str(IPv4Network(host.block)[1])
+
+
+def mac(host: OverlayHost) -> str:
+    """Return the MAC address of a host's interface. Every peer can derive it, so the tunnel needs no ARP."""
+    return "02:d2:" + IPv4Address(host.address).packed.hex(":")
+
+
+def obstacle(state: HostState, cidr: str, address: str, allows_public: bool) -> Condition | None:
+    """Return why a host with this address must not have the overlay. An empty ``cidr`` is not checked."""
+    if not _is_routable(address):
+        what = f"cannot use the overlay, which needs an IPv4 address that other hosts reach, not {address}"
+        return Condition("overlay", what, "choose another with --address or `discovery set-address`")
+    if not (allows_public or overlay_blocks.is_private(address)):
+        what = f"has the public address {address}, and the overlay is neither encrypted nor authenticated"
+        return Condition("overlay", what, _PUBLIC_REMEDY)
+    if cidr and (route := state.overlap(cidr)):
+        what = f"cannot use the overlay's range {cidr}, which overlaps its route to {route.network}"
+        return Condition("overlay", what, "remove that route, or give all hosts another range with --overlay=CIDR")
+    return None
+
+
+def plan_tunnel(
+    membership: Membership, state: HostState, cidr: str, allows_public: bool
+) -> tuple[Tunnel | None, list[Condition]]:
+    """Return the tunnel if the host may have one, and what is wrong. The tracker reports a missing block."""
+    own, blocks = membership.own, set(overlay_blocks.blocks_of(cidr))
+    if own is None or membership.is_refused or own.block not in blocks:
+        return None, []
+    if found := obstacle(state, cidr, own.address, allows_public):
+        return None, [found]
+    others = (host for host in membership.cluster.hosts if host.address != own.address and host.block != own.block)
+    peers, raised = [], []
+    for host in others:
+        if host.block not in blocks or not _is_routable(host.address):
+            continue  # that host reports it
+        if allows_public or overlay_blocks.is_private(host.address):
+            peers.append(host)
+        else:
+            what = f"has no tunnel to {host.name}, which has the public address {host.address}"
+            raised.append(Condition("overlay_tunnel", what, _PUBLIC_REMEDY))
+    underlay = state.link_with(own.address)
+    if underlay is None:
+        what = f"cannot send through the overlay, because none of its interfaces has its address {own.address}"
+        raised.append(Condition("overlay_tunnel", what, "bring the interface up, or run `discovery set-address`"))
+    mtu = min(underlay.mtu, MTU) if underlay else MTU  # a peer may lack jumbo frames
+    return Tunnel(cidr, own, tuple(peers), mtu - HEADER_BYTES), raised
+
+
+def closed_bridges(state: HostState, own_address: str, internal_subnets: Collection[str]) -> tuple[str, ...]:
+    """Return the bridges of internal networks, and those on which other machines can send."""
+    local = state.container_bridges(own_address)
+    return tuple(
+        link.name
+        for link in state.bridges
+        if link not in local or any(str(subnet) in internal_subnets for subnet in link.subnets.values())
+    )
+
+
+def _is_routable(address: str) -> bool:
+    try:
+        ip = IPv4Address(address)
+    except ValueError:
+        return False
+    return not (ip.is_loopback or ip.is_multicast or ip.is_unspecified)

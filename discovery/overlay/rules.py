@@ -1,0 +1,238 @@
+"""Write a plan as input for ``nft``, ``ip`` and ``bridge``. No I/O."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from ipaddress import IPv4Network
+from string import Template
+from typing import Final
+
+from discovery.overlay.host import INTERFACE, HostState
+from discovery.overlay.plan import MTU, PORT, VNI, Plan, Tunnel, gateway, mac
+
+TABLES: Final = ("ip discovery_overlay", "ip6 discovery_overlay", "bridge discovery_overlay")
+ALLOWED_MARK: Final = "0x1000"
+"""Marks the forwarded packets that the host's other firewalls should accept. One table cannot overrule another."""
+TO_TARGET_MARK: Final = "0x800"
+KNOWN_PORTS_GROUP: Final = PORT
+DELETE_TABLES: Final = "".join(f"add table {table}\ndelete table {table}\n" for table in TABLES)
+
+_RULES: Final = Template("""
+table ip discovery_overlay {
+    counter offered {}
+    counter passed {}
+    set peers { type ipv4_addr; $peers }
+    set peer_gateways { type ipv4_addr; $peer_gateways }
+    set peer_blocks { type ipv4_addr; $peer_blocks }
+    set closed_bridges { type ifname; $closed_bridges }
+    set translations { type ipv4_addr . ipv4_addr; $translations }
+    set neighbors { type ifname . ipv4_addr; $neighbors }
+    set ports { type ipv4_addr . inet_proto . inet_service; $ports }
+    set multihomed { type ipv4_addr; $multihomed }
+    set unisolated { type ipv4_addr; $unisolated }
+    map by_bridge { type ifname . ipv4_addr : ipv4_addr; $by_bridge }
+    map by_port { type ipv4_addr . inet_proto . inet_service : ipv4_addr; $by_port }
+    map by_address { type ipv4_addr : ipv4_addr; $by_address }
+
+    # Calls come only from peers and from this host's containers.
+    chain guard {
+        type filter hook prerouting priority -150
+        ct original ip daddr $range goto guard_call
+        iifname $link drop
+        ip daddr $range drop
+    }
+    chain guard_call {
+        iifname $link ct direction reply accept
+        iifname $link ip saddr @peer_gateways accept
+        iifname "lo" accept
+        iifname @closed_bridges drop
+        meta iifkind "bridge" accept
+        drop
+    }
+
+    chain translate_forwarded {
+        type nat hook prerouting priority -110
+        ip daddr $block dnat to iifname . ip daddr map @by_bridge
+        # A refused call stays untranslated, because br_netfilter would not translate its reset back.
+        ip daddr . meta l4proto . th dport @ports goto translate
+        iifname != $link ip daddr @unisolated goto translate
+    }
+    chain translate_own {
+        type nat hook output priority -110
+        ip daddr $block goto translate
+    }
+    chain translate {
+        meta l4proto { tcp, udp, sctp } dnat to ip daddr . meta l4proto . th dport map @by_port
+        dnat to ip daddr map @by_address
+    }
+    # The reply must come back the same way.
+    chain translate_source {
+        type nat hook postrouting priority 90
+        oifname $link snat to $gateway
+        ct original ip daddr $block ip saddr != @peer_gateways ct status dnat masquerade
+        ct original ip daddr @multihomed masquerade
+    }
+
+    chain input {
+        type filter hook input priority -10
+        udp dport $port ip daddr $address ip saddr @peers fib saddr . iif oif exists accept
+        udp dport $port drop
+        iifname $link ct direction original goto refuse
+    }
+
+    chain output {
+        type filter hook output priority -10
+        ct original ip daddr $range ct direction original ct state != related goto own_call
+    }
+    chain own_call {
+        ip daddr $gateway accept
+        ip daddr & 255.255.255.0 @peer_blocks accept
+        ct original ip daddr . ip daddr @translations meta mark set meta mark | $to_target accept
+        goto refuse
+    }
+
+    chain forward {
+        type filter hook forward priority -10
+        # The engine would give a container's packet this host's address. Only a peer's may be routed on.
+        udp dport $port ip saddr @peers fib saddr . iif oif exists accept
+        udp dport $port @th,96,24 $vni drop
+        ct original ip daddr $range goto forwarded_call
+        oifname $link drop
+    }
+    chain forwarded_call {
+        tcp flags & syn == syn tcp option maxseg size > $mss tcp option maxseg size set $mss
+        ct direction reply goto allow
+        ct state related goto allow
+        iifname != $link ip daddr & 255.255.255.0 @peer_blocks goto allow
+        # Each packet is checked, because a flow outlives its container.
+        ct original ip daddr . ip daddr != @translations goto refuse
+        meta mark set meta mark | $to_target
+        ct original ip daddr . meta l4proto . th dport @ports goto allow
+        iifname . ct original ip daddr @neighbors goto allow
+        # Without the mark, the engine's own rules decide.
+        iifname != $link ct original ip daddr @unisolated accept
+        goto refuse
+    }
+    chain allow {
+        meta mark set meta mark | $allowed
+        ct state new counter name "offered"
+    }
+    chain after_firewalls {
+        type filter hook forward priority 1000
+        ct state new ct original ip daddr $range meta mark & $allowed != 0 counter name "passed"
+    }
+
+    chain refuse {
+        ct state new meta l4proto tcp reject with tcp reset
+        meta l4proto != tcp reject
+        drop
+    }
+}
+
+table ip6 discovery_overlay {
+    chain guard {
+        type filter hook prerouting priority -150
+        iifname $link drop
+    }
+}
+
+# The next owner of a bridge address has a new bridge port. It gets no call until the overlay process has put that port
+# into a group, which it does after it has removed the mappings of dead containers.
+table bridge discovery_overlay {
+    set targets { type ipv4_addr; $targets }
+    chain unknown_ports {
+        type filter hook postrouting priority 0
+        meta mark & $to_target != 0 ip daddr @targets oifgroup 0 drop
+    }
+}
+""")
+
+
+def tables(plan: Plan) -> str:
+    """Return the transaction that replaces the overlay's tables, and touches no others."""
+    elements: defaultdict[str, set[str]] = defaultdict(set)
+    for name, element in _elements(plan):
+        elements[name].add(element)
+    values: defaultdict[str, object] = defaultdict(str)  # nft has no syntax for an empty list of elements
+    values.update({name: f"elements = {{ {', '.join(sorted(each))} }};" for name, each in elements.items()})
+    own = plan.tunnel.own
+    values.update(range=plan.tunnel.range, block=own.block, gateway=gateway(own), address=own.address)
+    values.update(link=_quoted(INTERFACE), port=PORT, vni=VNI, mss=plan.tunnel.mss)
+    values.update(allowed=ALLOWED_MARK, to_target=TO_TARGET_MARK)
+    return DELETE_TABLES + _RULES.substitute(values)
+
+
+def _elements(plan: Plan) -> Iterator[tuple[str, str]]:
+    """Yield each element with the name of its set or map."""
+    for peer in plan.tunnel.peers:
+        yield "peers", peer.address
+        yield "peer_gateways", gateway(peer)
+        yield "peer_blocks", str(IPv4Network(peer.block).network_address)
+    for bridge in plan.closed_bridges:
+        yield "closed_bridges", _quoted(bridge)
+    for address, target in plan.targets.items():
+        yield "by_address", f"{address} : {target.attachments[0].address}"
+        for attachment in target.attachments:
+            yield "targets", attachment.address
+            yield "translations", f"{address} . {attachment.address}"
+            if attachment.is_open:
+                yield "neighbors", f"{_quoted(attachment.bridge)} . {address}"
+                yield "by_bridge", f"{_quoted(attachment.bridge)} . {address} : {attachment.address}"
+        for (port, protocol), bridge_address in target.ports.items():
+            yield "ports", f"{address} . {protocol} . {port}"
+            if bridge_address != target.attachments[0].address:
+                yield "by_port", f"{address} . {protocol} . {port} : {bridge_address}"
+        if target.is_multihomed:
+            yield "multihomed", address
+        if target.is_unisolated:
+            yield "unisolated", address
+
+
+def _quoted(interface: str) -> str:
+    """Quote a name. nft has no escape for a quote, so such a name matches no interface."""
+    return '"' + interface.replace('"', "/").replace("*", "/") + '"'
+
+
+def accept_rule(cidr: str) -> str:
+    """Return the iptables rule that lets allowed calls pass Docker and ufw, as ``iptables -S`` prints it."""
+    return f"-m mark --mark {ALLOWED_MARK}/{ALLOWED_MARK} -m conntrack --ctorigdst {cidr} -j ACCEPT"
+
+
+def link_commands(tunnel: Tunnel, state: HostState) -> Iterator[str]:
+    """Yield the ``ip`` commands that set up the interface and its routes, without disturbing what is correct."""
+    own, link, network = tunnel.own, state.tunnel, IPv4Network(tunnel.range)
+    if link is not None and link.mac == mac(own) and link.subnets == {gateway(own): network}:
+        blocks = {peer.block for peer in tunnel.peers}
+        for route in state.routes:
+            if route.link == INTERFACE and route.gateway and str(route.network) not in blocks:
+                yield f"route delete {route.network} dev {INTERFACE}"
+                yield f"neighbor flush to {route.gateway} dev {INTERFACE} nud permanent"
+    else:
+        if link is not None:
+            yield f"link delete {INTERFACE}"
+        vxlan = f"vxlan id {VNI} dstport {PORT} local {own.address} nolearning"
+        yield f"link add {INTERFACE} address {mac(own)} arp off multicast off type {vxlan}"
+        yield f"address add {gateway(own)}/{network.prefixlen} dev {INTERFACE}"
+    yield f"link set {INTERFACE} mtu {MTU} up"
+    for peer in tunnel.peers:
+        yield f"neighbor replace {gateway(peer)} lladdr {mac(peer)} dev {INTERFACE} nud permanent"
+        yield f"route replace {peer.block} via {gateway(peer)} dev {INTERFACE} mtu lock {MTU}"
+
+
+def forwarding_commands(tunnel: Tunnel, installed: set[str]) -> Iterator[str]:
+    """Yield the ``bridge`` commands that send each peer's frames to it, given the MAC addresses with an entry."""
+    for stale in sorted(installed - set(map(mac, tunnel.peers))):
+        yield f"fdb delete {stale} dev {INTERFACE}"
+    for peer in tunnel.peers:
+        yield f"fdb replace {mac(peer)} dev {INTERFACE} dst {peer.address}"
+
+
+def port_commands(plan: Plan, state: HostState) -> Iterator[str]:
+    """Yield the ``ip`` commands that open new bridge ports to calls. Run them after :func:`tables`."""
+    bridges = {each.bridge for target in plan.targets.values() for each in target.attachments}
+    for link in state.links:
+        if link.master in bridges and not link.has_group:
+            yield f"link set dev {link.name} group {KNOWN_PORTS_GROUP}"
+        if link.master in bridges and not link.has_hairpin:  # for a container that calls itself
+            yield f"link set dev {link.name} type bridge_slave hairpin on"

@@ -1,0 +1,41 @@
+"""A small JSON file that one process writes, and that others may follow."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+from typing import Generic, TypeVar
+
+import msgspec
+
+from discovery.system import atomic_file
+
+T = TypeVar("T", bound=msgspec.Struct)
+
+
+class StateFile(Generic[T]):
+    """The file at ``path``. While it is missing or damaged, ``value`` is the last good one, or else ``default``."""
+
+    def __init__(self, path: Path, default: T) -> None:
+        self.path = path
+        self.value = default
+        self._stamp = (0, 0)
+        self.refresh()
+
+    def refresh(self) -> bool:
+        """Read the file if it was written or touched since the last call, and return whether it was."""
+        with contextlib.suppress(OSError, ValueError, msgspec.MsgspecError):
+            status = self.path.stat()
+            stamp = (status.st_ino, status.st_mtime_ns)
+            if stamp != self._stamp:
+                self.value = msgspec.json.decode(self.path.read_bytes(), type=type(self.value))
+                self._stamp = stamp
+                return True
+        return False
+
+    def save(self, value: T, *, durable: bool = True) -> None:
+        """Replace the file, unless it has this value. Raises OSError."""
+        if value != self.value or not self.path.exists():
+            # The reader may be another user. The directory decides who that can be.
+            atomic_file.write(self.path, msgspec.json.encode(value), atomic_file.PUBLIC, durable=durable)
+            self.value = value

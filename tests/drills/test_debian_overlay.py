@@ -1,0 +1,268 @@
+"""The overlay's guide, unit and conditions on hosts that boot: a node with Docker 28, and an edge with Podman."""
+
+from __future__ import annotations
+
+import json
+import re
+
+import pytest
+
+from harness.cluster.container_site import TIMEOUT_S, Site, lookup
+from harness.cluster.debian_hosts import DOCKER_28, NETWORK_TOOLS, PODMAN, code_blocks, debian_hosts
+from harness.cluster.setup_hosts import join_commands
+from harness.containers.workloads import ERROR, MUSL, call, import_images, start, steady_calls
+from harness.waiting import eventually
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
+
+GUIDE = "guides/overlay.md"
+LAYERS = {"n1": [DOCKER_28, NETWORK_TOOLS], "worker": [PODMAN, NETWORK_TOOLS]}
+REFUSED = f"{ERROR}Connection refused"
+TWO_PORTS = "--env PORTS='80 81'"
+
+
+def set_up(hosts, init):
+    """Set up the cluster, with a container `on-HOST` on each host."""
+    node, edge = hosts
+    printed = node.output(init)
+    for host, text in ((node, printed), (edge, edge.output(join_commands(printed)[1]))):
+        Site(host.engine, hosts).apply_engine_setting(host, text)
+        import_images(host, [MUSL])
+        start(host, f"on-{host.name}", TWO_PORTS, service=f"on-{host.name}")
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with debian_hosts(tmp_path_factory.mktemp("overlay"), list(LAYERS), LAYERS) as hosts:
+        for host in hosts:
+            host.install()
+        set_up(hosts, code_blocks(GUIDE, "Example")[0])
+        yield hosts
+
+
+@pytest.fixture
+def hosts(cluster):
+    wait_for_calls(cluster)
+    return cluster
+
+
+def answer(host, name, port=80, caller=""):
+    [result] = call(host, caller or f"on-{host.name}", name, port=port)
+    return result
+
+
+def wait_for_answer(host, name, expected):
+    eventually(lambda: answer(host, name) == expected, TIMEOUT_S, f"{expected} from {name} on {host.name}")
+
+
+def wait_for_calls(hosts):
+    for host in hosts:
+        for other in hosts:
+            wait_for_answer(host, f"on-{other.name}", f"on-{other.name}")
+
+
+def address_of(host, service):
+    eventually(lambda: lookup(host, service), TIMEOUT_S, service)
+    [address] = call(host, f"on-{host.name}", service, protocol="lookup")
+    return address
+
+
+def blocks(host):
+    return {each["name"]: each["block"] for each in json.loads(host.output("discovery overlay list --json"))["hosts"]}
+
+
+def wait_for_problem(hosts, pattern):
+    Site("docker", hosts).wait_for_problem(pattern)
+
+
+def test_example_of_the_guide(hosts):
+    node, edge = hosts
+    _, serve, request = code_blocks(GUIDE, "Example")
+    for host in hosts:
+        host.import_busybox(host.engine)
+
+    container = node.output(serve)
+
+    hostname = eventually(lambda: edge.output(request.replace("docker", "podman")), TIMEOUT_S, "an answer")
+    assert hostname.strip() == container[:12]
+
+
+@pytest.mark.parametrize("number", [0, 1], ids=["docker", "podman"])
+def test_who_reaches_what(hosts, number):
+    here, there = hosts[number], hosts[1 - number]
+    engine = here.engine
+    here.output(f"{engine} network create own; {engine} network create --internal closed")
+    for name, options in {
+        "plain": "--network own",
+        "labeled": "--network own --label discovery.port=81 --publish 127.0.0.1:8081:81",
+        "loopback": "--publish 127.0.0.1:8080:80",
+        "out": "--label discovery.overlay=false",
+        "internal": "--network closed",
+        "both": "--network closed --network own",
+    }.items():
+        start(here, name, f"{TWO_PORTS} {options}", service=f"{name}-{engine}")
+    wait_for_answer(there, f"both-{engine}", "both")
+
+    assert answer(there, f"plain-{engine}") == "plain"
+    assert answer(there, f"plain-{engine}", 81) == REFUSED
+    assert answer(there, f"labeled-{engine}", 81) == "labeled"
+    assert answer(there, f"labeled-{engine}") == REFUSED
+    assert answer(there, f"loopback-{engine}") == REFUSED
+    assert not address_of(here, f"out-{engine}").startswith("10.210.")
+    assert not address_of(here, f"internal-{engine}").startswith("10.210.")
+    plain = address_of(here, f"plain-{engine}")
+    assert answer(here, plain, 81, caller="labeled") == "plain"
+    assert answer(here, plain, 81, caller="plain") == "plain"
+    assert answer(here, plain) == "plain"
+    assert answer(here, plain, 81) == {"docker": REFUSED, "podman": "plain"}[engine]
+    assert answer(here, plain, caller="internal").startswith(ERROR)
+
+
+def test_only_the_overlay_has_the_capability_and_it_sees_no_token(hosts):
+    for host in hosts:
+        assert "net_admin" not in host.output("systemctl show --property=CapabilityBoundingSet discovery")
+        root = "/proc/$(systemctl show --value --property=MainPID discovery-overlay)/root"
+        assert host.output(f"ls {root}/var/lib/discovery").split() == ["overlay"]
+        assert host.shell(f"cat {root}/etc/discovery/edge.token").stdout == ""
+
+
+@pytest.mark.parametrize("unit", ["discovery", "discovery-overlay"])
+def test_cached_answer_reaches_no_heir_while_a_unit_is_stopped(hosts, unit):
+    node, edge = hosts
+    start(node, "doomed", service=f"doomed-{unit}")
+    cached, survivor = address_of(edge, f"doomed-{unit}"), address_of(edge, "on-n1")
+    inspect = "docker inspect --format '{{.NetworkSettings.IPAddress}}'"
+    bridge_address = node.output(f"{inspect} doomed")
+
+    node.output(f"systemctl stop {unit}; docker rm --force doomed")
+    start(node, f"heir-{unit}", service=f"heir-{unit}")
+
+    assert node.output(f"{inspect} heir-{unit}") == bridge_address
+    assert answer(edge, cached).startswith(ERROR)
+    assert answer(edge, survivor) == "on-n1"
+    if unit == "discovery":
+        wait_for_answer(edge, cached, REFUSED)
+    else:
+        wait_for_answer(node, f"heir-{unit}", f"heir-{unit}")
+        wait_for_problem(hosts, "n1 has an overlay process that does not respond")
+    node.output(f"systemctl start {unit}")
+    wait_for_answer(edge, f"heir-{unit}", f"heir-{unit}")
+
+
+def test_upgrade_and_restarts_fail_no_call(hosts):
+    node, edge = hosts
+
+    def starts():
+        return node.log("discovery-overlay").count("overlay process started")
+
+    with steady_calls(edge, "on-n1") as results:
+        before = starts()
+        node.output("discovery upgrade")
+        eventually(lambda: starts() > before, TIMEOUT_S, "a new overlay process")
+        for host in hosts:
+            host.output("discovery overlay add")
+
+    assert set(results) == {"on-n1"}
+
+
+def test_blocked_tunnel_is_a_condition_and_the_printed_rule_opens_it(hosts):
+    node, _ = hosts
+    for host in hosts:
+        host.output("ufw allow 8500; ufw allow 53; ufw --force enable; conntrack --flush")
+    wait_for_problem(hosts, ".* gets no response through the overlay's tunnel")
+
+    for host in hosts:
+        host.output(re.search(r"(?m)^  (ufw .*4790.*)$", host.output("discovery overlay add"))[1])
+        host.output("ufw reload")
+
+    wait_for_calls(hosts)
+    eventually(lambda: node.output("discovery status"), TIMEOUT_S, "a healthy cluster")
+
+
+def test_missing_program_and_overlapping_route_close_the_tunnel_until_they_are_corrected(hosts):
+    _, edge = hosts
+    for fault, problem, repair in (
+        ("mv /usr/sbin/nft /root", "lacks the program nft", "mv /root/nft /usr/sbin"),
+        ("ip route add 10.210.9.0/24 dev eth0", "overlaps its route", "ip route delete 10.210.9.0/24"),
+    ):
+        edge.output(fault)
+        wait_for_problem(hosts, f"worker.* {problem}")
+        assert "discovery0" not in edge.output("ip link")
+        assert problem in edge.shell("discovery overlay add").stderr
+
+        edge.output(repair)
+        wait_for_calls(hosts)
+
+
+def test_host_that_reboots_without_the_cluster_has_its_tunnel_and_assigns_addresses(hosts):
+    node, edge = hosts
+    address = address_of(node, "on-worker")
+    node.output("systemctl stop discovery")
+
+    edge.crash()
+    edge.boot()
+    eventually(lambda: edge.output("podman start on-worker"), TIMEOUT_S, "Podman")
+
+    wait_for_answer(node, address, "on-worker")
+    node.output("systemctl start discovery")
+
+
+def test_host_leaves_and_returns_and_keeps_its_block_through_a_restore(hosts):
+    node, edge = hosts
+    add, remove = code_blocks(GUIDE, "Add or remove a host")
+
+    edge.output(remove)
+    assert list(blocks(node)) == ["n1"]
+    assert not re.search(r"discovery|10\.210\.", edge.output("ip address; ip route; nft list ruleset; iptables -S"))
+    assert "overlay" not in edge.output("systemctl list-unit-files 'discovery*'")
+    assert answer(edge, "on-worker") == "on-worker"
+    node.output("discovery snapshot save without-worker.snapshot")
+
+    assert "has the range 10.210.0.0/16" in edge.shell("discovery overlay add 10.211.0.0/16").stderr
+    edge.output(add)
+    wait_for_calls(hosts)
+    before = blocks(node)
+
+    node.output("discovery snapshot restore --force without-worker.snapshot")
+    eventually(lambda: blocks(node) == before, TIMEOUT_S, "the same blocks")
+    wait_for_calls(hosts)
+
+
+def test_removed_member_loses_access_until_it_joins_again(hosts):
+    node, edge = hosts
+    address = address_of(edge, "on-n1")
+
+    node.output("discovery members remove worker")
+    eventually(lambda: answer(edge, address).startswith(ERROR), TIMEOUT_S, "a failed call")
+
+    edge.output(node.output("discovery tokens join --edge --containers"))
+    wait_for_calls(hosts)
+
+
+def test_public_address_is_refused_and_wireguard_works(tmp_path):
+    with debian_hosts(tmp_path, list(LAYERS), LAYERS) as hosts:
+        node, edge = hosts
+        keys = [host.output("wg genkey | tee key; wg pubkey <key").split() for host in hosts]
+        for own, host in enumerate(hosts):
+            host.install()
+            host.output(f"ip address add 198.51.100.{own + 1}/24 dev eth0")
+            [text] = code_blocks(GUIDE, "Over WireGuard", "ini")
+            if host is edge:
+                text = text.replace(".2:", ".1:").replace(".2/32", ".1/32").replace(".1/24", ".2/24")
+            text = text.replace("OWN_PRIVATE_KEY", keys[own][0]).replace("PEER_PUBLIC_KEY", keys[1 - own][1])
+            host.write("/etc/wireguard/wg0.conf", text, 0o600)
+
+        refused = node.shell("discovery init --systemd --containers --overlay --address 198.51.100.1")
+        assert "neither encrypted nor authenticated" in refused.stderr
+        node.output("test ! -e /etc/discovery/discovery.toml")
+
+        [commands] = code_blocks(GUIDE, "Over WireGuard")
+        edge.output(commands.splitlines()[0])
+        set_up(hosts, commands)
+        wait_for_calls(hosts)
+        assert "dst 10.99.0.2" in node.output("bridge fdb show dev discovery0")
+
+        serve = "head -c 5000000 /dev/zero >/tmp/file; httpd -f -h /tmp"
+        node.output(f"docker run --detach --label discovery.service=large {MUSL} sh -c '{serve}'")
+        download = "podman exec on-worker wget -qO- http://large/file | wc -c"
+        eventually(lambda: int(edge.output(download)) == 5_000_000, TIMEOUT_S, "a whole download")

@@ -1,0 +1,300 @@
+"""Who reaches what through the overlay's rules, in the kernel. The hosts have a firewall like Docker's."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import socket
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from msgspec.structs import replace
+
+from discovery.overlay import kernel, probes
+from discovery.overlay.plan import PORT, VNI, Plan, Tunnel, gateway, mac
+from discovery.overlay.targets import Attachment, Target
+from discovery.reserved_keys.overlay_blocks import OverlayHost
+from harness.cluster.hosts import hosts
+from harness.containers.bridges import DROPPED, REFUSED, SILENCE_S, Namespace, exchange
+from harness.waiting import eventually
+
+RANGE = "10.210.0.0/16"
+WEB = "10.210.0.2"
+ENGINE_FIREWALL = """
+iptables -P FORWARD DROP
+iptables -A FORWARD -i br+ -o eth0 -j ACCEPT
+iptables -t nat -A POSTROUTING -s 172.16.0.0/12 -o eth0 -j MASQUERADE
+"""
+
+
+def target(address="172.17.0.2", **fields):
+    """Return a target on br0 with port 80 open."""
+    return replace(Target((Attachment("br0", address),), {(80, "tcp"): address, (80, "udp"): address}), **fields)
+
+
+class Host(Namespace):
+    def __init__(self, stack, network, number):
+        super().__init__(stack, network.names[number], f"host{number}")
+        self.member = OverlayHost(self.name, network.address(number), f"10.210.{number}.0/24")
+        self.plan = Plan(Tunnel(RANGE, self.member))
+        self.kernel = kernel.Kernel()
+        self.set_sysctl("ipv4/ip_forward", 1)
+        self.add_bridge("br0", "172.17.0")
+        self.add_bridge("br1", "172.18.0")
+        self.shell(ENGINE_FIREWALL)
+
+    def apply(self, **changes):
+        self.plan = replace(self.plan, **changes)
+        with self.inside():
+            self.kernel.apply(self.plan, kernel.observe())
+
+    def set_peers(self, *peers):
+        self.apply(tunnel=Tunnel(RANGE, self.member, tuple(peer.member for peer in peers)))
+
+    def output(self, command):
+        with self.inside():
+            return subprocess.check_output(command.split(), text=True)
+
+    def tunnel_packets(self):
+        return json.loads(self.output("ip -json -stats link show discovery0"))[0]["stats64"]["rx"]["packets"]
+
+
+class Site:
+    """`web` on the host `here` has the address WEB. `remote` on the host `there` has the same bridge address."""
+
+    def __init__(self, stack):
+        self.stack = stack
+        self.network = stack.enter_context(hosts(3))
+        self.here = Host(stack, self.network, 0)
+        self.there = Host(stack, self.network, 1)
+        self.web = self.here.start("web", "br0", "172.17.0.2")
+        self.remote = self.there.start("remote", "br0", "172.17.0.2")
+        self.here.plan = replace(self.here.plan, targets={WEB: target()})
+        self.here.set_peers(self.there)
+        self.there.set_peers(self.here)
+
+    def outsider(self):
+        return Host(self.stack, self.network, 2)
+
+
+@pytest.fixture
+def site(require_root, require_tool):
+    for tool, package in (("ip", "iproute2"), ("nft", "nftables"), ("iptables", "iptables")):
+        require_tool(tool, package)
+    with contextlib.ExitStack() as stack:
+        yield Site(stack)
+
+
+@pytest.mark.parametrize("br_netfilter", [0, 1])
+def test_neighbors_reach_every_port_and_others_only_the_open_ones(site, br_netfilter):
+    for host in (site.here, site.there):
+        host.set_sysctl("bridge/bridge-nf-call-iptables", br_netfilter)
+    neighbor = site.here.start("neighbor", "br0", "172.17.0.3")
+    stranger = site.here.start("stranger", "br1", "172.18.0.2")
+
+    for caller in (site.here, neighbor, site.web):
+        assert caller.call(WEB, 81) == "web", caller.name
+        assert caller.send(WEB, 81) == "web", caller.name
+    for caller in (stranger, site.there, site.remote):
+        assert caller.call(WEB, 80) == "web", caller.name
+        assert caller.send(WEB, 80) == "web", caller.name
+        assert caller.call(WEB, 81) == REFUSED, caller.name
+        assert caller.send(WEB, 81) == REFUSED, caller.name
+    for caller in (site.here, neighbor, site.there, site.remote):
+        assert caller.call("10.210.0.99") == REFUSED, caller.name
+        assert caller.call("10.210.99.2") == REFUSED, caller.name
+
+
+def test_neighbor_without_icc_reaches_only_the_open_ports(site):
+    neighbor = site.here.start("neighbor", "br0", "172.17.0.3")
+    site.here.apply(targets={WEB: target(attachments=(Attachment("br0", "172.17.0.2", is_open=False),))})
+
+    assert neighbor.call(WEB, 80) == "web"
+    assert neighbor.call(WEB, 81) == REFUSED
+
+
+def test_engine_without_isolation_decides_about_its_other_bridges(site):
+    stranger = site.here.start("stranger", "br1", "172.18.0.2")
+    site.here.apply(targets={WEB: target(is_unisolated=True)})
+    assert stranger.call(WEB, 81, SILENCE_S) == DROPPED
+
+    site.here.shell("iptables -P FORWARD ACCEPT")
+
+    assert stranger.call(WEB, 81) == "web"
+    assert site.remote.call(WEB, 81) == REFUSED
+
+
+def test_container_on_two_networks_answers_on_the_one_without_its_default_route(site):
+    site.here.connect(site.web, "br1", "172.18.0.2")
+    site.web.set_sysctl("ipv4/conf/all/rp_filter", 1)
+    neighbor = site.here.start("neighbor", "br1", "172.18.0.3")
+    attachments = (Attachment("br0", "172.17.0.2"), Attachment("br1", "172.18.0.2"))
+    site.here.apply(targets={WEB: target("172.18.0.2", attachments=attachments, is_multihomed=True)})
+
+    assert site.remote.send(WEB) == "web"
+    assert neighbor.call(WEB, 81) == "web"
+
+
+def test_internal_network_calls_nothing(site):
+    site.there.apply(closed_bridges=("br0",))
+
+    assert site.remote.call(WEB, 80, SILENCE_S) == DROPPED
+    assert site.there.call(WEB) == "web"
+
+
+def test_large_packets_arrive_at_the_first_attempt(site):
+    for size in (1422, 1423, 1472, 1473, 20_000):
+        assert site.remote.send(WEB, size=size) == "web", size
+    for caller in (site.remote, site.there):
+        connection = caller.open_socket(socket.SOCK_STREAM)
+        connection.connect((WEB, 80))
+        assert connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG) <= 1410
+
+
+def test_tunnel_leads_neither_to_the_host_nor_to_a_bridge_address(site):
+    site.here.start("unregistered", "br1", "172.18.0.9")
+    site.here.shell("iptables -P FORWARD ACCEPT")
+    site.here.shell("iptables -t nat -A PREROUTING -p tcp --dport 8080 -j DNAT --to 172.18.0.9:80")
+    own_address = gateway(site.here.member)
+    site.there.shell(f"ip link delete br1; ip route add 172.18.0.0/24 via {own_address}")
+
+    assert site.there.call(own_address, 80) == REFUSED
+    assert site.there.call(own_address, 8080) == REFUSED
+    assert site.there.call("172.18.0.1", 80, SILENCE_S) == DROPPED
+    assert site.there.call("172.18.0.9", 80, SILENCE_S) == DROPPED
+
+
+def test_only_members_can_call(site):
+    outsider = site.outsider()
+    outsider.shell(f"ip route add {WEB} via {site.here.member.address}")
+    assert outsider.call(WEB, 80, SILENCE_S) == DROPPED
+
+    outsider.shell(f"ip route delete {WEB}")
+    outsider.set_peers(site.here)
+    assert outsider.call(WEB, 80, SILENCE_S) == DROPPED
+    assert site.here.tunnel_packets() == 0
+
+    site.here.set_peers(outsider)
+    assert outsider.call(WEB) == "web"
+    assert site.there.call(WEB, 80, SILENCE_S) == DROPPED
+    assert site.there.member.address not in site.here.output("bridge fdb show dev discovery0")
+    assert site.there.member.block not in site.here.output("ip route")
+
+
+def test_containers_cannot_send_to_the_port_of_the_tunnel(site):
+    addresses = bytes.fromhex((mac(site.here.member) + mac(site.there.member)).replace(":", ""))
+    frame = b"\x08\0\0\0" + VNI.to_bytes(3) + b"\0" + addresses + b"\x88\xb5" + bytes(50)
+
+    def send(sender, source=""):
+        sock = sender.open_socket(socket.SOCK_DGRAM)
+        sock.bind((source, 0))
+        exchange(sock, site.here.member.address, PORT, frame, SILENCE_S)
+
+    send(site.remote)
+    send(site.web)
+    site.web.shell(f"ip address add {site.there.member.address}/32 dev br0")
+    send(site.web, site.there.member.address)
+    assert site.here.tunnel_packets() == 0
+
+    send(site.there)
+    eventually(lambda: site.here.tunnel_packets() == 1)
+
+
+@pytest.mark.parametrize("br_netfilter", [0, 1])
+def test_next_owner_of_a_bridge_address_gets_no_call(site, br_netfilter):
+    site.here.set_sysctl("bridge/bridge-nf-call-iptables", br_netfilter)
+    callers = (site.remote, site.here, site.here.start("neighbor", "br0", "172.17.0.3"))
+    flows = [caller.open_socket(socket.SOCK_DGRAM) for caller in callers]
+    assert {exchange(flow, WEB, 80, b"before") for flow in flows} == {"web"}
+
+    site.web.shell("ip link delete br0")
+    heir = site.here.start("heir", "br0", "172.17.0.2")
+    assert site.here.call("172.17.0.2") == "heir"
+    for caller, flow in zip(callers, flows, strict=True):
+        assert caller.call(WEB, 80, SILENCE_S) == DROPPED
+        assert exchange(flow, WEB, 80, b"while the overlay process is down", SILENCE_S) == DROPPED
+
+    site.here.apply(targets={"10.210.0.3": target()})
+    for caller, flow in zip(callers, flows, strict=True):
+        assert caller.call(WEB) == REFUSED, caller.name
+        assert exchange(flow, WEB, 80, b"after", SILENCE_S) in (REFUSED, DROPPED)
+        assert caller.call("10.210.0.3") == "heir"
+    assert heir.datagrams == []
+
+
+def test_udp_flow_follows_a_container_to_its_new_bridge_address(site):
+    flow = site.remote.open_socket(socket.SOCK_DGRAM)
+    assert exchange(flow, WEB, 80, b"before") == "web"
+
+    site.here.start("restarted", "br0", "172.17.0.7")
+    site.here.apply(targets={WEB: target("172.17.0.7")})
+
+    assert exchange(flow, WEB, 80, b"after") == "restarted"
+
+
+def test_calls_continue_while_new_processes_replace_the_rules(site):
+    def restart_often():
+        for _ in range(3):
+            for host in (site.here, site.there):
+                host.kernel = kernel.Kernel()
+                host.apply()
+
+    answers = set()
+    with ThreadPoolExecutor() as pool:
+        restarts = pool.submit(restart_often)
+        while not restarts.done():
+            answers.add(site.remote.call(WEB))
+        restarts.result()
+    assert answers == {"web"}
+
+
+def test_what_another_program_removes_is_restored(site):
+    for damage in (
+        "iptables -F",
+        "nft flush map ip discovery_overlay by_address",
+        "nft flush ruleset",
+        "ip link set discovery0 down; ip link set discovery0 up",
+        "ip link delete discovery0",
+    ):
+        site.here.shell(damage)
+        assert site.remote.call(WEB, 80, SILENCE_S) != "web", damage
+        site.here.apply()
+        assert site.remote.call(WEB) == "web", damage
+
+
+def test_blocked_tunnel_and_dropped_calls_are_noticed(site, monkeypatch):
+    with site.there.inside():
+        assert asyncio.run(probes.responds(site.here.member))
+    for _ in range(3):
+        assert site.remote.call(WEB) == "web"
+    site.here.apply()
+    assert site.here.kernel.dropped_calls == 0
+
+    site.here.shell("nft 'table inet own { chain forward { type filter hook forward priority 0; policy drop; }; }'")
+    for _ in range(2):
+        assert site.remote.call(WEB, 80, SILENCE_S) == DROPPED
+    site.here.apply()
+    assert site.here.kernel.dropped_calls >= 2
+
+    site.here.shell("nft 'insert rule inet own forward meta mark & 0x1000 != 0 accept'")
+    assert site.remote.call(WEB) == "web"
+
+    site.here.shell("iptables -P INPUT DROP")
+    monkeypatch.setattr(probes, "TIMEOUT_S", SILENCE_S)
+    with site.there.inside():
+        assert not asyncio.run(probes.responds(site.here.member))
+
+
+def test_removal_leaves_the_host_as_it_was(site):
+    host = site.outsider()
+    commands = ("iptables -S", "iptables -t nat -S", "nft list tables", "ip route")
+    before = [host.output(command) for command in commands]
+    host.set_peers(site.here)
+    assert "-P FORWARD DROP" in host.output("iptables -S")
+
+    with host.inside():
+        kernel.remove()
+
+    assert [host.output(command) for command in commands] == before
