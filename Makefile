@@ -37,7 +37,7 @@ install = requirements/install $(1) --quiet
 SEEDS ?= 1..200
 PARTS ?= $(LONG_PARTS)
 BUILD ?= package
-BENCHMARKS ?= consul http install xds mesh calls slow_disk eureka dns scale agents sync
+BENCHMARKS ?= consul http install xds overlay mesh calls slow_disk eureka dns scale agents sync
 SOAK_MINUTES ?= 120
 PROCFILE ?= Procfile
 # pytest-xdist workers. Tests that start processes mostly wait, so they get more workers than there are cores.
@@ -105,6 +105,7 @@ test-system: test-setup
 test-long: export TESTS_FULL := 1
 test-long: $(if $(findstring packages,$(or $(T),$(PARTS))),previous-package)
 test-long: $(if $(findstring fresh,$(or $(T),$(PARTS))),$(CLIENTS)/pythons/done)
+test-long: $(if $(findstring container_calls,$(or $(T),$(PARTS))),dist)
 test-long: $(STAMP) packages clients programs slow-programs layers wheels
 ifdef T
 	$(PYTEST) -m long -s $(T)
@@ -139,6 +140,7 @@ simulate: $(STAMP)
 PEERS := consul etcd-newest coredns-newest eureka-client.jar eureka-server.jar
 bench: export TESTS_PROGRAM := $(if $(filter package,$(BUILD)),$(CURDIR)/$(CLIENTS)/package/bin/discovery)
 bench: $(if $(filter package,$(BUILD)),unpacked-package)
+bench: $(if $(filter overlay,$(BENCHMARKS)),dist layers)
 bench: $(STAMP) clients $(addprefix $(CLIENTS)/bin/,$(PEERS))
 	@tests/install-packages bench
 	for name in $(BENCHMARKS); do $(BIN)/python tests/bench/bench_$$name.py $(if $(PAGE),--page $(PAGE)) || exit; done

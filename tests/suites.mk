@@ -14,7 +14,7 @@ SLOW_FILES := $(call files,drills,rolling_upgrade containers_secured containers)
 ORDERED_FILES := $(SLOW_FILES) $(filter-out $(SLOW_FILES),$(PROCESS_FILES))
 
 # Split a part that takes more than 30 minutes on two cores. A file that no part names belongs to `features`.
-LONG_PARTS := properties fleet hosts maintenance year faults load containers engines names systemd packages kubernetes kubelets helm consul eureka migration grpc mesh calls guides browser python fresh upgrades features
+LONG_PARTS := properties fleet hosts maintenance year faults load containers container_calls engines names systemd packages kubernetes kubelets helm consul eureka migration grpc mesh calls guides browser python fresh upgrades features
 LONG_fleet := $(call files,drills,fleet)
 LONG_hosts := $(call files,drills,agents checks edge_hosts partitioned_hosts restore sites drill*)
 LONG_maintenance := $(call files,drills,client_files host_changes host_identity identities login rejoin rotation stranded_edges)
@@ -23,6 +23,7 @@ LONG_faults := $(call files,drills,clocks* disk* expiry_bound failover host_faul
 LONG_load := $(call files,drills,edge_load first_use mass_expiry read_storm stall transfer_ttls visibility watch_load) \
 	$(call files,integration,disk_bound dns_floods dns_transfer dns_worker quotas raft*)
 LONG_containers := $(call files,drills,compose_hosts containers* image) $(call files,integration,engines)
+LONG_container_calls := $(call files,drills,container_calls)
 LONG_engines := $(call files,drills,debian_containers debian_container_moves)
 LONG_names := $(call files,drills,debian_names)
 LONG_systemd = $(filter-out $(LONG_names) $(LONG_engines) $(LONG_upgrades),$(call files,drills,debian_*))

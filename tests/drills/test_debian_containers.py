@@ -61,15 +61,15 @@ def site(shared_site: Site) -> Iterator[Site]:
 
 
 def test_container_on_the_edge_resolves_a_container_on_a_node(site: Site) -> None:
-    [address] = site.start(site.node, "web")
+    site.start(site.node, "web", "--publish 8080:8080")
 
     def resolve(name: str) -> str:
         """Return the address that the container's C library finds, which `ping` prints first."""
         output = site.edge.shell(f"{site.engine} run --rm {BUSYBOX} busybox ping -c 1 -W 1 {name}").stdout
         return output.partition("(")[2].partition(")")[0]
 
-    assert resolve("web.default.svc.cluster.local") == address
-    assert resolve("web") == address
+    assert resolve("web.default.svc.cluster.local") == site.node.address, "the edge's own bridge has its address too"
+    assert resolve("web") == site.node.address
     assert resolve(OUTSIDE_NAME) == OUTSIDE_ADDRESS
 
 

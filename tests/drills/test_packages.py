@@ -121,7 +121,9 @@ def check_tracking(hosts: Sequence[Host], host: Host, engine: str) -> None:
     host.output(f"{engine} run --detach --name shop --label discovery.service=shop {BUSYBOX} {SLEEP}")
     addresses = host.output(f"{engine} inspect --format '{{{{.NetworkSettings.IPAddress}}}}' shop").split()
     assert addresses
-    wait_for(hosts, "shop", addresses)
+    wait_for([host], "shop", addresses)
+    for other in hosts:  # their DNS withholds an address that their own bridges have too
+        eventually(lambda: addresses[0] in other.output("discovery instances shop"), TIMEOUT_S, other.name)  # noqa: B023
     host.output(f"{engine} kill shop; {engine} rm --force shop")
     wait_for(hosts, "shop", [])
 

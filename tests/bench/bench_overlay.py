@@ -1,0 +1,139 @@
+"""Measure a connection between containers of two hosts: through the overlay, a published port and Swarm's overlay.
+
+Run by ``make bench``; it needs root and takes about five minutes. The published port and Swarm have a pair of hosts of
+their own, so that our rules cost them nothing. The rounds alternate between the paths.
+
+    bench_overlay.py                              print the table
+    bench_overlay.py --page docs/performance.md   also put it on that page
+"""
+
+from __future__ import annotations
+
+import json
+import shlex
+import statistics
+import tempfile
+from pathlib import Path
+from typing import NamedTuple
+
+from harness.bench.report import Range, Report
+from harness.bench.runner import parse_options, progress, publishing
+from harness.cluster.debian_hosts import DOCKER_28, NETWORK_TOOLS, TIMEOUT_S, Host
+from harness.containers import workloads
+from harness.containers.platform import packaged_hosts, set_up
+from harness.waiting import eventually
+
+ROUNDS, STREAM_S, EXCHANGES = 9, 3, 20_000
+SHARE_OF_SWARM_MIN = 0.9
+PORTS = IDENTITY_PORT, STREAM_PORT, ECHO_PORT = 80, 5201, 5202
+OURS, PUBLISHED, SWARM = "Cluster address", "Published port", "Swarm's overlay"
+TABLE = "One TCP connection between containers of two hosts"
+COLUMNS = ("Path", "Throughput", "Relative to Swarm", "Round trip", "Round trips per second, relative to Swarm")
+ECHO = f"""
+import socket
+server = socket.create_server(("", {ECHO_PORT}))
+while True:
+    with server.accept()[0] as connection:
+        while data := connection.recv(1):
+            connection.send(data)
+"""
+EXCHANGE = f"""
+import socket, statistics, sys, time
+connection = socket.create_connection((sys.argv[1], {ECHO_PORT}))
+times = []
+for _ in range({EXCHANGES}):
+    started = time.perf_counter()
+    connection.send(b"x")
+    assert connection.recv(1) == b"x"
+    times.append(time.perf_counter() - started)
+print(statistics.median(times) * 1e6)
+"""
+
+
+class Route(NamedTuple):
+    """The way from a client container to a server's address. ``enter`` runs a program in the client's network."""
+
+    host: Host
+    enter: str
+    address: str
+
+    def gigabits_per_s(self) -> float:
+        output = self.host.output(f"{self.enter} taskset -c 1 iperf3 --json --time {STREAM_S} --client {self.address}")
+        return float(json.loads(output)["end"]["sum_received"]["bits_per_second"]) / 1e9
+
+    def round_trip_us(self) -> float:
+        """Use the server's core, because the time to wake another one would hide that of the path."""
+        return float(self.host.output(f"{self.enter} taskset -c 0 python3 -c {shlex.quote(EXCHANGE)} {self.address}"))
+
+
+def start(host: Host, name: str, options: str) -> str:
+    """Start a container, and return the prefix that runs one of the host's programs in its network."""
+    workloads.start(host, name, options)
+    pid = host.output(f"docker inspect --format '{{{{.State.Pid}}}}' {name}").strip()
+    return f"nsenter --net --target {pid}"
+
+
+def connect(server: Host, client: Host, name: str, options: str, network: str = "bridge", target: str = "") -> Route:
+    """Start a server and its client, which calls ``target`` or else the server's name."""
+    in_server = start(server, name, f"--network {network} {options}")
+    server.output(f"systemd-run {in_server} taskset -c 0 iperf3 --server")
+    server.output(f"systemd-run {in_server} taskset -c 0 python3 -c {shlex.quote(ECHO)}")
+    caller = f"{name}-client"
+    in_client = start(client, caller, f"--network {network}")
+    eventually(lambda: workloads.call(client, caller, target or name) == {name: 1}, TIMEOUT_S, f"a call to {name}")
+    [address] = workloads.call(client, caller, target or name, protocol="lookup")
+    route = Route(client, in_client, address)
+    eventually(route.round_trip_us, TIMEOUT_S, f"the servers of {name}")
+    return route
+
+
+def set_up_routes(n1: Host, n2: Host, manager: Host, worker: Host) -> dict[str, Route]:
+    set_up("discovery init --systemd --containers --overlay", [n1], [n2])
+    manager.output(f"docker swarm init --advertise-addr {manager.address}")
+    token = manager.output("docker swarm join-token --quiet worker").strip()
+    worker.output(f"docker swarm join --token {token} {manager.address}")
+    manager.output("docker network create --driver overlay --attachable shared")
+    exposed = " ".join(f"--expose {port}" for port in PORTS)
+    published = " ".join(f"--publish {port}:{port}" for port in PORTS)
+    return {
+        OURS: connect(n1, n2, "ours", f"--label discovery.service=ours {exposed}"),
+        PUBLISHED: connect(manager, worker, "published", published, target=manager.address),
+        SWARM: connect(manager, worker, "swarm", "", network="shared"),
+    }
+
+
+def measure(routes: dict[str, Route], report: Report) -> None:
+    rates: dict[str, list[float]] = {name: [] for name in routes}
+    trips: dict[str, list[float]] = {name: [] for name in routes}
+    for _ in range(ROUNDS):
+        for name, route in routes.items():
+            rates[name].append(route.gigabits_per_s())
+            trips[name].append(route.round_trip_us())
+            progress(name, f"{rates[name][-1]:.1f} Gbit/s, {trips[name][-1]:.1f} µs")
+    report.table(TABLE, *COLUMNS)
+    for name in routes:
+        relative_rate = Range.of_ratios(rates[name], rates[SWARM])
+        relative_trips = Range.of_ratios(trips[SWARM], trips[name])
+        rate = f"{statistics.median(rates[name]):.1f} Gbit/s"
+        trip = f"{statistics.median(trips[name]):.1f} µs"
+        cells = (name, rate, str(relative_rate), trip, str(relative_trips))
+        report.row(TABLE, *cells)
+        report.headline(dict(zip(COLUMNS, cells, strict=True)))
+        if name == OURS:
+            report.check_goal("throughput relative to Swarm", relative_rate, SHARE_OF_SWARM_MIN, at_least=True)
+            report.check_goal("round trips relative to Swarm", relative_trips, SHARE_OF_SWARM_MIN, at_least=True)
+
+
+def main() -> None:
+    options, report = parse_options("The overlay benchmark.", ()), Report()
+    layers = dict.fromkeys(("n1", "n2", "manager", "worker"), (DOCKER_28, NETWORK_TOOLS))
+    with (
+        publishing("overlay", report, options.page),
+        tempfile.TemporaryDirectory() as folder,
+        packaged_hosts(Path(folder), layers) as hosts,
+    ):
+        measure(set_up_routes(*hosts), report)
+
+
+if __name__ == "__main__":
+    main()

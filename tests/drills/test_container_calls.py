@@ -1,0 +1,241 @@
+"""Calls by name between the containers of three hosts, with Docker 28 and Podman, with and without the overlay.
+
+The whole setup is the package, `init`, two `join` commands and the printed settings. Each container answers with its
+own name, which is also that of its service. Any other answer is a call that has reached the wrong container.
+"""
+
+import contextlib
+from collections import Counter
+
+import pytest
+
+from harness.cluster.container_site import LEASE_TTL_S, TIMEOUT_S
+from harness.cluster.debian_hosts import DOCKER_28, PODMAN, code_blocks
+from harness.containers import workloads
+from harness.containers.platform import packaged_hosts, set_up
+from harness.containers.workloads import ERROR, GLIBC, NGINX, NO_ADDRESS, REDIS, call, steady_calls
+from harness.waiting import eventually, throughout
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
+
+PAGE = "guides/containers.md"
+LAYERS = {"n1": [DOCKER_28], "n2": [DOCKER_28], "n3": [PODMAN]}
+DOMAIN = "default.svc.cluster.local"
+RESTARTS = 10
+COUNT_VISITS = """#!/bin/sh
+printf 'Content-Type: text/plain\\r\\n\\r\\n'
+echo "visit $(redis-cli -h "$REDIS_HOST" incr visits), served by $(hostname)"
+"""
+
+
+@pytest.fixture
+def hosts(cluster):
+    """Give a test a healthy cluster with a container `caller` on each host, and remove all containers afterwards."""
+    eventually(lambda: cluster[0].output("discovery status"), TIMEOUT_S, "a healthy cluster")
+    for host in cluster:
+        workloads.start(host, "caller")
+    yield cluster
+    cluster[0].network.heal()
+    for host in cluster:
+        host.shell(f"{host.engine} kill $({host.engine} ps --quiet)")
+        host.output(f"{host.engine} rm --force $({host.engine} ps --all --quiet)")
+
+
+def start(host, name, options="", **more):
+    workloads.start(host, name, options, service=name, **more)
+
+
+def answers(host, name, caller="caller"):
+    """Return whether a call arrives. Fail if another container answers."""
+    [result] = call(host, caller, name)
+    if result != name and not result.startswith(ERROR):
+        pytest.fail(f"{result} answered a call to {name} on {host.name}")
+    return result == name
+
+
+def wait_for_calls(hosts, *names, caller="caller"):
+    for host in hosts:
+        for name in names:
+            eventually(lambda: answers(host, name, caller), TIMEOUT_S, f"a call to {name} on {host.name}")  # noqa: B023
+
+
+def wrong_answers(results, name):
+    return {result: count for result, count in results.items() if result != name and not result.startswith(ERROR)}
+
+
+class Faults:
+    """The faults through which no call may reach a wrong container."""
+
+    has_overlay = False
+
+    def callers_of(self, provider, hosts):
+        return hosts if self.has_overlay else [provider]
+
+    @contextlib.contextmanager
+    def no_wrong_calls(self, hosts, name):
+        """Call a name from each host throughout the block. With the overlay, also keep calling its first address."""
+        with contextlib.ExitStack() as stack:
+            counters = [stack.enter_context(steady_calls(host, name)) for host in hosts]
+            for host in hosts if self.has_overlay else ():
+                [cached] = call(host, "caller", name, protocol="lookup")
+                counters.append(stack.enter_context(steady_calls(host, cached)))
+            yield
+        results = sum(counters, Counter())
+        print(f"\ncalls to {name}: {dict(results)}")
+        assert results.total() > 0
+        assert wrong_answers(results, name) == {}
+
+    def start_pair(self, provider, hosts):
+        """Start `orders` and `billing`, and containers at the same bridge addresses on the other hosts."""
+        for host in hosts:
+            for name in ("orders", "billing"):
+                start(host, name if host is provider else f"{name}-decoy")
+        wait_for_calls(self.callers_of(provider, hosts), "orders", "billing")
+
+    @pytest.mark.parametrize("number", [1, 2], ids=["docker", "podman"])
+    def test_kills_and_recreations_misdirect_no_call(self, hosts, number):
+        provider = hosts[number]
+        engine = provider.engine
+        self.start_pair(provider, hosts)
+        with self.no_wrong_calls(hosts, "orders"):
+            for _ in range(2):
+                provider.output(f"{engine} kill orders billing; {engine} start billing; {engine} start orders")
+                wait_for_calls(self.callers_of(provider, hosts), "orders", "billing")
+                provider.output(f"{engine} kill orders billing; {engine} rm --force orders billing")
+                start(provider, "orders")
+                start(provider, "billing")
+                wait_for_calls(self.callers_of(provider, hosts), "orders", "billing")
+
+    @pytest.mark.parametrize("is_cut_off", [False, True], ids=["connected", "cut off"])
+    def test_reboot_that_swaps_addresses_misdirects_no_call(self, hosts, is_cut_off):
+        n1, provider, n3 = hosts
+        self.start_pair(provider, hosts)
+        with self.no_wrong_calls([n1, n3], "orders"):
+            if is_cut_off:
+                provider.network.isolate(provider.number)
+            provider.crash()
+            provider.boot()
+            eventually(lambda: provider.output("docker start caller"), TIMEOUT_S, "Docker")
+            provider.output("docker start billing; docker start orders")
+            with steady_calls(provider, "orders") as local:
+                throughout(lambda: answers(provider, "billing") or provider.running, LEASE_TTL_S, "the calls")
+                provider.network.heal()
+                wait_for_calls(self.callers_of(provider, hosts), "orders", "billing")
+        assert wrong_answers(local, "orders") == {}
+
+    def test_swap_of_addresses_during_a_cut_misdirects_no_call(self, hosts):
+        provider = hosts[1]
+        self.start_pair(provider, hosts)
+        with self.no_wrong_calls(hosts, "orders"):
+            provider.network.isolate(provider.number)
+            provider.output("docker kill orders billing; docker start billing; docker start orders")
+            throughout(lambda: answers(provider, "billing") or provider.running, 2 * LEASE_TTL_S, "the calls")
+            provider.network.heal()
+            wait_for_calls(self.callers_of(provider, hosts), "orders", "billing")
+
+
+class TestWithoutOverlay(Faults):
+    """The second host is an edge."""
+
+    @pytest.fixture(scope="class")
+    @classmethod
+    def cluster(cls, tmp_path_factory):
+        with packaged_hosts(tmp_path_factory.mktemp("plain"), LAYERS) as hosts:
+            set_up("discovery init --systemd --containers", hosts[:1], hosts[1:])
+            yield hosts
+
+    def test_address_of_another_hosts_bridge_is_withheld(self, hosts):
+        n1, n2, _ = hosts
+        start(n1, "web")
+        start(n2, "billing")
+        wait_for_calls([n1], "web")
+        wait_for_calls([n2], "billing")
+        assert call(n1, "caller", "web", protocol="lookup") == call(n2, "caller", "billing", protocol="lookup")
+        assert call(n2, "caller", "web", count=20) == {NO_ADDRESS: 20}
+        assert n2.output(f"dig +short @{n1.address} web.{DOMAIN}") == ""
+        assert "--overlay" in n2.shell("discovery explain web").stdout
+        eventually(lambda: "--overlay" in n1.output("discovery status"), TIMEOUT_S, "the advice")
+
+    def test_port_that_is_published_under_its_number_is_called_at_the_host(self, hosts):
+        n1, n2, _ = hosts
+        start(n2, "billing")
+        start(n1, "web", "--publish 80:80 --label discovery.port=80")
+        wait_for_calls([n1, n2], "web")
+        assert call(n2, "caller", "web", protocol="lookup") == {n1.address: 1}
+
+    def test_port_on_another_hosts_loopback_is_withheld(self, hosts):
+        n1, _, n3 = hosts
+        start(n1, "admin", "--publish 127.0.0.1:80:80 --label discovery.address=published")
+        eventually(lambda: call(n1, None, f"admin.{DOMAIN}") == {"admin": 1}, TIMEOUT_S, "a call on its host")
+        eventually(lambda: "127.0.0.1" in n3.output("discovery instances admin"), TIMEOUT_S, "the instance")
+        assert call(n3, "caller", "admin") == {NO_ADDRESS: 1}
+
+
+class TestWithOverlay(Faults):
+    """All hosts are nodes, as in the guide."""
+
+    has_overlay = True
+
+    @pytest.fixture(scope="class")
+    @classmethod
+    def cluster(cls, tmp_path_factory):
+        with packaged_hosts(tmp_path_factory.mktemp("overlay"), LAYERS) as hosts:
+            set_up(code_blocks(PAGE, "Example")[0], hosts)
+            yield hosts
+
+    def test_all_containers_and_hosts_reach_all_containers(self, hosts):
+        for host in hosts:
+            host.output(f"{host.engine} network create project")
+            start(host, f"plain-{host.name}", image=GLIBC)
+            start(host, f"project-{host.name}", "--network project")
+        names = [f"{kind}-{host.name}" for host in hosts for kind in ("plain", "project")]
+        wait_for_calls(hosts, *names)
+        for host in hosts:
+            for caller in (f"plain-{host.name}", f"project-{host.name}", None):
+                for name in names:
+                    target = name if caller else f"{name}.{DOMAIN}"
+                    assert call(host, caller, target, count=5) == {name: 5}, (host.name, caller)
+                    assert call(host, caller, target, protocol="udp", count=5) == {name: 5}, (host.name, caller)
+
+    def test_application_of_the_guide(self, hosts):
+        n1, n2, n3 = hosts
+        _, redis, web, front = code_blocks(PAGE, "Example")
+        workloads.import_images(n1, [NGINX])
+        for host in (n2, n3):
+            build_web(host)
+        n2.output(redis)
+        n2.output(web)
+        n3.output(web.replace("docker", "podman"))
+        n1.write("/root/front.conf", code_blocks(PAGE, "Example", "nginx")[0])
+        start_nginx, visit = front.splitlines()
+        n1.output(start_nginx)
+
+        def ten_visits():
+            return [n1.output(visit).removeprefix("visit ").partition(", served by ") for _ in range(10)]
+
+        eventually(lambda: len({replica for _, _, replica in ten_visits()} - {""}) == 2, TIMEOUT_S, "both replicas")
+        numbers = [int(number) for number, _, _ in ten_visits()]
+        assert numbers == list(range(numbers[0], numbers[0] + 10))
+
+    @pytest.mark.parametrize("number", [0, 2], ids=["first host", "last host"])
+    def test_restarts_of_a_daemon_fail_no_call(self, hosts, number):
+        restarting, other = hosts[number], hosts[1]
+        start(restarting, "here")
+        start(other, "there")
+        wait_for_calls(hosts, "here", "there")
+        with steady_calls(restarting, "there") as outgoing, steady_calls(other, "here") as incoming:
+            for _ in range(RESTARTS):
+                restarting.output("systemctl restart discovery")
+        print(f"\noutgoing: {dict(outgoing)}; incoming: {dict(incoming)}")
+        assert set(outgoing) == {"there"}
+        assert set(incoming) == {"here"}
+
+
+def build_web(host):
+    """Build the guide's image my/web, which counts its visits in Redis."""
+    engine = host.engine
+    workloads.import_images(host, [REDIS])
+    script = "install -D /dev/stdin /www/cgi-bin/index.cgi"
+    host.output(f"{engine} run --interactive --name build {REDIS} sh -c 'cat | {script}'", COUNT_VISITS)
+    changes = "--change 'CMD httpd -f -p 8080 -h /www' --change 'EXPOSE 8080' --change 'ENV PATH=/usr/bin:/bin'"
+    host.output(f"{engine} export build | {engine} import {changes} - my/web:latest")
