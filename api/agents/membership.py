@@ -266,6 +266,7 @@ _NETWORK: Final = Body(
     {
         "addresses": Field(list_of(Kind(_ip, TEXT.schema), limits.HOST_ADDRESSES_MAX), "Except on container bridges"),
         "bridges": Field(list_of(Kind(_subnet, TEXT.schema), limits.HOST_BRIDGES_MAX), "Its container subnets"),
+        "routes": Field(list_of(Kind(_subnet, TEXT.schema), limits.HOST_ROUTES_MAX), "Subnets that it routes"),
         "has_overlay": Field(FLAG, "Whether its callers reach cluster addresses"),
         "tracks_containers": Field(FLAG, "Whether it runs the container tracker"),
         "keeps_addresses": Field(FLAG, "Whether no address is withheld from its callers"),

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ipaddress
+import itertools
+import socket
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
@@ -16,7 +18,9 @@ from discovery.system import netlink
 from discovery.traffic.hosts import OVERLAY_INTERFACE, HostNetwork
 
 PAUSE_S: Final = 0.05  # between two readings, because the start of a container causes several notifications
-RETRY_S: Final = 5.0
+POLL_S: Final = 5.0
+_ROUTE_TABLE: Final = "/proc/net/route"
+_ROUTE_LINES_MAX: Final = 4096  # a router can have a million
 
 
 class NetworkWatch:
@@ -43,6 +47,7 @@ class NetworkWatch:
         try:
             interfaces = HostNetworks(netlink.links(), netlink.addresses(lasting=True), agent_address)
             has_overlay = OVERLAY_INTERFACE in netlink.labels().values()
+            routes = _routed_subnets(interfaces) if has_overlay else []
         except OSError as error:
             self._error = str(error)
             return self._last
@@ -55,6 +60,7 @@ class NetworkWatch:
             has_overlay=has_overlay,
             tracks_containers=bool(self._config.containers.engines),
             keeps_addresses=self._config.agent.keep_addresses,
+            routes=tuple(routes[: limits.HOST_ROUTES_MAX]),
         )
         return self._last
 
@@ -68,19 +74,34 @@ class NetworkWatch:
                 await self._follow(refresh)
             except OSError:
                 refresh()
-                await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(POLL_S)
 
     async def _follow(self, refresh: Callable[[], None]) -> None:
         with netlink.subscribe() as notifications:
             while True:
                 refresh()
-                await asyncio.sleep(RETRY_S if self._error else PAUSE_S)
-                # Their content does not matter, so neither does the error for lost ones.
+                await asyncio.sleep(PAUSE_S)
+                must_poll = bool(self._error) or self._last.has_overlay  # routes change too often to subscribe
+                # The content of the notifications does not matter, so neither does the error for lost ones.
                 with contextlib.suppress(OSError):
-                    if not self._error:
+                    async with asyncio.timeout(POLL_S if must_poll else None):
                         await asyncio.get_running_loop().sock_recv(notifications, 1)
                     while True:
                         notifications.recv(1)
+
+
+def _routed_subnets(interfaces: HostNetworks) -> list[str]:
+    """Return the IPv4 subnets, other than its own, to which this host has a route. Raises OSError."""
+    own = [*interfaces.bridges, *map(ipaddress.ip_network, interfaces.outside_addresses)]
+    subnets = []
+    with open(_ROUTE_TABLE, encoding="latin-1") as table:
+        for line in itertools.islice(table, 1, _ROUTE_LINES_MAX):
+            link, destination, *_, mask, _mtu, _window, _rtt = line.split()
+            subnet = ipaddress.IPv4Network((socket.ntohl(int(destination, 16)), int(mask, 16).bit_count()))
+            leads_elsewhere = link not in (OVERLAY_INTERFACE, "*")  # "*" marks a route that rejects its packets
+            if leads_elsewhere and subnet.num_addresses > 1 and not any(map(subnet.overlaps, own)):
+                subnets.append(str(subnet))
+    return subnets
 
 
 def _merged_if_many(subnets: Sequence[ipaddress.IPv4Network | ipaddress.IPv6Network]) -> tuple[str, ...]:

@@ -30,6 +30,7 @@ class HostNetwork(msgspec.Struct, frozen=True, omit_defaults=True):
         addresses: its IP addresses, except those on its container bridges.
         bridges: the subnets of its container bridges. Those have no port that leads to another machine.
         keeps_addresses: the option ``agent.keep_addresses``.
+        routes: with the overlay, the other IPv4 subnets to which it has a route of their own.
     """
 
     addresses: tuple[str, ...] = ()
@@ -37,6 +38,7 @@ class HostNetwork(msgspec.Struct, frozen=True, omit_defaults=True):
     has_overlay: bool = False
     tracks_containers: bool = False
     keeps_addresses: bool = False
+    routes: tuple[str, ...] = ()
 
     @property
     def has_containers(self) -> bool:
@@ -166,7 +168,8 @@ class Hosts:
             return alone._replace(keeps_addresses=True)
         foreign = reach.parse_subnets(tuple([subnet for subnet, names in self._by_bridge.items() if names - agents]))
         shared = [str(own) for own in reach.parse_subnets(alone.bridges) if any(map(own.overlaps, foreign))]
-        return alone._replace(agents=tuple(sorted(agents)), shared_bridges=tuple(shared))
+        routed = [subnet for subnet in host.network.routes if len(self._by_bridge.get(subnet, ())) == 1]
+        return alone._replace(agents=tuple(sorted(agents)), shared_bridges=tuple(shared), routed_bridges=tuple(routed))
 
 
 def _alone(host: Host) -> Viewpoint:

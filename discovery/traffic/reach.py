@@ -41,6 +41,7 @@ class Viewpoint(NamedTuple):
         bridges: the subnets of its container bridges.
         shared_bridges: those of them that overlap a container bridge of another machine.
         keeps_addresses: the operator has turned withholding off.
+        routed_bridges: the subnets of other hosts' bridges to which it has a route besides the overlay.
     """
 
     agents: tuple[str, ...]
@@ -49,6 +50,7 @@ class Viewpoint(NamedTuple):
     shared_bridges: tuple[str, ...] = ()
     has_overlay: bool = False
     keeps_addresses: bool = False
+    routed_bridges: tuple[str, ...] = ()
 
     def is_here(self, address: str) -> bool:
         """Return whether an address is that of this machine or of one of its containers."""
@@ -70,6 +72,7 @@ def from_header(text: str) -> Viewpoint | None:
             shared_bridges=tuple(fields["shared_bridges"]),
             has_overlay=fields["has_overlay"],
             keeps_addresses=fields["keeps_addresses"],
+            routed_bridges=tuple(fields["routed_bridges"]),
         )
     except (ValueError, LookupError, TypeError):
         return None
@@ -98,7 +101,10 @@ def decide(
     """
     cluster_address = meta.get(CLUSTER_ADDRESS, "")
     if viewpoint.has_overlay and not is_other_site and _is_canonical(cluster_address):
-        return Reach((cluster_address,), "overlay")
+        # A route leads to every port, but a cluster address only to the declared ones.
+        is_routed = bool(addresses) and is_within(addresses[0], viewpoint.routed_bridges)
+        if not is_routed:
+            return Reach((cluster_address,), "overlay")
     if viewpoint.keeps_addresses or not _is_elsewhere(viewpoint, meta, "" if is_other_site else host):
         return Reach(addresses, "registered")
 

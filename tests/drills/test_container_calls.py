@@ -135,7 +135,7 @@ class Faults:
 
 
 class TestWithoutOverlay(Faults):
-    """The second host is an edge."""
+    """The second and third hosts are edges."""
 
     @pytest.fixture(scope="class")
     @classmethod
@@ -196,6 +196,16 @@ class TestWithOverlay(Faults):
                     target = name if caller else f"{name}.{DOMAIN}"
                     assert call(host, caller, target, count=5) == {name: 5}, (host.name, caller)
                     assert call(host, caller, target, protocol="udp", count=5) == {name: 5}, (host.name, caller)
+
+    def test_caller_with_a_route_keeps_every_port(self, hosts):
+        n1, n2, _ = hosts
+        unprotected = "--opt com.docker.network.bridge.gateway_mode_ipv4=nat-unprotected"
+        n1.output(f"docker network create --subnet 10.77.1.0/24 {unprotected} routed")
+        start(n1, "web", "--network routed --env PORTS='80 81'")
+        wait_for_calls([n2], "web")
+        assert "web" not in call(n2, "caller", "web", port=81)
+        n2.output(f"ip route add 10.77.1.0/24 via {n1.address}")
+        eventually(lambda: call(n2, "caller", "web", port=81) == {"web": 1}, TIMEOUT_S, "the undeclared port")
 
     def test_application_of_the_guide(self, hosts):
         n1, n2, n3 = hosts

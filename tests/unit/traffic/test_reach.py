@@ -92,6 +92,13 @@ def test_only_hosts_with_the_overlay_get_cluster_addresses():
     assert answer(spec, hosts, "10.0.0.3") == ["10.210.1.2"]
 
 
+def test_route_to_one_hosts_subnet_takes_precedence_over_the_overlay():
+    spec = container("a", "h1", "172.17.0.2", cluster_address="10.210.1.2")
+    hosts = [host(1, DOCKER), host(2, "172.18.0.0/16", has_overlay=True, routes=(DOCKER,))]
+    assert answer(spec, hosts) == ["172.17.0.2"]
+    assert answer(spec, [*hosts, host(3, DOCKER)]) == ["10.210.1.2"]
+
+
 def test_cluster_address_of_another_site_is_never_used():
     spec = container("a", "h2", "172.17.0.2", cluster_address="10.210.1.2", host_address="10.5.0.2")
     mirrored = replace(spec, namespace="default@east")
