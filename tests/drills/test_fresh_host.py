@@ -25,6 +25,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 PYTHONS = (CLIENTS / "pythons").resolve()
 VERSIONS = re.findall(r"Programming Language :: Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
 # Runs as PID 1 of new namespaces. The shell stays, to reap orphans as an init does.
+# Signals get their defaults, because a background job ignores SIGINT, and some tests send it.
 INIT = f"""
 ip link set lo up
 hostname fresh
@@ -47,7 +48,7 @@ echo 'nameserver 127.0.0.1' >/etc/resolv.conf
 useradd user
 chown -R user: /home/user
 cd /home/user/discovery
-setpriv --reuid user --regid user --clear-groups --reset-env env LANG=C.UTF-8 \\
+setpriv --reuid user --regid user --clear-groups --reset-env env --default-signal LANG=C.UTF-8 \\
     PIP_NO_INDEX=1 PIP_FIND_LINKS={PYTHONS}/wheels UV_OFFLINE=1 UV_FIND_LINKS={PYTHONS}/wheels sh -ec "$0"
 exit
 """

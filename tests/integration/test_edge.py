@@ -54,12 +54,15 @@ def test_edge_gives_the_same_answers_as_a_node(node: Node, edge: Edge) -> None:
     for name, kind in (("_http._tcp.web.default", "SRV"), ("web-0.web.default", "A"), ("missing.default", "A")):
         assert edge.query(name, kind).answers == node.query(name, kind).answers
         assert edge.query(name, kind).rcode == node.query(name, kind).rcode
-    at_edge, at_node = (
-        server.request("GET", "namespaces/default/services/web/instances").json() for server in (edge, node)
-    )
-    for instance in (*at_edge["instances"], *at_node["instances"]):
-        del instance["lease"]["remaining"]
-    assert at_edge == at_node
+
+    def listing(server: Node | Edge) -> object:
+        body = server.request("GET", "namespaces/default/services/web/instances").json()
+        for instance in body["instances"]:
+            del instance["lease"]["remaining"]
+        return body
+
+    # A background write can raise the revision between the two reads.
+    eventually(lambda: listing(edge) == listing(node), 30, "the same list at the edge")
     eventually(lambda: edge.request("GET", "events").json() == node.request("GET", "events").json())
     assert edge.request("GET", "resolve?name=web.default.svc.cluster.local").json()["answers"]
 
