@@ -30,7 +30,7 @@ from harness.cluster.debian_hosts import (
 )
 from harness.cluster.hosts import NETWORK, run
 from harness.cluster.setup_hosts import join_commands
-from harness.containers.workloads import GLIBC, MUSL, NO_ADDRESS, call, import_images, start, steady_calls
+from harness.containers.workloads import ERROR, GLIBC, MUSL, NO_ADDRESS, call, import_images, start, steady_calls
 from harness.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
@@ -51,8 +51,6 @@ class Cluster(NamedTuple):
 
 
 def follow_instructions(host: Host, printed: str) -> None:
-    for command in re.findall(r"(?m)^  (ufw .*)$", printed):
-        host.output(command)
     Site(host.engine, [host]).apply_engine_setting(host, printed)
 
 
@@ -122,13 +120,19 @@ class TestThreeEngines:
         assert "lacks the name server setting" not in status
 
     def test_every_form_of_a_name_reaches_its_container(self, host: Host) -> None:
-        for caller in CALLERS:
+        for caller in (None, *CALLERS):
             for name in ("web-n1", "web-n1.default", "web-n1.default.svc.cluster.local", "cart.shop"):
                 assert call(host, caller, name, port=PORT, count=CALLS) == {"web-n1-0": CALLS}, (caller, name)
             assert call(host, caller, "missing.shop") == {NO_ADDRESS: 1}, caller
 
+    def test_unknown_single_label_fails_and_leaves_outside_names_working(self, host: Host) -> None:
+        for image in MUSL, GLIBC:
+            [result] = call(host, f"{image}-project", f"missing-{image}")
+            assert result.startswith(ERROR)
+            assert call(host, f"{image}-project", OUTSIDE_NAME, protocol="lookup") == {OUTSIDE_ADDRESS: 1}
+
     def test_outside_name_wins_over_a_service(self, host: Host) -> None:
-        for caller in CALLERS:
+        for caller in (None, *CALLERS):
             assert call(host, caller, f"{OUTSIDE_NAME}.svc.cluster.local", protocol="lookup") == {"10.9.9.9": 1}
             assert call(host, caller, OUTSIDE_NAME, protocol="lookup", count=CALLS) == {OUTSIDE_ADDRESS: CALLS}, caller
 
@@ -165,6 +169,14 @@ class TestThreeEngines:
         finally:
             host.output("systemctl start discovery")
 
+    def test_repeated_init_gives_the_first_host_a_second_name_server(self, cluster: Cluster) -> None:
+        first, *others = cluster.hosts.values()
+        wait_until_healthy(first)
+        [setting] = re.findall(r"(?m)^  (\{.*\})$", first.output("discovery init --systemd --containers"))
+        own, second = json.loads(setting)["dns"]
+        assert own == first.address
+        assert second in [host.address for host in others]
+
     def test_restart_with_an_invalid_configuration_closes_the_port(self, cluster: Cluster) -> None:
         host = cluster.hosts["n3"]
         host.output("echo 'bogus = = 1' >>/etc/discovery/discovery.toml")
@@ -198,7 +210,8 @@ def test_lone_node_and_edge_on_public_addresses(tmp_path: Path) -> None:
         node, edge = hosts
         for host in hosts:
             host.address = f"198.51.100.{host.number + 1}"
-            host.output(f"ip address add {host.address}/24 dev eth0")
+            host.write("/etc/systemd/network/eth0.network.d/public.conf", f"[Network]\nAddress={host.address}/24\n")
+            host.output("networkctl reload")
             host.install()
             import_images(host)
         with node.network.inside():
@@ -252,3 +265,18 @@ def test_routed_subnets_of_docker_28_as_the_manual_says(tmp_path: Path) -> None:
 
         server.output("iptables -I DOCKER-USER -d 10.77.9.0/24 -j ACCEPT")
         assert call(client, None, "10.77.9.2", port=81) == {"plain": 1}
+
+
+def test_host_resolves_names_with_the_printed_commands(tmp_path: Path) -> None:
+    with debian_hosts(tmp_path, ["n1"], [PODMAN]) as (host,):
+        host.install()
+        import_images(host)
+        follow_instructions(host, host.output("discovery init --systemd --containers"))
+        start_service(host, "web", [host])
+        start(host, "caller")
+
+        for caller in None, "caller":
+            for name in "web", "web.default", "web.default.svc.cluster.local":
+                assert call(host, caller, name, port=PORT) == {"web-0": 1}, (caller, name)
+            assert call(host, caller, OUTSIDE_NAME, protocol="lookup") == {OUTSIDE_ADDRESS: 1}
+            assert call(host, caller, "missing.example.com") == {NO_ADDRESS: 1}

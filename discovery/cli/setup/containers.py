@@ -12,7 +12,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from discovery.cli.common import output
-from discovery.cli.setup import firewall, name_servers, preflight, runners, toml_edit
+from discovery.cli.setup import firewall, host_resolver, name_servers, preflight, runners, toml_edit
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.join_tokens import CONTAINERS_HINT
 from discovery.cli.setup.layout import Layout, rewrite
@@ -178,6 +178,7 @@ def engine_settings(daemon: LocalDaemon, engines: Sequence[FoundEngine] = ()) ->
     paragraphs = [firewall.instructions("the DNS queries of containers", queries)]
     if nodes and not second:
         paragraphs.append(_NO_SECOND_SERVER)
+    paragraphs.append(host_resolver.instructions(servers, config.zone))
     paragraphs += [kind.setting(servers, config.zone) for kind in kinds]
     return list(filter(None, paragraphs))
 

@@ -54,7 +54,7 @@ class Docker:
 
     def setting(self, servers: Sequence[str], zone: str) -> str:
         """Return the instructions for these name servers."""
-        keys = {"dns": servers, "dns-search": _search_list(zone)}
+        keys = {"dns": servers, "dns-search": search_list(zone)}
         if len(servers) == 1:
             keys["dns-opts"] = _OPTIONS_FOR_ONE_SERVER
         return _DOCKER_SETTING.format(file=DOCKER_FILE, keys=json.dumps(keys))
@@ -83,7 +83,7 @@ class Podman:
 
     def setting(self, servers: Sequence[str], zone: str) -> str:
         """Return the instructions for these name servers."""
-        keys = {"dns_servers": servers, "dns_searches": [self.own_domain, *_search_list(zone)]}
+        keys = {"dns_servers": servers, "dns_searches": [self.own_domain, *search_list(zone)]}
         if len(servers) == 1:
             keys["dns_options"] = _OPTIONS_FOR_ONE_SERVER
         lines = [f"{key} = {json.dumps(value)}" for key, value in keys.items()]
@@ -108,7 +108,8 @@ class Podman:
 Engine = Docker | Podman
 
 
-def _search_list(zone: str) -> list[str]:
+def search_list(zone: str) -> list[str]:
+    """Return the domains that complete ``web`` and ``web.shop``."""
     return [f"default.svc.{zone}", f"svc.{zone}"]
 
 

@@ -38,7 +38,9 @@ class Site:
         return self.hosts[-1]
 
     def apply_engine_setting(self, host: Host, printed: str) -> None:
-        """Do what `init` or `join` has printed about the name server of containers."""
+        """Do what `init` or `join` has printed about the firewall and the name servers."""
+        for commands in re.findall(r"(?m)^(?:ufw blocks|To resolve) .*:\n((?:  .+\n)+)", printed):
+            host.output(commands)
         match = re.search(rf"(/etc/(?:{self.engine}|containers)/\S+\w)\b.*?:\n((?:  [^\n]+\n)+)", printed, re.S)
         assert match, printed
         host.write(match[1], textwrap.dedent(match[2]))

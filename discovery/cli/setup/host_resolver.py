@@ -1,0 +1,66 @@
+"""The commands that make a host's own programs resolve the cluster's names through systemd-resolved."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import subprocess
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from discovery.cli.setup.name_servers import search_list
+
+DROP_IN: Final = Path("/etc/systemd/resolved.conf.d/discovery.conf")
+TIMEOUT_S: Final = 10.0
+_PURPOSE: Final = "To resolve the same names on the host itself"
+_SEE_MANUAL: Final = f"{_PURPOSE}, see docs/deploy/hosts.md#hosts."
+
+
+def instructions(servers: Sequence[str], zone: str) -> str:
+    """Return the commands for this host, or a pointer to the manual if no commands are known to be safe.
+
+    The usual links must claim all other names. Otherwise systemd-resolved would also send those to the daemon, which
+    forwards them back.
+    """
+    current = _output("resolvectl", "dns")
+    has_foreign_global_servers = re.search(r"(?m)^Global: +\S", current) and not DROP_IN.exists()
+    with_servers = re.findall(r"(?m)^Link \d+ \((\S+)\): +\S", current)
+    with_default_route = re.findall(r"(?m)^Link \d+ \((\S+)\): yes", _output("resolvectl", "default-route"))
+    claims = [_claim_other_names(link) for link in with_servers if link in with_default_route]
+    if has_foreign_global_servers or not claims or not all(claims):
+        return _SEE_MANUAL
+    domains = " ".join([*search_list(zone), f"~{zone}"])
+    commands = [command for claim in claims for command in claim]
+    commands += _write(DROP_IN, "[Resolve]", f"DNS={' '.join(servers)}", f"Domains={domains}")
+    commands.append("systemctl restart systemd-resolved")
+    return "\n  ".join([f"{_PURPOSE}, run:", *commands])
+
+
+def _claim_other_names(link: str) -> list[str]:
+    """Return the commands that give a link the routing domain ``~.``, or none if its manager is unknown."""
+    if found := re.search(r'"NetworkFile":"([^"]+)"', _output("networkctl", "--json=short", "status", link)):
+        drop_in = Path("/etc/systemd/network", f"{Path(found[1]).name}.d", DROP_IN.name)
+        return [*_write(drop_in, "[Network]", "Domains=~."), "networkctl reload"]
+    if connection := _output("nmcli", "--escape", "no", "--get-values", "GENERAL.CONNECTION", "device", "show", link):
+        return [
+            shlex.join(["nmcli", "connection", "modify", connection, "+ipv4.dns-search", "~."]),
+            shlex.join(["nmcli", "device", "reapply", link]),
+        ]
+    return []
+
+
+def _write(file: Path, *lines: str) -> list[str]:
+    return [
+        shlex.join(["mkdir", "-p", str(file.parent)]),
+        f"printf '%s\\n' {shlex.join(lines)} >{shlex.quote(str(file))}",
+    ]
+
+
+def _output(*command: str) -> str:
+    """Return what a command prints, or an empty string if it is missing or fails."""
+    try:
+        result = subprocess.run(command, capture_output=True, timeout=TIMEOUT_S, check=True)  # noqa: S603
+    except (OSError, subprocess.SubprocessError):
+        return ""
+    return result.stdout.decode(errors="replace").strip()
