@@ -57,7 +57,11 @@ def host(site: Site, request: pytest.FixtureRequest) -> Iterator[Host]:
 
 def call(host: Host, service: str) -> list[str]:
     """Look up a service, and return who answers at each of its addresses."""
-    return [host.shell(f"curl --silent --max-time 2 {address}").stdout.strip() for address in lookup(host, service)]
+    return [identity_at(host, address) for address in lookup(host, service)]
+
+
+def identity_at(host: Host, address: str) -> str:
+    return host.shell(f"curl --silent --max-time 2 {address}").stdout.strip()
 
 
 def all_arrive(host: Host) -> bool:
@@ -89,7 +93,9 @@ def test_explain_and_status_name_the_remedy_for_a_withheld_address(site: Site) -
         run = f"docker run --detach --name {service} --label discovery.service={service} {options} {BUSYBOX}"
         site.node.output(f"{run} sh -c 'echo {service} >/index.html; exec httpd -f -h /'")
         site.containers[service] = site.node
-    eventually(lambda: call(site.edge, "published") == ["published"], TIMEOUT_S, "the call to the published port")
+    dig = f"dig @{site.edge.address} +short published.default.svc.cluster.local"  # the answer depends on who asks
+    [address] = eventually(lambda: site.edge.output(dig).split(), TIMEOUT_S, "the published container")
+    assert identity_at(site.edge, address) == "published"
 
     withheld = site.edge.shell("discovery explain plain")
     published = site.edge.output("discovery explain published")
