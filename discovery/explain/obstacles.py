@@ -20,7 +20,7 @@ from discovery.traffic.reach import Viewpoint
 Obstacle = Literal["withheld", "loopback_port", "default_range", "no_cluster_ports", "no_overlay"]
 
 _OVERLAY: Final = "repeat `discovery init` or `join` with --overlay"
-_GUIDE: Final = "docs/guides/explain.md"
+_GUIDE: Final = "docs/guides/overlay.md"
 _ROUTE: Final = "give each host a distinct, routed container subnet"
 CAUSES: Final[dict[Obstacle, str]] = {
     "withheld": "the address is withheld there, because it lies in a container network of that host",

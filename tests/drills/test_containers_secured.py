@@ -299,7 +299,8 @@ def test_status_shows_a_tracker_that_hangs(hosts):
     wait_for_finding(n1, "n2", "has a container tracker that does not respond")
 
     n2.run(f"kill -CONT {tracker}")
-    eventually(lambda: not n1.findings(), TIMEOUT_S, "a healthy cluster")
+    # Earlier tests have left containers in subnets that both Docker hosts have, which is a reason for advice.
+    eventually(lambda: all(each["kind"] == "advice" for each in n1.findings()), TIMEOUT_S, "a healthy cluster")
 
 
 @pytest.mark.long
