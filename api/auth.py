@@ -141,14 +141,23 @@ class Authorizer:
         resources = _RESOURCES_BY_SCOPE[endpoint.scope](call)
         if isinstance(access, EdgeAccess) and endpoint.scope in ("instance", "holder"):
             if containers.authorize_service(call, resources[0]) and endpoint.scope == "holder":
-                await self._registry.barrier()
-                containers.require_own_lease(call, call.instance_in_path(), call.lease_option())
+                await self._require_own_container(call)
             return
         for resource in resources:
             call.require(endpoint.permission, resource)
         if isinstance(access, EdgeAccess) and resources[0].key is not None:
             call.access = reader = EdgeAccess(access.token, self._anonymous, self._hides_keys)
             reader.reads_keys = tuple(resources)
+
+    async def _require_own_container(self, call: Call) -> None:
+        """Check that the lease in a request is that of a container of the token's edge. Raises Forbidden."""
+        names, lease = call.instance_in_path(), call.lease_option()
+        record = call.store.instance(*names)
+        # A cut-off edge must learn that its container has stopped. The node checks a forwarded request again.
+        is_known_to_edge = record is not None and record.lease == lease and isinstance(self._registry, EdgeRegistry)
+        if not is_known_to_edge:
+            await self._registry.barrier()
+        containers.require_own_lease(call, names, lease)
 
     def rejects_anonymous_reads(self) -> bool:
         """Return whether every read needs a token."""

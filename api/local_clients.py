@@ -246,14 +246,21 @@ def _location(call: Call) -> Location:
     return codec.ascii_lower(parameters["namespace"]), codec.ascii_lower(parameters["service"]), parameters["id"]
 
 
-def _is_local_writer(call: Call, location: Location) -> bool:
-    return _is_local(call) and call.access.allows("register", AccessTarget(*location[:2]))
+def _is_local_writer(host: Host, call: Call, location: Location, lease: int) -> bool:
+    """Return whether a local client may change an instance. The hooks' token covers only containers, by their lease."""
+    if not _is_local(call):
+        return False
+    if call.access.allows("register", AccessTarget(*location[:2])):
+        return True
+    item = host.record.items.get(Name.of_instance(*location))
+    record = None if item is None else item.entry.instance
+    return record is not None and lease != 0 and call.access.owns(record.spec)
 
 
 def _note_renewal(
     host: Host, call: Call, location: Location, lease: int, *, is_active: bool = True, sent_s: float = math.inf
 ) -> bool:
-    if host.record.is_settled or not _is_local_writer(call, location):
+    if host.record.is_settled or not _is_local_writer(host, call, location, lease):
         return False
     return host.renewing(Name.of_instance(*location), lease, request_token(call), is_active=is_active, sent_s=sent_s)
 
@@ -350,7 +357,7 @@ async def _deregister_instance(host: Host, handler: Handler, call: Call) -> web.
 def _hiding_container(host: Host, call: Call, location: Location, lease: int) -> Iterator[None]:
     """Take a container out of the host's DNS if its deregistration in the block is slow or fails."""
     name = Name.of_instance(*location)
-    is_local_container = lease and host.record.is_container(name) and _is_local_writer(call, location)
+    is_local_container = lease and host.record.is_container(name) and _is_local_writer(host, call, location, lease)
     if not (is_local_container and host.is_client_of(name, request_token(call))):
         yield
         return
