@@ -19,9 +19,12 @@ from discovery.traffic.reach import Viewpoint
 
 Obstacle = Literal["withheld", "loopback_port", "default_range", "no_cluster_ports", "no_overlay"]
 
-_OVERLAY: Final = "repeat `discovery init` or `join` with --overlay"
+_OVERLAY: Final = "run `discovery overlay add`"
 _GUIDE: Final = "docs/guides/overlay.md"
-_ROUTE: Final = "give each host a distinct, routed container subnet"
+_CONNECT_HOSTS: Final = (
+    f"{_OVERLAY} on each host ({_GUIDE}), publish each port under the same number (-p 80:80) with "
+    "the label discovery.address=published, or give each host a distinct, routed container subnet"
+)
 CAUSES: Final[dict[Obstacle, str]] = {
     "withheld": "the address is withheld there, because it lies in a container network of that host",
     "loopback_port": "the ports are published only on loopback",
@@ -30,10 +33,9 @@ CAUSES: Final[dict[Obstacle, str]] = {
     "no_overlay": "only one of the two hosts has the overlay",
 }
 REMEDIES: Final[dict[Obstacle, str]] = {
-    "withheld": f"{_OVERLAY} on each host ({_GUIDE}), publish each port under the same number (-p 80:80), or {_ROUTE}",
+    "withheld": _CONNECT_HOSTS,
     "loopback_port": "publish the ports on the host's address (-p 80:80, without 127.0.0.1)",
-    "default_range": f"{_OVERLAY} on each host ({_GUIDE}), publish each port under the same number (-p 80:80) with "
-    f"the label discovery.address=published, or {_ROUTE}",
+    "default_range": _CONNECT_HOSTS,
     "no_cluster_ports": f"name the container's port in the label discovery.port ({_GUIDE})",
     "no_overlay": f"{_OVERLAY} on each host that lacks it ({_GUIDE})",
 }

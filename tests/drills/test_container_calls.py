@@ -153,8 +153,8 @@ class TestWithoutOverlay(Faults):
         assert call(n1, "caller", "web", protocol="lookup") == call(n2, "caller", "billing", protocol="lookup")
         assert call(n2, "caller", "web", count=20) == {NO_ADDRESS: 20}
         assert n2.output(f"dig +short @{n1.address} web.{DOMAIN}") == ""
-        assert "--overlay" in n2.shell("discovery explain web").stdout
-        eventually(lambda: "--overlay" in n1.output("discovery status"), TIMEOUT_S, "the advice")
+        assert "discovery overlay add" in n2.shell("discovery explain web").stdout
+        eventually(lambda: "discovery overlay add" in n1.output("discovery status"), TIMEOUT_S, "the advice")
 
     def test_port_that_is_published_under_its_number_is_called_at_the_host(self, hosts):
         n1, n2, _ = hosts
