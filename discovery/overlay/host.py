@@ -7,8 +7,10 @@ from typing import Any, Final
 
 import msgspec
 
-INTERFACE: Final = "discovery0"
-_VIRTUAL_PORTS: Final = frozenset({"veth", "netkit", "dummy"})
+from discovery.api.request.client_place import VIRTUAL_PORTS
+from discovery.traffic.hosts import OVERLAY_INTERFACE
+
+INTERFACE: Final = OVERLAY_INTERFACE
 _SPECIFIC_PREFIX_MIN: Final = 8  # a VPN replaces the default route by a few shorter prefixes
 
 
@@ -61,7 +63,7 @@ class HostState(msgspec.Struct, frozen=True):
 
     def container_bridges(self, own_address: str) -> list[Link]:
         """Return the bridges that lead only to namespaces of this host."""
-        with_uplink = {link.master for link in self.links if link.kind not in _VIRTUAL_PORTS}
+        with_uplink = {link.master for link in self.links if link.kind not in VIRTUAL_PORTS}
         return [link for link in self.bridges if link.name not in with_uplink and own_address not in link.subnets]
 
     def overlap(self, cidr: str) -> Route | None:

@@ -194,6 +194,34 @@ def test_missing_program_and_overlapping_route_close_the_tunnel_until_they_are_c
         wait_for_calls(hosts)
 
 
+def test_full_block_is_a_condition_and_leaves_the_container_registered(hosts):
+    node, edge = hosts
+    file = "/var/lib/discovery/overlay/ledger.json"
+
+    def restart_with(slots):
+        node.output("systemctl stop discovery-overlay")
+        node.write(file, json.dumps({"slots": slots}))
+        node.output("systemctl start discovery-overlay")
+
+    slots = json.loads(node.output(f"cat {file}"))["slots"]
+    restart_with(slots | {f"stopped-{slot}": slot for slot in range(253) if slot not in slots.values()})
+    start(node, "late", service="late")
+    wait_for_problem(hosts, "n1 has no cluster address for 1 of its containers")
+    wait_for_answer(node, "late", "late")
+
+    restart_with(slots)
+    wait_for_answer(edge, "late", "late")
+
+
+def test_setting_that_was_deleted_by_hand_is_a_condition(hosts):
+    _, edge = hosts
+    edge.output("sed -i /^overlay/d /etc/discovery/discovery.toml; systemctl restart discovery")
+    wait_for_problem(hosts, "worker still has the overlay's tunnel")
+
+    edge.output("discovery overlay add")
+    wait_for_calls(hosts)
+
+
 def test_host_that_reboots_without_the_cluster_has_its_tunnel_and_assigns_addresses(hosts):
     node, edge = hosts
     address = address_of(node, "on-worker")

@@ -277,6 +277,22 @@ def test_refused_upgrade_leaves_every_process_its_files(tmp_path: Path) -> None:
         assert len(host.output("ls /opt/discovery/versions").split()) == 1
 
 
+def test_package_restarts_the_overlay_and_removes_its_rules(tmp_path: Path) -> None:
+    with booted(tmp_path, ["n1"], PLAIN) as (host,):
+        follow(host, "install.md", "Install the package")
+        host.output("discovery init --systemd --containers --overlay")
+        process, link = "systemctl show --property=MainPID discovery-overlay", "cat /sys/class/net/discovery0/ifindex"
+        old_process, old_link = host.output(process), host.output(link)
+
+        host.output("dpkg --install /dist/*.deb")
+        host.output("systemctl is-active discovery-overlay")
+        assert host.output(process) != old_process
+        assert host.output(link) == old_link
+
+        host.output("apt remove --yes discovery")
+        assert "discovery" not in host.output("ip link; nft list tables")
+
+
 class TestInstalledPackage:
     """These tests share a host, and run in order."""
 

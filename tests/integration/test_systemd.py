@@ -25,6 +25,7 @@ EXPOSURE_MAX = {
     "discovery": 20,
     "discovery-agent": 20,
     "discovery-sync@": 20,
+    "discovery-overlay": 30,
     "discovery-attend": 60,
 }  # the last runs as root, to enter namespaces
 PROGRAM = "/opt/discovery/bin/discovery"

@@ -7,6 +7,7 @@ If the process does not answer, they are registered without a cluster address.
 from __future__ import annotations
 
 import asyncio
+import socket
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -21,6 +22,7 @@ from discovery.containers.model.overlay_files import LOG_HINT, REPORT, ClusterAd
 from discovery.containers.tracker.plan import Cause
 from discovery.containers.tracker.sink import ClaimSink
 from discovery.system.state_file import StateFile
+from discovery.traffic.hosts import OVERLAY_INTERFACE
 from discovery.traffic.reach import CLUSTER_ADDRESS, CLUSTER_PORTS
 
 HOLD_S: Final = 5.0
@@ -31,7 +33,21 @@ SILENT: Final = Condition(
     "has an overlay process that does not respond, so new containers get no cluster address",
     f"see {LOG_HINT} for the cause, and run `discovery overlay add` on it",
 )
+ABANDONED: Final = Condition(
+    "overlay",
+    "still has the overlay's tunnel, but does not update its peers because containers.overlay is not set",
+    "run `discovery overlay remove` or `discovery overlay add` on it",
+)
 _PORTS_LISTED_MAX: Final = limits.META_VALUE_CHARS_MAX // len("65535/sctp,")
+
+
+def conditions_without_overlay() -> Sequence[Condition]:
+    """Return the conditions of a daemon whose configuration has no overlay."""
+    try:
+        socket.if_nametoindex(OVERLAY_INTERFACE)
+    except OSError:
+        return ()
+    return (ABANDONED,)
 
 
 class _Wanted(NamedTuple):
@@ -67,6 +83,8 @@ class ClusterAddresses:
         held_until_s = self._clock() + HOLD_S
         if previous is not None and previous.claims[0].started_at == claims[0].started_at:
             held_until_s = previous.held_until_s
+        elif previous is not None:
+            self._sink.set_claims(container, (), cause)  # those of the previous run must not wait
         self._wanted[container] = _Wanted(claims, cause, held_until_s)
         self._publish(container)
 
@@ -87,24 +105,34 @@ class ClusterAddresses:
             self._heard_s = self._clock()
             due.update(id for id in self._wanted if before.get(id) != self._report.value.containers.get(id))
         for container in due:
+            wanted = self._wanted[container]
+            if _is_of_run(before.get(container), wanted.claims):
+                # The overlay may be the first to see an exit. The bridge address must not be registered meanwhile.
+                self._wanted[container] = wanted._replace(held_until_s=self._clock() + HOLD_S)
             self._publish(container)
 
     def _publish(self, container: str) -> None:
         claims, cause, held_until_s = self._wanted[container]
         entry = self._report.value.containers.get(container)
         self._held.discard(container)
-        if entry is not None and entry.started_at == claims[0].started_at:
+        if entry is not None and _is_of_run(entry, claims):
             claims = [_with_address(claim, entry) for claim in claims]
         elif self._clock() < held_until_s and not self._is_silent():
             self._held.add(container)
-            claims = ()
+            return
         self._sink.set_claims(container, claims, cause)
+
+
+def _is_of_run(entry: ClusterAddress | None, claims: Sequence[Claim]) -> bool:
+    return entry is not None and entry.started_at == claims[0].started_at
 
 
 def _with_address(claim: Claim, entry: ClusterAddress) -> Claim:
     if claim.key not in entry.instances:
         return claim
-    meta = cast(dict[str, str], claim.body["meta"]) | {CLUSTER_ADDRESS: entry.address}
-    if entry.ports:
-        meta[CLUSTER_PORTS] = ",".join(entry.ports[:_PORTS_LISTED_MAX])
+    meta = dict(cast(dict[str, str], claim.body["meta"]))
+    added = {CLUSTER_ADDRESS: entry.address, CLUSTER_PORTS: ",".join(entry.ports[:_PORTS_LISTED_MAX])}
+    for key, value in added.items():
+        if value and len(meta) < limits.META_PAIRS_MAX:  # the registry would refuse the whole instance
+            meta[key] = value
     return replace(claim, body={**claim.body, "meta": meta})

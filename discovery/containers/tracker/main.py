@@ -11,7 +11,7 @@ import contextlib
 import logging
 import signal
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -26,7 +26,7 @@ from discovery.client.servers import to_list
 from discovery.containers.model import address, desired, overlay_files
 from discovery.containers.model.selection import Sources
 from discovery.containers.model.settings import TrackerSettings
-from discovery.containers.tracker.cluster_addresses import ClusterAddresses
+from discovery.containers.tracker.cluster_addresses import ClusterAddresses, conditions_without_overlay
 from discovery.containers.tracker.overlay_membership import OverlayMembership
 from discovery.containers.tracker.reconciler import Reconciler, backoff_s, describe_error
 from discovery.containers.tracker.registrar import REGISTRY_ERRORS
@@ -141,11 +141,15 @@ class Tracker:
             while True:
                 own = [*self._telemetry.conditions(), *resources.conditions()]
                 if own or self._has_swept:
-                    of_overlay = (condition for part in self._overlay_parts for condition in part.conditions())
-                    raised = conditions.bounded([*own, *of_overlay])
+                    raised = conditions.bounded([*own, *self._overlay_conditions()])
                     with contextlib.suppress(OSError):  # the daemon's main process is restarting
                         sock.sendto(msgspec.json.encode(raised), self._settings.report_socket)
                 await asyncio.sleep(REPORT_INTERVAL_S)
+
+    def _overlay_conditions(self) -> Sequence[conditions.Condition]:
+        if not self._overlay_parts:
+            return conditions_without_overlay()
+        return [condition for part in self._overlay_parts for condition in part.conditions()]
 
     def _on_resync(self) -> None:
         self._resynced.set()

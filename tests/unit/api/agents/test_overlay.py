@@ -1,0 +1,103 @@
+"""The routes for the overlay's blocks, and the tracker that uses them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+import pytest
+
+from discovery.access import host_tokens
+from discovery.client.async_http import AsyncClient
+from discovery.command import Delete, PutToken
+from discovery.containers.model.overlay_files import MEMBERSHIP, Membership
+from discovery.containers.tracker import overlay_membership
+from discovery.reserved_keys.overlay_blocks import KEY
+from discovery.security import tokens
+from discovery.system.state_file import StateFile
+from harness.api.server import serving
+
+pytestmark = pytest.mark.usefixtures("agent_scope")
+
+OPERATOR, OWN = tokens.generate("operator@n1", ("operate",))
+RANGE = "10.210.0.0/23"
+
+
+@pytest.fixture
+async def clients(registry):
+    """The clients of three edges, of an application and of the operator."""
+    rules = {f"joined-edge-w{number}": host_tokens.EDGE_RULES for number in (1, 2, 3)} | {"app": ("register:key:*",)}
+    secrets = {"operator": OPERATOR}
+    for name, allowed in rules.items():
+        secrets[name.removeprefix("joined-edge-")], token = tokens.generate(name, allowed)
+        registry.apply(PutToken(token))
+    async with serving(registry, "none", OWN) as api, contextlib.AsyncExitStack() as stack:
+        urls = [f"http://127.0.0.1:{api.port}"]
+        found = {name: await stack.enter_async_context(AsyncClient(urls, secret)) for name, secret in secrets.items()}
+        for number in (1, 2, 3):
+            await found[f"w{number}"].send("PUT", f"/api/v1/agents/w{number}", body={"address": f"10.0.0.{number}"})
+        yield found
+
+
+def claim(clients, name, **fields):
+    return clients[name].send("PUT", f"/api/v1/agents/{name}/overlay", body={"range": RANGE, **fields})
+
+
+async def blocks(clients):
+    response = await clients["operator"].send("GET", "/api/v1/overlay")
+    return {host["name"]: host["block"] for host in response.value["hosts"]}
+
+
+async def test_concurrent_claims_get_distinct_blocks_until_the_range_is_full(clients):
+    responses = await asyncio.gather(*(claim(clients, name) for name in ("w1", "w2", "w3")))
+
+    [refused] = [response for response in responses if not response.ok]
+    assert "409 the range 10.210.0.0/23 is full" in refused.error_text()
+    assert sorted((await blocks(clients)).values()) == ["10.210.0.0/24", "10.210.1.0/24"]
+
+
+@pytest.mark.parametrize("sender", ["w2", "app"])
+async def test_only_its_own_token_changes_the_block_of_an_edge(clients, sender):
+    send = clients[sender].send
+    assert (await send("PUT", "/api/v1/agents/w1/overlay", body={"range": RANGE})).status == 403
+    assert (await send("DELETE", "/api/v1/agents/w1/overlay")).status == 403
+    assert (await send("PUT", f"/api/v1/kv/{KEY}", body={"value": "{}"})).status == 403
+
+
+@pytest.mark.parametrize("fields", [{"range": "8.8.0.0/16"}, {"block": "10.0.0.0/24"}, {"block": RANGE}], ids=str)
+async def test_invalid_claim_is_rejected(clients, fields):
+    assert (await claim(clients, "w1", **fields)).status == 400
+
+
+async def test_range_changes_only_after_all_hosts_have_left(clients):
+    await claim(clients, "w1")
+    await claim(clients, "w2")
+    assert (await claim(clients, "w3", range="10.211.0.0/16")).status == 409
+
+    await clients["w1"].send("DELETE", "/api/v1/agents/w1/overlay")
+    await clients["operator"].send("DELETE", "/api/v1/agents/w2")
+
+    assert await blocks(clients) == {}
+    assert (await claim(clients, "w3", range="10.211.0.0/16")).ok
+
+
+async def test_tracker_claims_its_saved_block_again_and_withdraws_if_it_is_taken(
+    clients, registry, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(overlay_membership, "SPREAD_S", 0)
+
+    async def run_tracker():
+        membership = overlay_membership.OverlayMembership(clients["w1"], tmp_path, "w1", RANGE)
+        await membership.update()
+        return [condition.name for condition in membership.conditions()]
+
+    await claim(clients, "w2")
+    await run_tracker()
+    registry.apply(Delete(KEY))
+    assert await run_tracker() == []
+    assert await blocks(clients) == {"w1": "10.210.1.0/24"}
+
+    registry.apply(Delete(KEY))
+    await claim(clients, "w3", block="10.210.1.0/24")
+    assert await run_tracker() == ["overlay_block"]
+    assert StateFile(tmp_path / MEMBERSHIP, Membership()).value.is_refused

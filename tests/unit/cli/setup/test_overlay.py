@@ -1,0 +1,47 @@
+"""The option ``--overlay``, and the settings of the overlay process."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from discovery.access.join_token import JoinToken
+from discovery.cli.setup import join_tokens, overlay
+from discovery.cli.setup.layout import Layout
+from discovery.overlay.settings import SettingsFile
+from harness.cluster.cli import run_cli
+
+
+@pytest.mark.parametrize(
+    ("option", "message"),
+    [("--overlay=8.8.0.0/16", "must be a private IPv4 network"), ("--overlay-public", "needs --overlay")],
+)
+def test_invalid_option_changes_nothing(tmp_path, option, message):
+    result = run_cli("init", f"--config-dir={tmp_path}/etc", f"--data-dir={tmp_path}/lib", option, code=2)
+    assert message in result.output
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_whole_printed_command_is_accepted_as_a_token():
+    token = JoinToken("edge", ("https://10.0.0.1:8500",), "ab", "name.secret", containers=True)
+    command = join_tokens.command(token, True, ["--overlay=10.210.0.0/16", "--overlay-public"])
+    assert join_tokens.parse(command) == token
+
+
+def test_process_follows_only_valid_changes_of_its_settings(tmp_path):
+    layout = Layout(tmp_path, tmp_path)
+    layout.config.write_text("[containers]\ncompose = false\n")
+    overlay.configure(layout, overlay.OverlayOptions("10.210.0.0/16", allows_public=True))
+    settings, text = SettingsFile(layout.config), layout.config.read_text()
+    assert settings.config.containers.overlay_public
+
+    edits = {text + "= =": False, text + "# a comment": False, text.replace("false", "true"): True}
+    for second, (edited, is_outdated) in enumerate(edits.items()):
+        layout.config.write_text(edited)
+        os.utime(layout.config, (second, second))
+        assert settings.is_outdated() == is_outdated
+
+    overlay.configure(layout, overlay.OverlayOptions())
+    assert "does not set containers.overlay" in SettingsFile(layout.config).error
+    assert not SettingsFile(layout.config).config.containers.overlay_public

@@ -1,0 +1,50 @@
+"""The assignment of a block's addresses to containers."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from discovery.limits import OVERLAY_QUARANTINE_S
+from discovery.overlay.ledger import SIZE, Ledger, assign
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_address_gets_no_new_owner_within_the_quarantine_through_churn_and_reboots(seed):
+    rng = random.Random(seed)
+    ledger, stopped, running = Ledger(), {}, []
+    now_s = booted_s = reuses = 0
+    last_use = {}
+    for _ in range(200):
+        now_s += rng.randrange(120)
+        if rng.random() < 0.05:
+            stopped, booted_s = {}, now_s
+        kept = [id for id in running if rng.random() < 0.7]
+        running = list(dict.fromkeys([*kept, *(f"c{rng.randrange(2000)}" for _ in range(25))]))
+        before = ledger
+
+        ledger, stopped = assign(ledger, stopped, running, now_s - booted_s)
+
+        assert len(set(ledger.slots.values())) == len(ledger.slots)
+        assert len(ledger.slots) == SIZE or ledger.slots.keys() >= set(running)
+        for id in ledger.slots.keys() & running:
+            slot = ledger.slots[id]
+            assert before.slots.get(id, slot) == slot
+            owner, used_s = last_use.get(slot, (id, 0))
+            assert owner == id or now_s - used_s >= OVERLAY_QUARANTINE_S
+            reuses += owner != id
+            last_use[slot] = (id, now_s)
+    assert reuses
+
+
+def test_crash_loop_uses_one_address():
+    ledger, stopped = Ledger(), {}
+    for now_s in range(2000):
+        ledger, stopped = assign(ledger, stopped, ["web"] * (now_s % 2), now_s)
+    assert ledger.slots == {"web": 0}
+
+
+def test_full_block_has_neither_the_address_of_the_host_nor_the_broadcast_address():
+    ledger, _ = assign(Ledger(), {}, [str(number) for number in range(300)], 0)
+    assert {ledger.address("10.210.7.0/24", id) for id in ledger.slots} == {f"10.210.7.{n}" for n in range(2, 255)}

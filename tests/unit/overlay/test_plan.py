@@ -1,0 +1,84 @@
+"""When a host has a tunnel, and to whom."""
+
+from __future__ import annotations
+
+from ipaddress import IPv4Network
+
+import pytest
+
+from discovery.containers.model.overlay_files import Membership
+from discovery.overlay import host
+from discovery.overlay.host import HostState, Link
+from discovery.overlay.plan import closed_bridges, obstacle, plan_tunnel
+from discovery.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
+
+RANGE = "10.210.0.0/16"
+OWN = OverlayHost("n1", "10.0.0.1", "10.210.0.0/24")
+STATE = HostState((Link("wg0", subnets={"10.0.0.1": IPv4Network("10.0.0.0/24")}, mtu=1420),))
+
+
+def plan_with(address, block="10.210.1.0/24", allows_public=False):
+    cluster = OverlayHosts(RANGE, (OWN, OverlayHost("n2", address, block)))
+    return plan_tunnel(Membership(OWN, cluster), STATE, RANGE, allows_public)
+
+
+def test_segments_fit_the_interface_below_the_tunnel():
+    tunnel, raised = plan_with("10.0.0.2")
+    assert tunnel.mss == 1330
+    assert [peer.name for peer in tunnel.peers] == ["n2"]
+    assert raised == []
+
+
+@pytest.mark.parametrize(
+    ("address", "block"),
+    [
+        ("n2.example", "10.210.1.0/24"),
+        ("127.0.0.1", "10.210.1.0/24"),
+        ("10.0.0.2", "10.0.0.0/8"),
+        ("10.0.0.2", OWN.block),
+    ],
+)
+def test_invalid_peer_is_ignored(address, block):
+    tunnel, _ = plan_with(address, block, allows_public=True)
+    assert tunnel.peers == ()
+
+
+def test_public_addresses_need_consent():
+    tunnel, [condition] = plan_with("198.51.100.2")
+    assert tunnel.peers == ()
+    assert "--overlay-public" in condition.remedy
+    assert plan_with("198.51.100.2", allows_public=True)[0].peers
+    assert obstacle(STATE, RANGE, "198.51.100.1", allows_public=False)
+    assert obstacle(STATE, RANGE, "198.51.100.1", allows_public=True) is None
+
+
+@pytest.mark.parametrize("membership", [Membership(), Membership(OWN, is_refused=True)])
+def test_host_without_a_block_has_no_tunnel(membership):
+    assert plan_tunnel(membership, STATE, RANGE, False)[0] is None
+
+
+@pytest.mark.parametrize(
+    ("destination", "link", "overlaps"),
+    [
+        ("10.0.0.0/8", "eth0", True),
+        ("10.210.3.4", "eth0", True),
+        ("10.211.0.0/16", "eth0", False),
+        ("default", "eth0", False),
+        ("0.0.0.0/1", "tun0", False),
+        (RANGE, "discovery0", False),
+    ],
+)
+def test_range_must_not_overlap_a_route(destination, link, overlaps):
+    state = host.parse([], [{"dst": destination, "dev": link}])
+    assert bool(obstacle(state, RANGE, OWN.address, False)) == overlaps
+
+
+def test_internal_bridges_and_those_with_an_uplink_are_closed():
+    links = (
+        Link("docker0", "bridge"),
+        Link("veth1", "veth", master="docker0"),
+        Link("internal", "bridge", subnets={"172.18.0.1": IPv4Network("172.18.0.0/16")}),
+        Link("lan", "bridge"),
+        Link("eth1", master="lan"),
+    )
+    assert closed_bridges(HostState(links), OWN.address, {"172.18.0.0/16"}) == ("internal", "lan")

@@ -1,0 +1,94 @@
+"""Which containers and ports the overlay maps."""
+
+from __future__ import annotations
+
+from ipaddress import IPv4Network
+
+import pytest
+
+from discovery.containers.model import address
+from discovery.containers.model.container import Binding, Container, Network, parse_network, with_shared_network
+from discovery.containers.model.desired import Options, desired_state
+from discovery.model import Port
+from discovery.overlay.host import Link
+from discovery.overlay.targets import Attachment, Inspected, target_of
+
+OPTIONS = Options("n1", address.Options("10.0.0.1", host="n1"))
+BRIDGES = [Link(f"br{n}", "bridge", subnets={f"172.{n}.0.1": IPv4Network(f"172.{n}.0.0/16")}) for n in (17, 18)]
+NETWORKS = {
+    "bridge": parse_network({"Driver": "bridge"}),
+    "closed": parse_network({"Driver": "bridge", "Internal": True}),
+    "quiet": parse_network({"Driver": "bridge", "Options": {"com.docker.network.bridge.enable_icc": "false"}}),
+    "lan": parse_network({"Driver": "macvlan"}),
+}
+PUBLISHED = {"80/tcp": (Binding("", 8080),), "81/tcp": (Binding("127.0.0.1", 8081), Binding("::1", 8081))}
+
+
+def container(networks=("bridge",), published=PUBLISHED, **labels):
+    return Container(
+        engine="/run/docker.sock",
+        id="a" * 64,
+        name="web",
+        labels={f"discovery.{name}": value for name, value in {"service": "web", **labels}.items()},
+        status="running",
+        pid=7,
+        started_at="2026-01-01T00:00:00Z",
+        networks=tuple(Network(name, f"172.{17 + n}.0.2", prefix_length=16) for n, name in enumerate(networks)),
+        exposed=(Port(None, 53, "udp"), Port(None, 80, "tcp"), Port(None, 81, "tcp")),
+        published=published,
+    )
+
+
+def target(found, is_podman=False, bridges=BRIDGES):
+    return target_of(Inspected(found, NETWORKS, is_podman), OPTIONS, bridges)
+
+
+def test_exposed_ports_are_open_unless_they_are_published_only_on_loopback():
+    assert set(target(container()).ports) == {(53, "udp"), (80, "tcp")}
+
+
+def test_port_that_a_pod_publishes_only_on_loopback_stays_closed():
+    guest = with_shared_network([container((), published={}), container()])
+    assert set(target(guest).ports) == {(53, "udp"), (80, "tcp")}
+
+
+def test_labeled_ports_replace_the_exposed_ones():
+    assert set(target(container(port="81")).ports) == {(81, "tcp")}
+
+
+@pytest.mark.parametrize("labels", [{}, {"id": "one", "namespace": "shop"}])
+def test_instances_are_those_that_the_tracker_registers(labels):
+    found = container(**labels)
+    assert list(target(found).instances) == [claim.key for claim in desired_state(found, OPTIONS).claims]
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"overlay": "false"},
+        {"overlay": "flase"},
+        {"address": "172.17.0.2"},
+        {"address": "host"},
+        {"address": "published", "port": "80"},
+        {"networks": ()},
+        {"networks": ("closed",)},
+        {"networks": ("unlisted",)},
+        {"networks": ("bridge", "lan")},
+        {"networks": ("bridge", "closed"), "network": "closed"},
+    ],
+    ids=str,
+)
+def test_container_stays_out(settings):
+    assert target(container(**settings)) is None
+
+
+def test_address_outside_the_container_bridges_is_not_mapped():
+    assert target(container(), bridges=BRIDGES[1:]) is None
+
+
+def test_internal_network_is_skipped_and_icc_is_kept():
+    assert target(container(("closed", "quiet"))).attachments == (Attachment("br18", "172.18.0.2", is_open=False),)
+
+
+def test_default_network_of_podman_is_listed_as_bridge():
+    assert target(container(("podman",)), is_podman=True).attachments == (Attachment("br17", "172.17.0.2"),)
