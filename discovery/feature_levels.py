@@ -87,7 +87,10 @@ CONDITIONAL_STATUS: Final = 13
 COMPRESSION: Final = 13
 """An edge can decode compressed frames in its feed."""
 ROUTES: Final = 14
-"""Agents report their hosts' container networks, and containers the other addresses at which callers reach them."""
+"""Agents report their hosts' container networks, and containers the other addresses at which callers reach them.
+
+The blocks of the overlay do not keep a backup from being restored.
+"""
 LEVEL: Final = 14
 """The highest level that this version supports."""
 

@@ -23,7 +23,7 @@ def start(host, service):
 
 
 def call(container, name):
-    return container.execute("sh", "-c", f"busybox timeout 20 wget -qO- http://{name}/ 2>&1").strip()
+    return container.execute("sh", "-c", f"busybox timeout 20 wget -qO- http://{name}/ 2>&1 || true").strip()
 
 
 def call_once_registered(host, container, name):

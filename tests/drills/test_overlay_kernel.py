@@ -250,6 +250,16 @@ def test_calls_continue_while_new_processes_replace_the_rules(site):
     assert answers == {"web"}
 
 
+def test_tunnel_follows_a_host_to_its_new_address(site):
+    site.here.shell("ip address flush dev eth0; ip address add 10.77.0.9/24 dev eth0")
+    site.here.member = replace(site.here.member, address="10.77.0.9")
+
+    site.here.set_peers(site.there)
+    site.there.set_peers(site.here)
+
+    assert site.remote.call(WEB) == "web"
+
+
 def test_what_another_program_removes_is_restored(site):
     for damage in (
         "iptables -F",

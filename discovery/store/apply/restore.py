@@ -22,7 +22,7 @@ from discovery.access.token_lifecycle import is_expired, supersedes
 from discovery.command import Failure, Result, Stage, Switch, Unstage, Written
 from discovery.errors import CorruptData, FieldError, InvalidInput
 from discovery.model import OWN_SERVICE, InstanceRecord, KeyRecord, Token
-from discovery.reserved_keys import consul_names
+from discovery.reserved_keys import consul_names, overlay_blocks
 from discovery.store.apply.context import ApplyContext, invalid
 from discovery.store.apply.leases import check_history_id
 from discovery.store.snapshot.reader import Loader, frame_decoder, frames
@@ -484,6 +484,8 @@ def occupied(tables: Tables, level: int = feature_levels.LEVEL) -> Failure | Non
         leases -= len(_live_agents(tables))
     if level >= feature_levels.CONVERGENCE:
         keys -= sum(1 for _ in tables.keys.with_prefix(host_tokens.TOMBSTONES))
+    if level >= feature_levels.ROUTES and overlay_blocks.KEY in tables.keys.records:
+        keys -= 1  # the hosts claim their blocks again
     counts: dict[str, Any] = {"service(s)": others, "key(s)": keys, "lease(s)": leases}
     contents = ", ".join(f"{count} {kind}" for kind, count in counts.items() if count)
     if not contents and all(_has_exclusive_lease(tables, record) for record in _node_instances(tables)):
