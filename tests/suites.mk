@@ -14,7 +14,7 @@ SLOW_FILES := $(call files,drills,rolling_upgrade containers_secured containers)
 ORDERED_FILES := $(SLOW_FILES) $(filter-out $(SLOW_FILES),$(PROCESS_FILES))
 
 # Split a part that takes more than 30 minutes on two cores. A file that no part names belongs to `features`.
-LONG_PARTS := properties fleet hosts maintenance year faults load containers container_calls engines names systemd packages kubernetes kubelets helm consul eureka migration grpc mesh calls guides browser python fresh upgrades features
+LONG_PARTS := properties fleet hosts maintenance year faults load containers container_calls engines names overlay systemd packages kubernetes kubelets helm consul eureka migration grpc mesh calls guides browser python fresh upgrades features
 LONG_fleet := $(call files,drills,fleet)
 LONG_hosts := $(call files,drills,agents checks edge_hosts partitioned_hosts restore sites drill*)
 LONG_maintenance := $(call files,drills,client_files host_changes host_identity identities login rejoin rotation stranded_edges)
@@ -26,7 +26,8 @@ LONG_containers := $(call files,drills,compose_hosts containers* image) $(call f
 LONG_container_calls := $(call files,drills,container_calls)
 LONG_engines := $(call files,drills,debian_containers debian_container_moves)
 LONG_names := $(call files,drills,debian_names)
-LONG_systemd = $(filter-out $(LONG_names) $(LONG_engines) $(LONG_upgrades),$(call files,drills,debian_*))
+LONG_overlay := $(call files,drills,debian_overlay)
+LONG_systemd = $(filter-out $(LONG_overlay) $(LONG_names) $(LONG_engines) $(LONG_upgrades),$(call files,drills,debian_*))
 LONG_packages := $(call files,drills,packages)
 LONG_kubernetes := $(call files,drills,kubernetes_export kubernetes_pods) $(call files,integration,kube*)
 LONG_kubelets := $(call files,drills,kubelets)
