@@ -620,6 +620,7 @@ def _check_calls(view: ClusterView) -> Iterator[Finding]:
         for obstacle, host in fleet.obstacles(instance).items():
             blocked.setdefault(obstacle, {}).setdefault(f"{instance.namespace}/{instance.service}", host)
     blocked.pop("no_overlay", None)
+    blocked.pop("no_cluster_address", None)  # usually deliberate; a failing overlay raises a condition
     for obstacle, services in blocked.items():
         service, host = next(iter(services.items()))
         what = f"has instances of {brief(services)} that a host such as {host} {obstacles.verb(obstacle)}"

@@ -38,7 +38,8 @@ _CAUSES: Final = {
     ),
     "not_ready": (
         "set to not_ready",
-        "The container tracker and discovery run log which check fails. For other clients, set the status to ready.",
+        "On a container's host, docker inspect or podman inspect shows why its HEALTHCHECK fails, and the daemon's log "
+        "why a check label does. discovery run logs its own checks. For other clients, set the status to ready.",
     ),
     "reported_error": ("reporting an error", "Fix the cause of that error. Its client then makes the instance ready."),
     "failing_but_ready": ("failing a check, but still ready", "Fix the service before min_healthy lets it go."),
@@ -218,13 +219,25 @@ def _about_hosts(facts: Facts, resolves: bool | None) -> list[Finding]:
     """Return the conditions of the server and the instances' hosts. A missing instance could be on any host."""
     own = {(facts.cluster or {}).get("node"), *(instance.get("host") for instance in facts.instances)}
     findings = [
-        Finding("warning", "host_condition", f"The host {host} {each['what']}.", f"Remedy: {each['remedy']}.")
+        _about_condition(host, each)
         for host in sorted(facts.conditions, key=lambda host: host not in own)
         for each in facts.conditions[host]
         if each["name"] != "token"  # see _about_server
         if (host in own and each["kind"] == "problem") or (not resolves and each["name"] in _REGISTERING)
     ]
-    return findings[:CONDITIONS_MAX]
+    return list(dict.fromkeys(findings))[:CONDITIONS_MAX]
+
+
+def _about_condition(host: str, condition: Json) -> Finding:
+    """Describe a condition. One about refused containers quotes only the first, which may be of any service."""
+    message = f"The host {host} {condition['what']}."
+    remedy = f"Remedy: {condition['remedy']}."
+    if condition["name"] == "container_labels":
+        message = f"The host {host} has refused containers because of their labels. They may belong to other services."
+        remedy = f"The daemon's log on {host} (journalctl -u discovery) names each container and its error."
+    elif condition["name"] == "registration":
+        message = f"This may concern only other services: the host {host} {condition['what']}."
+    return Finding("warning", "host_condition", message, remedy)
 
 
 def _about_name(facts: Facts, resolves: bool | None, names: list[str]) -> Iterator[Finding]:
@@ -295,6 +308,8 @@ def _no_instances(facts: Facts, guess: str) -> Finding:
     if not removals:
         state = "has settings, but no instances" if facts.service else "is not registered"
         remedy = f"{guess}To register an instance: {register}"
+        if any(each["name"] == "container_labels" for raised in facts.conditions.values() for each in raised):
+            remedy = f"{guess}If it is a container, read the daemon's log on its host. Otherwise, run: {register}"
         return Finding("error", "no_service", f"The service {target.path} {state}.", remedy)
     event = removals[0]
     reason, remedy = {

@@ -15,7 +15,7 @@ from discovery.explain.facts import Facts, Json
 from discovery.explain.target import Target
 from discovery.naming import sites
 from discovery.traffic import health
-from discovery.traffic.reach import Reach
+from discovery.traffic.reach import CLUSTER_PORTS, CONTAINER_ID, Reach
 
 _HOLD: Final = re.compile(r"status .*(draining|maintenance)")  # the event of a hold says nothing about checks
 LISTED_MAX: Final = 20
@@ -121,11 +121,14 @@ def reach(facts: Facts, instance: Json) -> Reach:
     return reach_of(facts.viewpoint, Instance.from_json(instance))
 
 
-def _describe_reach(facts: Facts, seen: Reach) -> str:
+def _describe_reach(facts: Facts, instance: Json, seen: Reach) -> str:
     if not seen.addresses:
         return f"is withheld from callers on {facts.caller_host}"
     kind = {"overlay": "its cluster address", "published": "its host's address"}.get(seen.reason, "only")
-    return f"callers on {facts.caller_host} get {kind} {', '.join(seen.addresses)}"
+    text = f"callers on {facts.caller_host} get {kind} {', '.join(seen.addresses)}"
+    if seen.reason == "overlay":
+        text += f" (ports open to other hosts: {instance['meta'].get(CLUSTER_PORTS, 'none')})"
+    return text
 
 
 def candidates(facts: Facts) -> list[Json]:
@@ -170,7 +173,7 @@ def report(facts: Facts, instance: Json) -> InstanceReport:
     seen = reach(facts, instance)
     is_candidate = excluded is None and is_published(facts, instance)
     if is_candidate and seen.reason != "registered":
-        reason = "; ".join(filter(None, (reason, _describe_reach(facts, seen))))
+        reason = "; ".join(filter(None, (reason, _describe_reach(facts, instance, seen))))
     rule = outcome.get("rule")
     if not seen.addresses:
         cause = cause or "withheld"
@@ -251,12 +254,22 @@ def _why_not_ready(instance: Json, checks: list[Json], failing: list[Json], even
         return cause, f"fails a check: {_describe(failing[0])}"
     if not instance.get("checks"):
         error = instance["meta"].get("error")
-        return ("reported_error", f"reports: {error}") if error else ("not_ready", "was set to not_ready")
+        return ("reported_error", f"reports: {error}") if error else ("not_ready", _why_set_not_ready(instance))
     events = [event for event in events if event["id"] == instance["id"] and not _HOLD.match(event["detail"] or "")]
     if events and events[-1]["kind"] == "check_failed":
         return "check_failing", f"fails a check: {events[-1]['detail']}"
     agent = next((check["agent"] for check in checks if check["agent"]), None)
     return "check_pending", "has checks that have not passed yet" + (f"; {agent} runs them" if agent else "")
+
+
+def _why_set_not_ready(instance: Json) -> str:
+    meta = instance["meta"]
+    is_tracked = CONTAINER_ID in meta and "container.engine" in meta
+    if not is_tracked:
+        return "was set to not_ready"
+    name = meta.get("container.name", meta[CONTAINER_ID])
+    host = instance.get("host") or meta.get("container.host", "an unknown host")
+    return f"is the container {name} on {host}, whose HEALTHCHECK or check label is not passing"
 
 
 def _describe(check: Json) -> str:

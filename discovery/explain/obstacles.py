@@ -17,7 +17,7 @@ from discovery.traffic import reach
 from discovery.traffic.hosts import Host, HostNetwork, Hosts
 from discovery.traffic.reach import Viewpoint
 
-Obstacle = Literal["withheld", "loopback_port", "default_range", "no_cluster_ports", "no_overlay"]
+Obstacle = Literal["withheld", "loopback_port", "default_range", "no_cluster_address", "no_cluster_ports", "no_overlay"]
 
 _OVERLAY: Final = "run `discovery overlay add`"
 _GUIDE: Final = "docs/guides/overlay.md"
@@ -29,6 +29,10 @@ CAUSES: Final[dict[Obstacle, str]] = {
     "withheld": "the address is withheld there, because it lies in a container network of that host",
     "loopback_port": "the ports are published only on loopback",
     "default_range": "the address is in a container engine's default range, which is rarely routed between hosts",
+    "no_cluster_address": (
+        "the container has no cluster address, probably because it has the label discovery.overlay=false or "
+        "discovery.address, or is only on an internal network"
+    ),
     "no_cluster_ports": "no port is open at the cluster address",
     "no_overlay": "only one of the two hosts has the overlay",
 }
@@ -36,6 +40,10 @@ REMEDIES: Final[dict[Obstacle, str]] = {
     "withheld": _CONNECT_HOSTS,
     "loopback_port": "publish the ports on the host's address (-p 80:80, without 127.0.0.1)",
     "default_range": _CONNECT_HOSTS,
+    "no_cluster_address": (
+        f"if other hosts should call it, remove the label or add a bridge network that is not internal ({_GUIDE}). "
+        "If neither applies, run `discovery status`"
+    ),
     "no_cluster_ports": f"name the container's port in the label discovery.port ({_GUIDE})",
     "no_overlay": f"{_OVERLAY} on each host that lacks it ({_GUIDE})",
 }
@@ -125,6 +133,9 @@ class Fleet:
         is_unrouted = reason == "registered" and is_on_other_host and _seems_unrouted(viewpoint, instance, owner)
         if addresses and not is_unrouted:
             return None
+        is_unmapped = reach.CONTAINER_ID in instance.meta and reach.CLUSTER_ADDRESS not in instance.meta
+        if owner is not None and owner.network.has_overlay and is_unmapped:
+            return "no_cluster_address"
         if owner is not None and owner.network.has_overlay != viewpoint.has_overlay:
             return "no_overlay"
         return "default_range" if addresses else "withheld"

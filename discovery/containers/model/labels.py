@@ -101,9 +101,14 @@ class ServiceSpec:
         """Whether a label gives an endpoint that need not be the container's."""
         return bool(self.addresses) or self.address_mode == HOST
 
-    def with_check_ports(self) -> ServiceSpec:
-        """Give each check without a port the service's only TCP port. Raises :class:`InvalidLabels`."""
-        numbers = {port.port for port in self.ports if port.protocol == "tcp"}
+    def with_check_ports(self, exposed: tuple[Port, ...] = ()) -> ServiceSpec:
+        """Give each check without a port the service's only TCP port. Raises :class:`InvalidLabels`.
+
+        Args:
+            exposed: the container's ports, which count if the service registers none.
+        """
+        kind = "registered" if self.ports else "exposed"
+        numbers = {port.port for port in self.ports or exposed if port.protocol == "tcp"}
         checks = []
         for port, check in self.checks:
             if port != check_labels.SERVICE_PORT:
@@ -111,7 +116,7 @@ class ServiceSpec:
             elif len(numbers) == 1:
                 checks.append((Port(None, min(numbers)), check))
             else:
-                rule = f"needs a port before the /, because {self.service} has {len(numbers)} registered TCP ports"
+                rule = f"needs a port before the /, because {self.service} has {len(numbers)} {kind} TCP ports"
                 raise InvalidLabels((FieldError(check_labels.PREFIX + check.type, rule),))
         return replace(self, checks=tuple(checks))
 

@@ -74,12 +74,12 @@ def select_services(container: Container, sources: Sources, namespace: str) -> D
     member = compose.service_of(container.labels) if sources.compose else None
     try:
         if names_a_service(labels) or not (member or sources.registrator):
-            return _with_check_ports(_labeled(container, labels, namespace))
+            return _with_check_ports(container, _labeled(container, labels, namespace))
         if container.runs_discovery and switch is None:
             return Declared(skipped=f"it runs discovery itself; set the label {ENABLE}=true to register it")
         if container.network_mode == "none" and f"{PREFIX}address" not in labels:
             return Declared(skipped="it has no network")
-        parts = [_with_check_ports(_compose_service(container, labels, *member))] if member else []
+        parts = [_with_check_ports(container, _compose_service(container, labels, *member))] if member else []
     except InvalidLabels as invalid:
         return Declared(errors=invalid.errors)
     if sources.registrator:
@@ -88,8 +88,8 @@ def select_services(container: Container, sources: Sources, namespace: str) -> D
     return _combine(parts)
 
 
-def _with_check_ports(declared: Declared) -> Declared:
-    return declared._replace(specs=tuple(spec.with_check_ports() for spec in declared.specs))
+def _with_check_ports(container: Container, declared: Declared) -> Declared:
+    return declared._replace(specs=tuple(spec.with_check_ports(container.exposed) for spec in declared.specs))
 
 
 def _labeled(container: Container, labels: Mapping[str, str], namespace: str) -> Declared:

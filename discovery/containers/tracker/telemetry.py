@@ -232,9 +232,10 @@ class Telemetry:
 def _refusal_condition(kind: str, name: str, message: str, others: int) -> Condition:
     """Describe the containers with one kind of refusal. Only the registry's refusals are not the container's fault."""
     what = f"has not registered the container {name}{f' and {others} more' if others else ''}: {message}"
+    log = "The daemon's log on that host has the error of each container"
     if kind == REJECTED_BY_REGISTRY:
-        return Condition("registration", what, _REJECTED_REMEDY)
-    return Condition("container_labels", what, "create the container again with corrected labels", "advice")
+        return Condition("registration", what, f"{_REJECTED_REMEDY}. {log}")
+    return Condition("container_labels", what, f"create the container again with corrected labels. {log}", "advice")
 
 
 # Kinds of refusal, used as values of the metric label "kind".

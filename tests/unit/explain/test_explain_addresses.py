@@ -146,6 +146,27 @@ async def test_resolver_may_return_any_cluster_address(site, monkeypatch, addres
     assert codes(await site.run("explain", "web.default.svc.cluster.local.")) == ["resolver_ok"]
 
 
+@pytest.mark.parametrize(("bridge", "exit_code"), [(DOCKER, 1), (PODMAN, 0)])
+async def test_container_outside_the_overlay_is_explained_without_advice(site, bridge, exit_code):
+    before = await site.status()
+    await site.add([OVERLAY[0], host(2, bridge, has_overlay=True)], PLAIN)
+
+    [finding] = (await site.explain("web", code=exit_code))["findings"]
+
+    assert finding["code"] == "no_cluster_address"
+    assert "discovery.overlay=false" in finding["message"]
+    assert "internal network" in finding["message"]
+    assert await site.status() == before
+
+
+async def test_cluster_address_is_shown_with_its_open_ports(site):
+    await site.add(OVERLAY, MAPPED)
+
+    [report] = (await site.explain("web"))["instances"]
+
+    assert report["reason"].endswith("10.210.1.2 (ports open to other hosts: 80/tcp)")
+
+
 async def test_cluster_address_finds_its_container(site):
     await site.add(OVERLAY, MAPPED, container("b", "h1", "172.17.0.3"))
 

@@ -267,6 +267,36 @@ def test_servfail_from_a_loaded_zone_is_a_cname_loop():
     assert codes(facts) == ["cname_loop"]
 
 
+def test_label_error_of_another_container_is_replaced_by_a_pointer_to_the_log():
+    condition = {"name": "container_labels", "what": "refuses db-1", "remedy": "correct it", "kind": "advice"}
+
+    explanation = diagnose(facts_of(conditions={"e1": [condition, condition]}))
+
+    missing, refused = explanation.findings
+    assert "db-1" not in explanation.verdict + refused.message
+    assert "log on e1" in refused.remedy
+    assert missing.remedy.startswith("If it is a container")
+
+
+def test_rejection_of_another_container_is_not_given_as_the_cause():
+    condition = {"name": "registration", "what": "refuses db-1", "remedy": "correct it", "kind": "problem"}
+
+    _, refused = diagnose(facts_of(conditions={"e1": [condition]})).findings
+
+    assert refused.message.startswith("This may concern only other services")
+
+
+def test_unready_container_is_named_with_its_host_and_log():
+    meta = {"container.id": "a", "container.name": "web-1", "container.engine": "/run/docker.sock"}
+
+    [finding] = diagnose(facts_of(instance(status="not_ready", host="e1", meta=meta))).findings
+
+    assert finding.code == "not_ready"
+    assert "container web-1 on e1" in finding.message
+    assert "HEALTHCHECK" in finding.remedy
+    assert "daemon's log" in finding.remedy
+
+
 def test_condition_of_a_host_is_shown_if_it_can_concern_the_name():
     conditions = {"e1": [{"name": "engine", "what": "has no engine", "remedy": "start it", "kind": "problem"}]}
 

@@ -88,6 +88,17 @@ def test_numbered_service_inherits_replaces_or_drops_the_common_checks():
     assert found["log"] == []
 
 
+def test_service_without_ports_is_checked_at_the_only_exposed_tcp_port():
+    desired = state(OFF, WEB | labels("check.http=/up"), "80/tcp 80/udp")
+    assert probes(desired) == {"web": [f"http {OWN}:80/up"]}
+    assert desired.claims[0].body["ports"] == []
+
+
+def test_check_does_not_choose_among_exposed_tcp_ports():
+    [error] = state(OFF, WEB | labels("check.http=/up"), "80/tcp 81/tcp").errors
+    assert "2 exposed TCP ports" in error.rule
+
+
 def test_compose_service_is_checked_at_its_exposed_port():
     assert probes(state(COMPOSE, MEMBER | labels("check.http=/up"), "80/tcp")) == {"web": [f"http {OWN}:80/up"]}
 
