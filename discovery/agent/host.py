@@ -31,6 +31,7 @@ from discovery.conditions import Condition, unsaved
 from discovery.errors import NotApplied, OutcomeUnknown, RegistryError
 from discovery.model import Group, InstanceRecord, Lease, Status
 from discovery.raft.protocol.status import RaftStatus
+from discovery.registry.agent_directory import AgentDirectory
 from discovery.registry.waiters import ChangeNotifier
 from discovery.reserved_keys.agents import AgentInfo
 from discovery.store import Store
@@ -122,6 +123,7 @@ class Host:
         self._file: Final = file
         self._state: Final = state
         self._override: Final = override
+        self._directory: Final = AgentDirectory.of(state)
         self.is_edge: Final = own_token is not None
         self.clock: Final = clock
         self.record: Final[HostRecord] = file.open_record(clock())
@@ -199,11 +201,15 @@ class Host:
             asyncio.get_running_loop().call_soon(self._publish)
 
     def _publish(self) -> None:
-        """Give the DNS workers the instances for which the record overrides the store."""
+        """Give the DNS workers the instances for which the record overrides the store, and the API the stopped ones."""
         self._is_publishing = False
         overrides = self.record.overrides(self._state.store, self.clock()) | dict.fromkeys(self._hidden)
         self._has_overrides = bool(overrides)
-        self._override({} if self.is_duplicate() else overrides)
+        if self.is_duplicate():
+            overrides = {}
+        self._override(overrides)
+        hidden = [self._state.store.instance(*location) for location, own in overrides.items() if own is None]
+        self._directory.set_stopped(record.spec for record in hidden if record is not None)
 
     # Background tasks
 

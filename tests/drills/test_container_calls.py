@@ -5,6 +5,7 @@ own name, which is also that of its service. Any other answer is a call that has
 """
 
 import contextlib
+import json
 from collections import Counter
 
 import pytest
@@ -130,6 +131,9 @@ class Faults:
             provider.network.isolate(provider.number)
             provider.output("docker kill orders billing; docker start billing; docker start orders")
             throughout(lambda: answers(provider, "billing") or provider.running, 2 * LEASE_TTL_S, "the calls")
+            selected = provider.output("discovery resolve orders --json || :")
+            for record in json.loads(selected)["answers"]:
+                assert call(provider, "caller", record["data"]) == {"orders": 1}
             provider.network.heal()
             wait_for_calls(self.callers_of(provider, hosts), "orders", "billing")
 

@@ -17,14 +17,17 @@ from discovery.agent.reconciler import Reconciler
 from discovery.agent.record_file import FILE, RecordFile
 from discovery.checks.allowlist import Allowlist
 from discovery.checks.scripts import Scripts
+from discovery.client import AsyncClient
 from discovery.command import Deregister, Evict, ReportChecks
 from discovery.consul import agent_membership
 from discovery.consul.writer import CatalogWriter
 from discovery.errors import NotApplied
 from discovery.model import Verdict
 from discovery.node.local_services import NodeTransport
+from discovery.registry.agent_directory import AgentDirectory
 from discovery.reserved_keys import consul_records
 from discovery.reserved_keys.agents import AgentInfo, liveness_key
+from discovery.traffic import hosts
 from harness.api.server import serving
 from harness.waiting import until
 
@@ -674,3 +677,23 @@ async def test_container_that_renews_elsewhere_returns_after_a_long_stop(agent: 
 
     await restarted.run_for(9)
     assert restarted.overrides == {}
+
+
+@pytest.mark.parametrize("listed_max", [0, 200])
+async def test_stopped_container_is_withheld_from_http_callers_during_a_cut(agent, monkeypatch, listed_max):
+    monkeypatch.setattr("discovery.limits.HOST_STOPPED_MAX", listed_max, raising=False)
+    AgentDirectory.of(agent.registry).set_own(hosts.Host("n1", "10.0.0.1", hosts.HostNetwork(tracks_containers=True)))
+    lease = await register_container(agent)
+    agent.cut()
+    assert len((await agent.client.request("GET", "/v1/health/service/db")).json) == 1
+
+    await agent.client.request("DELETE", f"{DB}?lease={lease:016x}")
+    assert (await agent.client.request("GET", "/v1/health/service/db")).json == []
+    assert (await agent.client.request("GET", "/eureka/apps/DB")).status == 404
+    async with AsyncClient(f"http://127.0.0.1:{agent.client.port}") as python:
+        assert (await python.select("db")).groups == ()
+
+    agent.now += 1
+    await agent.put(f"{DB}/heartbeat?lease={lease:016x}")
+    await until(lambda: agent.overrides == {"db": "ready"})
+    assert len((await agent.client.request("GET", "/v1/health/service/db")).json) == 1
