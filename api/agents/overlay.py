@@ -23,9 +23,10 @@ from discovery.lease.leadership import require_level
 from discovery.registry import host_removal
 from discovery.reserved_keys import overlay_blocks
 from discovery.reserved_keys.consul_records import NodeRecord
-from discovery.reserved_keys.overlay_blocks import Holder, OverlayHost, OverlayHosts, Table
+from discovery.reserved_keys.overlay_blocks import Holder, Overlap, OverlayHost, OverlayHosts, Table
 
 ATTEMPTS_MAX: Final = 8
+QUERY: Final = frozenset({"range"})
 BODY: Final = Body(
     {
         "range": Field(TEXT, "The overlay's range, which is the same on all hosts", required=True),
@@ -56,15 +57,35 @@ def _was_removed(call: Call, agent: NodeRecord) -> bool:
     return host_removal.is_revoked(call.store, host_tokens.of_edge(agent.name))
 
 
-def _view(call: Call) -> OverlayHosts:
+def _overlaps(call: Call, cidr: str) -> Iterator[Overlap]:
+    """Yield the members' bridges in a range. Those of a failed member count, because it may return."""
+    for name, subnet in call.app.agents.bridges_overlapping(cidr):
+        agent = agent_membership.find(call.store, name)
+        if agent is None:
+            continue
+        if agent_membership.is_alive(call.store, name) or not _was_removed(call, agent):
+            yield Overlap(name, subnet)
+
+
+def _require_range(cidr: str) -> None:
+    if not overlay_blocks.is_range(cidr):
+        codec.reject("range", overlay_blocks.RANGE_RULE, cidr)
+
+
+def _view(call: Call, proposed: str | None = None) -> OverlayHosts:
     table, _ = _stored(call)
     hosts = tuple(sorted(_hosts(call, table), key=lambda host: host.name))
-    return OverlayHosts(table.range if hosts else "", hosts, call.store.history, call.store.revision)
+    in_use = table.range if hosts else ""
+    cidr = proposed or in_use
+    overlaps = tuple(_overlaps(call, cidr)) if overlay_blocks.is_range(cidr) else ()
+    return OverlayHosts(in_use, hosts, call.store.history, call.store.revision, overlaps)
 
 
 async def list_hosts(call: Call) -> web.StreamResponse:
-    """List the members that have the overlay, with their blocks."""
-    return call.read_response(_view(call), call.store.revision, call.store.revision)
+    """List the members that have the overlay, with their blocks, and the bridges that overlap its range."""
+    if proposed := call.option("range"):
+        _require_range(proposed)
+    return call.read_response(_view(call, proposed), call.store.revision, call.store.revision)
 
 
 async def claim(call: Call) -> web.StreamResponse:
@@ -72,8 +93,7 @@ async def claim(call: Call) -> web.StreamResponse:
     name = _own_name(call)
     fields = BODY.read(call.body)
     cidr, saved = fields["range"], fields.get("block", "")
-    if not overlay_blocks.is_range(cidr):
-        codec.reject("range", overlay_blocks.RANGE_RULE, cidr)
+    _require_range(cidr)
     blocks = overlay_blocks.blocks_of(cidr)
     if saved and saved not in blocks:
         codec.reject("block", f"must be a /{overlay_blocks.BLOCK_PREFIX} network in the range", saved)
@@ -85,6 +105,9 @@ async def claim(call: Call) -> web.StreamResponse:
             raise NotFound(f"there is no agent named {name}")
         abandoned = table.holders.keys() - {host.block for host in _hosts(call, table)}
         table = overlay_blocks.vacate(table, abandoned, now_s)
+        has_block = bool(saved) or (table.range == cidr and bool(_held_by(table, name)))
+        if not has_block and (overlaps := list(_overlaps(call, cidr))):  # 409 would close a working tunnel
+            raise Conflict(overlay_blocks.describe_overlaps(cidr, overlaps))
         return overlay_blocks.claim(table, Holder(name, agent.record), cidr, saved, call.store.history, now_s)[0]
 
     table = await _update(call, with_claim)

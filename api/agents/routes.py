@@ -98,6 +98,7 @@ ROUTES: Final = (
         GET=Endpoint(
             overlay.list_hosts,
             "read",
+            query=overlay.QUERY,
             topic=lambda call: topics.ANYTHING,
             responses={200: OverlayHosts},
             permission="read",

@@ -34,6 +34,7 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
         "The address family at which a dual-stack instance is scraped (default ipv4)",
     ),
     "folders": (_FLAG, "List the keys that have a slash after the prefix as `folders`, each folder once"),
+    "range": (_TEXT, "List the `overlaps` of this IPv4 range, instead of those of the one in use"),
     "for": ({"type": "string", "enum": ["dns", "reads", "writes"]}, "Check readiness only for this kind of request"),
     "id": (
         {"type": "string", "pattern": f"^{INSTANCE_ID.pattern}(,{INSTANCE_ID.pattern})*$"},

@@ -20,7 +20,7 @@ class Link(msgspec.Struct, frozen=True):
     Args:
         master: the bridge that it is a port of.
         subnets: the subnet of each of its IPv4 addresses.
-        has_group: whether it has left the default device group.
+        group: its device group; empty for the default one.
     """
 
     name: str
@@ -29,7 +29,7 @@ class Link(msgspec.Struct, frozen=True):
     subnets: dict[str, IPv4Network] = {}
     mtu: int = 1500
     mac: str = ""
-    has_group: bool = False
+    group: str = ""
     has_hairpin: bool = False
 
 
@@ -96,6 +96,7 @@ def parse(links: list[dict[str, Any]], routes: list[dict[str, Any]]) -> HostStat
 def _link(entry: dict[str, Any]) -> Link:
     details = entry.get("linkinfo", {})
     addresses = [each for each in entry.get("addr_info", ()) if each.get("family") == "inet"]
+    group = entry.get("group", "default")
     return Link(
         name=entry["ifname"],
         kind=details.get("info_kind", ""),
@@ -103,6 +104,6 @@ def _link(entry: dict[str, Any]) -> Link:
         subnets={each["local"]: IPv4Network((each["local"], each["prefixlen"]), strict=False) for each in addresses},
         mtu=entry["mtu"],
         mac=entry.get("address", ""),
-        has_group=entry.get("group") not in ("default", "0"),
+        group="" if group in ("default", "0") else group,
         has_hairpin=details.get("info_slave_data", {}).get("hairpin", False),
     )

@@ -72,12 +72,15 @@ def observe() -> HostState:
 
 
 def remove() -> None:
-    """Remove the interface, and then the rules that guard it. Raises OSError."""
-    if observe().tunnel is not None:
+    """Remove the interface, then the rules that guard it, and the device group. Raises OSError."""
+    state = observe()
+    if state.tunnel is not None:
         _run(f"ip link delete {INTERFACE}")
     _set_accept_rule("")
     if _find("nft"):
         _run("nft -f -", rules.DELETE_TABLES)
+    with contextlib.suppress(CommandFailed):  # a port goes away with its container
+        _batch("ip -force", rules.port_reset_commands(state))
 
 
 def _set_accept_rule(cidr: str) -> bool:

@@ -62,17 +62,25 @@ def mac(host: OverlayHost) -> str:
     return "02:d2:" + IPv4Address(host.address).packed.hex(":")
 
 
-def obstacle(state: HostState, cidr: str, address: str, allows_public: bool) -> Condition | None:
-    """Return why a host with this address must not have the overlay. An empty ``cidr`` is not checked."""
+def obstacle(
+    state: HostState, cidr: str, address: str, allows_public: bool, is_new_host: bool = False
+) -> Condition | None:
+    """Return why a host with this address must not have the overlay. An empty ``cidr`` is not checked.
+
+    Args:
+        is_new_host: whether it is not set up yet, so that a remedy must be an option of ``init`` and ``join``.
+    """
     if not _is_routable(address):
         what = f"cannot use the overlay, which needs an IPv4 address that other hosts reach, not {address}"
-        return Condition("overlay", what, "choose another with --address or `discovery set-address`")
+        means = "--address" if is_new_host else "`discovery set-address`"
+        return Condition("overlay", what, f"choose another with {means}")
     if not (allows_public or overlay_blocks.is_private(address)):
         what = f"has the public address {address}, and the overlay is neither encrypted nor authenticated"
         return Condition("overlay", what, _PUBLIC_REMEDY)
     if cidr and (route := state.overlap(cidr)):
         what = f"cannot use the overlay's range {cidr}, which overlaps its route to {route.network}"
-        return Condition("overlay", what, "remove that route, or give all hosts another range with --overlay=CIDR")
+        change = "give all hosts another range with --overlay=CIDR" if is_new_host else overlay_blocks.CHANGE_RANGE
+        return Condition("overlay", what, f"remove that route, or {change}")
     return None
 
 

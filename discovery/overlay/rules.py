@@ -232,7 +232,14 @@ def port_commands(plan: Plan, state: HostState) -> Iterator[str]:
     """Yield the ``ip`` commands that open new bridge ports to calls. Run them after :func:`tables`."""
     bridges = {each.bridge for target in plan.targets.values() for each in target.attachments}
     for link in state.links:
-        if link.master in bridges and not link.has_group:
+        if link.master in bridges and not link.group:
             yield f"link set dev {link.name} group {KNOWN_PORTS_GROUP}"
         if link.master in bridges and not link.has_hairpin:  # for a container that calls itself
             yield f"link set dev {link.name} type bridge_slave hairpin on"
+
+
+def port_reset_commands(state: HostState) -> Iterator[str]:
+    """Yield the ``ip`` commands that empty the overlay's device group. Hairpin mode stays: engines set it too."""
+    for link in state.links:
+        if link.group == str(KNOWN_PORTS_GROUP):
+            yield f"link set dev {link.name} group 0"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator
+from ipaddress import IPv4Network
 from typing import Final, Protocol
 
 import msgspec
@@ -13,7 +14,7 @@ from discovery.registry.waiters import ChangeNotifier
 from discovery.reserved_keys.agents import LIVENESS_CHECK, is_loopback, liveness_key
 from discovery.reserved_keys.consul_names import ALIVE, NODES
 from discovery.store import Store
-from discovery.traffic import placement
+from discovery.traffic import placement, reach
 from discovery.traffic.hosts import Host, HostNetwork, Hosts
 
 _AGENT_ALIVE: Final = f"{ALIVE}/"  # a node check has an empty service
@@ -62,6 +63,8 @@ class AgentDirectory:
         self.hosts: Final = Hosts()
         self._watchers: Final[dict[Callable[[], None], None]] = {}
         self._reported_version = 0  # of the hosts
+        self._bridges_key = ("", 0)  # a range, and a version of the hosts
+        self._bridges: tuple[tuple[str, str], ...] = ()
         self.replaced()
 
     @classmethod
@@ -105,6 +108,20 @@ class AgentDirectory:
     def is_alive(self, name: str) -> bool:
         """Return whether an agent is registered and has not failed."""
         return self._source.store.key(liveness_key(name)) is not None
+
+    def bridges_overlapping(self, cidr: str) -> tuple[tuple[str, str], ...]:
+        """Return the agent's name and the subnet of each container bridge that overlaps an IPv4 range."""
+        key = cidr, self.hosts.version
+        if key != self._bridges_key:  # a tracker asks every second
+            self._bridges = tuple(sorted(self._find_bridges(IPv4Network(cidr))))
+            self._bridges_key = key
+        return self._bridges
+
+    def _find_bridges(self, network: IPv4Network) -> Iterator[tuple[str, str]]:
+        for host in filter(None, map(self.hosts.named, self._entries)):
+            for subnet in reach.parse_subnets(host.network.bridges):
+                if isinstance(subnet, IPv4Network) and subnet.overlaps(network):
+                    yield host.name, str(subnet)
 
     # Viewpoints
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import zlib
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from ipaddress import IPv4Network
 from typing import Final
 
@@ -24,6 +24,10 @@ DEFAULT_RANGE: Final = "10.210.0.0/16"
 BLOCK_PREFIX: Final = 24
 RANGE_PREFIXES: Final = range(14, BLOCK_PREFIX)
 RANGE_RULE: Final = f"must be a private IPv4 network from /14 to /23, such as {DEFAULT_RANGE}"
+CHANGE_RANGE: Final = (
+    "choose another range with `discovery overlay add CIDR`, after `discovery overlay remove` on any host that has it"
+)
+OVERLAP_REMEDY: Final = f"give that network another subnet, or {CHANGE_RANGE}"
 _PRIVATE: Final = tuple(map(IPv4Network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10")))
 
 
@@ -64,6 +68,13 @@ class OverlayHost(msgspec.Struct, frozen=True):
     alive: bool = True
 
 
+class Overlap(msgspec.Struct, frozen=True):
+    """The subnet of a member's container bridge that overlaps a range."""
+
+    host: str
+    subnet: str
+
+
 class OverlayHosts(msgspec.Struct, frozen=True):
     """The members with the overlay at one revision. ``range`` is empty if there are none."""
 
@@ -71,6 +82,7 @@ class OverlayHosts(msgspec.Struct, frozen=True):
     hosts: tuple[OverlayHost, ...] = ()
     history: str = ""
     revision: int = 0
+    overlaps: tuple[Overlap, ...] = ()
 
 
 _decode: Final = msgspec.json.Decoder(Table).decode
@@ -102,6 +114,13 @@ def is_range(text: str) -> bool:
 def blocks_of(cidr: str) -> list[str]:
     """Return the blocks of a range, in order."""
     return [str(block) for block in IPv4Network(cidr).subnets(new_prefix=BLOCK_PREFIX)]
+
+
+def describe_overlaps(cidr: str, overlaps: Sequence[Overlap]) -> str:
+    """Return a clause that names the first of some overlaps, and counts the others."""
+    first, *others = overlaps
+    text = f"the range {cidr} overlaps the container network {first.subnet} of {first.host}"
+    return f"{text}, and {len(others)} more" if others else text
 
 
 def vacate(table: Table, blocks: Collection[str], now_s: int) -> Table:

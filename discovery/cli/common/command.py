@@ -21,6 +21,8 @@ CONNECTION_SECTION: Final[Sections] = {
 CONTEXT_SETTINGS: Final = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
 _LEADING_OPTIONS: Final = {**dict.fromkeys(CONNECTION_SECTION["Connection options"], 2), "--json": 1}
 """The options that may precede a command's name, each with the number of arguments that it occupies."""
+_NEVER_SUGGESTED: Final = frozenset({"--overlay-public"})
+"""The options that turn off a safeguard, and are spelled like a harmless one."""
 
 
 class Command(click.Command):
@@ -48,6 +50,8 @@ class Command(click.Command):
         try:
             return super().parse_args(ctx, args)
         except click.UsageError as error:
+            if isinstance(error, click.NoSuchOption) and error.possibilities:
+                error.possibilities[:] = [flag for flag in error.possibilities if flag not in _NEVER_SUGGESTED]
             _report(error, as_json)
             raise
 

@@ -6,15 +6,19 @@ import os
 import shutil
 import time
 from dataclasses import dataclass
+from http import HTTPStatus
 from ipaddress import IPv4Network
 from typing import Final
 
+import msgspec
+
+from discovery.cli.common import output
 from discovery.cli.common.progress import Progress
 from discovery.cli.setup import firewall, join_tokens, overlay_runner, runners, toml_edit
 from discovery.cli.setup.errors import SetupError
 from discovery.cli.setup.layout import Layout, rewrite
 from discovery.cli.setup.local import LocalDaemon
-from discovery.client.http import Unreachable, path
+from discovery.client.http import Client, Unreachable, path, with_query
 from discovery.client.problem import format_problem
 from discovery.conditions import Condition
 from discovery.config.addresses import parse_ip
@@ -47,7 +51,7 @@ def _error(condition: Condition) -> SetupError:
     return SetupError(f"this host {condition.what}", condition.remedy)
 
 
-def check(wanted: OverlayOptions, address: str, has_engines: bool) -> None:
+def check(wanted: OverlayOptions, address: str, has_engines: bool, is_new_host: bool = False) -> None:
     """Check that a host with this address can have the overlay, and change nothing."""
     if not has_engines:
         hint = "add --containers to `discovery init` or `discovery join`"
@@ -55,8 +59,19 @@ def check(wanted: OverlayOptions, address: str, has_engines: bool) -> None:
     _require_root()
     if missing := kernel.missing_program():
         raise _error(missing)
-    if obstacle := plan.obstacle(kernel.observe(), wanted.range, address, wanted.allows_public):
+    if obstacle := plan.obstacle(kernel.observe(), wanted.range, address, wanted.allows_public, is_new_host):
         raise _error(obstacle)
+
+
+def check_bridges(client: Client, name: str, cidr: str) -> None:
+    """Check that a range overlaps no member's container bridge, unless the host ``name`` already has a block."""
+    response = client.get(with_query(path("overlay"), {"range": cidr}))
+    if response.status == HTTPStatus.NOT_FOUND:  # a daemon of an earlier release
+        return
+    cluster = msgspec.convert(output.require_success(response).json(), overlay_blocks.OverlayHosts)
+    has_block = any(host.name == name for host in cluster.hosts)
+    if cluster.overlaps and not has_block:
+        raise SetupError(overlay_blocks.describe_overlaps(cidr, cluster.overlaps), overlay_blocks.OVERLAP_REMEDY)
 
 
 def configure(layout: Layout, wanted: OverlayOptions) -> None:
@@ -77,6 +92,8 @@ def add(daemon: LocalDaemon, wanted: OverlayOptions, progress: Progress) -> Loca
     layout, current = daemon.layout, daemon.config.containers
     wanted = OverlayOptions(_choose_range(daemon, wanted.range), wanted.allows_public or current.overlay_public)
     check(wanted, daemon.address(), bool(current.engines))
+    with daemon.client() as client:
+        check_bridges(client, daemon.config.id, wanted.range)
     runner = runners.installed(layout, daemon.is_edge)
     if wanted.range != current.overlay or not overlay_runner.directory_of(layout).exists():
         layout.restart_marker.touch()

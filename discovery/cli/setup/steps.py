@@ -189,7 +189,7 @@ def _check_host(options: Options, host: Host, is_edge: bool) -> None:
     preflight.check_directories(options.layout, _restore_files(options.layout) if options.restore else ())
     preflight.check_ports(host, is_edge)
     if options.overlay:
-        overlay.check(options.overlay, host.address, bool(options.engines))
+        overlay.check(options.overlay, host.address, bool(options.engines), is_new_host=True)
 
 
 @contextlib.contextmanager

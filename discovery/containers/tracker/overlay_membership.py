@@ -16,14 +16,14 @@ from discovery.client.async_http import AsyncClient, Response
 from discovery.client.protocol import Unreachable, path
 from discovery.conditions import Condition
 from discovery.containers.model.overlay_files import BLOCK_REFUSED, MEMBERSHIP, Membership
-from discovery.reserved_keys.overlay_blocks import OverlayHost, OverlayHosts
+from discovery.reserved_keys.overlay_blocks import OVERLAP_REMEDY, OverlayHost, OverlayHosts, describe_overlaps
 from discovery.system.state_file import StateFile
 
 POLL_S: Final = 1.0
 SPREAD_S: Final = 2 * POLL_S  # for the peers to learn a new block, before callers get addresses in it
 _REFUSED_REMEDY: Final = (
     "run `discovery overlay remove` and then `discovery overlay add` on it; "
-    "for a full range, see docs/guides/overlay.md#addresses"
+    "for a full or overlapping range, see docs/guides/overlay.md#addresses"
 )
 
 
@@ -38,7 +38,7 @@ class OverlayMembership:
         self._range = cidr
 
     def conditions(self) -> Sequence[Condition]:
-        """Return why this host has no block."""
+        """Return why this host has no block, or what is wrong with the range."""
         return self._raised
 
     async def run(self) -> None:
@@ -87,10 +87,17 @@ class OverlayMembership:
             cluster = saved.cluster  # most revisions are about something else
         if own := self._own(cluster):
             await self._save(Membership(own, cluster))
-            self._raised = ()
+            self._raised = _overlap_conditions(cluster)
 
     async def _save(self, membership: Membership) -> None:
         await asyncio.to_thread(self._file.save, membership)  # a slow disk must not delay a deregistration
+
+
+def _overlap_conditions(cluster: OverlayHosts) -> list[Condition]:
+    if not cluster.overlaps:
+        return []
+    what = f"may send calls to the wrong container, because {describe_overlaps(cluster.range, cluster.overlaps)}"
+    return [Condition("overlay_overlap", what, OVERLAP_REMEDY)]
 
 
 def _hosts_in(response: Response) -> OverlayHosts:

@@ -82,3 +82,9 @@ def test_internal_bridges_and_those_with_an_uplink_are_closed():
         Link("eth1", master="lan"),
     )
     assert closed_bridges(HostState(links), OWN.address, {"172.18.0.0/16"}) == ("internal", "lan")
+
+
+def test_remedy_for_an_overlap_fits_a_host_that_is_set_up():
+    state = host.parse([], [{"dst": RANGE, "dev": "eth0"}])
+    assert "`discovery overlay add CIDR`" in obstacle(state, RANGE, OWN.address, False).remedy
+    assert "--overlay=CIDR" in obstacle(state, RANGE, OWN.address, False, is_new_host=True).remedy

@@ -8,7 +8,10 @@ import contextlib
 import pytest
 
 from discovery.access import host_tokens
+from discovery.cli.setup import overlay as setup
+from discovery.cli.setup.errors import SetupError
 from discovery.client.async_http import AsyncClient
+from discovery.client.http import Client
 from discovery.command import Delete, PutToken
 from discovery.containers.model.overlay_files import MEMBERSHIP, Membership
 from discovery.containers.tracker import overlay_membership
@@ -101,3 +104,60 @@ async def test_tracker_claims_its_saved_block_again_and_withdraws_if_it_is_taken
     await claim(clients, "w3", block="10.210.1.0/24")
     assert await run_tracker() == ["overlay_block"]
     assert StateFile(tmp_path / MEMBERSHIP, Membership()).value.is_refused
+
+
+async def report_bridges(clients, *bridges):
+    body = {"address": "10.0.0.3", "network": {"bridges": bridges}}
+    assert (await clients["w3"].send("PUT", "/api/v1/agents/w3", body=body)).ok
+
+
+@pytest.mark.parametrize("bridge", [RANGE, "10.210.1.128/25", "10.208.0.0/12"])
+async def test_range_that_overlaps_a_bridge_of_any_member_is_refused(clients, bridge):
+    await report_bridges(clients, "fd00::/64", "172.17.0.0/16", bridge)
+
+    response = await claim(clients, "w1")
+
+    assert response.status == 409
+    assert f"{bridge} of w3" in response.error_text()
+    assert await blocks(clients) == {}
+    await clients["operator"].send("DELETE", "/api/v1/agents/w3")
+    assert (await claim(clients, "w1")).ok
+
+
+async def test_later_overlap_is_reported_and_the_host_keeps_its_block(clients, registry, tmp_path, monkeypatch):
+    monkeypatch.setattr(overlay_membership, "SPREAD_S", 0)
+    membership = overlay_membership.OverlayMembership(clients["w1"], tmp_path, "w1", RANGE)
+    await membership.update()
+
+    await report_bridges(clients, RANGE)
+    await membership.update()
+    [condition] = membership.conditions()
+    assert condition.name == "overlay_overlap"
+    assert f"{RANGE} of w3" in condition.what
+
+    registry.apply(Delete(KEY))  # as after a restore
+    await membership.update()
+    assert await blocks(clients) == {"w1": "10.210.0.0/24"}
+    assert not StateFile(tmp_path / MEMBERSHIP, Membership()).value.is_refused
+
+    await report_bridges(clients, "10.210.2.0/24")
+    await membership.update()
+    assert not membership.conditions()
+
+
+async def test_setup_refuses_an_overlap_unless_the_host_has_a_block(clients, registry):
+    await claim(clients, "w1")
+    await report_bridges(clients, RANGE, "10.88.0.0/16")
+
+    async with serving(registry, "none", OWN) as api:
+        with Client([f"http://127.0.0.1:{api.port}"], OPERATOR) as client:
+            await asyncio.to_thread(setup.check_bridges, client, "w1", RANGE)
+            await asyncio.to_thread(setup.check_bridges, client, "w2", "10.211.0.0/16")
+            with pytest.raises(SetupError, match=r"10\.88\.0\.0/16 of w3"):
+                await asyncio.to_thread(setup.check_bridges, client, "w2", "10.88.0.0/20")
+
+
+async def test_invalid_range_in_the_query_is_rejected(clients):
+    response = await clients["w1"].send("GET", "/api/v1/overlay?range=x")
+    assert response.status == 400
+    assert "private IPv4 network" in response.error_text()

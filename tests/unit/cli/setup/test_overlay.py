@@ -45,3 +45,17 @@ def test_process_follows_only_valid_changes_of_its_settings(tmp_path):
     overlay.configure(layout, overlay.OverlayOptions())
     assert "does not set containers.overlay" in SettingsFile(layout.config).error
     assert not SettingsFile(layout.config).config.containers.overlay_public
+
+
+@pytest.mark.parametrize(
+    ("command", "hint"),
+    [
+        ("overlay add --overlay=10.88.0.0/16", "overlay add [OPTIONS] [CIDR]"),
+        ("init --overlai", "'--overlay'"),
+        ("join --overlay-range=10.88.0.0/16", "'--overlay'"),
+    ],
+)
+def test_mistyped_option_does_not_suggest_a_public_tunnel(command, hint):
+    result = run_cli(*command.split(), code=2)
+    assert "--overlay-public" not in result.output
+    assert hint in result.output
