@@ -133,7 +133,7 @@ def test_systemd_page_configuration_matches_unit(secret: Path) -> None:
 
 
 def test_systemd_page_override_matches_agent_unit() -> None:
-    block = re.search(r"^```ini\n\[Service\]\n(.*?)^```$", SYSTEMD_PAGE, re.M | re.S)
+    block = re.search(r"^\[Service\]\nFileDescriptorStoreMax=\d+\n(.*?)^```$", SYSTEMD_PAGE, re.M | re.S)
     assert block
     agent = (ROOT / "deploy/systemd/discovery-agent.service").read_text().splitlines()
     permissions = [line for line in agent if line.startswith(("SupplementaryGroups=", "ProtectProc="))]

@@ -130,7 +130,7 @@ def run(file: Path) -> None:
 
 @overlay.command()
 def down() -> None:
-    """Remove only the tunnel and the rules, until the overlay process next runs."""
+    """Remove the tunnel and rules until the overlay process next runs."""
     from discovery.overlay import kernel
 
     try:

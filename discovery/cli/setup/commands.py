@@ -16,7 +16,7 @@ import click
 from discovery import limits
 from discovery.access import host_tokens, join_token
 from discovery.cli.common import options, output
-from discovery.cli.common.command import Command
+from discovery.cli.common.command import CONNECTION_SECTION, Command
 from discovery.cli.common.progress import Progress
 from discovery.cli.setup import join_tokens, preflight
 from discovery.cli.setup.errors import SetupError
@@ -50,7 +50,9 @@ To rebuild a cluster that has lost all its nodes, on a host with the address of 
   discovery init --restore last.snapshot --ca cluster-ca.pem
 
 Running the command again is harmless. It starts the node if necessary and prints new join commands."""
+CONTAINER_SECTION: Final = {"Containers": ("--containers", "--overlay", "--overlay-public")}
 INIT_SECTIONS: Final = {
+    **CONTAINER_SECTION,
     "The cluster": ("--zone", "--datacenter", "--cert-lifetime"),
     "Rebuilding a cluster": ("--restore", "--ca"),
 }
@@ -245,7 +247,7 @@ def _restored_tokens(client: Client, node: str) -> list[str]:
     return [name for name in names if name != host_tokens.of_node(node)]
 
 
-@click.command(cls=Command, epilog=JOIN_EPILOG)
+@click.command(cls=Command, epilog=JOIN_EPILOG, option_sections={**CONTAINER_SECTION, **CONNECTION_SECTION})
 @click.argument("token", required=False)
 @click.option("--edge", is_flag=True, help="Join as an edge, which does not vote")
 @click.option("--token-file", metavar="FILE", help="File with the join token; - is stdin")
