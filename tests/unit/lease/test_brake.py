@@ -11,7 +11,7 @@ import time
 from typing import Any
 
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from discovery.command import (
@@ -63,6 +63,7 @@ class Leader:
         self.lessor = self.leadership.lessor
         self.term, self.index = 0, 0
         self.proposed: list[Evict] = []
+        self.expiries: list[tuple[set[str], set[str]]] = []  # by entry: the ready instances, and those that it removed
         self.may_commit = asyncio.Event()
         self.may_commit.set()
         raft: Any = self
@@ -93,7 +94,14 @@ class Leader:
         if isinstance(command, Evict):
             self.proposed.append(command)
         await self.may_commit.wait()
-        return self.apply(command)
+        before = self.ready()
+        result = self.apply(command)
+        self.expiries.append((before, before - self.ready()))
+        return result
+
+    def ready(self) -> set[str]:
+        instances = self.store.instances("default", "web")
+        return {name for name, record in instances.items() if record.spec.status == "ready"}
 
     def configure(self, fraction: float | None) -> None:
         ppm = None if fraction is None else round(fraction * 1_000_000)
@@ -407,6 +415,7 @@ STEPS = st.lists(
 
 @settings(max_examples=60, suppress_health_check=[HealthCheck.too_slow])
 @given(st.sampled_from([0.1, 0.5, 0.7, 1.0]), STEPS)
+@example(0.5, [("die", 1, 0.3), ("storm", 5, 2.5), ("die", 1, 5.0), ("die", 2, 5.0)])
 def test_brake_keeps_minimum_and_live_instances_and_always_ends(fraction, steps) -> None:
     leader, alive = Leader(fraction), set(range(1, 9))
     checker = BrakeChecker(leader, fraction)
@@ -452,10 +461,6 @@ class BrakeChecker:
         self.leader, self.fraction = leader, fraction
         self.lost: list[tuple[float, int]] = []
 
-    def ready(self) -> set[str]:
-        instances = self.leader.store.instances("default", "web")
-        return {name for name, record in instances.items() if record.spec.status == "ready"}
-
     def add(self, count: int) -> None:
         """Cancel one loss for each of ``count`` new instances."""
         while count and self.lost:
@@ -465,10 +470,12 @@ class BrakeChecker:
             count -= min(losses, count)
 
     def tick(self) -> None:
-        before, proposed = self.ready(), len(self.leader.proposed)
+        """Check each entry by itself, because two deadlines can fall into one tick."""
         self.leader.tick()
-        expired = before - self.ready()
-        assert len(self.leader.proposed) <= proposed + 1, "one tick must propose at most one entry"
+        while self.leader.expiries:
+            self.check(*self.leader.expiries.pop(0))
+
+    def check(self, before: set[str], expired: set[str]) -> None:
         if not expired:
             return
         if any(self.timed_out(name) for name in expired):
