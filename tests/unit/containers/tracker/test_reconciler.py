@@ -70,6 +70,11 @@ class Api(AsyncClient):
             raise Unreachable("the response was lost")
         return response
 
+    @property
+    def last_removal(self):
+        """The last DELETE request. A heartbeat can follow it at any time."""
+        return [request for request in self.requests if request[0] == "DELETE"][-1]
+
     def paths(self, method: str) -> list[str]:
         return [path for request_method, path, _ in self.requests if request_method == method]
 
@@ -150,7 +155,7 @@ async def test_deregistration_sends_cause_and_lease(reconciler: Reconciler, api:
     lease = api.lease("c1")
     reconciler.set_claims("c1", [], Cause(DIED, "exit 137, OOM killed"))
     await until(lambda: not reconciler.planner.registered)
-    assert api.requests[-1] == (
+    assert api.last_removal == (
         "DELETE", "c1", {"lease": lease, "reason": "container_died", "detail": "exit 137, OOM killed"},
     )  # fmt: skip
     assert api.instances == {}
@@ -163,7 +168,7 @@ async def test_rejected_cause_is_omitted_from_deregistration(reconciler: Reconci
     lease = api.lease("c1")
     reconciler.set_claims("c1", [], Cause(DIED, "exit 1"))
     await until(lambda: not api.instances)
-    assert api.requests[-1] == ("DELETE", "c1", {"lease": lease})
+    assert api.last_removal == ("DELETE", "c1", {"lease": lease})
 
 
 async def test_status_that_changes_back_is_reported_if_the_first_change_may_have_arrived(
@@ -383,7 +388,7 @@ async def test_sweep_removes_only_exited_containers_of_this_host_and_engine(reco
     api.put(claim("podman"), **PODMAN)
     assert await reconciler.sweep([ENGINE], ["lives"]) == 1
     assert set(api.instances) == {"c1", "lives", "elsewhere", "podman"}
-    assert api.requests[-1][2]["reason"] == "container_died"
+    assert api.last_removal[2]["reason"] == "container_died"
 
 
 @pytest.mark.parametrize("failures", [1, 2, 5, 50, 5000])
