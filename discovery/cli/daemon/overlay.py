@@ -96,9 +96,13 @@ def show(as_json: bool, client: http.Client) -> None:
 
 @overlay.command()
 @click.option(
-    "--config", "file", type=click.Path(exists=True, dir_okay=False, path_type=Path), required=True, metavar="FILE",
+    "--config",
+    "file",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    required=True,
+    metavar="FILE",
     help="Configuration file of this host's daemon",
-)  # fmt: skip
+)
 def run(file: Path) -> None:
     """Run the overlay process, as discovery-overlay.service does.
 

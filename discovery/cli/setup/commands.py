@@ -215,7 +215,9 @@ def init(as_json: bool, **flags: Any) -> None:
         profile_file = daemon.write_profile()
         summary = _summary(daemon, profile_file) + _about_containers(daemon, settings)
     click.echo(summary + (RESTORED if settings.restore else ""), err=as_json)
-    label, namespaces = "restore" if settings.restore else "", ["*"] if settings.engines or settings.overlay else []
+    label = "restore" if settings.restore else ""
+    has_containers = bool(settings.engines or settings.overlay)
+    namespaces = ["*"] if has_containers else []  # edges that join must be allowed to register theirs
     with running(settings.layout), daemon.client() as client:
         if settings.restore:
             output.warn_of_restored_tokens(_restored_tokens(client, daemon.config.id))

@@ -163,9 +163,14 @@ def spawn(arguments: Sequence[str], log_file: Path) -> subprocess.Popen[bytes]:
     environment = {name: value for name, value in os.environ.items() if not name.startswith("DISCOVERY_")}
     with open(os.open(log_file, os.O_WRONLY | os.O_CREAT | os.O_APPEND, PRIVATE), "ab") as log:
         return subprocess.Popen(  # noqa: S603
-            arguments, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd="/", env=environment,
+            arguments,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            cwd="/",
+            env=environment,
             start_new_session=True,
-        )  # fmt: skip
+        )
 
 
 def terminate(pid: int) -> None:
