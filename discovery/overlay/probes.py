@@ -49,8 +49,17 @@ class Probes:
 
     def conditions(self) -> Iterator[Condition]:
         """Yield the condition of a blocked tunnel."""
-        if names := [peer.name for peer in self.peers if self._failures.get(peer, 0) >= FAILURES_MIN]:
-            more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
-            what = f"gets no response through the overlay's tunnel from {', '.join(names[:NAMES_MAX])}{more}"
-            remedy = f"allow UDP port {PORT} between the hosts in both directions, and check that each runs the overlay"
-            yield Condition("overlay_tunnel", what, remedy)
+        silent = [peer for peer in self.peers if self._failures.get(peer, 0) >= FAILURES_MIN]
+        if not silent:
+            return
+        named = silent[:NAMES_MAX]
+        what = f"gets no response through the overlay's tunnel from {', '.join(peer.name for peer in named)}"
+        if len(silent) > NAMES_MAX:
+            what += f" and {len(silent) - NAMES_MAX} more"
+        # A block in one direction fails the probes of both hosts, so each reports its own rule.
+        rules = "; ".join(f"ufw allow from {peer.address} to any port {PORT} proto udp" for peer in named)
+        remedy = (
+            f"allow UDP port {PORT} between the hosts in both directions, and check that each runs the overlay. "
+            f"If it has ufw, run `{rules}` on it"
+        )
+        yield Condition("overlay_tunnel", what, remedy)
