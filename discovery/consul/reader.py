@@ -19,7 +19,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.config.addresses import split_address
+from discovery.config.addresses import parse_ip, split_address
 from discovery.consul.index import MirrorIndex
 from discovery.model import Instance, InstanceRecord
 from discovery.raft.protocol.types import MemberStatus
@@ -49,7 +49,7 @@ from discovery.store import Store
 from discovery.traffic import health
 from discovery.traffic.default_port import consul_port
 from discovery.traffic.hosts import record_seen_from
-from discovery.traffic.reach import Viewpoint
+from discovery.traffic.reach import HOST_ADDRESS, Viewpoint
 from discovery.traffic.selection import Position
 
 SERVER_SERVICE: Final = consul_names.SERVER_SERVICE  # the name of the service that lists the cluster members
@@ -127,6 +127,14 @@ class ServiceEntry(msgspec.Struct, frozen=True):
         return (
             {"Passing": record.passing, "Warning": record.warning} if record else {"Passing": weight, "Warning": weight}
         )
+
+
+def _at_host_address(cluster_node: NodeRecord, spec: Instance) -> NodeRecord:
+    """Give the cluster node the address of a container's host. Its own is the one that the client has called."""
+    address = dict(spec.meta).get(HOST_ADDRESS)
+    if address is None or parse_ip(address) is None:  # any client can write metadata
+        return cluster_node
+    return msgspec.structs.replace(cluster_node, address=address)
 
 
 class CatalogReader:
@@ -296,7 +304,11 @@ class CatalogReader:
         if record is None and spec.mirror is not None:
             return self._mirrored_entry(instance)
         node = self._node_of(record)
-        return None if node is None else ServiceEntry(node, instance, record, stored.mod_revision if stored else 0)
+        if node is None:
+            return None
+        if record is None and spec.meta:
+            node = _at_host_address(node, spec)
+        return ServiceEntry(node, instance, record, stored.mod_revision if stored else 0)
 
     def _mirrored_entry(self, instance: InstanceRecord) -> ServiceEntry | None:
         """Return a mirrored instance of this datacenter, unless its node and ID are also registered here."""
