@@ -38,7 +38,7 @@ from discovery.reserved_keys.agents import (
 from discovery.reserved_keys.consul_records import NodeRecord
 from discovery.store import Store
 from discovery.traffic import placement
-from discovery.traffic.hosts import HostNetwork
+from discovery.traffic.hosts import HostNetwork, SubnetRoute
 
 TEXT_CHARS_MAX: Final = 512
 _UUID: Final = "^([0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12})?$"
@@ -262,11 +262,21 @@ def _network(field: str, value: object) -> HostNetwork:
     return HostNetwork(**_NETWORK.read_value(field, value))
 
 
+def _route(field: str, value: object) -> SubnetRoute:
+    return SubnetRoute(**_ROUTE.read_value(field, value))
+
+
+_ROUTE: Final = Body(
+    {
+        "subnet": Field(Kind(_subnet, TEXT.schema), "Its destination", required=True),
+        "next_hop": Field(Kind(_ip, TEXT.schema), "The gateway for the whole subnet"),
+    }
+)
 _NETWORK: Final = Body(
     {
         "addresses": Field(list_of(Kind(_ip, TEXT.schema), limits.HOST_ADDRESSES_MAX), "Except on container bridges"),
         "bridges": Field(list_of(Kind(_subnet, TEXT.schema), limits.HOST_BRIDGES_MAX), "Its container subnets"),
-        "routes": Field(list_of(Kind(_subnet, TEXT.schema), limits.HOST_ROUTES_MAX), "Subnets that it routes"),
+        "routes": Field(list_of(Kind(_route, _ROUTE.schema), limits.HOST_ROUTES_MAX), "Its routes to other subnets"),
         "has_overlay": Field(FLAG, "Whether its callers reach cluster addresses"),
         "tracks_containers": Field(FLAG, "Whether it runs the container tracker"),
         "keeps_addresses": Field(FLAG, "Whether no address is withheld from its callers"),

@@ -150,6 +150,8 @@ def _seems_unrouted(viewpoint: Viewpoint, instance: Instance, owner: Host | None
     """Return whether a container is on a bridge that its engine has numbered, and neither host has planned subnets."""
     if owner is None or viewpoint.keeps_addresses or reach.CONTAINER_ID not in instance.meta:
         return False
+    if reach.is_within(instance.address, viewpoint.routed_bridges):
+        return False
     bridges = owner.network.bridges
     default_bridges = tuple(bridge for bridge in bridges if bridge in _DEFAULT_SUBNETS)
     is_unplanned = _has_defaults(bridges) and _has_defaults(viewpoint.bridges)

@@ -15,7 +15,7 @@ from discovery.api.request.client_place import HostNetworks
 from discovery.conditions import Condition
 from discovery.config.schema import Config
 from discovery.system import netlink
-from discovery.traffic.hosts import OVERLAY_INTERFACE, HostNetwork
+from discovery.traffic.hosts import OVERLAY_INTERFACE, HostNetwork, SubnetRoute
 
 PAUSE_S: Final = 0.05  # between two readings, because the start of a container causes several notifications
 POLL_S: Final = 5.0
@@ -47,7 +47,7 @@ class NetworkWatch:
         try:
             interfaces = HostNetworks(netlink.links(), netlink.addresses(lasting=True), agent_address)
             has_overlay = OVERLAY_INTERFACE in netlink.labels().values()
-            routes = _routed_subnets(interfaces) if has_overlay else []
+            routes = parse_routes(_read_route_table(), interfaces) if has_overlay else []
         except OSError as error:
             self._error = str(error)
             return self._last
@@ -90,18 +90,36 @@ class NetworkWatch:
                         notifications.recv(1)
 
 
-def _routed_subnets(interfaces: HostNetworks) -> list[str]:
-    """Return the IPv4 subnets, other than its own, to which this host has a route. Raises OSError."""
-    own = [*interfaces.bridges, *map(ipaddress.ip_network, interfaces.outside_addresses)]
-    subnets = []
+def _read_route_table() -> list[str]:
     with open(_ROUTE_TABLE, encoding="latin-1") as table:
-        for line in itertools.islice(table, 1, _ROUTE_LINES_MAX):
-            link, destination, *_, mask, _mtu, _window, _rtt = line.split()
-            subnet = ipaddress.IPv4Network((socket.ntohl(int(destination, 16)), int(mask, 16).bit_count()))
-            leads_elsewhere = link not in (OVERLAY_INTERFACE, "*")  # "*" marks a route that rejects its packets
-            if leads_elsewhere and subnet.num_addresses > 1 and not any(map(subnet.overlaps, own)):
-                subnets.append(str(subnet))
-    return subnets
+        return list(itertools.islice(table, 1, _ROUTE_LINES_MAX))
+
+
+def parse_routes(lines: Sequence[str], interfaces: HostNetworks) -> list[SubnetRoute]:
+    """Return the routes to subnets other than the host's own, from the lines of ``/proc/net/route``."""
+    own = [*interfaces.bridges, *map(ipaddress.ip_network, interfaces.outside_addresses)]
+    entries = sorted(map(_parse_route, lines))
+    # In this order, a subnet is directly followed by those inside it, whose routes take precedence.
+    subnets = [subnet for subnet, _, _ in entries]
+    divided = {subnet for subnet, following in itertools.pairwise(subnets) if subnet.overlaps(following)}
+    routes = []
+    for subnet, gateway, link in entries:
+        leads_elsewhere = link not in (OVERLAY_INTERFACE, "*")  # "*" marks a route that rejects its packets
+        if leads_elsewhere and subnet.num_addresses > 1 and not any(map(subnet.overlaps, own)):
+            has_one_gateway = not gateway.is_unspecified and subnet not in divided
+            routes.append(SubnetRoute(str(subnet), str(gateway) if has_one_gateway else ""))
+    return routes
+
+
+def _parse_route(line: str) -> tuple[ipaddress.IPv4Network, ipaddress.IPv4Address, str]:
+    """Return the subnet, the gateway and the interface of a route."""
+    link, destination, gateway, *_, mask, _mtu, _window, _rtt = line.split()
+    prefix = int(mask, 16).bit_count()
+    return ipaddress.IPv4Network((_parse_hex(destination), prefix)), _parse_hex(gateway), link
+
+
+def _parse_hex(text: str) -> ipaddress.IPv4Address:
+    return ipaddress.IPv4Address(socket.ntohl(int(text, 16)))
 
 
 def _merged_if_many(subnets: Sequence[ipaddress.IPv4Network | ipaddress.IPv6Network]) -> tuple[str, ...]:

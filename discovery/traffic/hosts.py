@@ -6,8 +6,9 @@ host carry the address of its own host, because the engines translate them. The 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Iterable, Iterator
+from ipaddress import IPv4Network
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -23,6 +24,13 @@ OVERLAY_INTERFACE: Final = "discovery0"
 _CALLERS_MAX: Final = 4096  # source addresses whose host is remembered
 
 
+class SubnetRoute(msgspec.Struct, frozen=True, omit_defaults=True):
+    """An IPv4 route. ``next_hop`` is empty unless one gateway gets the packets for the whole subnet."""
+
+    subnet: str
+    next_hop: str = ""
+
+
 class HostNetwork(msgspec.Struct, frozen=True, omit_defaults=True):
     """The network of an agent's host. It needs feature level 14.
 
@@ -30,7 +38,7 @@ class HostNetwork(msgspec.Struct, frozen=True, omit_defaults=True):
         addresses: its IP addresses, except those on its container bridges.
         bridges: the subnets of its container bridges. Those have no port that leads to another machine.
         keeps_addresses: the option ``agent.keep_addresses``.
-        routes: with the overlay, the other IPv4 subnets to which it has a route of their own.
+        routes: with the overlay, its routes to subnets that have none of its own addresses.
     """
 
     addresses: tuple[str, ...] = ()
@@ -38,7 +46,7 @@ class HostNetwork(msgspec.Struct, frozen=True, omit_defaults=True):
     has_overlay: bool = False
     tracks_containers: bool = False
     keeps_addresses: bool = False
-    routes: tuple[str, ...] = ()
+    routes: tuple[SubnetRoute, ...] = ()
 
     @property
     def has_containers(self) -> bool:
@@ -53,6 +61,14 @@ class Host(msgspec.Struct, frozen=True, omit_defaults=True):
     address: str
     network: HostNetwork = HostNetwork()
     locality: str = ""
+
+
+class _Span(NamedTuple):
+    """A range of IPv4 addresses, with the agents that have it on a bridge. The address of a host has none."""
+
+    first: int
+    last: int
+    bridge_hosts: set[str]
 
 
 class Hosts:
@@ -75,6 +91,7 @@ class Hosts:
         self._with_containers: Final[set[str]] = set()
         self._viewpoints: Final[dict[str, Viewpoint]] = {}
         self._callers: Final[dict[str, Host | None]] = {}
+        self._spans: list[_Span] = []  # of all bridges and hosts; filled on first use
         for host in hosts:
             self.put(host.name, host)
 
@@ -124,6 +141,7 @@ class Hosts:
         self.have_containers = bool(self._with_containers) or (self.own is not None and self.own.network.has_containers)
         self._callers.clear()
         self._viewpoints.clear()
+        self._spans.clear()
 
     # Lookups
 
@@ -181,8 +199,38 @@ class Hosts:
             return alone._replace(keeps_addresses=True)
         foreign = reach.parse_subnets(tuple([subnet for subnet, names in self._by_bridge.items() if names - agents]))
         shared = [str(own) for own in reach.parse_subnets(alone.bridges) if any(map(own.overlaps, foreign))]
-        routed = [subnet for subnet in host.network.routes if len(self._by_bridge.get(subnet, ())) == 1]
+        routed = [route.subnet for route in host.network.routes if self._leads_to_containers(route)]
         return alone._replace(agents=tuple(sorted(agents)), shared_bridges=tuple(shared), routed_bridges=tuple(routed))
+
+    def _leads_to_containers(self, route: SubnetRoute) -> bool:
+        """Return whether a route exists for the container bridges of one host.
+
+        A route to a LAN or a VPC can contain a bridge's subnet by accident. So a summary route counts only if its next
+        hop is the bridges' host, and it covers nothing else of the cluster.
+        """
+        if route.subnet in self._by_bridge:
+            return len(self._by_bridge[route.subnet]) == 1
+        gateways = self._by_address.get(route.next_hop, set())
+        if len(gateways) != 1:
+            return False
+        if not self._spans:  # integers, because a large fleet has thousands to compare with each route
+            for subnet, names in self._by_bridge.items():
+                self._spans += _ipv4_spans([subnet], names)
+            self._spans += _ipv4_spans(self._by_address, set())
+        covered = [
+            span
+            for routed in _ipv4_spans([route.subnet], gateways)
+            for span in self._spans
+            if span.first <= routed.last and routed.first <= span.last
+        ]
+        return bool(covered) and all(span.bridge_hosts == gateways for span in covered)
+
+
+def _ipv4_spans(subnets: Iterable[str], bridge_hosts: set[str]) -> Iterator[_Span]:
+    for text in subnets:
+        for subnet in reach.parse_subnets((text,)):  # one by one, so that its cache outlasts a change of the hosts
+            if isinstance(subnet, IPv4Network):
+                yield _Span(int(subnet.network_address), int(subnet.broadcast_address), bridge_hosts)
 
 
 def _alone(host: Host) -> Viewpoint:

@@ -44,7 +44,7 @@ class Viewpoint(NamedTuple):
         bridges: the subnets of its container bridges.
         shared_bridges: those of them that overlap a container bridge of another machine.
         keeps_addresses: the operator has turned withholding off.
-        routed_bridges: the subnets of other hosts' bridges to which it has a route besides the overlay.
+        routed_bridges: the subnets of its routes that lead to other hosts' bridges without the overlay.
         stopped: the :func:`container_mark` of each of its containers that has stopped, although the registry still has
             it. Another container may have its address by now. Only the host's own daemon knows them.
     """

@@ -8,6 +8,7 @@ import pytest
 from discovery.client import AsyncClient
 from discovery.command import Register
 from discovery.registry.agent_directory import AgentDirectory
+from discovery.traffic.hosts import SubnetRoute
 from harness.fakes.container_hosts import DOCKER, container, host
 
 SERVICE = "/api/v1/namespaces/default/services/web"
@@ -140,3 +141,23 @@ async def test_malformed_subnet_is_refused(client):
     body = {"address": "10.0.0.3", "network": {"bridges": ["docker0"]}}
     response = await client.request("PUT", "/api/v1/agents/h3", body)
     assert response.errors == [("network.bridges[0]", "must be a subnet, such as 172.17.0.0/16")]
+
+
+async def test_consul_node_of_a_container_has_the_address_of_its_host(client, registry):
+    for spec in (
+        container("a", "h1", "172.18.0.2", host_address="10.0.0.1"),
+        container("b", "h2", "172.19.0.2", host_address="10.0.0.2"),
+        container("c", "", "172.20.0.2", host_address="not an address"),
+    ):
+        await registry.write(Register(spec, True, None, True, 0, 0, 0))
+    expected = ["10.0.0.1", "10.0.0.2", "127.0.0.1"]
+    assert [each["Node"]["Address"] for each in await get(client, "/v1/health/service/web")] == expected
+    assert [each["Address"] for each in await get(client, "/v1/catalog/service/web")] == expected
+
+
+async def test_reported_summary_route_replaces_the_cluster_address(client, registry):
+    await describe(client, host(1, "10.77.17.0/24"))
+    await describe(client, host(2, DOCKER, has_overlay=True, routes=(SubnetRoute("10.77.16.0/20", "10.0.0.1"),)))
+    spec = container("a", "h1", "10.77.17.2", cluster_address="10.210.1.2")
+    await registry.write(Register(spec, True, None, True, 0, 0, 0))
+    assert "10.77.17.2" in await consul_health(client.remote("10.0.0.2"))

@@ -17,7 +17,7 @@ from discovery.explain import collect
 from discovery.explain.obstacles import Fleet
 from discovery.model import InstanceRecord
 from discovery.registry.agent_directory import AgentDirectory
-from discovery.traffic.hosts import Host, HostNetwork
+from discovery.traffic.hosts import Host, HostNetwork, SubnetRoute
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
 from harness.cluster.cli import run_cli
@@ -38,6 +38,7 @@ WORKING = {
     "macvlan or uplink": (TWO, container("a", "h1", "172.20.0.5")),
     "published": (TWO, PUBLISHED),
     "overlay": (OVERLAY, MAPPED),
+    "overlay and a route": ([OVERLAY[0], host(2, PODMAN, has_overlay=True, routes=(SubnetRoute(DOCKER),))], MAPPED),
     "turned off": ([TWO[0], host(2, DOCKER, keeps_addresses=True)], PLAIN),
 }
 BROKEN = [

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from discovery import model
 from discovery.traffic import reach
-from discovery.traffic.hosts import Host, HostNetwork, Hosts, seen_from
+from discovery.traffic.hosts import Host, HostNetwork, Hosts, SubnetRoute, seen_from
 from harness.fakes.container_hosts import DOCKER, container, host
 
 WEB = container("a", "h1", "172.17.0.2")
@@ -94,9 +94,31 @@ def test_only_hosts_with_the_overlay_get_cluster_addresses():
 
 def test_route_to_one_hosts_subnet_takes_precedence_over_the_overlay():
     spec = container("a", "h1", "172.17.0.2", cluster_address="10.210.1.2")
-    hosts = [host(1, DOCKER), host(2, "172.18.0.0/16", has_overlay=True, routes=(DOCKER,))]
+    hosts = [host(1, DOCKER), host(2, "172.18.0.0/16", has_overlay=True, routes=(SubnetRoute(DOCKER),))]
     assert answer(spec, hosts) == ["172.17.0.2"]
     assert answer(spec, [*hosts, host(3, DOCKER)]) == ["10.210.1.2"]
+
+
+def answer_with_summary_route(next_hop, *others):
+    spec = container("a", "h1", "10.77.17.2", cluster_address="10.210.1.2")
+    caller = host(2, DOCKER, has_overlay=True, routes=(SubnetRoute("10.77.16.0/20", next_hop),))
+    return answer(spec, [host(1, DOCKER, "10.77.17.0/24", "fd00::/64"), caller, *others])
+
+
+def test_summary_route_through_the_containers_host_takes_precedence_over_the_overlay():
+    assert answer_with_summary_route("10.0.0.1", host(3, "10.77.32.0/24")) == ["10.77.17.2"]
+
+
+@pytest.mark.parametrize("next_hop", ["", "10.0.0.254", "10.0.0.3"])
+def test_summary_route_through_another_machine_is_not_used(next_hop):
+    assert answer_with_summary_route(next_hop, host(3)) == ["10.210.1.2"]
+
+
+@pytest.mark.parametrize(
+    "other", [Host("h3", "10.77.20.3"), host(3, "10.77.17.0/24"), host(3, "10.77.18.0/24"), host(3, "10.77.0.0/16")]
+)
+def test_summary_route_that_covers_another_host_or_its_bridge_is_not_used(other):
+    assert answer_with_summary_route("10.0.0.1", other) == ["10.210.1.2"]
 
 
 def test_cluster_address_of_another_site_is_never_used():
