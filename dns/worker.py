@@ -38,7 +38,7 @@ from discovery.dns.protocol import codes
 from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.server.deferred import DeferredHandler, DeferringServer, IndexWaiter, handle_stream_message
 from discovery.dns.server.feed_client import FeedClient
-from discovery.dns.server.network_responder import make_responder
+from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.server.query_log import LoggedHandler, LoggedServer, QueryLog
 from discovery.dns.server.rate_limit import RateLimitedServer, RateLimiter
 from discovery.dns.server.site_clients import SiteClients
@@ -87,7 +87,7 @@ class Worker:
         self._liveness = liveness.LivenessSlot(options.pulse)
         settings = msgspec.json.decode(options.settings, type=DnsSettings)
         logs.setup(settings.log_format, settings.log_level, process=f"dns-{options.index}")
-        self.responder = make_responder(settings, discovery.__version__, _cookies(settings.cookie_fd))
+        self.responder = NetworkResponder(settings, discovery.__version__, _cookies(settings.cookie_fd))
         self._limiter = RateLimiter(settings.rate_limit, settings.rate_slip, settings.rate_exempt, time.monotonic)
         origin = Origin(options.zone.lower(), settings, static=static_file.read(settings))
         zone = _zone_class(settings)

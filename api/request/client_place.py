@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from ipaddress import ip_address, ip_network
+from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from typing import Final, Protocol
 
 from discovery.reserved_keys.agents import ClientPlace
@@ -28,6 +28,10 @@ class Link(Protocol):
         """The index of the bridge that it is a port of, or 0."""
 
 
+def _contains_any(network: IPv4Network | IPv6Network, others: Sequence[IPv4Network | IPv6Network]) -> bool:
+    return any(other.prefixlen >= network.prefixlen for other in filter(network.overlaps, others))
+
+
 class HostNetworks:
     """The addresses of a host, and the networks of its container bridges.
 
@@ -50,12 +54,8 @@ class HostNetworks:
         # The longest prefix decides, as in routing. A bridge loses a tie with another link.
         self._networks: Final = sorted(networks, key=lambda entry: (-entry[0].prefixlen, entry[1]))
         uplinks = [network for network, is_bridge in networks if not is_bridge]
-        self.bridges: Final = [
-            network
-            for network, is_bridge in dict.fromkeys(networks)
-            if is_bridge
-            and not any(other.prefixlen >= network.prefixlen for other in filter(network.overlaps, uplinks))
-        ]
+        on_bridges = dict.fromkeys(network for network, is_bridge in networks if is_bridge)
+        self.bridges: Final = [network for network in on_bridges if not _contains_any(network, uplinks)]
         self.outside_addresses: Final = tuple(ip for link, ip, _ in addresses if link not in bridges)
         self._last: tuple[str, ClientPlace] | None = None
 

@@ -6,7 +6,6 @@ The number of requests does not grow with the catalog.
 from __future__ import annotations
 
 import contextlib
-import ipaddress
 import os
 import socket
 import threading
@@ -22,6 +21,7 @@ from discovery import limits
 from discovery.access import mesh
 from discovery.client import http
 from discovery.client.protocol import Unreachable
+from discovery.config.addresses import parse_ip
 from discovery.explain import instances, mirrors, policy, syncs, target
 from discovery.explain.facts import Facts, Gap, Host, Json, Lookup
 from discovery.explain.obstacles import Fleet
@@ -96,7 +96,7 @@ class Collector:
             self._query()
         elif facts.target.kind == "node":
             self._node()
-        elif facts.target.kind == "other" and _is_ip(text):
+        elif facts.target.kind == "other" and parse_ip(text):
             self._cluster_address(text)
         if self._caller:
             facts.caller = mesh.qualify(self._caller, facts.target.namespace or namespace)
@@ -135,7 +135,7 @@ class Collector:
                 facts.viewpoint = hosts.viewpoint_of_caller(self._client_ip)
         elif facts.position is not None and any(reach.CONTAINER_ID in each["meta"] for each in facts.instances):
             host = hosts.named(facts.position.agent)
-            if host is not None and hosts.have_containers and _is_ip(host.address):
+            if host is not None and hosts.have_containers and parse_ip(host.address):
                 self._client_ip = host.address
                 facts.viewpoint = hosts.viewpoint(host)
                 facts.is_answer_for_position = True
@@ -440,14 +440,6 @@ class Collector:
             limit = limits.LIST_LIMIT_MAX if namespace == own else limits.LIST_LIMIT_DEFAULT
             services = self._list(http.path("namespaces", namespace, "services"), "services", limit=limit)
             self._facts.known_names += [f"{namespace}/{service['name']}" for service in services]
-
-
-def _is_ip(text: str) -> bool:
-    try:
-        ipaddress.ip_address(text)
-    except ValueError:
-        return False
-    return True
 
 
 def _service_path(namespace: str, service: str, *rest: str) -> str:

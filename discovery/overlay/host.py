@@ -1,4 +1,7 @@
-"""The links and routes of this host, as ``ip -json`` describes them. No I/O."""
+"""The links and routes of this host, as ``ip -json`` describes them. No I/O.
+
+The daemon reads less about them, and without iproute2 (:mod:`discovery.node.own_network`).
+"""
 
 from __future__ import annotations
 
@@ -62,7 +65,7 @@ class HostState(msgspec.Struct, frozen=True):
         return next((link for link in self.links if address in link.subnets), None)
 
     def container_bridges(self, own_address: str) -> list[Link]:
-        """Return the bridges that lead only to namespaces of this host."""
+        """Return the bridges that lead only to namespaces of this host, by the same rule as ``HostNetworks``."""
         with_uplink = {link.master for link in self.links if link.kind not in VIRTUAL_PORTS}
         return [link for link in self.bridges if link.name not in with_uplink and own_address not in link.subnets]
 

@@ -45,7 +45,8 @@ def assign(
     stopped = {id: stopped_s.get(id, now_s) for id in ledger.slots if id not in running}
     expired = {id for id, since_s in stopped.items() if now_s - since_s >= limits.OVERLAY_QUARANTINE_S}
     slots = {id: slot for id, slot in ledger.slots.items() if id not in expired}
-    taken, cursor = set(slots.values()), ledger.cursor
+    taken = set(slots.values())
+    cursor = ledger.cursor  # rotation delays the reuse of an address beyond its quarantine
     free = [slot for slot in (*range(cursor, SIZE), *range(cursor)) if slot not in taken]
     waiting = [id for id in running if id not in slots]
     for id, slot in zip(waiting, free, strict=False):

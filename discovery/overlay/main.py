@@ -125,7 +125,10 @@ class Overlay:
     async def _install(self, tunnel: Tunnel, state: HostState, raised: list[Condition]) -> Report:
         containers = self._containers()
         bridges = state.container_bridges(tunnel.own.address)
-        targets = {id: found for id, each in containers.items() if (found := target_of(each, self._options, bridges))}
+        targets = {}
+        for id, inspected in containers.items():
+            if target := target_of(inspected, self._options, bridges):
+                targets[id] = target
         raised += self._assign(targets, tunnel.own.block)
         assigned = self._ledger.value
         addresses = {id: assigned.address(tunnel.own.block, id) for id in targets if id in assigned.slots}

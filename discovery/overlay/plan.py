@@ -88,7 +88,8 @@ def plan_tunnel(
     membership: Membership, state: HostState, cidr: str, allows_public: bool
 ) -> tuple[Tunnel | None, list[Condition]]:
     """Return the tunnel if the host may have one, and what is wrong. The tracker reports a missing block."""
-    own, blocks = membership.own, set(overlay_blocks.blocks_of(cidr))
+    own = membership.own
+    blocks = set(overlay_blocks.blocks_of(cidr))
     if own is None or membership.is_refused or own.block not in blocks:
         return None, []
     if found := obstacle(state, cidr, own.address, allows_public):

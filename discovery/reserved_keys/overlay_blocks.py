@@ -155,7 +155,7 @@ def claim(table: Table, host: Holder, cidr: str, saved: str, history: str, now_s
         if not block:
             return table, ""
         table = replace(table, cursor=blocks_of(cidr).index(block) + 1, history=history)
-    table = vacate(table, table.holders.keys() - others.keys(), now_s)
+    table = vacate(table, table.holders.keys() - others.keys(), now_s)  # a host holds only one block
     return replace(table, holders=table.holders | {block: host}), block
 
 

@@ -7,7 +7,7 @@ about 0.1 us per query, so tags are used only if networks are configured or a ho
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final
 
 from discovery import limits
 from discovery.dns.protocol.cookies import Cookies
@@ -25,19 +25,14 @@ _V4_BYTES: Final = 4
 _TAG_BYTES: Final = 2
 
 
-def make_responder(settings: DnsSettings, version: str, cookies: Cookies | None = None) -> Responder:
-    """Create the responder of a worker."""
-    return NetworkResponder(settings, version, cookies)
-
-
 class NetworkResponder(Responder):
     """A responder that selects the catalog and the cache tag of the client's audience before each query.
 
     Either every cache key has a tag or none does, so no query can imitate another audience's key.
     """
 
-    def __init__(self, settings: DnsSettings, *args: Any) -> None:
-        super().__init__(settings, *args)
+    def __init__(self, settings: DnsSettings, version: str, cookies: Cookies | None = None) -> None:
+        super().__init__(settings, version, cookies)
         self._zone: Zone | None = None
         self._uses_tags = False
         self._hosts_version = 0

@@ -130,7 +130,7 @@ class ServiceView:
         "settings",
         "virtual",
         "wire",
-    )  # fmt: skip
+    )
 
     def __init__(
         self, namespace: str, service: str, zone: bytes, network: str | None = None, budget: IndexBudget | None = None

@@ -12,7 +12,7 @@ from typing import Any
 
 import dnslib
 
-from discovery.dns.server.network_responder import make_responder
+from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Service
 from harness.bench import dns_peers
@@ -148,7 +148,7 @@ def test_random_trees_of_aliases_and_static_records_answer_like_nsd(
                 target = target if target.endswith("internal") else f"{target}.corp.internal"
                 static += f"{owner}. 5 {rng.choice([f'A {address}', 'TXT text', f'CNAME {target}.'])}\n"
     settings = DnsSettings(extra_zones=("corp.internal",), ns_addresses=("10.0.0.53",))
-    responder = make_responder(settings, "")
+    responder = NetworkResponder(settings, "")
     responder.install(Registry().put(*specs).zone(settings, static=load_static(static)))
     nsd = dns_peers.REFERENCE_SERVERS[0]
     nsd = nsd._replace(conf=nsd.conf.replace("cluster.local", "corp.internal"))

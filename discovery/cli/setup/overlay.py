@@ -76,7 +76,8 @@ def check_bridges(client: Client, name: str, cidr: str) -> None:
 
 def configure(layout: Layout, wanted: OverlayOptions) -> None:
     """Write the options to the configuration. Here, an empty range turns the overlay off."""
-    current, text = load(layout.config, {}, {}).containers, user_files.read_text(layout.config)
+    current = load(layout.config, {}, {}).containers
+    text = user_files.read_text(layout.config)
     try:
         if wanted.range != current.overlay:
             text = toml_edit.put(text, "containers", "overlay", wanted.range)

@@ -225,6 +225,6 @@ def rows(text: str) -> list[str]:
 
 def responder(registry: Registry, settings: DnsSettings | None = None, zone: str = ZONE) -> Responder:
     """Return a responder that serves the contents of ``registry``."""
-    server = network_responder.make_responder(settings or DnsSettings(), "0.1.0")
+    server = network_responder.NetworkResponder(settings or DnsSettings(), "0.1.0")
     server.install(registry.zone(settings, zone))
     return server

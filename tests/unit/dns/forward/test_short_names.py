@@ -7,7 +7,7 @@ import pytest
 
 from discovery.dns.forward import handler
 from discovery.dns.server.deferred import DeferringServer
-from discovery.dns.server.network_responder import make_responder
+from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.zone.settings import DnsSettings
 from discovery.traffic.hosts import Host, HostNetwork
 from harness.fakes.dns_case import Registry, instance, query_packet
@@ -28,7 +28,7 @@ class Server:
         self.zone.hosts.set_own(Host("n1", "10.0.0.1", NETWORK))
         self.zone.hosts.put("n1", self.zone.hosts.own)
         self.zone.hosts.put("n2", Host("n2", MEMBER, NETWORK))
-        self.responder = make_responder(settings, "")
+        self.responder = NetworkResponder(settings, "")
         self.responder.install(self.zone)
         self.handler = handler.ForwardHandler(
             None, self.responder, self.zone.origin, [], lambda: 0.0, lambda: self.zone

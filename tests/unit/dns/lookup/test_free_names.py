@@ -14,7 +14,7 @@ from discovery.dns.forward.policy import ForwardPolicy, Routes
 from discovery.dns.lookup.answer import resolve
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.protocol import codes, name
-from discovery.dns.server.network_responder import make_responder
+from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Instance, Policy, Port, Service
 from discovery.naming import static_records
@@ -41,7 +41,7 @@ class Server:
     ) -> None:
         self.registry = Registry().put(*specs)
         self.zone = self.registry.zone(settings, static=static)
-        self.responder = make_responder(settings, "")
+        self.responder = NetworkResponder(settings, "")
         self.responder.install(self.zone)
         self.resolver = Resolver("cluster.local", settings, lambda: self.registry, lambda: False, static)
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from discovery import limits
 from discovery.dns.lookup.resolver import Resolver
-from discovery.dns.server.network_responder import make_responder
+from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone import service
 from discovery.dns.zone.catalog import Origin, Zone
@@ -196,7 +196,7 @@ def test_cached_answers_match_model_under_changes(seed: int, variant: str, monke
     settings = replace(HERE, networks={"blue": ("127.0.0.0/8",)}) if variant == "networks" else HERE
     rng = random.Random(f"{seed} {variant}")
     registry = Registry(queries={"q": {"service": "web", "tags": ["v2"], "datacenters": ["West", "east"]}})
-    server, zone = make_responder(settings, ""), registry.zone(settings)
+    server, zone = NetworkResponder(settings, ""), registry.zone(settings)
     resolver = Resolver(ZONE, settings, lambda: registry, lambda: False)
     server.install(zone)
     packets = {case[:2]: query_packet(*case[:2], edns=4096) for case in Model(registry).cases()}
@@ -283,7 +283,7 @@ def test_full_sync_gives_the_same_zone_as_changes() -> None:
     zone = Zone(Origin(ZONE, HERE))
     zone.put_service(failing_over("west"))
     list(zone.load([*specs, at("", "a", "10.9.0.9", service="db", mirror=node)]))
-    server = make_responder(HERE, "")
+    server = NetworkResponder(HERE, "")
     server.install(zone)
     assert (ask(server, WEB), ask(server, SET)) == (found("10.0.2.1"), addresses(specs))
     assert ask(server, "n9.node.consul") == found("10.9.0.9")

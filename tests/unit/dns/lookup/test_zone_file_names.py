@@ -5,7 +5,7 @@ import pytest
 
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.protocol import name
-from discovery.dns.server.network_responder import make_responder
+from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.zone.settings import DnsSettings
 from harness.fakes.dns_case import Registry, instance
 from harness.fakes.static_names import load_static
@@ -27,7 +27,7 @@ def ask():
     """Return a function that gives the RCODE and the data of the answer, on which DNS and the API must agree."""
     settings, static = DnsSettings(forward=FORWARD), load_static(*FILES, forward=FORWARD)
     registry = Registry().put(instance("web", "a", "192.0.2.3"), instance("web", "b", "192.0.2.30"))
-    responder = make_responder(settings, "")
+    responder = NetworkResponder(settings, "")
     responder.install(registry.zone(settings, static=static))
     resolver = Resolver("cluster.local", settings, lambda: registry, lambda: False, static)
 

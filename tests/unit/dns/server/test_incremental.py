@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from discovery.dns.server.network_responder import make_responder
+from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.zone.catalog import Zone
 from discovery.dns.zone.settings import DnsSettings
 from discovery.feed import consul_keys
@@ -112,7 +112,7 @@ def apply_random_change(rng: random.Random, registry: Registry, zone: Zone) -> N
 def test_updated_worker_answers_like_a_new_one(seed: int, networks: dict[str, list[str]]) -> None:
     rng, registry = random.Random(seed), Registry(consul_zone=True)
     settings = DnsSettings(consul_auto=True, networks=networks, udp_max=4096)
-    server, zone = make_responder(settings, ""), registry.zone(settings)
+    server, zone = NetworkResponder(settings, ""), registry.zone(settings)
     server.install(zone)
     for step in range(100):
         origin = zone.origin

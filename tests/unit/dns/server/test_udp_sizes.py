@@ -13,7 +13,7 @@ from discovery.dns.protocol import codes, edns, name
 from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.server.deferred import DeferringServer
-from discovery.dns.server.network_responder import make_responder
+from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.server.responder import Responder
 from discovery.dns.transport.loop import Loop
 from discovery.dns.zone.instance import rdata
@@ -39,7 +39,7 @@ def registry_of(count: int, policy: Policy | None = None) -> Registry:
 
 def server_of(registry: Registry, **fields: object) -> Responder:
     settings = DnsSettings(consul_zone="consul", **fields)  # type: ignore[arg-type]
-    server = make_responder(settings, "", Cookies(b"secret"))
+    server = NetworkResponder(settings, "", Cookies(b"secret"))
     server.install(registry.zone(settings))
     return server
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from discovery import limits
 from discovery.dns.lookup.resolver import Resolver
-from discovery.dns.server.network_responder import make_responder
+from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.zone import build, service
 from discovery.dns.zone.settings import DnsSettings
 from discovery.feed import consul_keys
@@ -30,7 +30,7 @@ class Worker:
     def __init__(self, *specs):
         self.registry = Registry().put(*specs)
         self.zone = self.registry.zone(SETTINGS)
-        self.responder = make_responder(SETTINGS, "")
+        self.responder = NetworkResponder(SETTINGS, "")
         self.responder.install(self.zone)
         self.describe(host(1, DOCKER))
         self.describe(host(2, DOCKER))

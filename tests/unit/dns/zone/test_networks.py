@@ -16,7 +16,7 @@ from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.message import parse_query
 from discovery.dns.server.edns_options import packed_address
-from discovery.dns.server.network_responder import NetworkResponder, make_responder
+from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.catalog import Zone
 from discovery.dns.zone.settings import DnsSettings
@@ -33,7 +33,7 @@ WEB = "web.default.svc.cluster.local"
 
 
 def make_server(registry: Registry) -> tuple[Responder, Zone]:
-    server, zone = make_responder(SETTINGS, "1"), registry.zone(SETTINGS)
+    server, zone = NetworkResponder(SETTINGS, "1"), registry.zone(SETTINGS)
     server.install(zone)
     return server, zone
 
@@ -224,7 +224,7 @@ def test_large_rrsets_are_cached_and_rotated_per_network() -> None:
 def test_clients_of_one_64_may_be_on_different_networks() -> None:
     """The integer prefixes of a batch cover only the first eight bytes of an IPv6 address."""
     settings = replace(SETTINGS, networks={"blue": ("fd01::/112",), "green": ("fd01::1:0/112",)})
-    server, registry = make_responder(settings, "1"), Registry().put(instance_on("web", "w1", *BOTH))
+    server, registry = NetworkResponder(settings, "1"), Registry().put(instance_on("web", "w1", *BOTH))
     server.install(registry.zone(settings))
     clients, packet = ["fd01::7", "fd01::1:7"] * 3, query_packet(WEB)
     slots = Slots([packet] * 6, clients)
@@ -284,7 +284,7 @@ def test_instance_published_later_is_filtered_by_network() -> None:
     assert query(server, "10.1.0.20", WEB) == ["10.1.0.7"]
     zone, server = (
         Registry().put(instance_on("web", "w1", "10.0.0.1", status="not_ready")).zone(SETTINGS),
-        make_responder(SETTINGS, ""),
+        NetworkResponder(SETTINGS, ""),
     )
     server.install(zone)
     zone.put_instance(instance_on("web", "w2", *BOTH))
@@ -299,7 +299,7 @@ def test_network_views_exist_only_when_addresses_differ() -> None:
 
 
 def test_node_without_networks_returns_all_addresses() -> None:
-    server = make_responder(DnsSettings(), "1")
+    server = NetworkResponder(DnsSettings(), "1")
     server.install(zone := Registry().put(instance_on("web", "w1", *BOTH)).zone())
     assert sorted(query(server, "10.1.0.20", WEB)) == ["10.1.0.7", "10.2.0.7"]
     assert zone.find(b"default", b"web").network_views == {}  # type: ignore[union-attr]
@@ -424,7 +424,7 @@ def test_client_gets_the_address_on_its_subnet_or_else_the_first(settings: DnsSe
         container_on("172.18.0.2/16", "172.19.0.2/16"),
         container_on("10.5.0.3/24", "172.19.0.3/16", host="h2", id="w2"),
     ]
-    server, zone = make_responder(settings, "1"), Registry().zone(settings)
+    server, zone = NetworkResponder(settings, "1"), Registry().zone(settings)
     list(zone.load(specs) if is_full_sync else map(zone.put_instance, specs))
     server.install(zone)
     resolver = Resolver("cluster.local", settings, lambda: Registry().put(*specs), lambda: False)

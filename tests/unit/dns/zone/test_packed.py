@@ -17,7 +17,7 @@ from discovery.dns.lookup.resolver import StoreCatalog
 from discovery.dns.primary import records, transfer
 from discovery.dns.primary.journal import JournaledZone
 from discovery.dns.protocol import codes, name
-from discovery.dns.server.network_responder import make_responder
+from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.zone import packing, ptr_index, service
 from discovery.dns.zone.audience import Audience
 from discovery.dns.zone.catalog import Catalog, Origin, Zone
@@ -124,7 +124,7 @@ def test_packed_zone_answers_like_resident_zone_and_store(seed: int, monkeypatch
     rng, registry = random.Random(seed), Registry(serial=0)
     packed, resident = JournaledZone(ORIGIN, 20_000 if seed % 2 else 10**9), JournaledZone(ORIGIN)
     resident.budget = None  # type: ignore[assignment,misc]
-    cached, uncached = make_responder(SETTINGS, ""), make_responder(SETTINGS, "")
+    cached, uncached = NetworkResponder(SETTINGS, ""), NetworkResponder(SETTINGS, "")
     cached.install(packed)
     uncached.install(resident)
     repeated = [query_packet(*question, edns=4096) for question in QUESTIONS if question[0].startswith(("one", "five"))]
@@ -272,7 +272,7 @@ def test_transfer_takes_its_snapshot_in_short_steps(services: int, each: int) ->
 
 
 def test_cached_response_outlives_its_index_but_not_a_change() -> None:
-    zone, server = zone_of(fleet(2, 1), 0), make_responder(DnsSettings(), "")
+    zone, server = zone_of(fleet(2, 1), 0), NetworkResponder(DnsSettings(), "")
     server.install(zone)
     first, second = (query_packet(f"s{n}.{SVC}") for n in range(2))
     for packet in (first, second, first):
@@ -285,7 +285,7 @@ def test_cached_response_outlives_its_index_but_not_a_change() -> None:
 @pytest.mark.parametrize("is_loaded", [True, False])
 def test_removing_last_address_beside_alias_invalidates_other_family(is_loaded: bool) -> None:
     specs = [instance("web", "a", "10.0.0.1"), instance("web", "b", "db.example")]
-    zone, server = zone_of(specs if is_loaded else []), make_responder(DnsSettings(), "")
+    zone, server = zone_of(specs if is_loaded else []), NetworkResponder(DnsSettings(), "")
     for spec in specs:
         zone.put_instance(spec)
     server.install(zone)
