@@ -27,12 +27,18 @@ _PUBLIC_REMEDY: Final = (
 
 
 class Tunnel(msgspec.Struct, frozen=True):
-    """The ends of the tunnel. All addresses and blocks are valid, and TCP segments of ``mss`` bytes fit."""
+    """The ends of the tunnel. All addresses and blocks are valid.
+
+    Args:
+        mss: the size of the TCP segments that fit.
+        underlay: the interface that has the host's own address.
+    """
 
     range: str
     own: OverlayHost
     peers: tuple[OverlayHost, ...] = ()
     mss: int = MTU - HEADER_BYTES
+    underlay: str = "lo"
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -108,8 +114,9 @@ def plan_tunnel(
     if underlay is None:
         what = f"cannot send through the overlay, because none of its interfaces has its address {own.address}"
         raised.append(Condition("overlay_tunnel", what, "bring the interface up, or run `discovery set-address`"))
-    mtu = min(underlay.mtu, MTU) if underlay else MTU  # a peer may lack jumbo frames
-    return Tunnel(cidr, own, tuple(peers), mtu - HEADER_BYTES), raised
+        return Tunnel(cidr, own, tuple(peers)), raised
+    mtu = min(underlay.mtu, MTU)  # a peer may lack jumbo frames
+    return Tunnel(cidr, own, tuple(peers), mtu - HEADER_BYTES, underlay.name), raised
 
 
 def closed_bridges(state: HostState, own_address: str, internal_subnets: Collection[str]) -> tuple[str, ...]:

@@ -18,6 +18,7 @@ TO_TARGET_MARK: Final = "0x800"
 KNOWN_PORTS_GROUP: Final = PORT
 DELETE_TABLES: Final = "".join(f"add table {table}\ndelete table {table}\n" for table in TABLES)
 
+# Each chain with a filter hook costs time for every packet of the host. One with a NAT hook sees only a flow's first.
 _RULES: Final = Template("""
 table ip discovery_overlay {
     counter offered {}
@@ -37,17 +38,16 @@ table ip discovery_overlay {
 
     # Calls come only from peers and from this host's containers.
     chain guard {
-        type filter hook prerouting priority -150
         ct original ip daddr $range goto guard_call
         iifname $link drop
         ip daddr $range drop
     }
     chain guard_call {
-        iifname $link ct direction reply accept
-        iifname $link ip saddr @peer_gateways accept
-        iifname "lo" accept
+        iifname $link ct direction reply return
+        iifname $link ip saddr @peer_gateways return
+        iifname "lo" return
         iifname @closed_bridges drop
-        meta iifkind "bridge" accept
+        meta iifkind "bridge" return
         drop
     }
 
@@ -69,6 +69,7 @@ table ip discovery_overlay {
     # The reply must come back the same way.
     chain translate_source {
         type nat hook postrouting priority 90
+        ct original ip daddr $range meta mark & $allowed != 0 counter name "passed"
         oifname $link snat to $gateway
         ct original ip daddr $block ip saddr != @peer_gateways ct status dnat masquerade
         ct original ip daddr @multihomed masquerade
@@ -76,9 +77,16 @@ table ip discovery_overlay {
 
     chain input {
         type filter hook input priority -10
-        udp dport $port ip daddr $address ip saddr @peers fib saddr . iif oif exists accept
-        udp dport $port drop
+        udp dport $port goto tunnel_packet
+        jump guard
         iifname $link ct direction original goto refuse
+    }
+    chain tunnel_packet {
+        ip daddr != $address drop
+        ip saddr != @peers drop
+        # A container can forge a peer's address, so check the route of what arrives on another interface.
+        iifname $underlay accept
+        fib saddr . iif oif missing drop
     }
 
     chain output {
@@ -94,11 +102,20 @@ table ip discovery_overlay {
 
     chain forward {
         type filter hook forward priority -10
+        ct original ip daddr $range ct state established tcp flags & syn == 0 jump open_connection
+        jump guard
         # The engine would give a container's packet this host's address. Only a peer's may be routed on.
         udp dport $port ip saddr @peers fib saddr . iif oif exists accept
         udp dport $port @th,96,24 $vni drop
         ct original ip daddr $range goto forwarded_call
         oifname $link drop
+    }
+    # Most packets end here. The caller and the port were checked when the connection was opened.
+    chain open_connection {
+        oifname $link meta mark set meta mark | $allowed accept
+        iifname != $link return
+        ct direction reply meta mark set meta mark | $allowed accept
+        ct original ip daddr . ip daddr @translations meta mark set meta mark | $allowed | $to_target accept
     }
     chain forwarded_call {
         tcp flags & syn == syn tcp option maxseg size > $mss tcp option maxseg size set $mss
@@ -116,11 +133,8 @@ table ip discovery_overlay {
     }
     chain allow {
         meta mark set meta mark | $allowed
-        ct state new counter name "offered"
-    }
-    chain after_firewalls {
-        type filter hook forward priority 1000
-        ct state new ct original ip daddr $range meta mark & $allowed != 0 counter name "passed"
+        # A first packet that is offered to the other firewalls, but has not passed, was dropped by one.
+        ct status & confirmed == 0 counter name "offered"
     }
 
     chain refuse {
@@ -158,7 +172,8 @@ def tables(plan: Plan) -> str:
     values.update({name: f"elements = {{ {', '.join(sorted(each))} }};" for name, each in elements.items()})
     own = plan.tunnel.own
     values.update(range=plan.tunnel.range, block=own.block, gateway=gateway(own), address=own.address)
-    values.update(link=_quoted(INTERFACE), port=PORT, vni=VNI, mss=plan.tunnel.mss)
+    values.update(link=_quoted(INTERFACE), underlay=_quoted(plan.tunnel.underlay))
+    values.update(port=PORT, vni=VNI, mss=plan.tunnel.mss)
     values.update(allowed=ALLOWED_MARK, to_target=TO_TARGET_MARK)
     return DELETE_TABLES + _RULES.substitute(values)
 

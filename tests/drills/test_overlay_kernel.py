@@ -50,8 +50,9 @@ class Host(Namespace):
         with self.inside():
             self.kernel.apply(self.plan, kernel.observe())
 
-    def set_peers(self, *peers):
-        self.apply(tunnel=Tunnel(RANGE, self.member, tuple(peer.member for peer in peers)))
+    def set_peers(self, *peers, underlay="eth0"):
+        members = tuple(peer.member for peer in peers)
+        self.apply(tunnel=Tunnel(RANGE, self.member, members, underlay=underlay))
 
     def output(self, command):
         with self.inside():
@@ -222,6 +223,31 @@ def test_next_owner_of_a_bridge_address_gets_no_call(site, br_netfilter):
         assert exchange(flow, WEB, 80, b"after", SILENCE_S) in (REFUSED, DROPPED)
         assert caller.call("10.210.0.3") == "heir"
     assert heir.datagrams == []
+
+
+def test_open_connection_sends_nothing_after_its_mapping_has_ended(site):
+    listener = site.web.open_socket(socket.SOCK_STREAM)
+    listener.bind(("", 82))
+    listener.listen()
+    site.here.apply(targets={WEB: target(ports={(82, "tcp"): "172.17.0.2"})})
+    client = site.remote.open_socket(socket.SOCK_STREAM)
+    client.connect((WEB, 82))
+    server = site.stack.enter_context(listener.accept()[0])
+    client.send(b"before")
+    assert server.recv(100) == b"before"
+
+    site.here.apply(targets={"10.210.0.3": target()})
+    client.send(b"after")
+
+    server.settimeout(SILENCE_S)
+    with pytest.raises(TimeoutError):
+        server.recv(100)
+
+
+def test_peer_may_arrive_on_another_interface_than_that_of_the_own_address(site):
+    site.here.set_peers(site.there, underlay="lo")
+
+    assert site.remote.call(WEB) == "web"
 
 
 def test_udp_flow_follows_a_container_to_its_new_bridge_address(site):
