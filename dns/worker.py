@@ -5,7 +5,7 @@ stream of changes on a Unix socket. Each connection to the feed starts with a fu
 
 With ``--join first``, a worker binds its ports after the first sync. If that takes too long, it binds them anyway and
 responds with SERVFAIL. With ``--join synced`` (all other workers, and replacements), it binds them only when it is as
-current as the workers that already serve.
+current as the workers that already serve. After a quick restart, both kinds also wait for the container tracker.
 
 A worker exits with its parent. On SIGTERM it first responds to the queries that it has already received.
 
@@ -185,7 +185,7 @@ class Worker:
             wait_s = min(wait_s, self.forwarding.tick())
         if self.notifier is not None and self.feed.zone is not None:
             wait_s = min(wait_s, self.notifier.tick(self.feed.zone.serial))
-        if not self.udp:
+        if not self.udp and not self._awaits_tracker():
             has_waiting_queries = bool(self.responder.settings.parked_fds)  # they need the state, not SERVFAIL
             if self.options.join == "first" and self.feed.connected and not has_waiting_queries:
                 self._listen_deadline = min(self._listen_deadline, time.monotonic() + SYNC_S_MAX)
@@ -229,9 +229,14 @@ class Worker:
         if self.forwarding is not None and settings.forward_clients == FORWARD_CLIENTS:
             self.forwarding.set_clients(self._site_clients.ranges)
 
+    def _awaits_tracker(self) -> bool:
+        """Return whether containers may have swapped the addresses in the zone. The node process limits the wait."""
+        own = None if self.feed.zone is None else self.feed.zone.hosts.own
+        return own is not None and own.awaits_tracker and self.feed.connected
+
     def _start_listening(self) -> None:
-        """Bind the UDP ports and accept on the inherited listeners. Do nothing if already listening."""
-        if self.udp:
+        """Bind the UDP ports and accept on the inherited listeners. Do nothing if that is done or not yet due."""
+        if self.udp or self._awaits_tracker():
             return
         self._follow_site_clients()
         syscalls.release_free_memory()  # of the imports and the first sync, while no query can be delayed

@@ -266,6 +266,7 @@ def _route(field: str, value: object) -> SubnetRoute:
     return SubnetRoute(**_ROUTE.read_value(field, value))
 
 
+_LINE: Final = Kind(_line, {"type": "string", "maxLength": TEXT_CHARS_MAX})
 _ROUTE: Final = Body(
     {
         "subnet": Field(Kind(_subnet, TEXT.schema), "Its destination", required=True),
@@ -277,12 +278,12 @@ _NETWORK: Final = Body(
         "addresses": Field(list_of(Kind(_ip, TEXT.schema), limits.HOST_ADDRESSES_MAX), "Except on container bridges"),
         "bridges": Field(list_of(Kind(_subnet, TEXT.schema), limits.HOST_BRIDGES_MAX), "Its container subnets"),
         "routes": Field(list_of(Kind(_route, _ROUTE.schema), limits.HOST_ROUTES_MAX), "Its routes to other subnets"),
+        "project_names": Field(list_of(_LINE, limits.HOST_PROJECT_NAMES_MAX), "Services that its projects hide"),
         "has_overlay": Field(FLAG, "Whether its callers reach cluster addresses"),
         "tracks_containers": Field(FLAG, "Whether it runs the container tracker"),
         "keeps_addresses": Field(FLAG, "Whether no address is withheld from its callers"),
     }
 )
-_LINE: Final = Kind(_line, {"type": "string", "maxLength": TEXT_CHARS_MAX})
 AGENT: Final = Body(
     {
         "name": Field(requests.LABEL, "The name in the path"),

@@ -10,7 +10,8 @@ such entries, the host's DNS answers from the record. Once contact returns, the 
 registry agrees, which *settles* the doubt.
 
 An engine gives a stopped container's address to the next one. After a reboot or a long stop of the agent, every
-container therefore counts as stopped until its client renews the lease, which it does only for a present address.
+container therefore counts as stopped until its client renews the lease, which it does only for a present address. After
+a short stop, that would fail calls, so the host's DNS waits for the daemon's tracker instead.
 
 A *history* is the registry's sequence of revisions. A restore starts a new one, in which the entries from the backup
 have revisions up to ``store.base``. All times are arguments, in seconds of a monotonic clock. See
@@ -186,6 +187,11 @@ class HostRecord:
         if self._distrusts_containers and self.is_container(name) and not self._is_stopped_container(name):
             self.died(name, 0, now)
             self._doubts[name].is_presumed = not self._has_rebooted
+
+    @property
+    def trusts_containers(self) -> bool:
+        """Whether the record has containers that count as running."""
+        return any(self.is_container(name) and not self._is_stopped_container(name) for name in self.items)
 
     def contents(self) -> Contents:
         """Return what to save. It shares the items, so encode it at once."""

@@ -325,6 +325,8 @@ class Edge:
             fallback = self._frontend.agent.address
             tracking = agent.track_address(self._servers, fallback, self._set_address, self._replica)
             self._cluster_tasks.spawn("address", tracking)
+        if self._host.record.trusts_containers:
+            self._frontend.hold_dns_for_tracker()
         await self._frontend.start_feed(self._hub, self._control, self._reload)
         await self._state_file.load(self._replica)
         self._feed_client.needs_snapshot = self._state_file.needs_snapshot or not self._replica.has_right_keys
@@ -410,6 +412,7 @@ class Edge:
         await self._frontend.start(self._services, link=link)
         if self._feed_client.following:
             await self._agent_loop.wait_decided()
+        await self._frontend.has_current_addresses.wait()
         while missing := [problem.detail for problem in self._replica.readiness() if "dns" in problem.areas]:
             nodes = ", ".join(self._servers.urls)
             has_state = self._replica.store.history

@@ -17,6 +17,7 @@ def diagnose(facts: Facts, resolves: bool | None) -> Iterator[Finding]:
     if facts.cluster_address:
         instance = f"{facts.target.path}/{facts.target.instance}"
         yield Finding("note", "cluster_address", f"{facts.cluster_address} is the cluster address of {instance}.")
+    yield from _about_project_names(facts)
     if (facts.service or {}).get("type") != "headless" and not (facts.target.host or facts.target.instance):
         return  # the name does not give the addresses of instances
     named = [each for each in instances.candidates(facts) if instances.is_named(facts, each)]
@@ -28,6 +29,20 @@ def diagnose(facts: Facts, resolves: bool | None) -> Iterator[Finding]:
         yield _finding(obstacle, f"other hosts, such as {host},", blocked, is_cause=False)
     if "loopback_port" not in {*own, *others}:
         yield from _about_loopback(facts, named)
+
+
+def _about_project_names(facts: Facts) -> Iterator[Finding]:
+    """Yield a finding if the service's short name means a project's own container somewhere."""
+    name = facts.target.service
+    hosts = [host.name for host in facts.fleet.callers if name in host.network.project_names]
+    if hosts and facts.target.namespace == "default":
+        message = (
+            f"On {brief(hosts)}, a container on a user-defined network has the name or alias {name}. Even while it is "
+            "stopped, that name does not lead its neighbors to this service. With Podman, "
+            "that holds on all such networks."
+        )
+        remedy = f"To reach this service from there, call {name}.default, or remove that container."
+        yield Finding("note", "project_name", message, remedy)
 
 
 def _blocked(

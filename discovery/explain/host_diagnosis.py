@@ -8,6 +8,7 @@ from typing import Final
 
 from discovery.explain import instances
 from discovery.explain.facts import Facts, Finding, Host, Json, Lookup
+from discovery.naming.private_names import SHORT_NAMES_DOMAIN
 from discovery.syntax import inputs
 
 DNS_PORT: Final = 53
@@ -187,7 +188,8 @@ def _short_name(facts: Facts, host: Host, *, is_connected: bool) -> Iterator[Fin
     )
     if is_connected and full and (full.intersection(short.addresses) or (is_same_service and short.addresses)):
         return
-    if domain not in host.search:
+    is_completed_by_daemon = SHORT_NAMES_DOMAIN in host.search and domain == f"default.svc.{facts.zone}"
+    if domain not in host.search and not is_completed_by_daemon:
         yield Finding(
             "warning",
             "search_domain",

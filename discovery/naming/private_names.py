@@ -9,6 +9,8 @@ from discovery.naming.zones import is_within
 
 SHARED_RANGE: Final = ipaddress.IPv4Network("100.64.0.0/10")
 """RFC 6598. Overlay VPNs and pod networks use it as a private range, but carriers put strangers in it."""
+SHORT_NAMES_DOMAIN: Final = "dns.discovery"
+"""The search domain of containers. It stands for the namespace ``default``, and shows that a name was typed short."""
 SITE_ZONES: Final = (
     "local", "home.arpa", "test", "10.in-addr.arpa", "168.192.in-addr.arpa", "c.f.ip6.arpa", "d.f.ip6.arpa",
     *(f"{octet}.172.in-addr.arpa" for octet in range(16, 32)),

@@ -28,6 +28,7 @@ from discovery.api.request.context import ServedRegistry
 from discovery.checks.allowlist import Allowlist
 from discovery.config.addresses import WILDCARDS, advertised_host, is_wildcard, split_address
 from discovery.config.schema import Config
+from discovery.containers.model import project_names_file
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.zone import static_file
 from discovery.dns.zone.settings import DnsSettings
@@ -57,6 +58,7 @@ if TYPE_CHECKING:
 
 logger: Final = logging.getLogger(__name__)
 
+TRACKER_WAIT_S: Final = 5.0  # how long DNS queries wait for the first report of the container tracker
 DRAIN_TIMEOUT_S: Final = 5.0
 EMPTY_ALLOWLIST: Final = Allowlist(())
 LOOPBACK: Final = "127.0.0.1"
@@ -78,6 +80,7 @@ class Frontend:
         cert_reloader: holds the HTTPS certificate; ``None`` for plain HTTP.
         local_token: the token in the data directory; ``None`` if requests need no token.
         addresses: notices a lost address. Run it as a task.
+        has_current_addresses: clear while DNS waits for the tracker; see :meth:`hold_dns_for_tracker`.
         on_new_network: called with ``agent`` when the network of its host has changed.
         xds: the xDS server, if it is enabled. Set it before :meth:`start`.
     """
@@ -99,6 +102,10 @@ class Frontend:
         self.cert_reloader = _https_reloader(settings.config, renewer)
         self.local_token = _create_local_token(settings.config)
         self._tracker_reports = TrackerReports(settings.tracker_socket)
+        self._project_callers = _read_project_callers(settings.config)
+        self._has_tracker_report = False
+        self.has_current_addresses = asyncio.Event()
+        self.has_current_addresses.set()
         self.addresses = AddressWatch(Path(settings.config.data_dir), lambda: self.agent, lambda: registry.store)
         registry.conditions += [self._conditions, self._tracker_reports.conditions, self.addresses.conditions]
 
@@ -125,7 +132,35 @@ class Frontend:
 
         control.listen(set_workers, on_reload)
         self._tasks.spawn("static files", control.watch_static_files(self._settings.versions_file, self.reload))
-        self._tasks.spawn("tracker reports", self._tracker_reports.run())
+        self._tasks.spawn("tracker reports", self._tracker_reports.run(self._on_tracker_report))
+
+    def hold_dns_for_tracker(self) -> None:
+        """Keep new DNS workers from answering until the tracker has reported. Call this before :meth:`start_feed`."""
+        if self._settings.tracker_socket:
+            self.has_current_addresses.clear()
+            asyncio.get_running_loop().call_later(TRACKER_WAIT_S, self._release_dns)
+
+    def _release_dns(self) -> None:
+        if not self.has_current_addresses.is_set():
+            self.has_current_addresses.set()
+            self._refresh_network()
+
+    def _on_tracker_report(self) -> None:
+        self._has_tracker_report = True
+        previous = self._project_callers
+        self._project_callers = _read_project_callers(self._settings.config)
+        reported = self.agent.network.project_names if self.agent.network else ()
+        if self._project_callers != previous or self._contested_names() != reported:
+            self._refresh_network()
+        self._release_dns()
+
+    def _contested_names(self) -> tuple[str, ...]:
+        """Return the project names that services have too. Registering all would cost a write for each container."""
+        names = list(self._project_callers)
+        if self._has_tracker_report:  # until then, the store may still be loading
+            store = self._registry.store
+            names = [name for name in names if store.instances("default", name) or store.service("default", name)]
+        return tuple(sorted(names)[: limits.HOST_PROJECT_NAMES_MAX])
 
     async def start(
         self,
@@ -168,11 +203,13 @@ class Frontend:
 
     def set_agent(self, agent: AgentInfo) -> None:
         """Replace the description of this agent, also while serving. Add the current network of its host."""
-        network = self._network.read(agent.address)
+        network = msgspec.structs.replace(self._network.read(agent.address), project_names=self._contested_names())
         self.agent = agent = msgspec.structs.replace(agent, network=network)
         own = Host(agent.name, agent.address, network, agent.locality)
         AgentDirectory.of(self._registry).set_own(own)
         if self._hub is not None:
+            awaits_tracker = not self.has_current_addresses.is_set()
+            own = msgspec.structs.replace(own, project_callers=self._project_callers, awaits_tracker=awaits_tracker)
             self._hub.set_own_host(own)
         self.addresses.note(agent.address)
         if self._server is not None:
@@ -329,3 +366,13 @@ def _create_resolver(settings: NodeSettings, registry: ServedRegistry) -> Resolv
 
     dns = msgspec.convert(settings.dns, DnsSettings)
     return Resolver(settings.config.zone, dns, source, stale, static_file.read(dns), AgentDirectory.of(registry).hosts)
+
+
+def _read_project_callers(config: Config) -> dict[str, list[str]]:
+    """Return the project names of all tracked engines, with the subnets of their callers."""
+    saved = project_names_file.read(config.data_dir)
+    callers: dict[str, list[str]] = {}
+    for engine in config.containers.engines:
+        for name, subnets in saved.get(engine, {}).items():
+            callers.setdefault(name, []).extend(subnets)
+    return callers

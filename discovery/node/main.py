@@ -181,6 +181,8 @@ class Node:
         self._hub.on_update = lambda connection, update: (
             updates.submit(connection, update) if self._registry.store.history else reject_update(connection, update)
         )
+        if self._host.record.trusts_containers:
+            self._frontend.hold_dns_for_tracker()
         await self._frontend.start_feed(self._hub, self._control, self._reload)
         for reloader in self._cert_reloaders():
             self._tasks.spawn("certificate", reloader.run())
@@ -229,6 +231,7 @@ class Node:
 
         Report a missing leader first, as it explains the rest.
         """
+        await self._frontend.has_current_addresses.wait()
         while missing := self._registry.readiness():
             if REGISTERING in missing:
                 await self._agent.finish_startup()

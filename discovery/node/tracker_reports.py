@@ -47,7 +47,7 @@ class TrackerReports:
             return ()
         return self._reported if self._clock() - self._reported_at < SILENT_S_MAX else (SILENT,)
 
-    async def run(self) -> None:
+    async def run(self, on_report: Callable[[], None] = lambda: None) -> None:
         """Receive reports until canceled."""
         if not self._path:
             return
@@ -61,3 +61,4 @@ class TrackerReports:
                 with contextlib.suppress(msgspec.MsgspecError):  # a tracker of another version
                     self._reported = msgspec.json.decode(report, type=tuple[Condition, ...])
                     self._reported_at = self._clock()
+                on_report()

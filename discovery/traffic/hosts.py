@@ -21,6 +21,8 @@ from discovery.traffic.reach import Viewpoint
 
 OVERLAY_INTERFACE: Final = "discovery0"
 """A host has the overlay while this interface has an IPv4 address."""
+FROM_HOST: Final = "host"
+"""Stands for the host's own addresses among the subnets of callers."""
 _CALLERS_MAX: Final = 4096  # source addresses whose host is remembered
 
 
@@ -39,6 +41,7 @@ class HostNetwork(msgspec.Struct, frozen=True, omit_defaults=True):
         bridges: the subnets of its container bridges. Those have no port that leads to another machine.
         keeps_addresses: the option ``agent.keep_addresses``.
         routes: with the overlay, its routes to subnets that have none of its own addresses.
+        project_names: the services in ``default`` whose names unrelated containers have on user-defined networks.
     """
 
     addresses: tuple[str, ...] = ()
@@ -47,6 +50,7 @@ class HostNetwork(msgspec.Struct, frozen=True, omit_defaults=True):
     tracks_containers: bool = False
     keeps_addresses: bool = False
     routes: tuple[SubnetRoute, ...] = ()
+    project_names: tuple[str, ...] = ()
 
     @property
     def has_containers(self) -> bool:
@@ -55,12 +59,21 @@ class HostNetwork(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Host(msgspec.Struct, frozen=True, omit_defaults=True):
-    """An agent with the network of its host. That is empty for an agent of a release before 0.10.0."""
+    """An agent with the network of its host. That is empty for an agent of a release before 0.10.0.
+
+    Only the agent's own DNS workers get the following.
+
+    Args:
+        project_callers: for each name of a container on a user-defined network, the subnets of its callers.
+        awaits_tracker: the daemon has restarted, and its containers may have other addresses by now.
+    """
 
     name: str
     address: str
     network: HostNetwork = HostNetwork()
     locality: str = ""
+    project_callers: dict[str, list[str]] = {}
+    awaits_tracker: bool = False
 
 
 class _Span(NamedTuple):

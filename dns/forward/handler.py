@@ -205,13 +205,14 @@ class ForwardHandler:
         return self._forward(query, packet, response, target, host, send)
 
     def _answer_short_name(self, query: Query, packet: bytes, host: str, send: Send) -> bytes | None:
-        """Respond as to the full name, or return ``None`` if that does not exist or the client is on no member host.
+        """Respond as to the full name, or return ``None`` if that does not exist or the name is not completed.
 
         The response is never cached, because its addresses depend on the client.
         """
-        if query.rtype not in short_names.TYPES:
+        may_be_outside_name = not short_names.has_search_domain(query.labels)
+        if may_be_outside_name and query.rtype not in short_names.TYPES:
             return None
-        if self.responder.catalog is None and self.responder.settings.subnets_host:
+        if self.responder.catalog is None and (self.responder.settings.subnets_host or not may_be_outside_name):
             # musl would prefer a denial to the answer of its other name server.
             not_ready = Response(rcode=codes.SERVFAIL, authoritative=False, ede=codes.EDE_NOT_READY)
             return self.responder.encode(query, not_ready)
@@ -219,12 +220,14 @@ class ForwardHandler:
         if zone is None:
             return None
         labels = short_names.complete(zone, query.labels)
-        if labels is None or zone.hosts.of_caller(host) is None:
+        if labels is None or (may_be_outside_name and zone.hosts.of_caller(host) is None):
             return None
         completed = replace(query, labels=labels)  # its question, which owns the records, keeps the short name
         response = self.responder.resolve_locally(completed)
         if response.rcode == codes.NXDOMAIN:
             return None
+        if (rcode := short_names.denial(zone.hosts, query.labels, host)) is not None:
+            return self.responder.encode(query, Response(rcode=rcode, authoritative=False, ede=codes.EDE_BLOCKED))
         target = self._target(completed, response)
         if target is None:
             return self.responder.encode(completed, response)

@@ -35,6 +35,7 @@ _SPECIAL_USE_TEXT: Final = (
     "254.169.in-addr.arpa", "2.0.192.in-addr.arpa", "100.51.198.in-addr.arpa", "113.0.203.in-addr.arpa",
     "255.255.255.255.in-addr.arpa", f"{'0.' * 31}0.ip6.arpa", f"1.{'0.' * 31}ip6.arpa",
     "8.e.f.ip6.arpa", "9.e.f.ip6.arpa", "a.e.f.ip6.arpa", "b.e.f.ip6.arpa", "8.b.d.0.1.0.0.2.ip6.arpa",
+    private_names.SHORT_NAMES_DOMAIN,
 )  # fmt: skip
 SPECIAL_USE: Final[frozenset[Labels]] = _SITE_ZONES | frozenset(map(name.from_text, _SPECIAL_USE_TEXT))
 _SPECIAL_USE_LABELS_MAX: Final = max(map(len, SPECIAL_USE))

@@ -113,7 +113,7 @@ def test_setup_prints_the_setting_of_its_engine_and_a_warning(hosts):
 
     assert podman_setting["dns_servers"] == [n2.machine.address]
     assert "No other node" in n2.output  # without a resolv.conf, these machines do not forward
-    assert podman_setting["dns_searches"] == ["dns.podman", "default.svc.cluster.local", "svc.cluster.local"]
+    assert podman_setting["dns_searches"] == ["dns.podman", "dns.discovery", "svc.cluster.local"]
     assert "daemon.json" not in n2.output
     assert "equals root access" in n1.output
 

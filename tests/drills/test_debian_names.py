@@ -143,6 +143,53 @@ class TestThreeEngines:
             assert call(host, f"{image}-project", "door.default", port=PORT + 1) == {"door-0": 1}
             assert call(host, f"{image}-default", "door", port=PORT + 1) == {"door-0": 1}
 
+    def test_service_never_stands_in_for_a_container_of_a_project(self, host: Host) -> None:
+        engine, name = host.engine, "web-n1"
+        own = f"--network back --network-alias {name} --env PORTS={PORT}"
+
+        def check_no_answer() -> None:
+            for image in MUSL, GLIBC:
+                [result] = call(host, f"{image}-both", name, protocol="lookup")
+                assert result.startswith(ERROR), image
+                for longer in f"{name}.default", f"{name}.default.svc.cluster.local":
+                    assert call(host, f"{image}-both", longer, port=PORT) == {"web-n1-0": 1}, (image, longer)
+
+        # A network of its own ends the name with this test.
+        host.output(f"{engine} network create back")
+        for image in MUSL, GLIBC:
+            start(host, f"{image}-both", "--network project --network back", image=image)
+        try:
+            start(host, "own", own)
+            note = f"On {host.name}, a container"
+            eventually(lambda: note in host.shell(f"discovery explain {name}").stdout, TIMEOUT_S, "the explanation")
+            with steady_calls(host, name, "--network back", port=PORT, image=GLIBC) as results:
+                host.output(f"{engine} kill own")
+                check_no_answer()
+                for caller in None, f"{MUSL}-default", f"{GLIBC}-default":
+                    assert call(host, caller, name, port=PORT, count=CALLS) == {"web-n1-0": CALLS}, caller
+                if host.name != "n1":  # it has no second name server
+                    host.output("systemctl stop discovery")
+                    [result] = call(host, f"{MUSL}-both", name, protocol="lookup")
+                    assert result.startswith(ERROR)
+                host.output("systemctl restart discovery")
+                wait_until_healthy(host)
+                host.output(f"{engine} start own; {engine} kill own; {engine} rm --force own")
+                check_no_answer()
+                start(host, "own", own)
+            assert {result for result in results if not result.startswith(ERROR)} == {"own"}
+        finally:
+            host.output("systemctl start discovery")
+            host.shell(f"{engine} kill {MUSL}-both {GLIBC}-both own")
+            host.output(f"{engine} rm --force {MUSL}-both {GLIBC}-both own; {engine} network rm back")
+        eventually(lambda: call(host, f"{MUSL}-project", name, port=PORT) == {"web-n1-0": 1}, TIMEOUT_S, "the service")
+
+    def test_stopped_replica_fails_over_to_the_rest_of_its_service(self, host: Host) -> None:
+        start(host, "replica", f"--network project --network-alias web-n2 --env PORTS={PORT}", service="web-n2")
+        caller = f"{GLIBC}-project"
+        assert call(host, caller, "web-n2", port=PORT) == {"replica": 1}
+        host.output(f"{host.engine} stop --time 0 replica")
+        eventually(lambda: call(host, caller, "web-n2", port=PORT) == {"web-n2-0": 1}, TIMEOUT_S, "the other replica")
+
     def test_compose_project_reaches_its_own_service_and_those_of_the_cluster(self, cluster: Cluster) -> None:
         host = cluster.hosts["n1"]
         services = {"door": {"image": GLIBC, "environment": ["IDENTITY=own"]}, "app": {"image": MUSL}}
@@ -150,6 +197,24 @@ class TestThreeEngines:
         host.output("cd site; docker compose up --detach")
         assert call(host, "site-app-1", "door") == {"own": 1}
         assert call(host, "site-app-1", "web-n2", port=PORT) == {"web-n2-0": 1}
+        host.output("cd site; docker compose stop --timeout 0 door")
+        assert call(host, "site-app-1", "door", port=PORT + 1) == {NO_ADDRESS: 1}
+
+    def test_addresses_swapped_during_a_short_stop_are_never_served(self, cluster: Cluster) -> None:
+        host = cluster.hosts["n1"]  # it has no second name server, which would still have the old addresses
+        for name in "left", "right":
+            start(host, name, service=name)
+        eventually(lambda: call(host, "left", "right") == {"right": 1}, TIMEOUT_S, "the registrations")
+        old_address = call(host, "left", "left", protocol="lookup")
+        with steady_calls(host, "left", image=GLIBC) as results:
+            host.output("systemctl stop discovery; docker kill left right; docker start right; docker start left")
+            # A slow engine keeps the tracker from being first by chance.
+            host.output("systemctl kill --kill-whom=main --signal=STOP docker; systemctl start --no-block discovery")
+            eventually(lambda: host.output("discovery members"), TIMEOUT_S, "the API")
+            host.output("systemctl kill --kill-whom=main --signal=CONT docker")
+            eventually(lambda: call(host, "left", "right", protocol="lookup") == old_address, TIMEOUT_S, "the swap")
+        host.output("docker stop --time 0 left right")
+        assert "right" not in results
 
     def test_restarts_of_the_daemon_fail_no_call(self, cluster: Cluster, host: Host) -> None:
         other = next(each for each in cluster.hosts.values() if each is not host)
@@ -232,6 +297,10 @@ def test_lone_node_and_edge_on_public_addresses(tmp_path: Path) -> None:
 
         check_names(node)
         check_names(edge)
+        start(edge, "db", "--network project")
+        node.output("discovery register db --id db-0 --address 10.9.9.9 --ttl none")
+        note = "On worker, a container"
+        eventually(lambda: note in node.shell("discovery explain db").stdout, TIMEOUT_S, "the edge's project name")
         with node.network.inside():
             stranger = subprocess.check_output(["dig", f"@{node.address}", OUTSIDE_NAME], text=True)
         assert "status: REFUSED" in stranger
@@ -280,3 +349,8 @@ def test_host_resolves_names_with_the_printed_commands(tmp_path: Path) -> None:
                 assert call(host, caller, name, port=PORT) == {"web-0": 1}, (caller, name)
             assert call(host, caller, OUTSIDE_NAME, protocol="lookup") == {OUTSIDE_ADDRESS: 1}
             assert call(host, caller, "missing.example.com") == {NO_ADDRESS: 1}
+
+        host.output("podman network create first; podman network create later")
+        start(host, "connected", "--network first")
+        host.output("podman network connect later connected; podman network disconnect first connected")
+        assert call(host, "connected", "web", port=PORT) == {"web-0": 1}

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from discovery.cli.setup.name_servers import search_list
+from discovery.naming.private_names import SHORT_NAMES_DOMAIN
 
 DROP_IN: Final = Path("/etc/systemd/resolved.conf.d/discovery.conf")
 TIMEOUT_S: Final = 10.0
@@ -30,7 +30,8 @@ def instructions(servers: Sequence[str], zone: str) -> str:
     claims = [_claim_other_names(link) for link in with_servers if link in with_default_route]
     if has_foreign_global_servers or not claims or not all(claims):
         return _SEE_MANUAL
-    domains = " ".join([*search_list(zone), f"~{zone}"])
+    # After `podman network connect`, the queries of a container can go to the host's resolver.
+    domains = f"default.svc.{zone} svc.{zone} ~{zone} ~{SHORT_NAMES_DOMAIN}"
     commands = [command for claim in claims for command in claim]
     commands += _write(DROP_IN, "[Resolve]", f"DNS={' '.join(servers)}", f"Domains={domains}")
     commands.append("systemctl restart systemd-resolved")

@@ -22,6 +22,7 @@ from discovery.conditions import Condition
 from discovery.config.addresses import WILDCARDS, is_loopback, listen_address
 from discovery.config.schema import Config
 from discovery.config.upstreams import DNS_PORT
+from discovery.naming.private_names import SHORT_NAMES_DOMAIN
 
 DOCKER_FILE: Final = Path("/etc/docker/daemon.json")
 DOCKER_PID_FILE: Final = Path("/run/docker.pid")
@@ -66,7 +67,9 @@ class Docker:
         if any(argument.startswith(("--dns", "--config-file")) for argument in arguments):
             return ""  # the operator keeps the setting elsewhere
         keys = json.loads(_read(DOCKER_FILE).strip() or "{}")
-        return "" if server in _list_at(keys, "dns") else f"{DOCKER_FILE} does not have {server} in dns"
+        if server not in _list_at(keys, "dns"):
+            return f"{DOCKER_FILE} does not have {server} in dns"
+        return _search_flaw("dns-search", _list_at(keys, "dns-search"))
 
 
 @dataclass(frozen=True)
@@ -102,15 +105,23 @@ class Podman:
             return f"{PODMAN_FILE} does not have {server} in dns_servers"
         if searches and searches[0] != self.own_domain:
             return f"dns_searches does not start with {self.own_domain}, so services hide a network's own names"
-        return ""
+        return _search_flaw("dns_searches", searches)
 
 
 Engine = Docker | Podman
 
 
 def search_list(zone: str) -> list[str]:
-    """Return the domains that complete ``web`` and ``web.shop``."""
-    return [f"default.svc.{zone}", f"svc.{zone}"]
+    """Return the domains that complete ``web`` and ``web.shop`` in containers."""
+    return [SHORT_NAMES_DOMAIN, f"svc.{zone}"]
+
+
+def _search_flaw(key: str, domains: Sequence[object]) -> str:
+    for domain in map(str, domains):
+        if domain.startswith("default.svc."):
+            effect = "so services answer for a project's stopped containers"
+            return f"{key} has {domain} in place of {SHORT_NAMES_DOMAIN}, {effect}"
+    return ""
 
 
 def _read(file: Path) -> str:

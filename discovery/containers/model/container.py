@@ -41,6 +41,7 @@ class Network(msgspec.Struct, frozen=True):
     Args:
         ingress: whether it is the network of Swarm's routing mesh, which carries only traffic for published ports.
         prefix_length: that of its IPv4 subnet, or of its IPv6 subnet if the container has no IPv4 address on it.
+        aliases: the further names of the container on it.
     """
 
     name: str
@@ -48,6 +49,7 @@ class Network(msgspec.Struct, frozen=True):
     ipv6: str = ""
     ingress: bool = False
     prefix_length: int = 0
+    aliases: tuple[str, ...] = ()
 
 
 class EngineNetwork(msgspec.Struct, frozen=True):
@@ -315,6 +317,7 @@ def _networks(settings: dict[str, Any], *, swarm: bool) -> tuple[Network, ...]:
             _as_str(entry.get("GlobalIPv6Address")),
             swarm and name == INGRESS,
             _as_int(entry.get("IPPrefixLen")) or _as_int(entry.get("GlobalIPv6PrefixLen")),
+            (*_words(entry.get("Aliases")), *_words(entry.get("DNSNames"))),
         )
         for name, entry in sorted((name, _as_dict(entry)) for name, entry in _as_dict(settings.get("Networks")).items())
     ]

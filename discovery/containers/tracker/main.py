@@ -27,11 +27,12 @@ from discovery.containers.model import address, desired, overlay_files
 from discovery.containers.model.selection import Sources
 from discovery.containers.model.settings import TrackerSettings
 from discovery.containers.tracker.cluster_addresses import ClusterAddresses, conditions_without_overlay
+from discovery.containers.tracker.name_watcher import NameWatcher
 from discovery.containers.tracker.overlay_membership import OverlayMembership
 from discovery.containers.tracker.reconciler import Reconciler, backoff_s, describe_error
 from discovery.containers.tracker.registrar import REGISTRY_ERRORS
 from discovery.containers.tracker.sink import ClaimSink
-from discovery.containers.tracker.tasks import BackgroundTasks
+from discovery.containers.tracker.tasks import BackgroundTasks, wait_for_event
 from discovery.containers.tracker.telemetry import Telemetry
 from discovery.containers.tracker.watcher import EngineWatcher
 from discovery.security import client_tls
@@ -58,7 +59,8 @@ class Tracker:
     def __init__(self, settings: TrackerSettings, ready: Callable[[], None] = lambda: None) -> None:
         self._settings = settings
         self._ready = ready
-        self._ready_reported = self._has_swept = False
+        self._ready_reported = False
+        self._swept_engines = 0
         self._telemetry = Telemetry()
         servers = to_list(settings.servers, learns=settings.learns)
         token = Login(Path(settings.jwt_file), logger.warning) if settings.jwt_file else settings.token
@@ -85,9 +87,12 @@ class Tracker:
             directory = Path(settings.data_dir, overlay_files.DIRECTORY)
             sink = ClusterAddresses(sink, directory)
             self._overlay_parts = [sink, OverlayMembership(self._client, directory, settings.agent, settings.overlay)]
-        self._watchers = [
-            EngineWatcher(url, sink, options, self._telemetry, self._tasks, self._on_resync) for url in settings.engines
-        ]
+        self._report_due = asyncio.Event()
+        self._watchers: list[EngineWatcher] = []
+        for url in settings.engines:
+            names = NameWatcher(settings.data_dir, options, self._report_due.set) if settings.data_dir else None
+            watcher = EngineWatcher(url, sink, options, self._telemetry, self._tasks, self._on_resync, names=names)
+            self._watchers.append(watcher)
 
     async def run(self) -> None:
         """Run until SIGTERM or SIGINT."""
@@ -135,16 +140,27 @@ class Tracker:
                 return
             await asyncio.sleep(ADOPTION_POLL_S)
 
+    async def _wait_for_current_addresses(self) -> None:
+        """Wait until the registrations have the addresses that each reachable engine reports, or for too long."""
+        deadline = asyncio.get_running_loop().time() + ADOPTION_S_MAX
+        while asyncio.get_running_loop().time() < deadline:
+            has_swept = self._swept_engines + self._telemetry.unreachable_engines >= len(self._watchers)
+            if has_swept and not self._reconciler.may_have_old_addresses:
+                return
+            await asyncio.sleep(ADOPTION_POLL_S)
+
     async def _report(self) -> None:
-        """Send the conditions to the daemon, once the tracker has reached its engine and the registry, or failed to."""
+        """Send the conditions to the daemon. A restarted daemon holds DNS queries until the first report."""
+        await self._wait_for_current_addresses()
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock:
             while True:
                 own = [*self._telemetry.conditions(), *resources.conditions()]
-                if own or self._has_swept:
+                if own or self._swept_engines:
                     raised = conditions.bounded([*own, *self._overlay_conditions()])
                     with contextlib.suppress(OSError):  # the daemon's main process is restarting
                         sock.sendto(msgspec.json.encode(raised), self._settings.report_socket)
-                await asyncio.sleep(REPORT_INTERVAL_S)
+                await wait_for_event(self._report_due, REPORT_INTERVAL_S)
+                self._report_due.clear()
 
     def _overlay_conditions(self) -> Sequence[conditions.Condition]:
         if not self._overlay_parts:
@@ -175,7 +191,7 @@ class Tracker:
                     paths, [container.short_id for watcher in synced for container in watcher.running.values()]
                 )
                 swept.update(paths)
-                self._has_swept = True
+                self._swept_engines = len(paths)
                 failures = 0
             except REGISTRY_ERRORS as error:
                 failures += 1

@@ -139,6 +139,11 @@ class Reconciler:
         """Whether the registry has accepted all claims."""
         return not self._wakeups
 
+    @property
+    def may_have_old_addresses(self) -> bool:
+        """Whether a registration that :meth:`sweep` has found may have an address that its container has lost."""
+        return bool(self._inherited or self._removing) or any(map(self.planner.is_outdated, self._wakeups))
+
     def _note_crash(self, container: str) -> None:
         held = ((key, self.planner.registered.get(key)) for key in self.planner.keys_of(container))
         self._crashed[container] = [

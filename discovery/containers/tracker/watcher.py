@@ -27,6 +27,7 @@ from discovery.containers.model.container import Container
 from discovery.containers.model.desired import Options, desired_state
 from discovery.containers.tracker.checker import ClaimChecker
 from discovery.containers.tracker.engine import Engine, EngineUnavailable, Event
+from discovery.containers.tracker.name_watcher import NameWatcher
 from discovery.containers.tracker.plan import DIED, Cause
 from discovery.containers.tracker.reconciler import backoff_s
 from discovery.containers.tracker.sink import ClaimSink
@@ -65,6 +66,7 @@ class EngineWatcher:
         tasks: runs the per-container tasks.
         on_resync: called after each full resync.
         runs_checks: whether claims wait for their checks, and get their status from them.
+        names: follows the project names, if a daemon needs them.
     """
 
     def __init__(
@@ -77,6 +79,7 @@ class EngineWatcher:
         on_resync: Callable[[], None],
         *,
         runs_checks: bool = True,
+        names: NameWatcher | None = None,
     ) -> None:
         self.engine = Engine(url, variables=options.sources.registrator)
         self.running: dict[str, Container] = {}
@@ -85,6 +88,7 @@ class EngineWatcher:
         self._failures = 0
         self._checker = ClaimChecker(sink, options.host, telemetry, tasks) if runs_checks else sink
         self._sink = sink
+        self._names = names
         self._options = options
         self._telemetry = telemetry
         self._on_resync = on_resync
@@ -136,6 +140,9 @@ class EngineWatcher:
             await self._resync(first=True)
             self._telemetry.engine_status(self.engine.path, True, self.engine_name)
             self._failures = 0
+            if self._names is not None:
+                is_podman = "podman" in self.engine_name.lower()
+                tasks.append(asyncio.create_task(self._names.run(self.engine, is_podman=is_podman)))
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
                 task.result()
@@ -150,6 +157,8 @@ class EngineWatcher:
             async for event in events:
                 self._telemetry.engine_event(self.engine.path)
                 self._on_event(event)
+                if self._names is not None:
+                    self._names.on_event(event)
 
     async def _ping_and_resync(self) -> None:
         """Ping the engine regularly, and resync when a resync is due or requested."""

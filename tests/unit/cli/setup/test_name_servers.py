@@ -83,3 +83,9 @@ def test_second_name_server_must_answer_alike(monkeypatch, difference, second):
     if difference:
         monkeypatch.setattr(name_servers, "SEARCH_S", 0.1)
     assert name_servers.find_second("n2", {"n1": "127.0.0.1"}) == second
+
+
+@pytest.mark.parametrize("engine", [Docker(), Podman()])
+def test_search_domain_that_disguises_short_names_gets_advice(files, engine):
+    files[engine.name].write_text(printed(engine, OWN).replace("dns.discovery", "default.svc.cluster.local"))
+    assert "in place of dns.discovery" in advice(engine)

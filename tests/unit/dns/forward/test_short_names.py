@@ -9,7 +9,7 @@ from discovery.dns.forward import handler
 from discovery.dns.server.deferred import DeferringServer
 from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.zone.settings import DnsSettings
-from discovery.traffic.hosts import Host, HostNetwork
+from discovery.traffic.hosts import FROM_HOST, Host, HostNetwork
 from harness.fakes.dns_case import Registry, instance, query_packet
 
 CONTAINER, MEMBER, STRANGER = "172.17.0.5", "10.0.0.2", "10.0.0.99"
@@ -84,7 +84,9 @@ def server(monkeypatch):
 
 
 @pytest.mark.parametrize("client", [CONTAINER, MEMBER, "127.0.0.1"])
-@pytest.mark.parametrize("name", ["web", "WeB", "web.default", "a.web.default"])
+@pytest.mark.parametrize(
+    "name", ["web", "WeB", "web.default", "a.web.default", "web.dns.discovery", "a.web.dns.discovery"]
+)
 def test_name_in_the_default_namespace_needs_no_upstream(server, name, client):
     assert server.ask(name, client) == "10.1.0.1"
     assert server.ask(name, client, "AAAA") == "NOERROR"
@@ -156,3 +158,31 @@ def test_cluster_without_containers_completes_no_name(server):
 def test_domain_of_podman_is_not_forwarded(server):
     assert server.ask("web.dns.podman") == "NXDOMAIN"
     assert server.forwarded == []
+
+
+def test_search_domain_serves_any_client_and_is_not_forwarded(server):
+    assert server.ask("web.dns.discovery", STRANGER) == "10.1.0.1"
+    assert server.ask("missing.dns.discovery") == "NXDOMAIN"
+    assert server.forwarded == []
+
+
+@pytest.mark.parametrize("name", ["web", "WEB.dns.discovery"])
+@pytest.mark.parametrize(
+    ("source", "neighbor", "other"), [("172.17.0.0/16", CONTAINER, "10.0.0.1"), (FROM_HOST, "10.0.0.1", CONTAINER)]
+)
+def test_project_name_is_denied_only_to_its_project(server, name, source, neighbor, other):
+    server.zone.hosts.set_own(Host("n1", "10.0.0.1", NETWORK, project_callers={"web": [source]}))
+    for _ in range(3):
+        assert server.ask(name, other) == "10.1.0.1"
+        assert server.ask(name, MEMBER) == "10.1.0.1"
+        assert server.ask(name, neighbor) == "NXDOMAIN"
+    assert server.ask("web.default", neighbor) == "10.1.0.1"
+    assert server.ask("web.default.svc.cluster.local", neighbor) == "10.1.0.1"
+    assert server.forwarded == []
+
+
+def test_second_name_server_leaves_a_project_name_to_the_first(server):
+    server.zone.hosts.put("n2", Host("n2", MEMBER, HostNetwork(project_names=("web",))))
+    assert server.ask("web", MEMBER) == "SERVFAIL"
+    assert server.ask("web.dns.discovery", MEMBER) == "SERVFAIL"
+    assert server.ask("web.default", MEMBER) == "10.1.0.1"

@@ -1,0 +1,64 @@
+"""Decide which names belong to the containers of a user-defined network, and for which callers. No I/O.
+
+An engine resolves such a *project name* only while its container runs. Otherwise it forwards the query, and a service
+of the same name must not answer. Running containers count too, because a query can arrive before the news of an exit.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from typing import Final
+
+from discovery.containers.model.container import Container, Network
+from discovery.containers.model.desired import Options
+from discovery.containers.model.selection import select_services
+from discovery.model import is_label
+from discovery.traffic.hosts import FROM_HOST
+
+_WITHOUT_NAMES: Final = frozenset({"bridge", "podman", "host", "none", "pasta", "slirp4netns"})
+
+
+def callers_by_name(
+    containers: Collection[Container], subnets: Mapping[str, Iterable[str]], options: Options, *, is_podman: bool
+) -> dict[str, list[str]]:
+    """Return the sources of the queries for each project name of one engine.
+
+    Args:
+        subnets: those of each existing network.
+    """
+    sources: dict[str, set[str]] = defaultdict(set)
+    for container in containers:
+        # Docker forwards from the caller's address on any of its networks, and Podman from the host's.
+        own = [subnet for network in container.networks for subnet in subnets.get(network.name, ())]
+        for network in container.networks:
+            sources[network.name].update([FROM_HOST] if is_podman else own)
+    callers: dict[str, set[str]] = defaultdict(set)
+    for container in containers:
+        for network in container.networks:
+            if network.name in subnets and network.name not in _WITHOUT_NAMES:
+                for name in _names(container, network, options):
+                    callers[name] |= sources[network.name]
+    return {name: sorted(each) for name, each in callers.items()}
+
+
+def _names(container: Container, network: Network, options: Options) -> set[str]:
+    """Return a container's names, except those of its own services, whose other replicas may stand in for it."""
+    specs = select_services(container, options.sources, options.namespace).specs
+    services = {spec.service for spec in specs if spec.namespace == "default"}
+    names = {name.lower() for name in (container.name, *network.aliases)}
+    return set(filter(is_label, names - services - {container.short_id}))
+
+
+def subnets_in_use(containers: Iterable[Container]) -> dict[str, set[str]]:
+    """Return the subnets of networks as far as the addresses of containers show them."""
+    subnets: dict[str, set[str]] = defaultdict(set)
+    for container in containers:
+        for network in container.networks:
+            with contextlib.suppress(ValueError):  # a stopped container has no address
+                subnet = ipaddress.ip_network((network.ipv4 or network.ipv6, network.prefix_length), strict=False)
+                if subnet.prefixlen:
+                    subnets[network.name].add(str(subnet))
+    return subnets

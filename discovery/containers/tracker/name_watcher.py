@@ -1,0 +1,93 @@
+"""Follow the project names of one engine. They also come from stopped and unlabeled containers."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final
+
+from discovery.containers.model import project_names, project_names_file
+from discovery.containers.model.container import Container
+from discovery.containers.model.desired import Options
+from discovery.containers.tracker.engine import Engine, EngineUnavailable, Event
+from discovery.containers.tracker.tasks import wait_for_event
+
+logger: Final = logging.getLogger(__name__)
+
+REMOVED_S: Final = 60.0  # how long a removed container keeps its names for a successor
+RETRY_S: Final = 5.0
+PAUSE_S: Final = 0.05  # between two updates, because events come in bursts
+_ACTIONS: Final = frozenset(
+    {"create", "start", "rename", "destroy", "remove"}
+    | {"network connect", "network disconnect", "network destroy", "network remove"}
+)
+
+
+class NameWatcher:
+    """The writer of one engine's part of :mod:`discovery.containers.model.project_names_file`."""
+
+    def __init__(self, data_dir: str, options: Options, on_change: Callable[[], None]) -> None:
+        self._data_dir = data_dir
+        self._options = options
+        self._on_change = on_change
+        self._containers: dict[str, Container] = {}
+        self._removed_at: dict[str, float] = {}
+        self._outdated: set[str] = set()
+        self._wake = asyncio.Event()
+
+    def on_event(self, event: Event) -> None:
+        """Inspect a container again if its names may have changed."""
+        if event.action in _ACTIONS:
+            self._outdated.add(event.id)
+            self._wake.set()
+
+    async def run(self, engine: Engine, *, is_podman: bool) -> None:
+        """Keep the file current during one connection to the engine. Raises :class:`EngineUnavailable`."""
+        listed = await engine.list_containers()
+        self._outdated.update(self._containers, (entry.id for entry in listed))
+        while True:
+            self._wake.clear()
+            for id in list(self._outdated):
+                await self._inspect(engine, id)
+            self._forget_removed()
+            subnets = await self._subnets(engine)
+            containers = self._containers.values()
+            names = project_names.callers_by_name(containers, subnets, self._options, is_podman=is_podman)
+            self._save(engine.url, names)
+            await asyncio.sleep(PAUSE_S)
+            await wait_for_event(self._wake, RETRY_S if self._outdated or self._removed_at else REMOVED_S)
+
+    async def _inspect(self, engine: Engine, id: str) -> None:
+        self._outdated.discard(id)
+        try:
+            container = await engine.inspect(id)
+        except EngineUnavailable:
+            self._outdated.add(id)
+            await engine.ping()  # if the whole engine is gone, the saved names must stay
+            return
+        if container is not None:
+            self._containers[id] = container
+        elif id in self._containers:
+            self._removed_at.setdefault(id, time.monotonic())
+
+    def _forget_removed(self) -> None:
+        for id, removed_at in list(self._removed_at.items()):
+            if time.monotonic() - removed_at >= REMOVED_S:
+                del self._containers[id], self._removed_at[id]
+
+    async def _subnets(self, engine: Engine) -> Mapping[str, Iterable[str]]:
+        try:
+            networks = await engine.list_networks()
+        except EngineUnavailable:
+            await engine.ping()  # a socket proxy may allow only containers and events
+            return project_names.subnets_in_use(self._containers.values())
+        return {name: network.subnets for name, network in networks.items()}
+
+    def _save(self, url: str, names: dict[str, list[str]]) -> None:
+        try:
+            if project_names_file.update(self._data_dir, url, names):
+                self._on_change()
+        except OSError as error:
+            logger.warning("cannot save the names of this host's projects, will retry: %s", error)
