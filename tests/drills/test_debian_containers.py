@@ -217,8 +217,10 @@ def test_repeated_command_adds_containers_to_hosts_of_0_8_0(tmp_path: Path, engi
         [join] = join_commands(site.node.output("discovery tokens join --edge --containers"))
         site.apply_engine_setting(site.edge, site.edge.output(join))
         site.start(site.node, "web")
-        [address] = site.start(site.edge, "api")
-        assert address in site.node.output(f"{engine} run --rm {BUSYBOX} nslookup api.default.svc.cluster.local")
+        site.start(site.edge, "api", "--publish 8080:8080 --hostname api-on-worker")
+        site.edge.output(f"{engine} exec --detach api httpd -f -p 8080 -h /etc")
+        call = f"{engine} run --rm {BUSYBOX} busybox wget -qO- http://api:8080/hostname"
+        assert eventually(lambda: site.node.output(call), TIMEOUT_S, "a call to api").strip() == "api-on-worker"
         site.wait_until_healthy()
 
 

@@ -139,5 +139,5 @@ def no_container_lost(site: Site, restarting: Host | None = None) -> Iterator[Co
         thread.join()
     print(f"\n{site.engine}: lookups: {dict(results)}")
     assert results["right"] > 0
-    assert set(results) <= {"right", "during a restart"}
+    assert set(results) <= {"right", "during a restart"}, results
     assert {service: site.instance(service)["created_revision"] for service in expected} == revisions
