@@ -11,10 +11,12 @@ from pathlib import Path
 
 import pytest
 
+from harness.cluster.container_site import Site
 from harness.cluster.debian_hosts import (
     GATEWAY,
     OUTSIDE_ADDRESS,
     OUTSIDE_NAME,
+    PODMAN,
     Host,
     boot_all,
     code_blocks,
@@ -38,6 +40,7 @@ def use_network_manager(host: Host) -> None:
     """Let NetworkManager configure the link of a host that is off, in place of systemd-networkd."""
     host.layers.append("network-manager")
     host.write("/etc/systemd/network/eth0.network", "[Match]\nName=eth0\n[Link]\nUnmanaged=yes\n")
+    host.write("/etc/systemd/system/systemd-networkd-wait-online.service", "")  # masked: it has no link to wait for
     host.write("/etc/NetworkManager/conf.d/veth.conf", "[device]\nmatch-device=interface-name:eth0\nmanaged=1\n")
     connection = "[connection]\nid=Wired connection 1\ntype=ethernet\ninterface-name=eth0\n[ipv6]\nmethod=ignore\n"
     connection += f"[ipv4]\nmethod=manual\naddress1={host.address}/24,{GATEWAY}\ndns={GATEWAY}\n"
@@ -78,6 +81,27 @@ def test_dead_node_does_not_delay_lookups_through_systemd_resolved(tmp_path: Pat
             assert_fast_lookups(client)
             client.reboot()
             assert_fast_lookups(client)
+
+
+@pytest.mark.parametrize("manager", ["networkd", "network-manager"])
+def test_printed_resolver_commands_keep_addresses_and_routes_of_other_programs(tmp_path, manager):
+    with debian_hosts(tmp_path, ["n1"], [PODMAN], boot=False) as (host,):
+        if manager == "network-manager":
+            use_network_manager(host)
+        host.boot()
+        host.install()
+        printed = host.output("discovery init --systemd --containers")
+        host.output(f"discovery register web --address {WEB_ADDRESS} --ttl none")
+        host.output("ip address add 10.5.5.5/32 dev eth0")
+        host.output(f"ip route add 10.6.0.0/24 via {GATEWAY}")
+
+        Site("podman", [host]).apply_engine_setting(host, printed)
+
+        eventually(lambda: "~." in host.output("resolvectl domain eth0"), TIMEOUT_S, "the routing domain")
+        assert host.resolve("web") == [WEB_ADDRESS]
+        assert host.resolve(OUTSIDE_NAME) == [OUTSIDE_ADDRESS]
+        assert "10.5.5.5" in host.output("ip address")
+        assert "10.6.0.0/24" in host.output("ip route")
 
 
 @pytest.fixture(scope="module")

@@ -13,6 +13,8 @@ from discovery.naming.private_names import SHORT_NAMES_DOMAIN
 
 DROP_IN: Final = Path("/etc/systemd/resolved.conf.d/discovery.conf")
 TIMEOUT_S: Final = 10.0
+_NETWORK_MANAGER: Final = "org.freedesktop.NetworkManager"
+_REAPPLY: Final = ("Reapply", "a{sa{sv}}tu", "0", "0", "1")  # 1 is the flag preserve-external-ip, which nmcli lacks
 _PURPOSE: Final = "To resolve the same names on the host itself"
 _SEE_MANUAL: Final = f"{_PURPOSE}, see docs/deploy/hosts.md#hosts."
 
@@ -39,14 +41,20 @@ def instructions(servers: Sequence[str], zone: str) -> str:
 
 
 def _claim_other_names(link: str) -> list[str]:
-    """Return the commands that give a link the routing domain ``~.``, or none if its manager is unknown."""
+    """Return the commands that give a link the routing domain ``~.``, or none if its manager is unknown.
+
+    ``networkctl reload`` and ``nmcli device reapply`` would remove the addresses and routes of other programs.
+    """
     if found := re.search(r'"NetworkFile":"([^"]+)"', _output("networkctl", "--json=short", "status", link)):
         drop_in = Path("/etc/systemd/network", f"{Path(found[1]).name}.d", DROP_IN.name)
-        return [*_write(drop_in, "[Network]", "Domains=~."), "networkctl reload"]
+        domains = _output("resolvectl", "domain", link).partition("):")[2].split()
+        apply_now = shlex.join(["resolvectl", "domain", link, *domains, "~."])
+        return [*_write(drop_in, "[Network]", "Domains=~."), apply_now]
     if connection := _output("nmcli", "--escape", "no", "--get-values", "GENERAL.CONNECTION", "device", "show", link):
+        device = _output("nmcli", "--get-values", "GENERAL.DBUS-PATH", "device", "show", link)
         return [
             shlex.join(["nmcli", "connection", "modify", connection, "+ipv4.dns-search", "~."]),
-            shlex.join(["nmcli", "device", "reapply", link]),
+            shlex.join(["busctl", "call", _NETWORK_MANAGER, device, f"{_NETWORK_MANAGER}.Device", *_REAPPLY]),
         ]
     return []
 
