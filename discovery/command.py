@@ -58,7 +58,12 @@ DeregisterReason = Literal["deregistered", "drained", "container_died", "check_f
 
 
 class Deregister(msgspec.Struct, frozen=True, array_like=True, tag="deregister"):
-    """Command that removes an instance and its implicit lease. ``reason`` becomes the event kind."""
+    """Command that removes an instance and its implicit lease. ``reason`` becomes the event kind.
+
+    Args:
+        planned: whether somebody asked the instance to stop; ``None`` if the client does not say. Feature levels below
+            14 ignore it, as do the versions that do not know it.
+    """
 
     namespace: str
     service: str
@@ -67,6 +72,7 @@ class Deregister(msgspec.Struct, frozen=True, array_like=True, tag="deregister")
     if_revision: int | None = None
     reason: DeregisterReason = "deregistered"
     detail: str = ""
+    planned: bool | None = None
 
 
 class SetStatus(msgspec.Struct, frozen=True, array_like=True, tag="set_status"):

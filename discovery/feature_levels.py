@@ -91,6 +91,8 @@ ROUTES: Final = 14
 
 The blocks of the overlay do not keep a backup from being restored.
 """
+CRASHES: Final = 14
+"""A removal says whether it was planned. The state counts repeated crashes, and a replacement can precede a loss."""
 LEVEL: Final = 14
 """The highest level that this version supports."""
 

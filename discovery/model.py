@@ -461,6 +461,7 @@ class Event(msgspec.Struct, frozen=True, gc=False, array_like=True):
     Args:
         time_ms: log time in Unix ms.
         last_heartbeat_ms: Unix ms of the last heartbeat known to the leader, or ``None``.
+        planned: whether somebody asked for a removal; ``None`` for other events, and below feature level 14.
     """
 
     kind: EventKind
@@ -472,6 +473,12 @@ class Event(msgspec.Struct, frozen=True, gc=False, array_like=True):
     actor: str
     last_heartbeat_ms: int | None = None
     detail: str = ""
+    planned: bool | None = None
+
+    def row(self) -> tuple[object, ...]:
+        """Return the stored form. Without ``planned`` it is that of feature level 13."""
+        fields = msgspec.structs.astuple(self)
+        return fields[:-1] if self.planned is None else fields
 
 
 def is_host_name(address: str) -> bool:

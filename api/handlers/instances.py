@@ -37,7 +37,7 @@ from discovery.traffic import placement
 
 LIST_QUERY: Final = frozenset({"status", "tag", "meta"})
 REASONS: Final[tuple[DeregisterReason, ...]] = get_args(DeregisterReason)
-DELETE_QUERY: Final = frozenset({"lease", "if_revision", "reason", "detail"})
+DELETE_QUERY: Final = frozenset({"lease", "if_revision", "reason", "detail", "planned"})
 PAGED_QUERY: Final = LIST_QUERY | PAGE_QUERY | {"consul"}  # with any of these, a list is not cached
 OTHER_NAMES_META: Final = frozenset({"eureka.vipAddress", "eureka.secureVipAddress"})
 _BATCH_ITEM_SCHEMA: Final = {"type": "array", "items": {"type": "string"}, "minItems": 3, "maxItems": 4}
@@ -193,7 +193,9 @@ async def delete(call: Call, default_detail: str = "") -> web.StreamResponse:
     names = call.instance_in_path()
     reason, detail = _cause(call)
     condition = call.number("if_revision")
-    result = await call.write(Deregister(*names, call.lease_option(), condition, reason, detail or default_detail))
+    planned = None if call.option("planned") is None else call.flag("planned")
+    command = Deregister(*names, call.lease_option(), condition, reason, detail or default_detail, planned)
+    result = await call.write(command)
     return await call.write_response(result, 204)
 
 

@@ -24,6 +24,7 @@ class Outage(msgspec.Struct):
     Args:
         lost: the instances that expired or crashed, and have not been replaced.
         lost_until: when they stop counting; null if there are none.
+        crashes: the crashes in a row if the service is in a crash loop, otherwise 0.
     """
 
     namespace: str
@@ -35,6 +36,7 @@ class Outage(msgspec.Struct):
     maintenance: int
     lost: int
     lost_until: str | None
+    crashes: int
 
 
 class Outages(msgspec.Struct):
@@ -55,7 +57,7 @@ async def _survey(call: Call) -> Survey:
     survey = Survey(time.time_ns() // 1_000_000)
     for number, (service, loss) in enumerate(call.store.services_with_losses(), 1):
         if is_surveyed(service.namespace, service.name) and call.can_read(service.namespace, service.name):
-            survey.add(service, loss)
+            survey.add(service, loss, call.store.crashes(service.namespace, service.name))
         if number % SLICE == 0 or len(service.instances) > SLICE:
             await read_budget.checkpoint()
     return survey
@@ -82,6 +84,7 @@ def _view(health: ServiceHealth) -> Outage:
         **{status: health.counts.get(status, 0) for status in STATUSES},
         lost=loss.count if loss else 0,
         lost_until=views.timestamp(loss.until_ms) if loss else None,
+        crashes=health.loop.count if health.loop else 0,
     )
 
 
@@ -94,6 +97,6 @@ async def metrics(call: Call) -> bytes:
 
 
 async def dismiss(call: Call) -> web.StreamResponse:
-    """Dismiss the lost instances of a service, so that they no longer make it down or degraded."""
+    """Dismiss the lost instances and the crashes of a service, so that they no longer make it down or degraded."""
     names = call.service_in_path()
     return await call.write_response(await call.write(Dismiss(*names)), 204)

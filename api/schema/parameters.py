@@ -60,6 +60,7 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
     "meta": (_TEXT, "Only instances whose metadata contains KEY=VALUE"),
     "name": (_TEXT, "The DNS name to resolve, or the start of the name in an audit record"),
     "namespace": (NAMESPACE_SCHEMA, "Only this namespace"),
+    "planned": (_FLAG, "Whether somebody asked the instance to stop. If false, it counts as lost"),
     "port": (_TEXT, "Only the port with this name or number"),
     "prefix": (_FLAG, "Apply to all keys that start with the given key"),
     "reason": (

@@ -362,6 +362,7 @@ class EventView(TypedDict):
     actor: str
     last_heartbeat: str | None
     detail: str
+    planned: bool | None
 
 
 def event(record: Event) -> EventView:
@@ -376,6 +377,7 @@ def event(record: Event) -> EventView:
         "actor": record.actor,
         "last_heartbeat": timestamp(record.last_heartbeat_ms),
         "detail": record.detail,
+        "planned": record.planned,
     }
 
 

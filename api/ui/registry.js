@@ -17,7 +17,7 @@ export const members = { ids: null };
 export const isRemovedNode = ({ kind, namespace, service, id }) =>
   kind === "expired" && namespace === "system" && service === "discovery" && members.ids?.has(id) === false;
 
-export const isFailure = (event) => FAILURES.has(event.kind) && !isRemovedNode(event);
+export const isFailure = (event) => FAILURES.has(event.kind) && !event.planned && !isRemovedNode(event);
 
 /** Return the state of an instance: ready, warning (and still in DNS), critical or drained. */
 export const stateOf = (instance) => (instance.status === "ready" && instance.warning ? "warning" : STATES[instance.status]);

@@ -311,11 +311,28 @@ groups:
       - record: discovery:newest_node
         expr: topk by (job) (1, discovery_raft_applied_index and on (job, instance) discovery_services)
 
+      - record: discovery:crash_loop
+        expr: |
+          max by (job, namespace, service, impact) (
+            discovery_service_crashes and on (job, instance) discovery:newest_node
+          )
+
+      - alert: DiscoveryServiceCrashLoop
+        # It stands in for the next two alerts, which would start and end with each restart.
+        expr: discovery:crash_loop
+        for: 20s
+        labels: { severity: '{{ if eq $labels.impact "down" }}critical{{ else }}warning{{ end }}' }
+        annotations:
+          summary: "The service {{ $labels.namespace }}/{{ $labels.service }} has crashed {{ $value }} times in a row"
+          action: Run `discovery explain {{ $labels.namespace }}/{{ $labels.service }}`, and read the log of the instance that it names.
+          page: docs/operations.md#crash-loops
+
       - alert: DiscoveryServiceDown
         expr: |
           max by (job, namespace, service) (
             discovery_service_state{state="down"} and on (job, instance) discovery:newest_node
           )
+          unless ignoring (impact) discovery:crash_loop{impact="down"}
         for: 20s
         labels: { severity: critical }
         annotations:
@@ -333,6 +350,7 @@ groups:
             and ignoring (state) discovery_service_state{state="degraded"}
             and on (job, instance) discovery:newest_node
           ) > 0.33
+          unless ignoring (impact) discovery:crash_loop
         for: 10m
         labels: { severity: warning }
         annotations:

@@ -37,7 +37,6 @@ from discovery.client.worker_state import WorkerState
 from discovery.security import client_tls
 from discovery.syntax import inputs
 from discovery.system import host
-from discovery.traffic.health import COMMAND_FAILED
 
 logger: Final = logging.getLogger("discovery.client")
 
@@ -307,7 +306,7 @@ class BaseRegistration(Owned):
             self._guard.close()
         # Without a main thread the interpreter is exiting, and has printed any uncaught exception.
         error = sys.exception() if threading.main_thread().is_alive() else getattr(sys, "last_value", None)
-        self._state.leave(detail=f"{COMMAND_FAILED}: {type(error).__name__}" if isinstance(error, Exception) else "")
+        self._state.leave(failure=type(error).__name__ if isinstance(error, Exception) else "")
 
     @property
     def state(self) -> Phase:

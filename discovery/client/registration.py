@@ -36,9 +36,9 @@ class Registration(RegistrationState):
         """Run :meth:`advance`."""
         return self.run(self.advance())
 
-    def deregister(self, reason: str = "", detail: str = "") -> bool:
+    def deregister(self, reason: str = "", detail: str = "", planned: bool | None = None) -> bool:
         """Run :meth:`remove`."""
-        return self.run(self.remove(reason, detail))
+        return self.run(self.remove(reason, detail, planned))
 
 
 class KeepAlive(threading.Thread):
@@ -54,9 +54,9 @@ class KeepAlive(threading.Thread):
         self._drain_s = drain_s
         self.finished = threading.Event()
 
-    def leave(self, *, skip_drain: bool = False, detail: str = "") -> None:
+    def leave(self, *, skip_drain: bool = False, failure: str = "") -> None:
         """Start draining and then deregistering. ``skip_drain`` removes the delay between them. Does not block."""
-        self._registration.leave(skip_drain=skip_drain, detail=detail)
+        self._registration.leave(skip_drain=skip_drain, failure=failure)
         self._registration.wakeup.set()
 
     def set_ready(self, ready: bool) -> None:

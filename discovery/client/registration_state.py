@@ -31,6 +31,7 @@ from discovery.client.protocol import (
     with_query,
 )
 from discovery.client.renewal import ChosenAddresses, Renewal
+from discovery.traffic import removals
 from discovery.traffic.health import WAS_FAILING
 
 Phase: TypeAlias = Literal["registering", "registered", "retrying", "superseded", "closed"]
@@ -83,7 +84,7 @@ class RegistrationState(Renewal):
         self._conflict: Response | None = None  # the last response, if it said that the id is taken
         self._sent_status: str | None = None  # the last status that may have reached a server
         self._leaving = self._skip_drain = self._draining = False
-        self._leave_detail = ""
+        self._failure = ""
         self.phase: Phase = "registering"
         self.error = ""
         self._last_response: Response | None = None  # to a request to register
@@ -102,14 +103,14 @@ class RegistrationState(Renewal):
         if not self._leaving:
             self._status = status
 
-    def leave(self, *, skip_drain: bool = False, detail: str = "") -> None:
+    def leave(self, *, skip_drain: bool = False, failure: str = "") -> None:
         """Make :meth:`keep` drain and deregister. Thread-safe.
 
         Args:
             skip_drain: removes the delay between the two.
-            detail: as in :meth:`remove`. It counts until the request is sent.
+            failure: how the program crashed, which makes the removal unplanned. It counts until the request is sent.
         """
-        self._leave_detail = detail or self._leave_detail
+        self._failure = failure or self._failure
         self._skip_drain |= skip_drain
         self._leaving = True
 
@@ -141,7 +142,10 @@ class RegistrationState(Renewal):
             if drain_s is not None:
                 yield from self.start_drain()
                 yield from self._advance_until(lambda: self._skip_drain, clock, clock() + drain_s)
-            yield from self.remove(detail=self._leave_detail or (WAS_FAILING if is_failure_hidden else ""))
+            if self._failure:
+                yield from self.remove(detail=f"{removals.COMMAND_FAILED}: {self._failure}", planned=False)
+            else:
+                yield from self.remove(detail=WAS_FAILING if is_failure_hidden else "")
         finally:
             self.phase = "closed"
 
@@ -309,7 +313,7 @@ class RegistrationState(Renewal):
         if not 0 < status < 500:
             self._reported_status = None  # the next step reports it again
 
-    def remove(self, reason: str = "", detail: str = "") -> Operation[bool]:
+    def remove(self, reason: str = "", detail: str = "", planned: bool | None = None) -> Operation[bool]:
         """Deregister the instance if this lease holds it.
 
         Return whether it is known to be gone; if not, keep the lease.
@@ -317,11 +321,12 @@ class RegistrationState(Renewal):
         Args:
             reason: the event kind to record, one of those that the API accepts.
             detail: a description to record with the event.
+            planned: whether somebody asked the instance to stop; by default, the reason decides.
         """
-        cause = with_query("", {"reason": reason or None, "detail": detail or None})
-        status = yield from self._send_best_effort("DELETE", cause)
-        if cause and status == 400:  # an invalid reason or detail must not keep the instance registered
-            status = yield from self._send_best_effort("DELETE", "")
+        for query in removals.queries(reason, detail, planned):
+            status = yield from self._send_best_effort("DELETE", with_query("", query))
+            if status != 400:
+                break
         gone = status in GONE_STATUSES
         if gone:
             self.lease = None

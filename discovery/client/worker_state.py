@@ -157,13 +157,13 @@ class WorkerState(RegistrationState):
                 return response.ok and response.json()["status"] not in CHECK_STATUSES
         return False
 
-    def remove(self, reason: str = "", detail: str = "") -> Operation[bool]:
+    def remove(self, reason: str = "", detail: str = "", planned: bool | None = None) -> Operation[bool]:
         """Deregister the instance if this is the last worker."""
         if not (yield from self._is_last()):
             return False
         if self.workers.server and self.lease is not None and (yield from self._revoke_if_drained(self.lease)):
             return True
-        gone = yield from super().remove(reason, detail)
+        gone = yield from super().remove(reason, detail, planned)
         self.workers.close(remove=gone or not self.workers.server)
         return gone
 

@@ -277,9 +277,21 @@ class Collector:
         if is_name(found.namespace) and is_name(found.service) and not facts.other_site:
             query = {"namespace": found.namespace, "service": found.service, "limit": EVENTS_MAX}
             facts.events = self._list(http.path("events"), "events", **query)
+            self._crashes()
         if found.instance:
             names = [instance["dns"][1] for instance in facts.instances if instances.is_named(facts, instance)]
             facts.target = replace(found, name=names[0] if names else f"{found.instance.lower()}.{found.name}")
+
+    def _crashes(self) -> None:
+        """Ask whether a service that has had a failure is in a crash loop. An edge forwards the question."""
+        facts = self._facts
+        has_failed = any(event.get("planned") is False for event in facts.events)
+        if not (has_failed and (facts.cluster or {}).get("leader")):
+            return
+        with contextlib.suppress(Unreachable):  # the edge may have lost its link just now
+            for outage in self._list(http.path("outages"), "services"):
+                if f"{outage['namespace']}/{outage['service']}" == facts.target.path:
+                    facts.crashes = outage.get("crashes", 0)
 
     def _find_service(self) -> None:
         """Read the service. Its name may stand for the label that the Consul API derived."""

@@ -93,6 +93,7 @@ def diagnose(facts: Facts) -> Explanation:
     resolves, names = _resolves(facts), _similar(facts)
     findings = [*_about_server(facts), *_about_name(facts, resolves, names), *_about_source(facts)]
     findings += [*_about_settings(facts), *_about_instances(facts, reports, resolves)]
+    findings += _about_crashes(facts)
     findings += addresses.diagnose(facts, resolves)
     findings += _about_hosts(facts, resolves)
     findings += [*policy.diagnose(facts), *mirrors.diagnose(facts, resolves), *host_diagnosis.diagnose(facts)]
@@ -300,6 +301,19 @@ def _outside(facts: Facts, resolves: bool | None) -> Finding:
         "nameserver, start the nodes with --dns-forward."
     )
     return Finding("error", "outside", f"{message}, and this host's resolver fails ({lookup.error}).", remedy)
+
+
+def _about_crashes(facts: Facts) -> Iterator[Finding]:
+    if not facts.crashes:
+        return
+    path = facts.target.path
+    last = next(event for event in reversed(facts.events) if event.get("planned") is False)
+    message = (
+        f"The service {path} has crashed {facts.crashes:,} times in a row. "
+        f"The last to fail was {last['id']}, at {last['time']} ({last['detail'] or last['kind']})."
+    )
+    remedy = f"Read the log of that instance. Once it is fixed, end the alert with: discovery service dismiss {path}"
+    yield Finding("warning", "crash_loop", message, remedy)
 
 
 def _no_instances(facts: Facts, guess: str) -> Finding:

@@ -78,6 +78,7 @@ class Facts:
         service_missing: the server confirmed that the service has neither settings nor instances.
         instances: those of the service; only a sample if ``instances_complete`` is false.
         results: the check results by instance ID.
+        crashes: the crashes in a row, if the service is in a crash loop.
         subject: the Consul node or prepared query. ``subject_missing`` confirms that it does not exist.
         known_names: the services (``NAMESPACE/SERVICE``), nodes or queries among which to look for similar names.
         source: the alias or static record that answers for the name.
@@ -110,6 +111,7 @@ class Facts:
     instances_complete: bool = True
     results: dict[str, Json] = field(default_factory=dict)
     events: list[Json] = field(default_factory=list)
+    crashes: int = 0
     subject: Json | None = None
     subject_missing: bool = False
     known_names: list[str] = field(default_factory=list)

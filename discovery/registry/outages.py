@@ -12,7 +12,7 @@ from discovery import limits
 from discovery.model import DRILL_NAMESPACE, OWN_SERVICE, STATUSES
 from discovery.naming import sites
 from discovery.store.tables.catalog import ServiceState
-from discovery.store.tables.losses import Loss
+from discovery.store.tables.losses import Crashes, Loss
 
 State = Literal["down", "degraded", "drained", "ok"]
 STATES: Final[tuple[State, ...]] = ("down", "degraded", "drained", "ok")  # from worst to best
@@ -20,13 +20,14 @@ _ESCAPES: Final = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 
 
 class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
-    """The state of a service, its instances by status, and its loss if that still counts."""
+    """The state of a service, its instances by status, its loss if that still counts, and any crash loop."""
 
     namespace: str
     service: str
     state: State
     counts: Mapping[str, int]
     loss: Loss | None
+    loop: Crashes | None
 
 
 def is_surveyed(namespace: str, service: str) -> bool:
@@ -42,7 +43,7 @@ class Survey:
         self.totals = dict.fromkeys(STATES, 0)
         self._kept: dict[State, list[ServiceHealth]] = {state: [] for state in STATES}
 
-    def add(self, service: ServiceState, loss: Loss | None) -> None:
+    def add(self, service: ServiceState, loss: Loss | None, crashes: Crashes | None = None) -> None:
         """Count a service. Only one with instances that are not ready takes more than constant time."""
         if loss is not None and loss.until_ms <= self._now_ms:
             loss = None
@@ -55,9 +56,12 @@ class Survey:
         if loss or "not_ready" in counts:
             serves_unready = service.record is not None and service.record.spec.publish_not_ready
             state = "degraded" if service.ready or (serves_unready and "not_ready" in counts) else "down"
+        loop = crashes if crashes is not None and crashes.is_loop(self._now_ms) else None
+        if loop and state == "ok":
+            state = "degraded"
         self.totals[state] += 1
         if len(self._kept[state]) < limits.SURVEY_SERVICES_MAX:
-            self._kept[state].append(ServiceHealth(service.namespace, service.name, state, counts, loss))
+            self._kept[state].append(ServiceHealth(service.namespace, service.name, state, counts, loss, loop))
 
     def worst(self) -> list[ServiceHealth]:
         """Return the services that fit within the limit, worst first."""
@@ -82,6 +86,11 @@ class Survey:
                 yield f'discovery_service_instances{{{_labels(health)},status="{status}"}} {health.counts[status]}\n'
             if health.loss:
                 yield f'discovery_service_instances{{{_labels(health)},status="lost"}} {health.loss.count}\n'
+        yield _header("discovery_service_crashes", "Crashes in a row of a service that is in a crash loop.")
+        for health in worst:
+            if health.loop:
+                impact = "down" if health.loop.was_down else "degraded"
+                yield f'discovery_service_crashes{{{_labels(health)},impact="{impact}"}} {health.loop.count}\n'
 
 
 def _header(name: str, text: str) -> str:

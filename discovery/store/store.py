@@ -38,7 +38,7 @@ from discovery.store.tables.departures import Cause
 from discovery.store.tables.drains import Drain
 from discovery.store.tables.idempotency import is_essential, is_read_only
 from discovery.store.tables.leases import LeaseRecord
-from discovery.store.tables.losses import Loss
+from discovery.store.tables.losses import Crashes, Loss
 from discovery.store.tables.state import Tables
 
 
@@ -358,6 +358,10 @@ class Store:
                 yield state, losses.pop((state.namespace, state.name), None)
         for key, loss in losses.items():
             yield ServiceState(*key, None, {}), loss
+
+    def crashes(self, namespace: str, service: str) -> Crashes | None:
+        """Return the latest crashes of a service, which may no longer count. Edges do not have them."""
+        return self._tables.losses.crashes.get((namespace, service))
 
     # Key and lease reads
 

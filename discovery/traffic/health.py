@@ -6,7 +6,6 @@ interface shows that result: as it is, through :func:`is_published`, or through 
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 from typing import Final, Literal, NamedTuple
 
@@ -14,13 +13,8 @@ CheckStatus = Literal["passing", "warning", "critical"]
 CHECK_STATUSES: Final[tuple[CheckStatus, ...]] = ("passing", "warning", "critical")  # from best to worst
 Hold = Literal["draining", "maintenance"]
 """A status that keeps an instance out of service until whoever set it ends it."""
-COMMAND_FAILED: Final = "the command failed"
-"""The start of the ``detail`` with which ``discovery run`` and the Python client report a crash."""
 WAS_FAILING: Final = "its check was failing"
 """The ``detail`` of a deregistration if no earlier event shows that failure, because a drain has hidden it."""
-STOP_REQUESTED: Final = "; it was told to stop"
-"""The end of the ``detail`` of a container's exit that would otherwise look like a crash."""
-_CLEAN_EXIT: Final = re.compile(r"(?:exit|process exited with code) (?:0|143)\b")  # 143 is SIGTERM
 
 
 class State(NamedTuple):
@@ -45,13 +39,6 @@ def state(checks: Iterable[CheckStatus], *, agent_failed: bool = False, hold: Ho
 def hold_of(status: str) -> Hold | None:
     """Return the status if it is a hold."""
     return "draining" if status == "draining" else "maintenance" if status == "maintenance" else None
-
-
-def is_failure(reason: str, detail: str) -> bool:
-    """Return whether the event of a removal shows that nobody wanted it. A change needs a new feature level."""
-    if reason == "container_died":
-        return not (_CLEAN_EXIT.match(detail) or detail.endswith(STOP_REQUESTED))
-    return reason in ("expired", "check_failed") or detail.startswith(COMMAND_FAILED)
 
 
 def is_published(status: str, publish_not_ready: bool) -> bool:

@@ -73,6 +73,8 @@ def on(nodes: Iterable[str], series: Mapping[str, str]) -> dict[str, Mapping[str
 CONDITION: Final = 'discovery_host_condition{{condition="{}",host="e1",kind="{}"}}'
 WEB: Final = 'discovery_service_{}{{namespace="default",service="web",{}}}'
 DOWN: Final = {WEB.format("state", 'state="down"'): "1x30"}
+LOOP: Final = {WEB.format("crashes", 'impact="down"'): "3+1x30"}
+PARTIAL_LOOP: Final = {WEB.format("crashes", 'impact="degraded"'): "3+1x30"}
 FAILED_AGENT: Final = 'discovery_agent_failed{{host="h",role="{}"}}'
 CUT_OFF: Final = {"discovery_raft_applied_index": "4000x30", "discovery_raft_commit_index": "4000x30"}
 
@@ -93,6 +95,9 @@ CASES: Final[dict[str, tuple[dict[str, Mapping[str, str]], set[str]]]] = {
     "service is down on a stale node only": ({"n1": DOWN | CUT_OFF}, set()),
     "service is down except on a stale node": (on(NODES, DOWN) | {"n1": CUT_OFF}, {"ServiceDown"}),
     "a third has failed": (on(NODES, degraded(ready=2)), {"ServiceDegraded"}),
+    "crash loop": (on(NODES, DOWN | LOOP), {"ServiceCrashLoop"}),
+    "crash loop of one replica": (on(NODES, degraded(ready=2) | PARTIAL_LOOP), {"ServiceCrashLoop"}),
+    "outage during that loop": (on(NODES, DOWN | PARTIAL_LOOP), {"ServiceCrashLoop", "ServiceDown"}),
     "a tenth has failed": (on(NODES, degraded(ready=9)), set()),
     "too many outages": (on(NODES, {'discovery_services_omitted{state="down"}': "3x30"}), {"ServicesOmitted"}),
     "edge has failed": (on(NODES, {FAILED_AGENT.format("edge"): "1x30"}), {"HostFailed"}),

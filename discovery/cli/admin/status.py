@@ -231,6 +231,9 @@ def _format_outages(view: ClusterView) -> list[str]:
     lines = [f"services: {summary}", output.table(SERVICE_HEADINGS, rows)]
     if more := sum(totals.values()) - len(shown):
         lines.append(f"and {more:,} more; --json and the metrics name the worst {limits.SURVEY_SERVICES_MAX:,}")
+    for name, each in zip(names, shown, strict=True):
+        if crashes := each.get("crashes"):
+            lines.append(output.row([f"{name} is in a crash loop: it has crashed {crashes:,} times in a row"]))
     lines.append(output.row([f"-> run `discovery explain {names[0]}` for the cause"]))
     if lost := next((name for name, each in zip(names, shown, strict=True) if each["lost"]), None):
         lines.append(output.row([f"-> if lost instances will not come back, run `discovery service dismiss {lost}`"]))

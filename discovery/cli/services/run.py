@@ -28,7 +28,6 @@ from discovery.client.service_names import Service
 from discovery.mesh import SidecarError
 from discovery.model import Instance, Port
 from discovery.system.sd_notify import Notifier
-from discovery.traffic.health import COMMAND_FAILED
 
 if TYPE_CHECKING:
     from discovery.mesh.sidecar import Sidecar
@@ -346,8 +345,8 @@ def _supervise(
             "warning: the command exited before the instance had drained; send the stop signal only to "
             f"`discovery run` (under systemd, {run_manager.KILL_MODE_REMEDY})"
         )
-    failure = f"{COMMAND_FAILED}: exit status {child.exit_code}" if shutdown.is_crash(child.exit_code) else ""
-    keep_alive.leave(skip_drain=True, detail=failure)
+    failure = f"exit status {child.exit_code}" if shutdown.is_crash(child.exit_code) else ""
+    keep_alive.leave(skip_drain=True, failure=failure)
     if sidecar is not None:
         sidecar.drain()
     keep_alive.finished.wait(DEREGISTER_TIMEOUT_S)

@@ -344,7 +344,7 @@ def delete(name: str, namespace: str, as_json: bool, client: http.Client) -> Non
 @options.namespace
 @options.client
 def dismiss(name: str, namespace: str, as_json: bool, client: http.Client) -> None:
-    """Stop reporting the instances that a service has lost.
+    """Stop reporting the instances that a service has lost, and its crash loop.
 
     Instances that expired or crashed make their service down or degraded in `discovery status`, the web UI and the
     alerts. Dismiss them if they will not come back. The service keeps its settings and its other instances.
@@ -356,9 +356,12 @@ def dismiss(name: str, namespace: str, as_json: bool, client: http.Client) -> No
     output.require_success(client.write("DELETE", f"{target.path()}/lost"))
     listed = output.require_success(before).json()
     lost = {f"{each['namespace']}/{each['service']}": each["lost"] for each in listed["services"]}
+    looping = {f"{each['namespace']}/{each['service']}" for each in listed["services"] if each.get("crashes")}
     is_complete = len(lost) == listed["down"] + listed["degraded"] + listed["drained"]
     if as_json:
         output.print_json({"dismissed": str(target)})
+    elif str(target) in looping:
+        click.echo(f"dismissed the crashes of {target}")
     elif is_complete and not lost.get(str(target)):
         output.note(f"nothing to dismiss: {target} has no lost instances; see `discovery explain {target}`")
     else:

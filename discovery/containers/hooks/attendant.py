@@ -30,6 +30,7 @@ from discovery.containers.hooks.records import NOTIFICATION_BYTES_MAX, InvalidRe
 from discovery.containers.hooks.tracked_container import ERROR_RETRY_S, ClientPool, LogFunction, TrackedContainer
 from discovery.containers.linux import liveness, pidfd
 from discovery.system import process
+from discovery.traffic.removals import CLEAN_EXIT_CODES
 
 PROCESS_SCAN_INTERVAL_S: Final = 1.0  # between searches for processes in network namespaces that have none yet
 RECORD_SCAN_INTERVAL_S: Final = 5.0  # between scans of all records, in case a notification was lost
@@ -209,7 +210,8 @@ class Attendant:
     def _on_exit(self, container: TrackedContainer) -> None:
         """Handle the exit of the watched process. A network namespace may have other processes, now or later."""
         code = pidfd.exit_code(self._pidfds.get(container.key, -1))
-        container.cause = ("container_died", "process exited" if code is None else f"process exited with code {code}")
+        detail = "process exited" if code is None else f"process exited with code {code}"
+        container.cause = ("container_died", detail, code in CLEAN_EXIT_CODES)
         self._unwatch(container.key)
         if container.record.pid:
             return self._finish(container)
@@ -246,7 +248,7 @@ class Attendant:
             for container in waiting[namespace_id]:
                 self._watch(container, pid, None)
                 if container.inactive and container.key in self._pidfds:
-                    container.cause = ("deregistered", "")
+                    container.cause = ("deregistered", "", None)
                     container.inactive = False  # a deregistration in flight is followed by a new registration
                     self._workers_for(container).heartbeats.add(container)
 

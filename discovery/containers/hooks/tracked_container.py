@@ -77,7 +77,7 @@ class TrackedContainer:
         finished: the container will not return. Its files are removed after deregistration.
         inactive: the container is deregistered, or is about to be.
         watchable: whether the last attempt to open a pidfd succeeded.
-        cause: the reason and detail of the deregistration event.
+        cause: the reason and detail of the deregistration event, and whether it was planned.
     """
 
     def __init__(
@@ -94,7 +94,7 @@ class TrackedContainer:
         self.finished = False
         self.inactive = False
         self.watchable = True
-        self.cause = ("deregistered", "")
+        self.cause: tuple[str, str, bool | None] = ("deregistered", "", None)
         self._records = records
         self._clients = clients
         self._log = log

@@ -217,6 +217,18 @@ class Engine:
                 raise
             return container.parse_inspection(self.path, inspection, variables=self._variables)
 
+    async def was_stopped_by_user(self, id: str) -> bool:
+        """Return whether Podman has stopped or killed a container on request. Raises :class:`EngineUnavailable`.
+
+        Only Podman's own API tells that. The result is false if it is closed, or if the container is gone.
+        """
+        url = f"{self._client.docker_host}/v4.0.0/libpod/containers/{id}/json"
+        async with _translate_errors(), self._client.session.get(url) as response:
+            if response.status != 200:
+                return False
+            inspection = await response.json()
+            return inspection["State"].get("StoppedByUser") is True
+
     async def list_containers(self) -> list[Summary]:
         """Return all containers, including stopped ones. Raises :class:`EngineUnavailable`."""
         self._ingress_networks = None

@@ -25,10 +25,11 @@ _ADDRESS_META: Final = (reach.PUBLISHED, reach.CLUSTER_ADDRESS)
 
 
 class Cause(msgspec.Struct, frozen=True):
-    """The reason why a container's claims ended, as the reason and detail of the registry event."""
+    """The reason why a container's claims ended, as the fields of the deregistration."""
 
     reason: str = DEREGISTERED
     detail: str = ""
+    planned: bool | None = None
 
 
 NO_CAUSE: Final = Cause()

@@ -43,7 +43,8 @@ from discovery.containers.tracker.registrar import REGISTRY_ERRORS, Registrar
 from discovery.containers.tracker.tasks import BackgroundTasks, wait_for_event
 from discovery.containers.tracker.telemetry import ID_TAKEN, REJECTED_BY_REGISTRY, Telemetry
 from discovery.retry.backoff import retry_delay_s
-from discovery.traffic.health import STOP_REQUESTED, hold_of, is_failure
+from discovery.traffic import removals
+from discovery.traffic.health import hold_of
 
 logger: Final = logging.getLogger(__name__)
 
@@ -118,7 +119,7 @@ class Reconciler:
     def set_claims(self, container: str, claims: Sequence[Claim], cause: Cause = NO_CAUSE) -> None:
         """Replace a container's claims. Returns immediately; the registry is updated in the background."""
         self._crashed.pop(container, None)
-        if is_failure(cause.reason, cause.detail):
+        if cause.planned is False:
             self._note_crash(container)
         for key in self.planner.set_claims(container, claims, cause):
             for rejected in self.planner.rejected_claims(key):
@@ -157,11 +158,18 @@ class Reconciler:
 
         The engine says so only after the exit, and the deregistration must not wait for that.
         """
-        for key, lease in self._crashed.pop(container, ()):
-            query = {"lease": lease, "reason": DIED, "detail": f"exited{STOP_REQUESTED}"}
-            with contextlib.suppress(*REGISTRY_ERRORS):  # an operator can still dismiss the loss
+        cause = Cause(DIED, f"exited{removals.STOP_REQUESTED}", planned=True)
+        unreported = self._crashed.pop(container, [])
+        failures = 0
+        while unreported:
+            key, lease = unreported[-1]
+            try:
                 async with self._request_slots:
-                    await self._client.send("DELETE", instance_path(key), query)
+                    await self._delete(key, lease, cause)
+                unreported.pop()
+            except REGISTRY_ERRORS:
+                failures += 1
+                await asyncio.sleep(backoff_s(failures))
 
     def _trigger(self, key: Key) -> None:
         if key in self._wakeups:
@@ -303,22 +311,23 @@ class Reconciler:
         return self._on_rejected(claim, response)
 
     async def _remove(self, key: Key, action: Remove) -> float:
-        """Deregister the instance. Unlike an expiry, this is never delayed by the eviction brake (``min_healthy``).
-
-        If the server rejects the cause, whose detail can quote a label, retry without it.
-        """
+        """Deregister the instance. Unlike an expiry, this is never delayed by the eviction brake (``min_healthy``)."""
         current, cause = action.current, action.cause
-        detail = cause.detail[: limits.EVENT_DETAIL_CHARS_MAX]
-        cause_query = {"reason": cause.reason, "detail": detail or None}
-        response = await self._client.send("DELETE", instance_path(key), {"lease": current.lease, **cause_query})
-        if response.status == 400:
-            response = await self._client.send("DELETE", instance_path(key), {"lease": current.lease})
+        response = await self._delete(key, current.lease, cause)
         if not response.ok and response.status not in (404, 409):
             raise Unreachable(response.error_text())
         self._mark_lost(key, current.lease)
         change = "left" if response.status == 409 else "removed"  # "left": another client now holds the id
         self._telemetry.registry_changed(change, key, cause.detail or cause.reason)
         return 0.0
+
+    async def _delete(self, key: Key, lease: str | None, cause: Cause) -> Response:
+        detail = cause.detail[: limits.EVENT_DETAIL_CHARS_MAX]
+        for query in removals.queries(cause.reason, detail, cause.planned):
+            response = await self._client.send("DELETE", instance_path(key), {"lease": lease, **query})
+            if response.status != 400:
+                break
+        return response
 
     def _record_success(
         self, key: Key, claim: Claim, response: Response, change: str, *, renewed: bool = True

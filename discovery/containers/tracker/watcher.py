@@ -29,13 +29,13 @@ from discovery.containers.tracker.checker import ClaimChecker
 from discovery.containers.tracker.engine import Engine, EngineUnavailable, Event
 from discovery.containers.tracker.name_watcher import NameWatcher
 from discovery.containers.tracker.plan import DIED, Cause
-from discovery.containers.tracker.reconciler import backoff_s
+from discovery.containers.tracker.reconciler import CRASHES_MAX, backoff_s
 from discovery.containers.tracker.sink import ClaimSink
 from discovery.containers.tracker.tasks import BackgroundTasks, wait_for_event
 from discovery.containers.tracker.telemetry import ID_TAKEN, INVALID_LABELS, REJECTED_BY_REGISTRY, Telemetry
 from discovery.errors import FieldError
 from discovery.retry.backoff import retry_delay_s
-from discovery.traffic.health import STOP_REQUESTED, is_failure
+from discovery.traffic.removals import CLEAN_EXIT_CODES, STOP_REQUESTED
 
 logger: Final = logging.getLogger(__name__)
 
@@ -98,8 +98,9 @@ class EngineWatcher:
         self._watches: dict[str, tuple[tuple[str, int], pidfd.ProcessWatch]] = {}
         self._exited: dict[str, tuple[str, int]] = {}  # incarnations that exited; the engine may not know yet
         self._stopping: dict[str, tuple[tuple[str, int], float]] = {}  # incarnation, and when its draining ends
-        self._stopped: set[str] = set()  # running containers for which the engine sent a "stop" event
-        self._oom: set[str] = set()  # containers for which the engine sent an "oom" event
+        self._stopped: set[str] = set()  # running containers that the engine has stopped on request
+        self._killed: dict[str, None] = {}  # containers whose last run was killed, oldest first
+        self._oom: set[str] = set()  # containers whose last run was out of memory
         self._start_task = tasks.start
         self._inspecting: set[str] = set()
         self._reinspect: set[str] = set()
@@ -108,6 +109,10 @@ class EngineWatcher:
         self._resync_requested = asyncio.Event()
         self._resync_at = math.inf
         self._incomplete_resyncs = 0  # consecutive resyncs in which an inspection failed
+
+    @property
+    def _is_podman(self) -> bool:
+        return "podman" in self.engine_name.lower()
 
     async def run(self) -> None:
         """Watch the engine forever. Reconnect with backoff when it is unavailable."""
@@ -141,8 +146,7 @@ class EngineWatcher:
             self._telemetry.engine_status(self.engine.path, True, self.engine_name)
             self._failures = 0
             if self._names is not None:
-                is_podman = "podman" in self.engine_name.lower()
-                tasks.append(asyncio.create_task(self._names.run(self.engine, is_podman=is_podman)))
+                tasks.append(asyncio.create_task(self._names.run(self.engine, is_podman=self._is_podman)))
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
                 task.result()
@@ -183,12 +187,7 @@ class EngineWatcher:
                 if event.id in guest.network_owners:
                     self._schedule_inspection(guest.id)
         container = self.running.get(event.id)
-        if action == "stop" and container is None:
-            self._start_task(self._sink.report_stop(event.id))
-        elif action == "stop":
-            self._stopped.add(event.id)
-        elif action == "start":
-            self._stopped.discard(event.id)
+        self._follow_stop(action, event)
         if container is None and event.id not in self._inspecting:
             if event.attributes is None:
                 return
@@ -206,6 +205,45 @@ class EngineWatcher:
             self._start_task(self._poll_health_result(event))
         elif action in _INSPECT_ACTIONS:
             self._schedule_inspection(event.id)
+
+    def _follow_stop(self, action: str, event: Event) -> None:
+        """Find out whether an exit was requested. Often the engine tells only afterward."""
+        id = event.id
+        if action == "start":
+            self._stopped.discard(id)
+            self._killed.pop(id, None)
+        elif action == "stop":
+            self._on_planned_stop(id)
+        elif action == "kill" and event.signal in (signal.SIGKILL, 0):  # Podman names no signal
+            self._note_kill(id)
+        elif action in ("destroy", "remove") and id in self._killed:  # `rm --force`
+            del self._killed[id]
+            if id not in self._oom:  # `run --rm` also removes a container that the kernel has killed
+                self._on_planned_stop(id)
+        elif self._is_podman and action == "restart" and id in self._watches:  # a restart policy acts after the exit
+            self._on_planned_stop(id)
+        elif self._is_podman and action in ("die", "died") and id in self._seen and id not in self._killed:
+            # Podman sends no event if a stop ends with SIGKILL. After `podman kill`, it would claim a stop too.
+            self._start_task(self._ask_podman_about_stop(id))
+            exit_code = (event.attributes or {}).get("containerExitCode")
+            if exit_code == str(SIGKILL_EXIT_CODE):
+                self._note_kill(id)
+
+    def _note_kill(self, id: str) -> None:
+        self._killed[id] = None
+        if len(self._killed) > CRASHES_MAX:
+            del self._killed[next(iter(self._killed))]
+
+    async def _ask_podman_about_stop(self, id: str) -> None:
+        with self._resync_on_error(id):
+            if await self.engine.was_stopped_by_user(id):
+                self._on_planned_stop(id)
+
+    def _on_planned_stop(self, id: str) -> None:
+        if id in self.running:
+            self._stopped.add(id)
+        else:
+            self._start_task(self._sink.report_stop(id))
 
     def _skip_unlabeled(self, id: str, name: str, labels: Mapping[str, str]) -> None:
         self._seen.add(id)
@@ -323,7 +361,7 @@ class EngineWatcher:
         for table in (self._exited, self._last_applied, self._stopping):
             for id in set(table) - ids - set(self.running):
                 del table[id]
-        self._oom &= ids | set(self.running)
+        self._oom &= ids | self._seen
         self._resync_at = asyncio.get_running_loop().time() + self._resync_delay_s()
         self.synced = True
         unwatched = sum(id not in self._watches for id in self.running)
@@ -419,7 +457,7 @@ class EngineWatcher:
         if container is None:
             return
         code, oom = (None, False) if inspection is None else (inspection.exit_code, inspection.oom_killed)
-        self._deregister(container, "engine", container.describe_exit(code, oom=oom or id in self._oom))
+        self._deregister(container, "engine", code, oom=oom or id in self._oom)
 
     def _on_process_exit(self, container: Container) -> None:
         """Handle a process exit reported by the pidfd."""
@@ -442,7 +480,7 @@ class EngineWatcher:
         current = self.running.get(container.id)
         if current is not None and current.incarnation == container.incarnation:
             del self.running[container.id]
-            self._deregister(current, "kernel", current.describe_exit(code, oom=oom))
+            self._deregister(current, "kernel", code, oom=oom)
 
     async def _wait_for_exit_state(self, container: Container) -> Container | None:
         """Poll the engine until it reports the container as stopped. Return ``None`` on timeout or error."""
@@ -458,18 +496,21 @@ class EngineWatcher:
             pass
         return None
 
-    def _deregister(self, container: Container, source: str, detail: str) -> None:
-        self._oom.discard(container.id)
+    def _deregister(self, container: Container, source: str, code: int | None, *, oom: bool) -> None:
+        if oom:
+            self._oom.add(container.id)
         incarnation, until = self._stopping.pop(container.id, (None, 0.0))
         was_stopped = container.id in self._stopped or (
             incarnation == container.incarnation and asyncio.get_running_loop().time() < until + DRAIN_S_MIN
         )
         self._stopped.discard(container.id)
-        if was_stopped and is_failure(DIED, detail):  # it may have exited before the registry learned of its drain
+        is_clean = code in CLEAN_EXIT_CODES
+        detail = container.describe_exit(code, oom=oom)
+        if was_stopped and not is_clean:
             detail += STOP_REQUESTED
         self._telemetry.container_died(self.engine.path, source, container.name, detail)
         self._telemetry.clear_refusals(container.id, INVALID_LABELS, ID_TAKEN, REJECTED_BY_REGISTRY)
-        self._checker.set_claims(container.id, (), Cause(DIED, detail))
+        self._checker.set_claims(container.id, (), Cause(DIED, detail, planned=was_stopped or is_clean))
 
     def has_exited(self, container: Container) -> bool:
         """Return whether the kernel has reported the exit of a container that may still be in ``running``."""

@@ -32,7 +32,7 @@ from discovery.store.apply.quotas import Growth, fits_any_registration
 from discovery.store.tables.catalog import ServiceState
 from discovery.store.tables.departures import INVOLUNTARY
 from discovery.store.tables.drains import Drain
-from discovery.traffic import health, placement
+from discovery.traffic import placement, removals
 
 
 def register(ctx: ApplyContext, command: Register) -> Result:
@@ -275,15 +275,41 @@ def deregister(ctx: ApplyContext, command: Deregister) -> Result:
         return refusal
     if record is None:
         ctx.tables.drains.discard(names)
-        if ctx.level >= feature_levels.LOSSES and command.detail.endswith(health.STOP_REQUESTED):
-            ctx.tables.losses.on_put(names[:2], ctx.wall_ms, is_new=True, is_ready=False)  # it was not lost after all
-        elif ctx.level >= feature_levels.CONVERGENCE and command.reason not in INVOLUNTARY:
+        is_correction = _take_back_loss(ctx, command)
+        if ctx.level >= feature_levels.CONVERGENCE and command.reason not in INVOLUNTARY and not is_correction:
             ctx.tables.departures.on_missing(*names, ctx.departure_revision)
         return ctx.written(dns=ctx.tables.catalog.index(ctx.tables.log.floor, *names))
-    ctx.remove_instance(record, command.reason, None, command.detail)
+    ctx.remove_instance(record, command.reason, None, command.detail, command.planned)
     if record.lease:
         ctx.detach(record.lease, record.spec)
     return ctx.written(deleted=1)
+
+
+def _take_back_loss(ctx: ApplyContext, command: Deregister) -> bool:
+    """Stop counting a missing instance as lost if its stop was planned after all.
+
+    Return whether the command only corrects an earlier deregistration, which has recorded the departure.
+    """
+    key, losses = (command.namespace, command.service), ctx.tables.losses
+    if ctx.level < feature_levels.CRASHES:
+        is_correction = ctx.level >= feature_levels.LOSSES and command.detail.endswith(removals.STOP_REQUESTED)
+        if is_correction:
+            losses.on_put(key, ctx.wall_ms, is_new=True, is_ready=False)
+        return is_correction
+
+    lost = losses.instances.get((key, command.id))
+    if lost is None or command.holder not in (0, lost.lease):
+        return False
+    if not command.holder and command.planned is None:  # a script may clean up after every exit, also after a crash
+        return False
+    if not removals.is_planned(command.reason, command.detail, command.planned):
+        return False
+    losses.take_back(lost)
+    state = ctx.tables.catalog.find(*key)
+    was_last = state is None or not state.instances
+    if was_last and key not in losses.services:
+        losses.forget(key)
+    return lost.kind not in INVOLUNTARY
 
 
 def guarded(ctx: ApplyContext, command: Guarded) -> Result:
@@ -415,9 +441,13 @@ def delete_service(ctx: ApplyContext, command: DeleteService) -> Result:
 
 
 def dismiss(ctx: ApplyContext, command: Dismiss) -> Result:
-    """Forget the lost instances of a service. Having none is not an error."""
-    if loss := ctx.tables.losses.forget((command.namespace, command.service)):
-        ctx.audit("status", "dismissed", f"{loss.namespace}/{loss.service}", f"lost instances: {loss.count}")
+    """Forget the lost instances and the crashes of a service. Having none is not an error."""
+    key, losses = (command.namespace, command.service), ctx.tables.losses
+    if loss := losses.services.get(key):
+        ctx.audit("status", "dismissed", "/".join(key), f"lost instances: {loss.count}")
+    elif crashes := losses.crashes.get(key):
+        ctx.audit("status", "dismissed", "/".join(key), f"crashes: {crashes.count}")
+    losses.forget(key)
     return ctx.written()
 
 

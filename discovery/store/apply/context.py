@@ -47,7 +47,7 @@ from discovery.store.tables.keyspace import key_scope
 from discovery.store.tables.leases import sorted_attachments
 from discovery.store.tables.ledger import LEASES, owner_of
 from discovery.store.tables.state import Tables
-from discovery.traffic import health
+from discovery.traffic import health, removals
 from discovery.validation import summary
 
 
@@ -157,9 +157,8 @@ class ApplyContext:
             self._audit_status(spec)
         before, after = self._catalog.put_instance(record)
         self.tables.departures.on_registration(spec)
-        if self.tables.losses.services:
-            key = (spec.namespace, spec.service)
-            self.tables.losses.on_put(key, self.wall_ms, is_new=before is None, is_ready=spec.status == "ready")
+        if before is None or self.tables.losses.services:
+            self._replace_loss(spec, is_new=before is None)
         if self.owner or self._ledger.owners:
             self._ledger.put(("instances", spec.namespace, spec.service), spec.id, self.owner, before, after)
         self._changes.append(Change("put", "instance", spec.namespace, spec.service, spec.id, record))
@@ -175,13 +174,21 @@ class ApplyContext:
         return updated
 
     def remove_instance(
-        self, record: InstanceRecord, kind: EventKind, last_heartbeat_ms: int | None = None, detail: str = ""
+        self,
+        record: InstanceRecord,
+        kind: EventKind,
+        last_heartbeat_ms: int | None = None,
+        detail: str = "",
+        planned: bool | None = None,
     ) -> None:
         """Remove an instance. The caller must detach or drop its lease."""
         spec = record.spec
         size = self._catalog.remove_instance(record, self.revision)
+        has_field = self.level >= feature_levels.CRASHES
+        is_planned = removals.is_planned(kind, detail, planned if has_field else None)
         if self.level >= feature_levels.LOSSES:
-            self._record_loss(spec, kind, detail)
+            is_lost = not is_planned and not self._is_out_of_service(spec, kind, detail)
+            self._record_loss(record, kind, last_heartbeat_ms, is_lost=is_lost)
         self.tables.drains.on_removal((spec.namespace, spec.service, spec.id), kind, self.time_ms)
         self.record_departure(spec, kind)
         if self._ledger.owners:
@@ -191,20 +198,45 @@ class ApplyContext:
         if self.tables.brakes.services:
             self._prune_brake((spec.namespace, spec.service))
         self._changes.append(Change("delete", "instance", spec.namespace, spec.service, spec.id, None, kind))
-        self._add_event(kind, spec, last_heartbeat_ms, detail)
+        self._add_event(kind, spec, last_heartbeat_ms, detail, is_planned if has_field else None)
         self._touch_dns(spec)
 
-    def _record_loss(self, spec: Instance, kind: EventKind, detail: str) -> None:
-        """Count a removed instance as lost if it failed in service. Removing the last one on purpose ends all loss."""
-        key = (spec.namespace, spec.service)
+    def _replace_loss(self, spec: Instance, *, is_new: bool) -> None:
+        """Let a new instance replace one that is lost, or else one whose loss is not known yet."""
+        key, losses = (spec.namespace, spec.service), self.tables.losses
+        if losses.instances:
+            losses.instances.pop((key, spec.id), None)  # later reports are about the new run
+        if losses.services and losses.on_put(key, self.wall_ms, is_new=is_new, is_ready=spec.status == "ready"):
+            return
+        if is_new and self.level >= feature_levels.CRASHES:
+            self.tables.arrivals.add(key, spec.id, self.wall_ms)
+
+    def _is_out_of_service(self, spec: Instance, kind: EventKind, detail: str) -> bool:
+        """Return whether an instance that has failed was drained or in maintenance before."""
+        if self.level >= feature_levels.CRASHES:
+            is_own_report = kind in ("deregistered", "drained")
+        else:
+            is_own_report = detail.startswith(removals.COMMAND_FAILED)
+        if is_own_report:  # its client drains it after the crash, so only an operator's hold counts
+            return self.tables.drains.get((spec.namespace, spec.service, spec.id)) is not None
+        return bool(health.hold_of(spec.status))
+
+    def _record_loss(
+        self, record: InstanceRecord, kind: EventKind, last_heartbeat_ms: int | None, *, is_lost: bool
+    ) -> None:
+        """Count a removed instance if it is lost. Removing the last one on purpose ends all loss."""
+        key = (record.spec.namespace, record.spec.service)
+        losses, arrivals = self.tables.losses, self.tables.arrivals
+        arrivals.discard(key, record.spec.id)
         state = self._catalog.find(*key)
-        is_drained = bool(health.hold_of(spec.status))
-        if detail.startswith(health.COMMAND_FAILED):  # its own client drains it after the crash
-            is_drained = self.tables.drains.get((*key, spec.id)) is not None
-        if health.is_failure(kind, detail) and not is_drained:
-            self.tables.losses.on_failure(key, self.wall_ms, is_down=state is None or not state.ready)
+        is_down = state is None or not state.ready
+        if is_lost and self.level >= feature_levels.CRASHES:
+            is_replaced = last_heartbeat_ms is not None and arrivals.take(key, last_heartbeat_ms)
+            losses.on_failure(record, kind, self.wall_ms, self.revision, is_down=is_down, is_replaced=is_replaced)
+        elif is_lost:
+            losses.add(key, self.wall_ms, is_down=is_down)
         elif state is None or not state.instances:
-            self.tables.losses.forget(key)
+            losses.forget(key)
 
     def record_departure(self, spec: Instance, kind: EventKind) -> None:
         """Remember that an instance has left its agent."""
@@ -223,7 +255,9 @@ class ApplyContext:
         else:
             self._touches_dns = True
 
-    def _add_event(self, kind: EventKind, spec: Instance, last_heartbeat_ms: int | None, detail: str) -> None:
+    def _add_event(
+        self, kind: EventKind, spec: Instance, last_heartbeat_ms: int | None, detail: str, planned: bool | None = None
+    ) -> None:
         self._events.append(
             Event(
                 kind,
@@ -235,6 +269,7 @@ class ApplyContext:
                 self._actor,
                 last_heartbeat_ms,
                 detail[: limits.EVENT_DETAIL_CHARS_MAX],
+                planned,
             )
         )
 

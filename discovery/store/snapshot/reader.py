@@ -113,6 +113,9 @@ class Loader:
             "audit": self._audit,
             "revocations": self.tables.revocations.extend,
             "losses": self.tables.losses.load,
+            "crashes": self.tables.losses.load_crashes,
+            "lost": self.tables.losses.load_instances,
+            "arrivals": self.tables.arrivals.load,
         }
 
     def load_rows(self, section: str, raw: msgspec.Raw) -> None:

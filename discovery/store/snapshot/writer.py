@@ -35,13 +35,14 @@ from discovery.model import (
 from discovery.naming import sites
 from discovery.reserved_keys import consul_names, edge_keys
 from discovery.store.tables.agent_records import is_own_key
+from discovery.store.tables.arrivals import Arrival
 from discovery.store.tables.audit import AuditRecord, by_id
 from discovery.store.tables.departures import Departure
 from discovery.store.tables.drains import Drain
 from discovery.store.tables.idempotency import StoredResult
 from discovery.store.tables.leases import LeaseRecord
 from discovery.store.tables.ledger import OwnerRow, owner_rows
-from discovery.store.tables.losses import Loss
+from discovery.store.tables.losses import Crashes, Loss, LostInstance
 from discovery.store.tables.state import Revocation, StagedRestore, Tables
 
 FORMAT: Final = 1
@@ -123,6 +124,9 @@ SECTIONS: Final[dict[str, Any]] = {
     "audit": AuditRecord,
     "revocations": Revocation,
     "losses": Loss,
+    "crashes": Crashes,
+    "lost": LostInstance,
+    "arrivals": Arrival,
 }
 CONTENT: Final = (
     "namespaces",
@@ -137,7 +141,21 @@ CONTENT: Final = (
     "revocations",
 )
 """The sections in a backup: the current data and the audit trail, without changes and events."""
-NODE_ONLY: Final = frozenset({"audit", "dedup", "departures", "drains", "losses", "staged", "owners", "revocations"})
+NODE_ONLY: Final = frozenset(
+    {
+        "audit",
+        "dedup",
+        "departures",
+        "drains",
+        "losses",
+        "crashes",
+        "lost",
+        "arrivals",
+        "staged",
+        "owners",
+        "revocations",
+    }
+)
 """The sections that are not sent to edges (read-only replicas)."""
 
 
@@ -174,6 +192,9 @@ class Snapshot:
         self._drains = tables.drains.rows()
         self._departures = tables.departures.rows()
         self._losses = list(tables.losses.services.values())
+        self._crashes = list(tables.losses.crashes.values())
+        self._lost = list(tables.losses.instances.values())
+        self._arrivals = tables.arrivals.rows()
         self._tokens = [tables.tokens[name] for name in sorted(tables.tokens)]
         self._revocations = list(tables.revocations)
         self._brakes: list[BrakeRow] = [
@@ -321,7 +342,7 @@ class Snapshot:
             "instances": instances if convert is None else map(convert.instance, instances),
             "keys": keys if convert is None else ((key, convert.key(key, record)) for key, record in keys),
             "changes": change_rows(self._groups, convert),
-            "events": self._events,
+            "events": map(Event.row, self._events),
             "dedup": self._idempotency.items(),
             "staged": self._staged,
             "brakes": self._brakes,
@@ -331,7 +352,10 @@ class Snapshot:
             "departures": map(Departure.row, self._departures),
             "audit": _in_order(self._audit),
             "revocations": self._revocations,
-            "losses": self._losses,
+            "losses": map(Loss.row, self._losses),
+            "crashes": self._crashes,
+            "lost": self._lost,
+            "arrivals": self._arrivals,
         }
 
 

@@ -6,6 +6,7 @@ from collections import deque
 
 from discovery import limits
 from discovery.model import Group, Token
+from discovery.store.tables.arrivals import Arrivals
 from discovery.store.tables.audit import AuditTrail
 from discovery.store.tables.brakes import Brakes
 from discovery.store.tables.catalog import Catalog
@@ -64,12 +65,14 @@ class Tables:
         drains: ``draining`` and ``maintenance`` statuses set by operators.
         departures: the removals that agents must not undo.
         losses: the instances that expired or crashed and have not been replaced.
+        arrivals: the new instances that may turn out to be replacements.
         ledger: the token that each record is charged to, for quotas.
         staged: a restore in progress.
         revocations: the tokens that a restore must not bring back, oldest first. The oldest make room for new ones.
     """
 
     __slots__ = (
+        "arrivals",
         "audit",
         "base",
         "brakes",
@@ -106,6 +109,7 @@ class Tables:
         self.drains = Drains()
         self.departures = Departures()
         self.losses = Losses()
+        self.arrivals = Arrivals()
         self.log = ChangeLog()
         self.events = EventLog()
         self.audit = AuditTrail()

@@ -50,6 +50,7 @@ class InstanceEvent(msgspec.Struct, frozen=True, gc=False):
     kind: str
     revision: int
     detail: str = ""
+    planned: bool | None = None
 
     @property
     def key(self) -> Key:

@@ -19,7 +19,8 @@ import msgspec
 
 from discovery.reserved_keys import consul_names
 from discovery.sync.engine.model import CLUSTER_META_KEY, Body, InstanceEvent
-from discovery.traffic.health import COMMAND_FAILED, WAS_FAILING
+from discovery.traffic import removals
+from discovery.traffic.health import WAS_FAILING
 
 Mark = tuple[bytes, int | str]
 _FAILURES: Final = ("expired", "check_failed", "container_died")  # kinds of events
@@ -166,7 +167,8 @@ def _left_healthy(history: History, events: Iterable[InstanceEvent]) -> bool:
         if event.id == history.successor and event.revision > history.revision:
             has_left |= event.kind in ("deregistered", "drained", "revoked")
             change = event.detail.partition(":")[0]
-            if event.kind in _FAILURES or change.endswith(("-> not_ready", COMMAND_FAILED, WAS_FAILING)):
+            has_failed = event.kind in _FAILURES or not removals.is_planned(event.kind, event.detail, event.planned)
+            if has_failed or change.endswith(("-> not_ready", WAS_FAILING)):
                 is_healthy = False
             elif change.endswith("-> ready"):
                 is_healthy = True

@@ -311,7 +311,7 @@ class Recorder:
             *[self.register()] * 8,
             *[self.put()] * 4,
             *[c.Evict(term, self.leases(self.time_ms), pick((), (self.lease(),)))] * 2,
-            c.Deregister(*self.name(), pick(0, 0, self.lease())),
+            c.Deregister(*self.name(), pick(0, 0, self.lease()), planned=pick(None, True, False)),
             c.Guarded(self.register(), self.store.revision - pick(0, 5), ((*pick(*SERVICES), ""),)),
             c.SetStatus(*self.name(), pick(*STATUSES)),
             c.ReportChecks((self.verdict(), self.verdict())),

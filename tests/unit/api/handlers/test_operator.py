@@ -60,6 +60,7 @@ async def test_event_has_the_documented_fields(client: Any) -> None:
         "time": "2023-11-14T22:13:20.000Z",
         "actor": "127.0.0.1",
         "last_heartbeat": None,
+        "planned": None,
         "detail": "",
     }
 

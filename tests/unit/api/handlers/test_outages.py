@@ -96,3 +96,27 @@ async def test_limited_token_sees_only_its_services_and_cannot_dismiss(registry,
             assert b"vault" not in (await secured.request("GET", path)).body
         dismissal = await secured.request("DELETE", "/api/v1/namespaces/shop/services/cart/lost", headers=headers)
         assert dismissal.status == 403
+
+
+async def test_crash_loop_is_listed_while_the_service_runs_until_it_is_dismissed(client):
+    for _ in range(3):
+        await crash(client, "shop/cart")
+    await add(client, "shop/cart")
+    assert await series(client, "service_crashes") == {"shop cart down": 3}
+    [outage] = (await client.request("GET", "/api/v1/outages")).json["services"]
+    assert outage["crashes"] == 3
+
+    await client.request("DELETE", "/api/v1/namespaces/shop/services/cart/lost")
+
+    assert await series(client, "service_crashes") == {}
+
+
+async def test_client_says_whether_a_removal_was_planned(client):
+    path = await add(client, "shop/cart")
+    assert (await client.request("DELETE", f"{path}?planned=perhaps")).status == 400
+
+    await client.request("DELETE", f"{path}?planned=false")
+
+    assert await series(client, "service_state") == {"shop cart down": 1}
+    events = (await client.request("GET", "/api/v1/events")).json["events"]
+    assert events[-1]["planned"] is False

@@ -161,6 +161,23 @@ async def test_deregistration_sends_cause_and_lease(reconciler: Reconciler, api:
     assert api.instances == {}
 
 
+async def test_late_report_of_a_stop_outlasts_an_outage(reconciler: Reconciler, api: Api) -> None:
+    reconciler.set_claims("c1", [claim()])
+    await until(lambda: reconciler.planner.registered)
+    reconciler.set_claims("c1", [], Cause(DIED, "exit 137", planned=False))
+    await until(lambda: not reconciler.planner.registered)
+    assert api.last_removal[2]["planned"] == "false"
+
+    api.unreachable = True
+    report = asyncio.create_task(reconciler.report_stop("c1"))
+    await until(lambda: api.last_removal[2]["planned"] == "true")
+    api.requests.clear()
+    api.unreachable = False
+    await report
+
+    assert api.last_removal[2]["planned"] == "true"
+
+
 async def test_rejected_cause_is_omitted_from_deregistration(reconciler: Reconciler, api: Api) -> None:
     api.old_version = True
     reconciler.set_claims("c1", [claim()])

@@ -35,6 +35,10 @@ class FakeReconciler:
         self.states: dict[str, str] = {}
         self.history: list[tuple[str, str]] = []
         self.addresses: dict[str, Any] = {}
+        self.reported_stops: list[str] = []
+
+    async def report_stop(self, container: str) -> None:
+        self.reported_stops.append(container)
 
     def set_claims(self, container: str, claims: Sequence[Claim], cause: Cause = NO_CAUSE) -> None:
         self.states[container] = claims[0].status if claims else f"{cause.reason}: {cause.detail}"
@@ -691,3 +695,41 @@ async def test_renamed_ingress_network_is_recognized_if_networks_may_be_listed(
     env.engine.error_statuses = {} if status == 200 else {"/networks": status}
     await env.start()
     assert env.reconciler.addresses[ID] == [address]
+
+
+KILL = ("kill", {"signal": "9"})
+DIE = ("die", {"containerExitCode": "137"})
+CRASH = ("die", {"containerExitCode": "1"})
+LATE_EVENTS = {  # the engine, its events, Podman's StoppedByUser, and whether the stop was planned
+    "docker rm -f": ("Engine", [KILL, DIE, ("destroy", {})], False, True),
+    "docker kill": ("Engine", [KILL, DIE], False, False),
+    "crash with --rm after a reload": ("Engine", [("kill", {"signal": "1"}), CRASH, ("destroy", {})], False, False),
+    "podman stop": ("Podman Engine", [DIE], True, True),
+    "podman rm -f": ("Podman Engine", [DIE, ("remove", {})], False, True),
+    "podman kill": ("Podman Engine", [("kill", {}), DIE], True, False),
+    "out of memory with --rm": ("Podman Engine", [("oom", {}), DIE, ("remove", {})], False, False),
+    "restart policy": ("Podman Engine", [CRASH, ("restart", {})], False, False),
+}
+
+
+@pytest.mark.parametrize("case", LATE_EVENTS)
+async def test_events_after_an_exit_tell_whether_it_was_planned(env: WatcherEnv, case: str) -> None:
+    name, events, stopped_by_user, is_planned = LATE_EVENTS[case]
+    env.engine.overrides["/version"] = {"ApiVersion": "1.41", "Components": [{"Name": name}]}
+    env.engine.overrides[f"/v4.0.0/libpod/containers/{ID}/json"] = {"State": {"StoppedByUser": stopped_by_user}}
+    env.add_container()
+    await env.start()
+    env.processes[0].kill()
+    await env.wait_for_state("container_died")
+
+    for action, attributes in events:
+        await env.engine.emit(action, ID, **attributes)
+    later = "f" * 64  # its registration shows that the earlier events were handled
+    env.add_container(later)
+    await env.engine.emit("start", later)
+    await env.wait_for_state("ready", later)
+
+    if is_planned:
+        await env.until(lambda: env.reconciler.reported_stops == [ID])
+    else:
+        assert env.reconciler.reported_stops == []

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 
 from discovery import feature_levels, limits
@@ -11,15 +13,15 @@ from discovery.registry.outages import Survey
 from discovery.store import Store
 
 
-def expire(log, id="web-0"):
+def expire(log, id="web-0", last_heartbeat_ms=None):
     lease = log.store.instance("default", "web", id).lease
-    log(Evict(term=1, leases=((lease, log.store.lease(lease).version, None),)))
+    log(Evict(term=1, leases=((lease, log.store.lease(lease).version, last_heartbeat_ms),)))
 
 
 def state(log, after_ms=0):
     survey = Survey(log.time_ms + after_ms)
     for service, loss in log.store.services_with_losses():
-        survey.add(service, loss)
+        survey.add(service, loss, log.store.crashes(service.namespace, service.name))
     return next((health.state for health in survey.worst()), "absent")
 
 
@@ -59,12 +61,14 @@ def test_only_a_failure_leaves_the_service_down(log, reason, detail, expected):
     assert state(log) == expected
 
 
-def test_late_report_of_a_requested_stop_cancels_the_loss(log):
-    log.register()
+@pytest.mark.parametrize("level", [feature_levels.LOSSES, feature_levels.LEVEL])
+def test_late_report_of_a_released_tracker_cancels_the_loss(new_log, level):
+    log = new_log(level=level)
+    lease = log.register().instance.lease
     log.deregister(reason="container_died", detail="exit 1; container web")
     log.deregister(reason="container_died", detail="exit 1; container web")
     assert state(log) == "down"
-    log.deregister(reason="container_died", detail="exited; it was told to stop")
+    log.deregister(holder=lease, reason="container_died", detail="exited; it was told to stop")
     assert state(log) == "absent"
 
 
@@ -148,3 +152,117 @@ def test_earlier_level_records_no_loss(new_log):
     log.register()
     expire(log)
     assert state(log) == "absent"
+
+
+def crash(log, times=1):
+    for _ in range(times):
+        log.register()
+        log.deregister(reason="container_died")
+
+
+@pytest.mark.parametrize(
+    ("level", "detail", "planned", "expected"),
+    [(14, "exit 1", True, "absent"), (14, "exit 0", False, "down"), (13, "exit 1", True, "down")],
+)
+def test_field_decides_instead_of_the_text_from_level_14(new_log, level, detail, planned, expected):
+    log = new_log(level=level)
+    log.register()
+    log.deregister(reason="container_died", detail=detail, planned=planned)
+    assert state(log) == expected
+
+
+def test_late_report_takes_back_only_the_loss_of_its_instance(log):
+    for id in ("web-0", "web-1"):
+        log.register(id)
+    for id in ("web-0", "web-1"):
+        expire(log, id)
+    log.deregister("web-0", planned=True)
+    log.deregister("web-0", planned=True)
+    log.deregister("web-1", planned=True, holder=999)
+    assert state(log) == "down"
+    log.deregister("web-1", planned=True)
+    assert state(log) == "absent"
+
+
+def test_late_report_does_not_end_a_later_outage(log):
+    crash(log)
+    log.register("web-1")
+    expire(log, "web-1")
+    log.deregister("web-0", planned=True)
+    assert state(log) == "down"
+
+
+def test_cleanup_script_does_not_hide_a_crash(log):
+    crash(log)
+    log.deregister()
+    assert state(log) == "down"
+
+
+def test_instance_that_came_after_the_last_heartbeat_replaces_one_loss(log):
+    log.register("web-0")
+    log.register("web-1")
+    last_heartbeat_ms = log.time_ms
+    log.time_ms += 1
+    log.register("new")
+    expire(log, "web-0", last_heartbeat_ms)
+    assert state(log) == "ok"
+    expire(log, "web-1", last_heartbeat_ms)
+    assert state(log) == "degraded"
+
+
+def test_instance_that_has_left_again_replaces_nothing(log):
+    log.register()
+    log.time_ms += 1
+    log.register("new")
+    log.deregister("new")
+    expire(log, "web-0", log.time_ms - 1)
+    assert state(log) == "down"
+
+
+def test_crash_loop_lasts_through_restarts_until_the_crashes_stop(log):
+    crash(log, 2)
+    log.register()
+    assert state(log) == "ok"
+    for _ in range(3):
+        log.time_ms += limits.CRASH_GAP_MS - 1
+        crash(log)
+        log.register()
+        assert state(log, limits.CRASH_GAP_MS - 1) == "degraded"
+    assert state(log, limits.CRASH_GAP_MS) == "ok"
+
+
+def test_instances_that_fail_together_are_no_crash_loop(log):
+    for id in "abcd":
+        log.register(id)
+    for id in "abcd":
+        expire(log, id)
+        log.register(id)
+    assert state(log) == "ok"
+
+
+def test_forced_redeployments_are_no_crash_loop(log):
+    log.register("other")
+    for _ in range(5):
+        crash(log)
+        log.deregister(planned=True)
+    assert state(log) == "ok"
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_node_that_restarts_from_snapshots_counts_the_same(new_log, monkeypatch, seed):
+    monkeypatch.setattr(limits, "LOSS_INSTANCES_MAX", 3)
+    steady, restarting = new_log(), new_log()
+    for log in (steady, restarting):
+        rng = random.Random(seed)
+        for _ in range(60):
+            id = rng.choice("abcde")
+            log.time_ms += rng.choice((0, 1_000, 400_000))
+            if rng.random() < 0.3:
+                log.deregister(id, planned=rng.choice((None, True, False)))
+            elif log.store.instance("default", "web", id):
+                expire(log, id, log.time_ms - 2_000)
+            else:
+                log.register(id)
+            if log is restarting:
+                log.store = Store.load(log.store.snapshot().chunks())
+    assert restarting.store.digest() == steady.store.digest()

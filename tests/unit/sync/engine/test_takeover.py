@@ -6,7 +6,8 @@ import pytest
 
 from discovery.sync.engine.model import InstanceEvent
 from discovery.sync.engine.takeover import History, advance
-from discovery.traffic.health import COMMAND_FAILED, WAS_FAILING
+from discovery.traffic.health import WAS_FAILING
+from discovery.traffic.removals import COMMAND_FAILED
 
 BODY = '{"addresses":["10.0.0.1"]}'
 

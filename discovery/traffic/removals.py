@@ -1,0 +1,38 @@
+"""Whether the removal of an instance was planned. No I/O.
+
+The field ``planned`` of a deregistration says so. Release 0.9.0 and feature level 13 have only the text of ``detail``,
+so clients still write these phrases, and the store reads them where the field is missing. They must not change.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+CLEAN_EXIT_CODES: Final = (0, 143)  # 143 is SIGTERM
+COMMAND_FAILED: Final = "the command failed"
+STOP_REQUESTED: Final = "; it was told to stop"
+_CLEAN_EXIT: Final = re.compile(r"(?:exit|process exited with code) (?:0|143)\b")
+
+
+def is_planned(reason: str, detail: str, planned: bool | None) -> bool:
+    """Return whether somebody wanted a removal. A change needs a new feature level."""
+    if planned is not None:
+        return planned
+    if reason == "container_died":
+        return bool(_CLEAN_EXIT.match(detail)) or detail.endswith(STOP_REQUESTED)
+    return reason not in ("expired", "check_failed") and not detail.startswith(COMMAND_FAILED)
+
+
+def queries(reason: str, detail: str, planned: bool | None) -> list[dict[str, str]]:
+    """Return the queries of a deregistration, to try in order for as long as the server responds with 400.
+
+    An older server refuses ``planned``, and an invalid detail must not keep the instance registered.
+    """
+    cause = {name: value for name, value in (("reason", reason), ("detail", detail)) if value}
+    attempts = []
+    if planned is not None:
+        attempts.append({**cause, "planned": str(planned).lower()})
+    if cause:
+        attempts.append(cause)
+    return [*attempts, {}]
