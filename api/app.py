@@ -23,6 +23,7 @@ from multidict import istr
 from discovery import limits
 from discovery.access import acl
 from discovery.agent.host import Host
+from discovery.agent.view import HostView
 from discovery.api import caller as callers
 from discovery.api.auth import Authorizer, audited, make_authorizer
 from discovery.api.consul import routes as consul
@@ -43,10 +44,10 @@ from discovery.api.join.authority import Authority
 from discovery.api.local_clients import with_record
 from discovery.api.login import consul as consul_login
 from discovery.api.login.exchange import Logins
-from discovery.api.request import blocking, member_news
+from discovery.api.request import blocking, local_reads, member_news
 from discovery.api.request.candidate_cache import CandidateCache
 from discovery.api.request.coalescing import Coalescer
-from discovery.api.request.context import CLIENT, JSON, REVISION, Call, Resolver, ServedRegistry
+from discovery.api.request.context import CLIENT, HISTORY, JSON, REVISION, Call, Resolver, ServedRegistry
 from discovery.api.request.list_cache import ListCache
 from discovery.api.request.quorum import QuorumMonitor
 from discovery.api.request.reads import ReadPipeline
@@ -68,11 +69,11 @@ from discovery.registry.token_index import TokenIndex
 from discovery.reserved_keys import consul_names
 from discovery.reserved_keys.agents import AgentInfo, Caller
 from discovery.reserved_keys.consul_records import node_named, service_at
+from discovery.store import Store
 
 log: Final = logging.getLogger(__name__)
 
 CSP: Final = "default-src 'none'; frame-ancestors 'none'"
-_HISTORY: Final = istr("X-Registry-History")
 _NODE: Final = istr("X-Registry-Node")
 _NOSNIFF: Final = istr("X-Content-Type-Options")
 _CSP: Final = istr("Content-Security-Policy")
@@ -152,6 +153,8 @@ class App:
         self.backups = 0  # downloads in progress
         self.restoring = False
         self.long_polls: Final = blocking.LongPolls()
+        self.view: Final = HostView.of(registry)
+        self.view.listeners.append(self.long_polls.follow_view)
         self.quorum: Final = QuorumMonitor(registry)
         self.member_news: Final = member_news.MemberNews(registry, now, settings.own)
         self._common_headers: Final[dict[str, str]] = {
@@ -270,6 +273,7 @@ class App:
         if not self.registry.store.history and self._is_member:  # no history ID: the node has no state yet
             await require_state(self.registry, route, endpoint)
         call = Call(self, request, parameters, query)
+        call.route = route.name
         if query and endpoint.kind != "plain":
             call.query = parse_query(query, endpoint.query | QUERY_BY_KIND[endpoint.kind])
         response: web.StreamResponse
@@ -283,6 +287,8 @@ class App:
                     end_checks = unconfirmed.begin(partial(authorizer.recheck, call.access))
             if self._key_reads is not None and is_key_read(route, call):
                 endpoint = self._key_reads.start(route, endpoint, call)
+            if self.view.edition:
+                call.edition = local_reads.edition_for(call)
             if endpoint.kind in ("read", "stream"):
                 response = await self._reads.respond(call, endpoint)
             else:
@@ -333,7 +339,7 @@ class App:
             self._rate_limiter.check(connection.peer + client, self._now())
         if not self._is_member:
             return self.authorizer
-        if headers.get(_HISTORY, call.store.history) != call.store.history:
+        if headers.get(HISTORY, call.store.history) != call.store.history:
             raise NotApplied("the edge has the state of another cluster, or one from before a restore; see its log")
         if call.request.method not in ("GET", "HEAD") and route.name != identity.ROUTE.name and self._is_cut_off():
             raise NotApplied("this node has no leader, and nothing was changed; retry")
@@ -426,11 +432,11 @@ class App:
     def _state_headers(self) -> dict[str, str]:
         """Return the headers that identify the current state."""
         store = self.registry.store
-        return {REVISION: str(store.revision), _HISTORY: store.history}
+        return {REVISION: str(store.revision), HISTORY: store.history}
 
-    def consul_view(self, spec: Instance) -> ConsulView | None:
+    def consul_view(self, spec: Instance, store: Store | None = None) -> ConsulView | None:
         """Return the names of an instance that was registered through the Consul API."""
-        store = self.registry.store
+        store = store or self.registry.store
         if spec.namespace != consul_names.NAMESPACE:
             return None
         key = consul_names.key(consul_names.SERVICES, spec.service, spec.id)

@@ -28,7 +28,6 @@ HOST_ADDRESSES_MAX: Final = 16  # by which other daemons recognize the callers o
 HOST_BRIDGES_MAX: Final = 64  # subnets of a host's container bridges, after merging adjacent ones
 HOST_ROUTES_MAX: Final = 128  # routes of a host that can take precedence over its overlay
 HOST_PROJECT_NAMES_MAX: Final = 64  # names that a host reports as those of both its projects and services
-HOST_STOPPED_MAX: Final = 200  # stopped containers that a cut-off host tells apart; with more, it withholds all its own
 HOST_AGENTS_MAX: Final = 32  # on one machine; with more, no address is withheld from its callers
 NETWORK_RANGES_MAX: Final = 64  # address ranges per network
 OPTIONS_BYTES_MAX: Final = 56 * 1024  # a node's complete configuration, as JSON

@@ -16,7 +16,7 @@ from discovery.api.consul.protocol.request import ConsulRequest, local_address
 from discovery.api.http import read_budget
 from discovery.api.http.chunked import SINGLE_WRITE_BYTES
 from discovery.api.request.pagination import SCAN_STEP
-from discovery.consul.cache import ListedInstance, Query, ShortResponse, TagLists, cache_key
+from discovery.consul.cache import CatalogCache, ListedInstance, Query, ShortResponse, TagLists, cache_key
 from discovery.consul.index import CatalogIndex, service_topic
 from discovery.consul.reader import CatalogReader, ServiceEntry
 from discovery.registry import topics
@@ -55,7 +55,7 @@ def _query(request: ConsulRequest, format: Format) -> Query:
 
 def cached_response(request: ConsulRequest, label: str, format: Format) -> ShortResponse | None:
     """Return the response that :func:`cache_response` stored for the same path and query, if the client may read it."""
-    if not request.call.can_read(request.namespace, label):
+    if request.call.edition or not request.call.can_read(request.namespace, label):
         return None
     cache = CatalogIndex.of(request.call.registry.waiting).cache
     return cache.response(cache_key(label, request.site), _query(request, format))
@@ -63,6 +63,8 @@ def cached_response(request: ConsulRequest, label: str, format: Format) -> Short
 
 def cache_response(request: ConsulRequest, label: str, format: Format, response: ShortResponse) -> None:
     """Cache a response that was built from the current revision, unless serving it again would not be cheap."""
+    if request.call.edition:
+        return
     if len(response.body) <= SINGLE_WRITE_BYTES and not any(map(request.has, _UNCACHED_PARAMETERS)):
         cache = CatalogIndex.of(request.call.registry.waiting).cache
         cache.put_response(cache_key(label, request.site), _query(request, format), response)
@@ -114,12 +116,15 @@ class CatalogLists:
         key = cache_key(label, self._site)
         viewpoint = self.viewpoint if format else None  # the list of names and tags is complete
         view = format and (format, self._address, self._datacenter, viewpoint)
+        # The shared cache has the store's instances, and must not get those of the host's view.
+        own_cache = CatalogCache() if self._call.edition else None
+        keep = keep and own_cache is None
         ids, instances = self._call.store.instance_ids(self._namespace, label), []
         for start in range(0, len(ids), SCAN_STEP):
             if start:
                 await read_budget.checkpoint()
             step = ids[start : start + SCAN_STEP]
-            for id, cached in zip(step, self._index.cache.get(key, view, step), strict=True):
+            for id, cached in zip(step, (own_cache or self._index.cache).get(key, view, step), strict=True):
                 if cached is not None and (not cached.unless_member or self._is_replicated(cached)):
                     instances.append(cached)
                     continue
@@ -127,7 +132,7 @@ class CatalogLists:
                 stored = reader.entry_at(label, id)
                 entry = None if stored is None else stored.seen_from(viewpoint)
                 if entry is not None and (keep or needed(entry)):
-                    if entry.record is not None:
+                    if entry.record is not None and own_cache is None:
                         self._index.track(entry.record)
                     instances.append(instance := listed(reader, entry, format))
                     if keep and self._is_replicated(instance):
@@ -144,6 +149,8 @@ class CatalogLists:
         """Return the name of each service with the sorted tags of all its instances."""
         call = self._call
         labels, cached = call.store.services(self._namespace), self._index.cache.tag_lists
+        if call.edition:
+            cached = {key: lists for key, lists in cached.items() if not self._is_in_view(key)}
         tags: dict[str, tuple[str, ...]] = {}
         for start in range(0, len(labels), SCAN_STEP):
             step = labels[start : start + SCAN_STEP]
@@ -155,6 +162,10 @@ class CatalogLists:
                     tags[name] = _union((tags[name], own)) if name in tags else own
             await read_budget.checkpoint()
         return tags
+
+    def _is_in_view(self, label: str) -> bool:
+        """Return whether the request reads a version of a service that only this host has."""
+        return bool(self._call.edition) and (self._namespace, label) in self._call.app.view.editions
 
     async def _tag_lists(self, label: str) -> TagLists:
         """Collect the tags of a service, and cache them unless it changed meanwhile."""
@@ -168,7 +179,7 @@ class CatalogLists:
         lists = tuple((name, _union(tags)) for name, tags in by_name.items())
         exists = count > 0 or store.service(self._namespace, label) is not None
         unchanged = exists and self._call.store is store and waiting.index(topic) == index
-        if unchanged and self.is_complete(label, instances):
+        if unchanged and self.is_complete(label, instances) and not self._is_in_view(label):
             self._index.cache.put_tag_lists(cache_key(label, self._site), lists)
         return lists
 

@@ -51,7 +51,7 @@ REQUEST: Final = Body({}, extra_schema={"properties": _FIELDS, "additionalProper
 async def endpoints(call: Call) -> web.StreamResponse:
     """Get the endpoints of services for Envoy (EDS v3 over REST)."""
     request, coalescer = _request(call.body), call.app.coalescer
-    key = ("envoy", request.version_info, *request.resource_names, call.viewpoint, call.access)
+    key = ("envoy", request.version_info, *request.resource_names, call.viewpoint, call.edition, call.access)
     try:
         flight = await coalescer.admit(call.request, lambda: key)
     except ResponseReady as ready:

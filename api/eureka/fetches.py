@@ -16,6 +16,7 @@ from discovery.access.acl import AccessTarget, permission_error
 from discovery.api.eureka import formats, mapping
 from discovery.api.eureka.listing import DELETED, Entry, Listing
 from discovery.api.http.compression import Compressor, accepts_gzip
+from discovery.api.request import local_reads
 from discovery.api.request.context import JSON, STALENESS, Application, Call
 from discovery.api.request.pagination import in_slices
 from discovery.errors import NotFound, Unavailable
@@ -43,7 +44,7 @@ class _Caches:
     """The caches of a node or edge."""
 
     def __init__(self) -> None:
-        self._listings: Final = SizedCache[str, Listing](limits.EUREKA_NAMESPACES_MAX)
+        self._listings: Final = SizedCache[tuple[str, bool], Listing](limits.EUREKA_NAMESPACES_MAX)
         self._responses: Final = SizedCache[object, _Cached](limits.EUREKA_RESPONSES_BYTES_MAX, copies=4)
         self._compressor: Final = Compressor()
 
@@ -53,7 +54,10 @@ class _Caches:
         if not access.allows_any_in("read", namespace):
             raise permission_error(access, "read", AccessTarget(namespace))
         staleness_ms = call.registry.staleness_ms()
-        if build is delta and staleness_ms >= limits.STALE_AFTER_S * 1000:
+        # Local clients keep their own listing after the host's view has ended, because a delta must include that end.
+        follows_view = call.app.view.was_used and local_reads.follows_view(call)
+        has_news = follows_view and call.app.view.has_news
+        if build is delta and staleness_ms >= limits.STALE_AFTER_S * 1000 and not has_news:
             # A client then keeps its list and tries its next server. With a delta it would stay at this one.
             raise Unavailable(
                 "this server has lost contact with the leader, so it knows no recent changes; try another"
@@ -61,14 +65,15 @@ class _Caches:
         view = "" if access.allows("read", AccessTarget(namespace)) else access.view
         is_xml = "json" not in request.headers.get(hdrs.ACCEPT, "")
         is_compressed = request.method == "GET" and accepts_gzip(request)
-        listing = self._listings.get(namespace) or Listing(call.app, namespace)
-        self._listings.put(namespace, listing, 1)  # together they are bounded by the number of instances
+        source = (namespace, follows_view)
+        listing = self._listings.get(source) or Listing(call.app, namespace, follows_view=follows_view)
+        self._listings.put(source, listing, 1)  # together they are bounded by the number of instances
         async with listing.lock:  # identical requests wait for the first, and find its response
             await listing.refresh(time.monotonic())
             viewpoint = call.viewpoint
             if (host := call.app.agents.hosts.of_caller(call.source)) is not None:
                 await listing.follow_viewpoint(host.name, viewpoint, time.monotonic())
-            key = (build, *call.parameters.values(), view, viewpoint, is_xml, is_compressed)
+            key = (build, *call.parameters.values(), view, viewpoint, follows_view, call.edition, is_xml, is_compressed)
             cached = self._responses.get(key)
             if cached is None or (cached.stamp is not listing.stamp and time.monotonic() >= cached.reuse_until_s):
                 cached = await self._finish(request, listing, await build(call, listing, is_xml))

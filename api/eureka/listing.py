@@ -74,7 +74,8 @@ class Listing:
         stamp: is replaced whenever the content of a list or a delta changes.
     """
 
-    def __init__(self, app: Application, namespace: str) -> None:
+    def __init__(self, app: Application, namespace: str, *, follows_view: bool = False) -> None:
+        self._follows_view: Final = follows_view
         self._app: Final[Application] = weakref.proxy(app)
         self._namespace: Final = namespace
         self._source: tuple[weakref.ref[Store], str] | None = None
@@ -87,9 +88,13 @@ class Listing:
         self.revision = 0
         self.stamp = object()
 
+    @property
+    def _store(self) -> Store:
+        return self._app.view.store if self._follows_view else self._app.registry.store
+
     async def refresh(self, now_s: float) -> None:
         """Catch up with the store, at a cost that depends on what has changed."""
-        store = self._app.registry.store
+        store = self._store
         source, revision = (weakref.ref(store), store.history), store.revision
         is_continued = source == self._source and self._seen >= store.floor
         groups = store.changes_since(self._seen if is_continued else store.floor)
@@ -148,9 +153,10 @@ class Listing:
 
     def _entry(self, record: InstanceRecord) -> Entry:
         spec, meta = record.spec, dict(record.spec.meta)
-        consul = self._app.consul_view(spec) if "-" in spec.service else None  # only a label with a digest needs it
+        may_have_digest = "-" in spec.service  # only such a label needs the Consul name
+        consul = self._app.consul_view(spec, self._store) if may_have_digest else None
         app, id = mapping.names(spec, meta, consul.name if consul else "")
-        lease = self._app.registry.store.brief_lease(record.lease)
+        lease = self._store.brief_lease(record.lease)
         action = "ADDED" if record.version == 1 else "MODIFIED"
         return Entry(record, app, id, mapping.shown_status(spec, meta), lease.ttl_ms if lease else 0, action)
 

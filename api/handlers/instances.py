@@ -443,7 +443,7 @@ async def _page_response(
     items = await instance_views(call, records)
     if call.flag("consul"):
         async for item, record in in_slices(zip(items, records, strict=True)):
-            item.consul = call.app.consul_view(record.spec) or msgspec.UNSET
+            item.consul = call.app.consul_view(record.spec, call.store) or msgspec.UNSET
     body = codec.encode(list_body(items, next_after, revision, settings))
     headers = {} if settings is None else call.position_headers()
     return call.bytes_response(body, index, revision, JSON, headers | call.viewpoint_headers())

@@ -202,7 +202,7 @@ async def resolve(call: Call) -> web.StreamResponse:
     call.require("read", _resource_of(call, name, kind))
     store = call.store
     revision, index = store.revision, store.index_of_catalog()
-    result = call.app.resolver.query(name, kind.upper(), _client(call))
+    result = call.app.resolver.query(name, kind.upper(), _client(call), store if call.edition else None)
     for owner in {record["name"] for record in result["answers"]}:  # a CNAME can lead to other services
         call.require("read", _resource_of(call, owner, kind))
     return call.read_response(result, index, revision)

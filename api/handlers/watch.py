@@ -12,7 +12,7 @@ from discovery import limits
 from discovery.api.handlers import kv, service_sites
 from discovery.api.http.chunked import aborting_on_error
 from discovery.api.http.server import connection_of
-from discovery.api.request import blocking, member_news, quorum
+from discovery.api.request import blocking, local_reads, member_news, quorum
 from discovery.api.request.context import LEVEL, REVISION, Call
 from discovery.api.schema import codec, requests
 from discovery.api.watch.encoding import Format
@@ -45,14 +45,19 @@ async def stream_changes(
     """Stream the changes of a topic until the client disconnects. Request errors are raised before it starts."""
     request = call.request
     connection = connection_of(request)
+    call.edition = local_reads.edition_for(call)  # the view may have changed while the request was queued
     _check_history(call)  # before waiting for a revision that may never come
     if since is not None and since > call.store.revision:
         await blocking.wait_for_revision(call, since, limits.AHEAD_S_MAX)
     blocking.check_open(call, connection)
     _check_resumable(call, since)
     history = call.store.history
+
+    def on_new_edition() -> None:
+        watcher.terminate("view", "this host knows of a change that the cluster lacks, or no longer does; watch again")
+
     with (
-        call.app.long_polls.track(connection),
+        call.app.long_polls.track(call, on_new_edition),
         call.app.watches.watcher(topic, format, connection, since, history, request.remote or "") as watcher,
         call.app.on_token_invalid(call, lambda: watcher.terminate("token", "the token has expired or was revoked")),
         call.app.quorum.on_loss(lambda: watcher.terminate("quorum", quorum.LOST)) if call.strong else nullcontext(),
@@ -61,6 +66,8 @@ async def stream_changes(
             request, call.access, lambda: watcher.terminate("members", member_news.CHANGED)
         ) as news,
     ):
+        if call.edition:
+            watcher.own_store = lambda: call.store
         response = call.app.stream(headers[hdrs.CONTENT_TYPE], {**_headers(call, topic), **headers, **news})
         response.force_close()
         writer = await response.prepare(request)
@@ -118,7 +125,7 @@ def _since(call: Call) -> int | None:
 
 def _check_resumable(call: Call, since: int | None) -> None:
     """Check that the watch can start after ``since``. Raises Compacted, Unavailable."""
-    store = call.store
+    store = call.registry.store
     if not store.history:  # empty until the node has the cluster's state
         raise Unavailable("the cluster has not formed yet")
     _check_history(call)
@@ -130,6 +137,6 @@ def _check_resumable(call: Call, since: int | None) -> None:
 
 def _check_history(call: Call) -> None:
     """Raise Compacted if ``?history=`` names another sequence of revisions, such as the one before a restore."""
-    requested, history = call.option("history"), call.store.history
+    requested, history = call.option("history"), call.history
     if requested is not None and history and requested != history:
         raise Compacted(f"history {codec.excerpt(requested)} was replaced by {history}; read the state again")

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from discovery import limits
 from discovery.api.http.problem import BadRequest
 from discovery.api.http.server import Connection, connection_of
+from discovery.api.request import editions, local_reads
 from discovery.api.request.coalescing import Key
 from discovery.api.request.context import Call
 from discovery.api.schema import codec
@@ -31,10 +32,16 @@ class LongPolls:
         self.count = 0
         self.refused = 0
         self._clients: dict[str, int] = {}
+        self._calls: dict[Call, Callable[[], object] | None] = {}
 
     @contextlib.contextmanager
-    def track(self, connection: Connection) -> Iterator[None]:
-        """Count the request of a connection within the block. Raises Overloaded at a limit."""
+    def track(self, call: Call, on_new_edition: Callable[[], object] | None) -> Iterator[None]:
+        """Count a request within the block. Raises Overloaded at a limit.
+
+        Args:
+            on_new_edition: ends the wait, because the host's view has changed what the request reads.
+        """
+        connection = connection_of(call.request)
         client = connection.peer
         client_count = self._clients.get(client, 0)
         # The FOLLOWERS limits count clients that wait for changes, not Raft followers.
@@ -50,13 +57,24 @@ class LongPolls:
             )
         self._clients[client] = client_count + 1
         self.count += 1
+        self._calls[call] = on_new_edition
         try:
             yield
         finally:
+            del self._calls[call]
             self.count -= 1
             self._clients[client] -= 1
             if not self._clients[client]:
                 del self._clients[client]
+
+    def follow_view(self) -> None:
+        """Move the waiting requests to the new edition of the host's view, if it concerns them."""
+        for call, end_wait in list(self._calls.items()):
+            edition = local_reads.edition_for(call)
+            if edition != call.edition:
+                call.edition = edition
+                if end_wait is not None:
+                    end_wait()
 
 
 async def wait(call: Call, topic: Topic, key: Key | None) -> bool:
@@ -84,11 +102,18 @@ async def wait(call: Call, topic: Topic, key: Key | None) -> bool:
     wait_s = limits.WAIT_S_DEFAULT if text is None else codec.duration_ms("wait", text) / 1000
     if not 0 <= wait_s <= limits.WAIT_S_MAX:
         codec.reject("wait", f"must be at most {limits.WAIT_S_MAX:.0f} s", text)
+    edition, index = editions.split(index)
     started = asyncio.get_running_loop().time()
-    if index > call.store.revision:
+    if edition == call.edition and index > call.store.revision:
         await wait_for_revision(call, index, min(wait_s, limits.AHEAD_S_MAX))
+    if edition != call.edition:
+        return False
     left_s = started + wait_s - asyncio.get_running_loop().time()
-    return index_of(call.store, topic) <= index and await _wait_for_change(call, topic, index, left_s, key)
+    if index_of(call.store, topic) > index:
+        return False
+    if edition:  # the view may hide a later change, which must not end every wait at once
+        index = call.store.revision
+    return await _wait_for_change(call, topic, index, left_s, key)
 
 
 async def wait_for_revision(call: Call, revision: int, wait_s: float) -> None:
@@ -107,8 +132,9 @@ async def _wait_for_change(call: Call, topic: Topic, index: int, wait_s: float, 
         check_open(call, None)
         return topic is not ANYTHING or call.store.revision > index
     connection = connection_of(call.request)
+    on_new_edition = None if topic is ANYTHING else waiter.close
     try:
-        with call.app.long_polls.track(connection), call.app.coalescer.subscribe(key, connection, index):
+        with call.app.long_polls.track(call, on_new_edition), call.app.coalescer.subscribe(key, connection, index):
             connection.long_poll = waiter
             async with asyncio.timeout(wait_s):
                 await waiter.future

@@ -19,8 +19,9 @@ from multidict import istr
 from discovery import feature_levels, limits
 from discovery.access import acl, actors
 from discovery.access.acl import Access, AccessTarget, Permission, permission_error
+from discovery.agent.view import HostView
 from discovery.api.http.body import Uploads
-from discovery.api.http.server import Connection
+from discovery.api.request import editions
 from discovery.api.request.candidate_cache import CandidateCache
 from discovery.api.request.coalescing import Coalescer
 from discovery.api.request.list_cache import ListCache
@@ -64,6 +65,9 @@ BYTES: Final = "application/octet-stream"
 REVISION: Final = istr("X-Registry-Revision")
 STALENESS: Final = istr("X-Registry-Staleness-Ms")
 INDEX: Final = istr("X-Registry-Index")
+HISTORY: Final = istr("X-Registry-History")
+VIEW: Final = istr("X-Registry-View")
+"""In a response, the edition of the host's view that it shows. A request with ``off`` reads the store instead."""
 VISIBLE: Final = istr("X-Registry-Visible")
 MISSING: Final = istr("X-Registry-Missing")
 POSITION: Final = istr("X-Registry-Position")
@@ -108,7 +112,7 @@ class Resolver(Protocol):
     def service_of_alias(self, name: str, type: str = "A") -> tuple[str, str] | None:
         """Return the namespace and name of the service that answers for a name through an alias, or ``None``."""
 
-    def query(self, name: str, type: str, client: str = "") -> Mapping[str, Any]:
+    def query(self, name: str, type: str, client: str = "", source: Store | None = None) -> Mapping[str, Any]:
         """Return ``{"rcode", "answers", "stale"}``. Raises InvalidInput for an invalid name or type."""
 
 
@@ -164,8 +168,8 @@ class ServedRegistry(NodeStats, Protocol):
 class LongPolls(Protocol):
     """A counter of blocking queries and watches."""
 
-    def track(self, connection: Connection) -> AbstractContextManager[None]:
-        """Count the request of a connection within the block. Raises Overloaded at a limit."""
+    def track(self, call: Call, on_new_edition: Callable[[], object] | None) -> AbstractContextManager[None]:
+        """Count a request within the block. Raises Overloaded at a limit."""
 
 
 class Application(Protocol):
@@ -214,7 +218,11 @@ class Application(Protocol):
     def tokens(self) -> TokenIndex:
         """The secrets of the tokens, and their recent use."""
 
-    def consul_view(self, spec: Instance) -> ConsulView | None:
+    @property
+    def view(self) -> HostView:
+        """The store as the callers on this host see it."""
+
+    def consul_view(self, spec: Instance, store: Store | None = None) -> ConsulView | None:
         """Return the names of an instance that was registered through the Consul API."""
 
     @property
@@ -301,6 +309,7 @@ class Call:
         "allow_raw",
         "app",
         "body",
+        "edition",
         "forwarded",
         "log_denial",
         "parameters",
@@ -309,6 +318,7 @@ class Call:
         "raw_query",
         "registry",
         "request",
+        "route",
         "strong",
         "with_etag",
     )  # fmt: skip
@@ -321,6 +331,8 @@ class Call:
         self.raw_query = raw_query
         self.query: Mapping[str, str | list[str]] = {}
         self.body = b""
+        self.route = ""
+        self.edition = 0  # that of the host's view, if the request reads it
         self.strong = False
         self.with_etag = False
         self.per_agent = False  # whether the response depends on this agent's position or the client's viewpoint
@@ -333,7 +345,13 @@ class Call:
     @property
     def store(self) -> Store:
         """The current state machine. A snapshot from the leader can replace it, so do not keep it across a wait."""
-        return self.registry.store
+        return self.app.view.store if self.edition else self.registry.store
+
+    @property
+    def history(self) -> str:
+        """The ID under which a watch can continue this read. No change leads from one edition to the next."""
+        history = self.registry.store.history
+        return f"{history}.{self.registry.node_id}.{self.edition}" if self.edition else history
 
     @property
     def caller(self) -> Caller:
@@ -460,7 +478,7 @@ class Call:
     def etag(self, index: int) -> str:
         """Return the ETag value: the history ID, the index and the client's read permissions determine the content."""
         view = self.access.view
-        tag = f"{self.store.history}-{index}-{view}" if view else f"{self.store.history}-{index}"
+        tag = f"{self.history}-{index}-{view}" if view else f"{self.history}-{index}"
         if not self.per_agent:
             return tag
         tag += f"@{self.app.agent.name}/{self.app.agent.locality}"
@@ -480,6 +498,10 @@ class Call:
             STALENESS: "0" if self.strong else str(self.registry.staleness_ms()),
             INDEX: str(index),
         }
+        if self.edition:
+            headers[INDEX] = str(editions.join(self.edition, index))
+            headers[HISTORY] = self.history
+            headers[VIEW] = str(self.edition)
         if sites.SEPARATOR in (namespace := self.parameters.get("namespace", "")):
             site = sites.split(codec.ascii_lower(namespace))[1]
             headers[SITE_STALE] = "true" if site in self.store.stale_sites else "false"

@@ -124,6 +124,8 @@ def _key(call: Call, endpoint: Endpoint) -> Key | None:
     """Return all that a response depends on besides the state; ``None`` for HEAD and for streamed responses."""
     if call.request.method != "GET" or endpoint.kind == "stream" or endpoint.media == BYTES:
         return None
+    if call.edition:  # only the callers on this host may get it
+        return None
     query = sorted((name, repr(value)) for name, value in call.query.items() if name not in blocking.QUERY)
     headers = call.request.headers
     path = call.request.raw_path.partition("?")[0]

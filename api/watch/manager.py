@@ -147,12 +147,12 @@ class WatchManager:
         """
         group = watcher.group
         while not watcher.end_reason:
-            state = self._shared_state(group) or InitialState(self.store, group.topic, group.format, self.encoder)
+            state = self._state_for(watcher)
             has_slot = self._large_states < limits.WATCH_STATES_MAX
             if state.readers or not state.large or has_slot:
                 self._large_states += state.large and not state.readers
                 state.readers += 1
-                if state.shared:
+                if state.shared and watcher.own_store is None:
                     group.state = state
                 if state.large:
                     self._large_readers[watcher] = None
@@ -162,6 +162,12 @@ class WatchManager:
             del self._state_queue[watcher]
             self._wake_queued()
         return None
+
+    def _state_for(self, watcher: Watcher) -> InitialState:
+        group = watcher.group
+        if watcher.own_store is not None:
+            return InitialState(watcher.own_store(), group.topic, group.format, self.encoder)
+        return self._shared_state(group) or InitialState(self.store, group.topic, group.format, self.encoder)
 
     def release_state(self, watcher: Watcher, state: InitialState) -> None:
         """Release a state after the watcher has read it or ended."""

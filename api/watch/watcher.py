@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
 from discovery.api.http import read_budget
@@ -19,6 +19,7 @@ from discovery.api.watch.encoding import CHUNK_BYTES, Chunk
 from discovery.api.watch.group import WatchGroup
 from discovery.model import Group
 from discovery.registry.topics import index_of
+from discovery.store import Store
 
 if TYPE_CHECKING:
     from discovery.api.watch.manager import WatchManager
@@ -39,6 +40,7 @@ class Watcher:
     Attributes:
         revision: all changes up to this one have been written.
         position: the number of the group's next chunk to write.
+        own_store: returns the source of the initial state, if that is the host's view.
         end_reason: why the watch ended, or an empty string.
     """
 
@@ -54,6 +56,7 @@ class Watcher:
         "blocked_since",
         "end_reason",
         "group",
+        "own_store",
         "position",
         "revision",
     )
@@ -70,6 +73,7 @@ class Watcher:
         self._joined_at = 0
         self._slow = False
         self.group: Final = group
+        self.own_store: Callable[[], Store] | None = None
         self.position = 0
         self.revision = 0 if since is None else since
         self.end_reason = ""

@@ -26,12 +26,12 @@ from discovery.agent.client_tokens import ClientTokens
 from discovery.agent.entries import Correction, Location, Name, Outcome
 from discovery.agent.record import HostRecord
 from discovery.agent.record_file import RecordFile
+from discovery.agent.view import HostView
 from discovery.checks.subjects import Key
 from discovery.conditions import Condition, unsaved
 from discovery.errors import NotApplied, OutcomeUnknown, RegistryError
 from discovery.model import Group, InstanceRecord, Lease, Status
 from discovery.raft.protocol.status import RaftStatus
-from discovery.registry.agent_directory import AgentDirectory
 from discovery.registry.waiters import ChangeNotifier
 from discovery.reserved_keys.agents import AgentInfo
 from discovery.store import Store
@@ -123,7 +123,7 @@ class Host:
         self._file: Final = file
         self._state: Final = state
         self._override: Final = override
-        self._directory: Final = AgentDirectory.of(state)
+        self.view: Final = HostView.of(state)
         self.is_edge: Final = own_token is not None
         self.clock: Final = clock
         self.record: Final[HostRecord] = file.open_record(clock())
@@ -162,7 +162,7 @@ class Host:
         record.applied(self._state.store, group, now)
         if (record.version, record.in_contact) != before:
             self._changed()
-        elif record.is_ahead_of(self._state.store):  # the log is being replayed
+        elif self.view.edition or record.is_ahead_of(self._state.store):  # the latter while the log is replayed
             self._publish_soon()
 
     def replaced(self) -> None:
@@ -201,15 +201,15 @@ class Host:
             asyncio.get_running_loop().call_soon(self._publish)
 
     def _publish(self) -> None:
-        """Give the DNS workers the instances for which the record overrides the store, and the API the stopped ones."""
+        """Give the DNS workers and the view what the host knows better than the store."""
         self._is_publishing = False
-        overrides = self.record.overrides(self._state.store, self.clock()) | dict.fromkeys(self._hidden)
-        self._has_overrides = bool(overrides)
+        store, now = self._state.store, self.clock()
+        own = self.record.own_entries(store, now) | dict.fromkeys(self._hidden)
+        self._has_overrides = bool(own)
         if self.is_duplicate():
-            overrides = {}
-        self._override(overrides)
-        hidden = [self._state.store.instance(*location) for location, own in overrides.items() if own is None]
-        self._directory.set_stopped(record.spec for record in hidden if record is not None)
+            own = {}
+        self._override({location: None if entry is None else entry.instance for location, entry in own.items()})
+        self.view.show(own, self.record.own_node_checks(store, now) if own else ())
 
     # Background tasks
 

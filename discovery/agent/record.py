@@ -737,7 +737,27 @@ class HostRecord:
                 if is_due and key and not _ttl_s(item.entry, id) and doubt.proved.get(id) != revision and prove(key):
                     doubt.proved[id] = revision
 
-    # The host's DNS
+    # The host's view
+
+    def own_entries(self, store: Store, now: float) -> dict[Location, Entry | None]:
+        """Return the :meth:`overrides` as whole entries, whose checks have the host's results."""
+        found: dict[Location, Entry | None] = {}
+        for location, instance in self.overrides(store, now).items():
+            if instance is None:
+                found[location] = None
+            elif (name := self._index.get(location)) is None:  # an entry that is gone had taken over the location
+                found[location] = Entry(instance)
+            else:
+                item = self.items[name]
+                found[location] = replace(item.entry, instance=instance, checks=self._checks(item, now))
+        return found
+
+    def own_node_checks(self, store: Store, now: float) -> list[CheckRecord]:
+        """Return the checks of the agent's node as the host sees them. It knows that its agent is alive."""
+        checks = self._node_checks(store, now)
+        if consul_records.has_failed(entries.checks_of(store, "", self.agent)):
+            checks.append(consul_records.liveness_check(self.agent, alive=True))
+        return checks
 
     def overrides(self, store: Store, now: float) -> dict[Location, InstanceRecord | None]:
         """Return the instances that the host's DNS serves instead of the store's. ``None`` hides an instance.

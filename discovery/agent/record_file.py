@@ -67,7 +67,10 @@ class RecordFile:
         try:
             saved = msgspec.json.decode(self._path.read_bytes(), type=_Saved)
             absent_s = abs(time.time() - self._path.stat().st_mtime) if saved.boot == self._boot else math.inf
-            contents = saved.contents if saved.agent == self._agent else Contents()
+            contents = saved.contents
+            if saved.agent != self._agent:
+                self._warn_of_new_id(saved)
+                contents = Contents()
             record = HostRecord(self._agent, saved.id, self._boot, contents, now, absent_s)
             self.vouchers = dict(saved.vouchers)
         except (OSError, ValueError, msgspec.MsgspecError) as error:
@@ -76,6 +79,16 @@ class RecordFile:
             record = HostRecord(self._agent, secrets.token_hex(8), self._boot, Contents(), now)
         self.write(self.encode(record, self.vouchers))
         return record
+
+    def _warn_of_new_id(self, saved: _Saved) -> None:
+        """Say that the entries stay behind. They belong to the former name in the registry, as do their vouchers."""
+        log.warning(
+            "the ID of this agent has changed from %r to %r, so it drops the %d services and checks in its record; "
+            "register them again and remove the former member, or restart with that --id",
+            saved.agent,
+            self._agent,
+            len(saved.contents.items),
+        )
 
     def encode(self, record: HostRecord, vouchers: Mapping[Name, str]) -> bytes:
         """Return the content of the file."""

@@ -227,7 +227,7 @@ class AsyncClient:
             return protocol.Response(response.status, headers, b"", server)
 
     async def list_instances(self, meta: str) -> list[dict[str, Any]]:
-        """Return all instances whose metadata contains ``KEY=VALUE``.
+        """Return all committed instances whose metadata contains ``KEY=VALUE``.
 
         Raises:
             Unreachable: no server could serve the request.
@@ -236,7 +236,8 @@ class AsyncClient:
         after: str | None = None
         while True:
             query = {"meta": meta, "limit": PAGE_SIZE, "after": after}
-            response = await self.send("GET", protocol.path("instances"), query)
+            request = Request("GET", protocol.with_query(protocol.path("instances"), query), headers=protocol.COMMITTED)
+            response = _decode(await self.perform(request, expect_json=True))
             if not response.ok:
                 raise Unreachable(f"{response.server}: {response.error_text()}")
             instances += response.value["instances"]

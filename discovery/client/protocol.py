@@ -14,6 +14,8 @@ from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias, TypeVar, cast
 from urllib.parse import quote, urlencode
 
+COMMITTED: Final = {"X-Registry-View": "off"}
+"""The headers of a read that must not show what only the server's own host knows."""
 API: Final = "/api/v1/"
 ENCODING_ERRORS: Final = "surrogateescape"  # send non-UTF-8 arguments unchanged, and let the server validate them
 HEARTBEATS_PER_TTL: Final = 3

@@ -10,6 +10,7 @@ from typing import Final
 
 from discovery.client.http import FAILOVER_STATUSES, Client, Response, Unreachable
 from discovery.client.problem import format_problem
+from discovery.client.protocol import COMMITTED
 from discovery.client.watch_cursor import Group, GroupHandler, WatchCursor
 from discovery.retry.backoff import retry_delay_s
 
@@ -87,7 +88,7 @@ class Watch:
         self._received = False
         try:
             with self._client as client:
-                response = client.send("GET", self._cursor.path, read_body=self._read_stream)
+                response = client.send("GET", self._cursor.path, headers=COMMITTED, read_body=self._read_stream)
         except _HandlerError as wrapper:
             raise wrapper.error from None
         if response.status in FAILOVER_STATUSES:

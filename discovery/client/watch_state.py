@@ -58,6 +58,9 @@ class WatchState(abc.ABC):
         self._node_staleness_s = 0.0
         self._opened_at = self._opened_late_at = -math.inf
         self._opening_since = math.inf  # the start of the attempt that has no stream yet
+        self._revision = 0  # of the published state
+        self._has_view = False  # that state is a host's view of itself
+        self._streams_view = False
         self._synced = False  # the current stream has caught up
         self._restart()
 
@@ -137,7 +140,13 @@ class WatchState(abc.ABC):
             self._opened_late_at = self._opened_at
         self._opening_since = math.inf
         self._cursor.start(headers.get("x-registry-history"))
-        return self._node_is_current or not self.loaded  # an old state is better than none
+        self._streams_view = "x-registry-view" in headers
+        if self._node_is_current or not self.loaded:  # an old state is better than none
+            return True
+        # A cut-off agent still knows what starts and stops on its host.
+        revision = headers.get("x-registry-revision", "")
+        is_as_recent = revision.isdecimal() and int(revision) >= self._revision
+        return is_as_recent and (self._streams_view or self._has_view)
 
     def _on_line(self, line: bytes) -> bool:
         cursor = self._cursor
@@ -154,6 +163,8 @@ class WatchState(abc.ABC):
 
     def _confirm(self) -> None:
         """Note that the published state is that of the server."""
+        self._revision = self._cursor.since or 0
+        self._has_view = self._streams_view
         self._confirmed_at = max(self._confirmed_at, self._operations.clock() - self._node_staleness_s)
         if self._node_is_current:
             self.connected, self.error = True, None

@@ -8,6 +8,7 @@ from discovery.access import acl
 from discovery.access.acl import Access
 from discovery.api import auth
 from discovery.api.envoy.xds.server import Server
+from discovery.api.envoy.xds.stream import Stream
 from discovery.config.schema import Config
 from discovery.edge.replica import Replica
 from discovery.node.frontend import Frontend
@@ -20,7 +21,7 @@ class EdgeServer(Server):
     usually have no other server.
     """
 
-    def stale_error(self) -> None:
+    def stale_error(self, stream: Stream) -> None:
         """Keep all streams, however old the state is."""
 
 

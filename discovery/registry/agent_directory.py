@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from ipaddress import IPv4Network
 from typing import Final, Protocol
 
@@ -128,11 +128,6 @@ class AgentDirectory:
     def set_own(self, host: Host) -> None:
         """Describe this daemon's host."""
         self.hosts.set_own(host)
-        self._report_hosts()
-
-    def set_stopped(self, specs: Iterable[Instance]) -> None:
-        """Name the registered instances that have stopped on this daemon's host."""
-        self.hosts.set_stopped(specs)
         self._report_hosts()
 
     @contextlib.contextmanager

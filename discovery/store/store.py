@@ -21,13 +21,14 @@ import msgspec
 from discovery import command as commands
 from discovery import feature_levels, limits
 from discovery.command import Command, Failure, Idempotency, LeaseEffect, Meta, Result
-from discovery.model import Event, Group, Instance, InstanceRecord, KeyRecord, Lease, ServiceRecord, Token
+from discovery.model import Change, Event, Group, Instance, InstanceRecord, KeyRecord, Lease, ServiceRecord, Token
 from discovery.naming.sites import is_mirror
 from discovery.naming.zones import AliasIndex
 from discovery.store import replica
 from discovery.store.apply import audit, catalog, check_results, kv, leases, quotas, restore, tokens
 from discovery.store.apply import batch as batches
 from discovery.store.apply.context import ApplyContext
+from discovery.store.layered import layered
 from discovery.store.snapshot import reader
 from discovery.store.snapshot.writer import Snapshot
 from discovery.store.tables.agent_records import lease_agent
@@ -252,6 +253,10 @@ class Store:
     def follow_tokens(self, tokens: Iterable[Token]) -> None:
         """Replace all tokens."""
         self._tables.tokens = {token.name: token for token in tokens}
+
+    def layered(self, changes: Sequence[Change], ttls_ms: Mapping[int, int]) -> Store:
+        """Return a read-only state with other instances and keys, as described in :mod:`.layered`."""
+        return Store(layered(self._tables, changes, ttls_ms))
 
     # Catalog reads
 

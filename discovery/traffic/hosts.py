@@ -97,7 +97,6 @@ class Hosts:
         self.version = 0
         self.have_containers = False
         self.own: Host | None = None
-        self._stopped: tuple[str, ...] = ()
         self._by_name: Final[dict[str, Host]] = {}
         self._by_address: Final[dict[str, set[str]]] = {}
         self._by_bridge: Final[dict[str, set[str]]] = {}
@@ -114,16 +113,6 @@ class Hosts:
         """Describe this daemon's host."""
         if host != self.own:
             self.own = host
-            self._changed()
-
-    def set_stopped(self, specs: Iterable[Instance]) -> None:
-        """Name the registered instances that have stopped on this daemon's host. Only the containers count."""
-        ids = {value for spec in specs for key, value in spec.meta if key == reach.CONTAINER_ID}
-        stopped = tuple(sorted(map(reach.container_mark, ids)))
-        if len(stopped) > limits.HOST_STOPPED_MAX:
-            stopped = (reach.ALL_CONTAINERS,)
-        if stopped != self._stopped:
-            self._stopped = stopped
             self._changed()
 
     def put(self, name: str, host: Host | None) -> None:
@@ -201,8 +190,6 @@ class Hosts:
 
     def _build_viewpoint(self, host: Host) -> Viewpoint:
         alone = _alone(host)
-        if host is self.own:
-            alone = alone._replace(stopped=self._stopped)
         agents = {host.name}
         for other in self._by_name.values():
             has_same_interfaces = bool(host.network.addresses) and other.network.addresses == host.network.addresses

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import ipaddress
 import json
-import zlib
 from collections.abc import Mapping
 from functools import lru_cache
 from typing import Final, Literal, NamedTuple
@@ -27,12 +26,10 @@ CLUSTER_PORTS: Final = "container.cluster_ports"
 """The key of the ports that other hosts reach at the cluster address, such as ``80/tcp,53/udp``."""
 HEADER: Final = "X-Registry-Viewpoint"
 """A request with this header asks for the client's viewpoint. The response has it in the same header."""
-ALL_CONTAINERS: Final = "*"
-"""Replaces the marks of stopped containers if there are too many for a header."""
 
 _LOOPBACK: Final = ("127.0.0.0/8", "::1/128")
 
-Reason = Literal["registered", "overlay", "published", "bridge", "loopback", "stopped"]
+Reason = Literal["registered", "overlay", "published", "bridge", "loopback"]
 
 
 class Viewpoint(NamedTuple):
@@ -45,8 +42,6 @@ class Viewpoint(NamedTuple):
         shared_bridges: those of them that overlap a container bridge of another machine.
         keeps_addresses: the operator has turned withholding off.
         routed_bridges: the subnets of its routes that lead to other hosts' bridges without the overlay.
-        stopped: the :func:`container_mark` of each of its containers that has stopped, although the registry still has
-            it. Another container may have its address by now. Only the host's own daemon knows them.
     """
 
     agents: tuple[str, ...]
@@ -56,7 +51,6 @@ class Viewpoint(NamedTuple):
     has_overlay: bool = False
     keeps_addresses: bool = False
     routed_bridges: tuple[str, ...] = ()
-    stopped: tuple[str, ...] = ()
 
     def is_here(self, address: str) -> bool:
         """Return whether an address is that of this machine or of one of its containers."""
@@ -79,7 +73,6 @@ def from_header(text: str) -> Viewpoint | None:
             has_overlay=fields["has_overlay"],
             keeps_addresses=fields["keeps_addresses"],
             routed_bridges=tuple(fields["routed_bridges"]),
-            stopped=tuple(fields["stopped"]),
         )
     except (ValueError, LookupError, TypeError):
         return None
@@ -106,8 +99,6 @@ def decide(
         host: the agent on whose host the instance is known to run, or an empty string.
         is_other_site: the instance belongs to another cluster, which has its own overlay and its own agents.
     """
-    if viewpoint.stopped and not is_other_site and _has_stopped(viewpoint, meta, host):
-        return Reach((), "stopped")
     cluster_address = meta.get(CLUSTER_ADDRESS, "")
     if viewpoint.has_overlay and not is_other_site and _is_canonical(cluster_address):
         # A route leads to every port, but a cluster address only to the declared ones.
@@ -130,17 +121,6 @@ def decide(
     if addresses[0] not in kept and _is_canonical(published) and not viewpoint.is_here(published):
         return Reach((published,), "published")
     return Reach(kept, "loopback" if is_within(addresses[0], _LOOPBACK) else "bridge")
-
-
-def container_mark(id: str) -> str:
-    """Return a short form of a container's ID, which a hook can choose freely."""
-    return f"{zlib.crc32(id.encode(errors='replace')):08x}"
-
-
-def _has_stopped(viewpoint: Viewpoint, meta: Mapping[str, str], host: str) -> bool:
-    if CONTAINER_ID not in meta or host not in viewpoint.agents:
-        return False
-    return ALL_CONTAINERS in viewpoint.stopped or container_mark(meta[CONTAINER_ID]) in viewpoint.stopped
 
 
 def _is_elsewhere(viewpoint: Viewpoint, meta: Mapping[str, str], host: str) -> bool:

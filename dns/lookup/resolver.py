@@ -444,7 +444,7 @@ class Resolver:
             return None
         return None if found is None or _parse_type(type) in found.static else found.service
 
-    def query(self, name: str, type: str, client: str = "") -> dict[str, Any]:
+    def query(self, name: str, type: str, client: str = "", source: Source | None = None) -> dict[str, Any]:
         """Return the response as ``{"rcode", "answers": [{"name", "type", "ttl", "data"}], "stale", "ttl_max"}``.
 
         It also has ``zone`` if a local zone contains the name, and ``source`` if an alias or a static record matches.
@@ -453,13 +453,14 @@ class Resolver:
             name: a domain name, with or without the final dot. No search list is applied.
             type: a type mnemonic, or ``TYPE<n>`` (RFC 3597).
             client: the source address to assume. An empty string means a client on no known network.
+            source: the state to read instead of the current one.
 
         Raises:
             InvalidInput: if the name or the type is invalid, or the query needs too many instances of other sites.
         """
         labels, rtype = _parse_name(name), _parse_type(type)
         packed = ipaddress.ip_address(client).packed if client else b""
-        source = self._source()
+        source = source or self._source()
         ttl_max = self.ttl_max
         if source is None:
             return {"rcode": codes.RCODE_TEXT[codes.SERVFAIL], "answers": [], "stale": True, "ttl_max": ttl_max}

@@ -28,6 +28,7 @@ from discovery.api.http.chunked import SINGLE_WRITE_BYTES
 from discovery.api.http.problem import TEXT, BadRequest, ReadRejected
 from discovery.api.http.raw_response import is_shareable
 from discovery.api.http.server import Connection, connection_of
+from discovery.api.request import editions
 from discovery.api.request.blocking import wait_for_revision
 from discovery.api.request.coalescing import Flight, Key, ResponseReady
 from discovery.api.request.context import JSON, Call
@@ -203,17 +204,17 @@ class ConsulRequest:
         if _WAIT_PARAMETERS.isdisjoint(self._values):
             await self.admit(consistent=consistent)
             return
-        index, wait_s = self.known_index, self._wait_s()
+        edition, index = editions.split(self.known_index)
+        wait_s = self._wait_s()
         if self.flag("consistent") and self.present("stale"):
             reject("Cannot specify ?stale with ?consistent, conflicting semantics.")
         consistent = self.needs_leader() or consistent
         woken = False
         async with self._quorum():
-            if index:
+            if index and edition == self.call.edition:
                 key = self._coalescing_key() if is_shareable(self.call.request) and not consistent else None
-                woken = await catch_up(self.call, index, wait_s) and await wait_for_change(
-                    self.call, watched, index, wait_s, key
-                )
+                if await catch_up(self.call, index, wait_s) and edition == self.call.edition:
+                    woken = await wait_for_change(self.call, watched, index, wait_s, key)
                 self.call.app.recheck_token(self.call)
             if consistent or self.needs_leader():  # the copy may have aged during the wait
                 await self.call.registry.barrier()
@@ -275,7 +276,7 @@ class ConsulRequest:
         service on different hosts still share one, unless their hosts get different addresses.
         """
         request = self.call.request
-        if request.method != "GET" or request.transport is None:
+        if request.method != "GET" or request.transport is None or self.call.edition:
             return None
         call, path = self.call, request.raw_path.partition("?")[0]
         query = ((name, *values) for name, values in self._values.items() if name not in _BLOCKING_PARAMETERS)
@@ -360,6 +361,8 @@ class ConsulRequest:
     def read_headers(self, index: int) -> dict[str, str]:
         """Return the headers with which Consul describes the state that it has read."""
         has_leader, staleness_ms = self._contact()
+        if self.call.edition:
+            index = editions.join(self.call.edition, index)
         return {
             INDEX_HEADER: str(index),
             "X-Consul-Knownleader": "true" if has_leader else "false",
@@ -566,8 +569,9 @@ async def wait_for_change(
             if waiter is None:
                 return False
             waiters.append(waiter)
-        with app.long_polls.track(connection), app.coalescer.subscribe(key, connection, index):
-            connection.long_poll = WaiterGroup(waiters)
+        group = WaiterGroup(waiters)
+        with app.long_polls.track(call, group.close), app.coalescer.subscribe(key, connection, index):
+            connection.long_poll = group
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait_s):
                     woken = await future

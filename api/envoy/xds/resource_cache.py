@@ -8,12 +8,13 @@ responsive however many subscriptions there are.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Protocol
 
 from msgspec.structs import replace
 
 from discovery import limits
+from discovery.agent.view import HostView
 from discovery.api.envoy.endpoints import resources
 from discovery.api.envoy.endpoints.assignment import EncodedAssignment, cache_of
 from discovery.api.envoy.endpoints.resources import ResourceName
@@ -139,11 +140,15 @@ class RouteCache:
         complete: whether every service has been added.
     """
 
-    def __init__(self, store: Store, zone: str) -> None:
-        self._store: Final = store
+    def __init__(self, store: Callable[[], Store], zone: str) -> None:
+        self._current_store: Final = store
         self._grpc_instances: Final[dict[Service, set[str]]] = {}
         self.table: Final = RouteTable(zone)
         self.complete = False
+
+    @property
+    def _store(self) -> Store:
+        return self._current_store()
 
     async def fill(self) -> None:
         """Add every service. The store may change meanwhile, if :meth:`applied` and :meth:`update` are called."""
@@ -202,12 +207,14 @@ class ResourceCache:
     Args:
         zone: the DNS suffix served.
         position: the position of this agent, and so of its clients.
+        view: replaces the store, for the clients on this host.
 
     Attributes:
         alias_subscribers: these are notified when the settings of any service change.
     """
 
-    def __init__(self, node: ServedRegistry, zone: str, position: Position) -> None:
+    def __init__(self, node: ServedRegistry, zone: str, position: Position, view: HostView | None = None) -> None:
+        self._view: Final = view
         self._position: Final = position
         self._node: Final = node
         self.zone: Final = zone
@@ -221,9 +228,12 @@ class ResourceCache:
         self._changed_services: Final[dict[Service, None]] = {}
         self._settings_changed = False
         self._scheduled = False
+        self._replacements = 0
         self._encoding: Final = asyncio.Lock()
         self.subscription_count = 0
         node.waiting.listeners.append(self)
+        if view is not None:
+            view.listeners.append(self.replaced)
 
     @property
     def ready(self) -> bool:
@@ -236,7 +246,7 @@ class ResourceCache:
     @property
     def store(self) -> Store:
         """The current store."""
-        return self._node.store
+        return self._node.store if self._view is None else self._view.store
 
     async def yield_turn(self) -> None:
         """Yield to the event loop and to the other streams that have work to do."""
@@ -315,7 +325,7 @@ class ResourceCache:
             if resource.encoded is not None:
                 return resource.encoded
             changes = resource.changes
-            store = self._node.store
+            store = self.store
             encoded = await cache_of(store).encode(
                 store, resource.name, resource.query, messages.ENCODING, self._position
             )
@@ -327,16 +337,16 @@ class ResourceCache:
         """Add the cluster of every service to the set, unless it is already complete."""
         async with self._encoding:
             while not clusters.complete:
-                store = self._node.store
-                async for service in in_slices(all_services(store)):
+                replacements = self._replacements
+                async for service in in_slices(all_services(self.store)):
                     clusters.set(service, has_cluster(self.store, service))
-                clusters.complete = store is self._node.store
+                clusters.complete = replacements == self._replacements
 
     async def routes(self) -> RouteTable:
         """Return the routes of all services. The caller must be subscribed to them."""
         async with self._filling_routes:
             while self._routes is None or not self._routes.complete:
-                self._routes = RouteCache(self.store, self.zone)
+                self._routes = RouteCache(lambda: self.store, self.zone)
                 await self._routes.fill()
             return self._routes.table
 
@@ -366,7 +376,8 @@ class ResourceCache:
         return changed | {service: None for service in indirect if has_failover(self.store, service)}
 
     def replaced(self) -> None:
-        """Invalidate everything after the store was replaced."""
+        """Invalidate everything after the store was replaced, or the view has a new edition."""
+        self._replacements += 1
         for clusters in self._clusters.values():
             clusters.reset()
             _notify(clusters.subscribers)

@@ -18,6 +18,7 @@ from h2.exceptions import H2Error
 from discovery import limits
 from discovery.access import acl
 from discovery.access.acl import Access, permission_error
+from discovery.agent.view import HostView
 from discovery.api.auth import Authorizer
 from discovery.api.envoy.xds import grpc
 from discovery.api.envoy.xds.connection import Connection, GrpcCall
@@ -83,6 +84,8 @@ class Server:
         position: Position = _NOWHERE,
     ) -> None:
         self.cache: Final = ResourceCache(registry, zone, position)
+        self._view: Final = HostView.of(registry)
+        self._local_cache: Final = ResourceCache(registry, zone, position, self._view)
         self.agents: Final = AgentDirectory.of(registry)
         self.node_id: Final = registry.node_id
         self.now: Final = now
@@ -212,6 +215,12 @@ class Server:
         call.on_input = stream.wake
         call.task = asyncio.get_running_loop().create_task(self._run(call, stream))
 
+    def cache_for(self, address: str) -> ResourceCache:
+        """Return the resources that the client with this IP address gets."""
+        hosts = self.agents.hosts
+        is_local = hosts.own is not None and hosts.of_caller(address) is hosts.own
+        return self._local_cache if is_local else self.cache
+
     async def authenticate(self, token: str) -> Access:
         """Return the permissions of a token, or the anonymous ones. Raises Unauthorized or Forbidden."""
         if self._authorizer is None:
@@ -256,9 +265,11 @@ class Server:
 
     # Timeouts
 
-    def stale_error(self) -> GrpcError | None:
-        """Return the status that ends streams while this node may be stale, or ``None`` if it had a leader recently."""
+    def stale_error(self, stream: Stream) -> GrpcError | None:
+        """Return the status that ends a stream if this node may be stale, or ``None`` if it had a leader recently."""
         if self._registry.staleness_ms() < limits.XDS_STALE_S_MAX * 1000:
+            return None
+        if stream.cache is self._local_cache and self._view.has_news:
             return None
         text = "this node has lost contact with the leader and may be stale: try another node"
         return GrpcError(Code.UNAVAILABLE, text, "stale")
@@ -268,11 +279,10 @@ class Server:
         while True:
             await asyncio.sleep(TICK_S)
             now = self.now()
-            stale = self.stale_error()
             for call, stream in list(self._streams.items()):
                 if self._registry.removal:
                     call.end(GrpcError(Code.UNAVAILABLE, self._registry.removal, "shutdown"))
-                elif stale and now - stream.opened >= limits.XDS_STALE_S_MAX:
+                elif now - stream.opened >= limits.XDS_STALE_S_MAX and (stale := self.stale_error(stream)):
                     call.end(stale)
                 elif stream.ack_overdue(now):
                     text = f"no ACK or NACK received within {limits.XDS_ANSWER_S_MAX:.0f} s"

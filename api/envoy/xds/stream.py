@@ -80,6 +80,7 @@ class Stream:
     def __init__(self, server: Server, call: GrpcCall, type_url: str, source: str) -> None:
         self._server: Final = server
         self._call: Final = call
+        self.cache: Final = server.cache_for(call.address)
         self._type: Final = type_url
         self._source: Final = source
         self._access = Access(())
@@ -132,7 +133,7 @@ class Stream:
                 while self._first is None and not self._call.finished:
                     await self._wakeup.wait()
                     self._wakeup.clear()
-                    await self._server.cache.yield_turn()
+                    await self.cache.yield_turn()
                     self._first = self._call.next_message()
         if self._first is None or len(self._first) > TOKEN_REQUEST_BYTES_MAX:
             return ""
@@ -148,10 +149,10 @@ class Stream:
             while not self._call.finished:
                 await self._wakeup.wait()
                 self._wakeup.clear()
-                await self._server.cache.yield_turn()
+                await self.cache.yield_turn()
                 while (data := self._next_message()) is not None:
                     await self._on_request(_decode_request(data))
-                    await self._server.cache.yield_turn()
+                    await self.cache.yield_turn()
                 for type_url in (*_TYPES, *EMPTY_TYPES):
                     if (state := self._states.get(type_url)) is not None:
                         await self._send_response(type_url, state)
@@ -181,9 +182,9 @@ class Stream:
             raise GrpcError(
                 Code.INVALID_ARGUMENT, f"type_url must be {expected} on this stream, not {excerpt(type_url)}"
             )
-        if request.version and (stale := self._server.stale_error()):
+        if request.version and (stale := self._server.stale_error(self)):
             raise stale  # the client's version may come from a node with newer state
-        cache = self._server.cache
+        cache = self.cache
         subscription: Subscription
         if type_url == ENDPOINTS:
             subscription = EndpointSubscription(cache, self, self._access, is_java=self._is_java)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Iterable, Iterator
+from copy import copy
 
 from discovery.model import Change, KeyRecord
 from discovery.reserved_keys import consul_names, sync_keys
@@ -27,9 +29,17 @@ class Keyspace:
     """
 
     __slots__ = (
-        "_sorted", "bytes", "changed", "consul_bytes", "consul_records", "records", "stale_changed", "stale_sites",
+        "__weakref__",
+        "_sorted",
+        "bytes",
+        "changed",
+        "consul_bytes",
+        "consul_records",
+        "records",
+        "stale_changed",
+        "stale_sites",
         "tombstones",
-    )  # fmt: skip
+    )
 
     def __init__(self) -> None:
         self.records: dict[str, KeyRecord] = {}
@@ -41,6 +51,15 @@ class Keyspace:
         self.stale_sites: frozenset[str] = frozenset()
         self.stale_changed = 0
         self._sorted = SortedIndex(self._index)
+
+    def copy(self) -> Keyspace:
+        """Return an independent copy, which shares the immutable records."""
+        other = copy(self)
+        other.records = self.records.copy()
+        other.tombstones = self.tombstones.copy()
+        reference = weakref.proxy(other)  # without a cycle, so that the copy is freed at once
+        other._sorted = self._sorted.copy(lambda key: reference.index(key, 0))
+        return other
 
     def put(self, key: str, record: KeyRecord) -> None:
         """Add or replace a key."""

@@ -33,6 +33,14 @@ class SortedIndex:
     def __len__(self) -> int:
         return sum(map(len, self._blocks))
 
+    def copy(self, index: Index) -> SortedIndex:
+        """Return an independent copy, without sorting again."""
+        other = SortedIndex(index)
+        other._blocks = [block.copy() for block in self._blocks]
+        other._lasts = self._lasts.copy()
+        other._changed = self._changed.copy()
+        return other
+
     def _last_change(self, block: list[str]) -> int:
         return max(map(self._index, block))
 

@@ -42,7 +42,7 @@ class EchoResolver:
     def service_of_alias(self, name: str, type: str = "A") -> tuple[str, str] | None:
         return None
 
-    def query(self, name: str, type: str, client: str = "") -> Mapping[str, Any]:
+    def query(self, name: str, type: str, client: str = "", source: object = None) -> Mapping[str, Any]:
         self.client = client
         return {"rcode": "NOERROR", "answers": [{"name": name, "type": type}], "stale": False}
 

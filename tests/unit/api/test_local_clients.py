@@ -13,70 +13,23 @@ import pytest
 from discovery.agent import host as host_module
 from discovery.agent.entries import Name
 from discovery.agent.host import Host
-from discovery.agent.reconciler import Reconciler
 from discovery.agent.record_file import FILE, RecordFile
 from discovery.checks.allowlist import Allowlist
-from discovery.checks.scripts import Scripts
-from discovery.client import AsyncClient
 from discovery.command import Deregister, Evict, ReportChecks
 from discovery.consul import agent_membership
 from discovery.consul.writer import CatalogWriter
 from discovery.errors import NotApplied
 from discovery.model import Verdict
 from discovery.node.local_services import NodeTransport
-from discovery.registry.agent_directory import AgentDirectory
 from discovery.reserved_keys import consul_records
-from discovery.reserved_keys.agents import AgentInfo, liveness_key
-from discovery.traffic import hosts
+from discovery.reserved_keys.agents import liveness_key
+from harness.api.agent import Agent
 from harness.api.server import serving
 from harness.waiting import until
 
 REGISTER = "/v1/agent/service/register"
 WEB = {"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}}
 DB = "/api/v1/namespaces/default/services/db/instances/db"
-
-
-class Agent:
-    """The agent of the node that serves ``registry``."""
-
-    def __init__(self, registry: Any, folder: Path, boot: str = "boot") -> None:
-        self.registry, self.now, self.overrides = registry, 0.0, {}
-        self.host = Host(RecordFile(folder, "n1", boot), registry, self._override, clock=lambda: self.now)
-        self.info = self.host.identify(AgentInfo("n1", "10.0.0.1"))
-        self.reconciler = Reconciler(None, self.host, NodeTransport(registry, self.info, Allowlist(), None), Scripts())
-        self.client: Any = None
-
-    def _override(self, overrides: Any) -> None:
-        self.overrides = {key[1]: record and record.spec.status for key, record in overrides.items()}
-
-    async def put(self, path: str, body: object = None) -> int:
-        return (await self.client.request("PUT", path, body)).status
-
-    def status(self, service: str) -> str | None:
-        record = self.registry.store.instance("default", service, service)
-        return record and record.spec.status
-
-    async def run_for(self, seconds: int) -> None:
-        for _ in range(seconds):
-            self.now += 1
-            await self.reconciler.reconcile(self.now)
-
-    def cut(self) -> None:
-        self.registry.stale_ms, self.registry.failure = 5_000, NotApplied("no leader")
-        self.host.record.lose_contact(self.now)
-
-    def heal(self) -> None:
-        self.registry.stale_ms, self.registry.failure = 0, None
-
-    async def expire(self, lease: int) -> None:
-        failure, self.registry.failure = self.registry.failure, None
-        await self.registry.write(Evict(1, ((lease, self.registry.store.lease(lease).version, None),)))
-        key = agent_membership.check_key("n1")
-        await CatalogWriter(self.registry, "").run(lambda catalog: catalog.expire(key))
-        self.registry.failure = failure
-
-    async def register(self) -> None:
-        await agent_membership.register(self.registry, self.info, "n1")
 
 
 @pytest.fixture
@@ -677,23 +630,3 @@ async def test_container_that_renews_elsewhere_returns_after_a_long_stop(agent: 
 
     await restarted.run_for(9)
     assert restarted.overrides == {}
-
-
-@pytest.mark.parametrize("listed_max", [0, 200])
-async def test_stopped_container_is_withheld_from_http_callers_during_a_cut(agent, monkeypatch, listed_max):
-    monkeypatch.setattr("discovery.limits.HOST_STOPPED_MAX", listed_max, raising=False)
-    AgentDirectory.of(agent.registry).set_own(hosts.Host("n1", "10.0.0.1", hosts.HostNetwork(tracks_containers=True)))
-    lease = await register_container(agent)
-    agent.cut()
-    assert len((await agent.client.request("GET", "/v1/health/service/db")).json) == 1
-
-    await agent.client.request("DELETE", f"{DB}?lease={lease:016x}")
-    assert (await agent.client.request("GET", "/v1/health/service/db")).json == []
-    assert (await agent.client.request("GET", "/eureka/apps/DB")).status == 404
-    async with AsyncClient(f"http://127.0.0.1:{agent.client.port}") as python:
-        assert (await python.select("db")).groups == ()
-
-    agent.now += 1
-    await agent.put(f"{DB}/heartbeat?lease={lease:016x}")
-    await until(lambda: agent.overrides == {"db": "ready"})
-    assert len((await agent.client.request("GET", "/v1/health/service/db")).json) == 1

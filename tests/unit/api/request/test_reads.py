@@ -158,7 +158,7 @@ class ByClient:
 
     service_zones = ("cluster.local",)
 
-    def query(self, name: str, type: str, client: str = "") -> dict[str, Any]:
+    def query(self, name: str, type: str, client: str = "", source: object = None) -> dict[str, Any]:
         return {"rcode": "NOERROR", "answers": [{"name": name, "data": client}], "stale": False}
 
 

@@ -1,0 +1,93 @@
+"""Decide which requests read the view of this host (:mod:`discovery.agent.view`) instead of the store."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from aiohttp import hdrs
+
+from discovery.api.request.context import CLIENT, VIEW, Call
+from discovery.api.schema import codec
+from discovery.reserved_keys import consul_names
+
+_CONSUL_SERVICE_ROUTES: Final = frozenset(
+    {"consul_catalog_service", "consul_health_service", "consul_health_checks", "consul_agent_health_service_name"}
+)
+_ROUTES: Final = _CONSUL_SERVICE_ROUTES | {
+    "namespaces",
+    "services",
+    "service",
+    "service_instances",
+    "service_selection",
+    "service_sites",
+    "service_checks",
+    "instance",
+    "instances",
+    "watch",
+    "resolve",
+    "prometheus",
+    "envoy",
+    "consul_agent_services",
+    "consul_agent_service",
+    "consul_agent_checks",
+    "consul_agent_health_service_id",
+    "consul_catalog_services",
+    "consul_catalog_node",
+    "consul_catalog_node_services",
+    "consul_health_node",
+    "consul_health_state",
+    "consul_query",
+}
+"""With all those of Eureka, these are the routes that show instances."""
+
+
+def edition_for(call: Call) -> int:
+    """Return the edition that a request reads now. It is 0 if the view has nothing to add to its response."""
+    view = call.app.view
+    if not (view.edition and follows_view(call)):
+        return 0
+    services = _services(call)
+    if not services:
+        return view.edition
+    return max(view.editions.get(service, 0) for service in services)
+
+
+def follows_view(call: Call) -> bool:
+    """Return whether a caller on this host reads instances, and has not asked for what the cluster has committed."""
+    request = call.request
+    shows_instances = call.route in _ROUTES or call.route.startswith("eureka_")
+    is_read = request.method in ("GET", "HEAD") or call.route == "envoy"
+    if not (shows_instances and is_read):
+        return False
+    if _is_strong(call) or request.headers.get(VIEW) == "off":
+        return False
+    if call.route == "watch" and _reads_change_log(call):
+        return False
+    return CLIENT not in request.headers and call.caller.is_local
+
+
+def _is_strong(call: Call) -> bool:
+    query = call.request.query
+    return query.get("consistency") == "strong" or "consistent" in query or "leader" in query
+
+
+def _reads_change_log(call: Call) -> bool:
+    """Return whether a watch continues the cluster's changes, each of which its client expects exactly once.
+
+    A client that asks for its viewpoint chooses addresses instead, and loads the state again whenever it is told to.
+    """
+    if "key_prefix" in call.query:
+        return True
+    resumes = "since" in call.query or hdrs.LAST_EVENT_ID in call.request.headers
+    continues_store = call.option("history") in (None, call.registry.store.history)
+    return resumes and continues_store and not call.asks_for_viewpoint
+
+
+def _services(call: Call) -> list[tuple[str, str]]:
+    """Return the services that a request names. Without any, it may show all."""
+    if call.route in _CONSUL_SERVICE_ROUTES:
+        return [(consul_names.NAMESPACE, label) for label in consul_names.labels(call.parameters["name"])]
+    names = call.request.query if call.route == "watch" else call.parameters
+    if "namespace" in names and "service" in names:
+        return [(codec.ascii_lower(names["namespace"]), codec.ascii_lower(names["service"]))]
+    return []

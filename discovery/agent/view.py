@@ -1,0 +1,201 @@
+"""The *view* of a host: the store as the callers on that host see it. No I/O.
+
+For example, a container dies while its host is cut off. The store still has it, but the host knows better. The view is
+a second store without that container, which every interface can read like the first.
+
+The view exists only while it differs from the store. It changes without a new revision, so each of its versions has a
+number, the *edition*. Edition 0 is the store itself.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Final, NamedTuple, Protocol
+
+from msgspec.structs import replace
+
+from discovery.agent import entries
+from discovery.agent.entries import Entry, Location
+from discovery.model import Change, Group, KeyRecord
+from discovery.registry.waiters import ChangeNotifier
+from discovery.reserved_keys import consul_names, consul_records
+from discovery.reserved_keys.consul_records import CheckRecord
+from discovery.store import Store
+
+EDITIONS: Final = 4095
+"""The editions start again after this many, because they must fit into an index."""
+
+Service = tuple[str, str]
+
+
+class Source(Protocol):
+    """A node's registry or an edge's replica."""
+
+    @property
+    def store(self) -> Store:
+        """The local state."""
+
+    @property
+    def waiting(self) -> ChangeNotifier:
+        """The source of change notifications."""
+
+
+class _Difference(NamedTuple):
+    """The changes to one instance and its keys, the revision of the stored instance or 0, and the lease's TTL."""
+
+    changes: list[Change]
+    hidden_revision: int
+    ttls_ms: dict[int, int]
+
+
+class HostView:
+    """The view of this daemon's host. Get it with :meth:`of`.
+
+    Attributes:
+        edition: that of the whole view.
+        editions: that of each service that differs from the store.
+        was_used: it has differed from the store since this process started.
+        listeners: called after each new edition.
+    """
+
+    def __init__(self, source: Source) -> None:
+        self.edition = 0
+        self.editions: dict[Service, int] = {}
+        self.was_used = False
+        self.listeners: Final[list[Callable[[], None]]] = []
+        self._source: Final = source
+        self._count = int(time.time() * 1000)  # so that a restart is unlikely to repeat an edition
+        self._shown: object = None  # the arguments of the last call of `show`, unless the store has changed since
+        self._differences: dict[Service, dict[str, _Difference]] = {}
+        self._node_changes: list[Change] = []
+        self._layered: Store | None = None
+        self._changed_at_revision = -1
+
+    @classmethod
+    def of(cls, source: Source) -> HostView:
+        """Return the view of a registry, creating it on first use."""
+        listeners = source.waiting.catalog_listeners
+        for listener in listeners:
+            if type(listener) is cls:
+                return listener
+        view = cls(source)
+        listeners.insert(0, view)  # the other listeners may read it
+        return view
+
+    @property
+    def store(self) -> Store:
+        """The current state. Do not keep it across a wait."""
+        store = self._source.store
+        if not self.edition:
+            return store
+        if self._layered is None or self._layered.revision != store.revision:
+            changes = self._node_changes.copy()
+            ttls_ms: dict[int, int] = {}
+            for by_id in self._differences.values():
+                for difference in by_id.values():
+                    changes += difference.changes
+                    ttls_ms |= difference.ttls_ms
+            self._layered = store.layered(changes, ttls_ms)
+        return self._layered
+
+    @property
+    def has_news(self) -> bool:
+        """Whether local callers can learn something here that no other server knows, even if the store is stale."""
+        return bool(self.edition) or self._changed_at_revision == self._source.store.revision
+
+    def show(self, own: Mapping[Location, Entry | None], node_checks: Sequence[CheckRecord] = ()) -> None:
+        """Show these entries and checks instead of the store's. ``None`` hides an instance."""
+        if (own, node_checks) == self._shown:
+            return
+        self._shown = (own, node_checks)
+        store = self._source.store
+        differences: dict[Service, dict[str, _Difference]] = {}
+        for location, entry in own.items():
+            if (difference := _difference(store, location, entry)) is not None:
+                differences.setdefault(location[:2], {})[location[2]] = difference
+        node_changes = list(_check_changes(store, node_checks)) if differences else []
+        if differences != self._differences or node_changes != self._node_changes:
+            self._start_edition(differences, node_changes)
+
+    def _start_edition(self, differences: dict[Service, dict[str, _Difference]], node_changes: list[Change]) -> None:
+        self._count += 1
+        edition = self._count % EDITIONS + 1
+        editions = dict.fromkeys(differences, edition)
+        for service, by_id in differences.items():
+            if by_id == self._differences.get(service) and node_changes == self._node_changes:
+                editions[service] = self.editions[service]
+
+        self.edition = edition if differences else 0
+        self.editions = editions
+        self.was_used = True
+        self._differences = differences
+        self._node_changes = node_changes
+        self._layered = None
+        self._changed_at_revision = self._source.store.revision
+        for notify in self.listeners:
+            notify()
+
+    def applied(self, group: Group) -> None:
+        """Make the next :meth:`show` compare its entries again."""
+        self._shown = None
+
+    def replaced(self) -> None:
+        """Let go of a store that was replaced."""
+        self._shown = None
+        self._layered = None
+
+
+def _difference(store: Store, location: Location, entry: Entry | None) -> _Difference | None:
+    stored = store.instance(*location)
+    own = None if entry is None else entry.instance
+    changes = list(_key_changes(store, location, entry or Entry()))
+    if not changes and (own and own.spec) == (stored and stored.spec):
+        return None
+    changes.append(Change("delete" if own is None else "put", "instance", *location, own))
+    ttls_ms = {own.lease: entry.ttl_ms} if entry and own and own.lease else {}
+    return _Difference(changes, 0 if stored is None else stored.mod_revision, ttls_ms)
+
+
+def _key_changes(store: Store, location: Location, entry: Entry) -> Iterator[Change]:
+    """Yield the changes to the keys in which the Consul API keeps a service and its checks."""
+    namespace, label, id = location
+    if namespace != consul_names.NAMESPACE:
+        return
+    key = consul_names.key(consul_names.SERVICES, label, id)
+    stored = consul_records.service_at(label, id, store.key(key))
+    service = entry.service
+    if service is None and stored is None:
+        return
+    if service is None:
+        yield _delete(key)  # readers skip the keys that still point to it
+    elif service != stored:
+        id_key = consul_names.service_id_key(service.node, service.id)
+        yield _put(key, consul_records.encode(service), entry.created)
+        yield _put(id_key, consul_records.service_pointer(service), entry.created)
+
+    kept = {check.id for check in entry.checks}
+    for check in entries.checks_of(store, label, id):
+        if check.id not in kept:
+            yield _delete(consul_records.key_of(check))
+    yield from _check_changes(store, entry.checks)
+
+
+def _check_changes(store: Store, checks: Sequence[CheckRecord]) -> Iterator[Change]:
+    for check in checks:
+        key = consul_records.key_of(check)
+        stored = consul_records.check_at(key, store.key(key))
+        if stored is not None and stored == replace(check, output=stored.output):
+            continue  # as in the store, a new output alone wakes nobody
+        yield _put(key, consul_records.encode(check), check.modify)
+        yield _put(consul_names.key(consul_names.CHECK_IDS, check.node, check.id), key.encode(), check.modify)
+        yield _delete(consul_names.key(consul_names.OUTPUTS, check.label, check.instance, check.id))
+
+
+def _put(key: str, value: bytes, revision: int) -> Change:
+    record = KeyRecord(value=value, lease=0, create_revision=revision, mod_revision=revision, version=1)
+    return Change("put", "key", "", "", key, record)
+
+
+def _delete(key: str) -> Change:
+    return Change("delete", "key", "", "", key, None)

@@ -1,0 +1,32 @@
+"""The clients on an agent's host get its view of that host."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from discovery.agent.view import HostView
+from discovery.api.envoy.xds.messages import ENDPOINTS
+from discovery.registry.agent_directory import AgentDirectory
+from discovery.traffic.hosts import Host, HostNetwork
+
+
+async def test_stale_node_pushes_its_view_to_a_local_client(xds: Any, services: Any) -> None:
+    registry = services.registry
+    await services.put("web", "a")
+    elsewhere = await xds.envoy()  # without a description of the host, no client is local
+    elsewhere.send(ENDPOINTS, "web.default")
+    stored = await elsewhere.receive()
+    elsewhere.accept(stored, "web.default")
+    AgentDirectory.of(registry).set_own(Host("n1", "10.0.0.1", HostNetwork()))
+    registry.stale_ms = 3_600_000
+
+    HostView.of(registry).show({("default", "web", "a"): None})
+    local = await xds.envoy()
+    local.send(ENDPOINTS, "web.default", version=stored.version)
+    hidden = await local.receive()
+    assert hidden.resources == {"web.default": []}
+    assert await elsewhere.receives_nothing()
+
+    local.accept(hidden, "web.default")
+    HostView.of(registry).show({})
+    assert (await local.receive()).resources == stored.resources
