@@ -45,7 +45,7 @@ REMEDIES: Final[dict[Obstacle, str]] = {
         "If neither applies, run `discovery status`"
     ),
     "no_cluster_ports": f"name the container's port in the label discovery.port ({_GUIDE})",
-    "no_overlay": f"{_OVERLAY} on each host that lacks it ({_GUIDE})",
+    "no_overlay": f"{_OVERLAY} on each host that lacks it, with 0.10.0 or later ({_GUIDE})",
 }
 
 _FIRST_SUBNETS: Final = frozenset({"172.17.0.0/16", "10.88.0.0/16", "10.89.0.0/24"})
@@ -74,12 +74,15 @@ class Fleet:
         self.callers: Final[list[Host]] = []
         self._by_kind: Final[dict[tuple[bool, ...], list[Host]]] = {}
         self._by_bridge: Final[dict[tuple[_Subnet, bool], list[Host]]] = {}
+        self._of_earlier_releases: Final[list[str]] = []  # they report no network
         for agent in agents:
             network = msgspec.convert(agent.get("network") or {}, HostNetwork)
             host = Host(agent["name"], agent.get("address", ""), network, agent.get("locality") or "")
             self.hosts.put(host.name, host)
             if agent.get("network") and agent["status"] == "alive":
                 self._add_caller(host)
+            elif agent.get("network") is None and agent["status"] == "alive":
+                self._of_earlier_releases.append(host.name)
         self._prefix_lengths: Final = sorted({subnet.prefixlen for subnet, _ in self._by_bridge})
 
     def _add_caller(self, host: Host) -> None:
@@ -97,10 +100,11 @@ class Fleet:
         return self.hosts.have_containers and len({host.address for host in self.callers}) > 1
 
     def lacking_overlay(self) -> list[str]:
-        """Return the container hosts without the overlay, if any other host has it."""
+        """Return the hosts that may have containers but lack the overlay, if any other host has it."""
         if not any(host.network.has_overlay for host in self.callers):
             return []
-        return [host.name for host in self.callers if host.network.has_containers and not host.network.has_overlay]
+        lacking = [host.name for host in self.callers if host.network.has_containers and not host.network.has_overlay]
+        return lacking + self._of_earlier_releases
 
     def obstacles(self, instance: Instance) -> dict[Obstacle, str]:
         """Return what keeps calls from an instance, each with one of the hosts that it affects."""

@@ -14,6 +14,7 @@ from discovery.access import mesh
 from discovery.dns.protocol import name as dns_name
 from discovery.model import OWN_SERVICE
 from discovery.naming import sites
+from discovery.naming.private_names import SHORT_NAMES_DOMAIN
 from discovery.reserved_keys import consul_names
 from discovery.syntax import inputs
 
@@ -121,6 +122,8 @@ def parse(text: str, *, namespace: str, zone: str, namespaces: Collection[str], 
         return Target("other", name, ("PTR",))
     if name.endswith(f".svc.{zone}"):
         return _in_main_zone(name.removesuffix(f".svc.{zone}").split("."), zone)
+    if name.endswith(f".{SHORT_NAMES_DOMAIN}"):
+        return _in_main_zone([*name.removesuffix(f".{SHORT_NAMES_DOMAIN}").split("."), "default"], zone)
     if name.endswith(_CLUSTERSET_SUFFIX):
         return _in_clusterset(name.removesuffix(_CLUSTERSET_SUFFIX).split("."))
     if name == zone or name.endswith(f".{zone}"):

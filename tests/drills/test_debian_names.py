@@ -183,6 +183,20 @@ class TestThreeEngines:
             host.output(f"{engine} rm --force {MUSL}-both {GLIBC}-both own; {engine} network rm back")
         eventually(lambda: call(host, f"{MUSL}-project", name, port=PORT) == {"web-n1-0": 1}, TIMEOUT_S, "the service")
 
+    def test_caller_that_is_also_on_the_default_network_never_gets_the_service(self, cluster: Cluster) -> None:
+        [host] = [each for each in cluster.hosts.values() if each.engine == "podman"]
+        host.output("podman network create side")
+        start(host, "dual", "--network podman --network side")
+        start(host, "side-own", f"--network side --network-alias web-n2 --env PORTS={PORT}")
+        try:
+            eventually(lambda: "name or alias" in host.shell("discovery explain web-n2").stdout, TIMEOUT_S, "the name")
+            assert "web-n2-0" not in call(host, "dual", "web-n2", port=PORT, count=100)
+            host.output("podman kill side-own")
+            assert "web-n2-0" not in call(host, "dual", "web-n2", port=PORT, count=3)
+        finally:
+            host.output("podman rm --force --time 0 dual side-own; podman network rm side")
+        eventually(lambda: call(host, f"{MUSL}-default", "web-n2", port=PORT) == {"web-n2-0": 1}, TIMEOUT_S, "web-n2")
+
     def test_stopped_replica_fails_over_to_the_rest_of_its_service(self, host: Host) -> None:
         start(host, "replica", f"--network project --network-alias web-n2 --env PORTS={PORT}", service="web-n2")
         caller = f"{GLIBC}-project"

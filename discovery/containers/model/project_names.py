@@ -29,12 +29,16 @@ def callers_by_name(
     Args:
         subnets: those of each existing network.
     """
+    if is_podman:  # it lists its default network under Docker's name for that
+        subnets = {"podman": subnets.get("bridge", ()), **subnets}
     sources: dict[str, set[str]] = defaultdict(set)
     for container in containers:
-        # Docker forwards from the caller's address on any of its networks, and Podman from the host's.
+        # A query can have the caller's address on any of its networks. One that Podman forwards has the host's.
         own = [subnet for network in container.networks for subnet in subnets.get(network.name, ())]
+        if is_podman:
+            own.append(FROM_HOST)
         for network in container.networks:
-            sources[network.name].update([FROM_HOST] if is_podman else own)
+            sources[network.name].update(own)
     callers: dict[str, set[str]] = defaultdict(set)
     for container in containers:
         for network in container.networks:

@@ -35,6 +35,7 @@ class NameWatcher:
         self._containers: dict[str, Container] = {}
         self._removed_at: dict[str, float] = {}
         self._outdated: set[str] = set()
+        self._started_at = time.monotonic()
         self._wake = asyncio.Event()
 
     def on_event(self, event: Event) -> None:
@@ -47,6 +48,8 @@ class NameWatcher:
         """Keep the file current during one connection to the engine. Raises :class:`EngineUnavailable`."""
         listed = await engine.list_containers()
         self._outdated.update(self._containers, (entry.id for entry in listed))
+        # A saved name may belong to a container that was removed just before this process started.
+        inherited = project_names_file.read(self._data_dir).get(engine.url, {})
         while True:
             self._wake.clear()
             for id in list(self._outdated):
@@ -55,9 +58,14 @@ class NameWatcher:
             subnets = await self._subnets(engine)
             containers = self._containers.values()
             names = project_names.callers_by_name(containers, subnets, self._options, is_podman=is_podman)
+            if time.monotonic() - self._started_at >= REMOVED_S:
+                inherited = {}
+            for name, callers in inherited.items():
+                names[name] = sorted({*callers, *names.get(name, ())})
             self._save(engine.url, names)
             await asyncio.sleep(PAUSE_S)
-            await wait_for_event(self._wake, RETRY_S if self._outdated or self._removed_at else REMOVED_S)
+            has_pending_work = self._outdated or self._removed_at or inherited
+            await wait_for_event(self._wake, RETRY_S if has_pending_work else REMOVED_S)
 
     async def _inspect(self, engine: Engine, id: str) -> None:
         self._outdated.discard(id)

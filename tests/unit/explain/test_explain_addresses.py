@@ -13,7 +13,7 @@ from discovery.client.instance import Instance
 from discovery.command import Register
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.zone.settings import DnsSettings
-from discovery.explain import collect
+from discovery.explain import collect, target
 from discovery.explain.obstacles import Fleet
 from discovery.model import InstanceRecord
 from discovery.registry.agent_directory import AgentDirectory
@@ -217,3 +217,17 @@ def test_work_for_an_instance_does_not_grow_with_the_hosts(monkeypatch):
         return len(calls)
 
     assert judged(250) == judged(10) > 0
+
+
+def test_host_of_an_earlier_release_lacks_the_overlay():
+    upgraded = {"name": "h1", "status": "alive", "network": {"has_overlay": True}}
+    earlier = {"name": "h2", "status": "alive"}
+    assert Fleet([upgraded, earlier]).lacking_overlay() == ["h2"]
+    assert Fleet([earlier]).lacking_overlay() == []
+
+
+def test_name_with_the_search_domain_of_containers_means_its_service():
+    found = target.parse(
+        "web.dns.discovery", namespace="shop", zone="cluster.local", namespaces=(), consul_zone="consul"
+    )
+    assert found.name == "web.default.svc.cluster.local"

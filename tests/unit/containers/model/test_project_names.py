@@ -21,7 +21,7 @@ def names(*containers, is_podman=False):
 def test_stopped_container_has_its_name_and_aliases():
     redis = container("shop-redis-1", back={"Aliases": ["Redis", "a" * 12]})
     assert names(redis) == {"shop-redis-1": SUBNETS["back"], "redis": SUBNETS["back"]}
-    assert names(redis, is_podman=True)["redis"] == [FROM_HOST]
+    assert names(redis, is_podman=True)["redis"] == sorted([FROM_HOST, *SUBNETS["back"]])
 
 
 def test_default_and_removed_networks_have_no_names():
@@ -31,6 +31,11 @@ def test_default_and_removed_networks_have_no_names():
 def test_neighbor_may_ask_from_its_other_network():
     found = names(container("redis", back={}), container("app", front={}, back={}))
     assert found["redis"] == SUBNETS["front"] + SUBNETS["back"]
+
+
+def test_neighbor_with_podman_may_ask_directly_from_the_default_network():
+    found = names(container("redis", back={}), container("app", podman={}, back={}), is_podman=True)
+    assert SUBNETS["bridge"][0] in found["redis"]
 
 
 def test_only_a_replica_of_the_same_service_is_exempt():
