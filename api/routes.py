@@ -6,7 +6,7 @@ from typing import Final
 
 from discovery import limits
 from discovery.api import pages
-from discovery.api.agents import instance_checks, instance_status
+from discovery.api.agents import holds, instance_checks, instance_status
 from discovery.api.agents import routes as agents
 from discovery.api.edge import renewals
 from discovery.api.envoy import rest as envoy
@@ -222,6 +222,18 @@ _API_ROUTES: Final = (
             _IF_REVISION,
             body=requests.SET_WEIGHT,
             responses={200: views.InstanceView},
+            permission="register",
+        ),
+    ),
+    Route.of(
+        "hold",
+        _INSTANCE + "/holds/{kind}",
+        PUT=Endpoint(holds.put, "write", _IF_REVISION, responses={200: views.InstanceView}, permission="register"),
+        DELETE=Endpoint(
+            holds.delete,
+            "write",
+            _IF_REVISION | {"status"},
+            responses={200: views.InstanceView, 204: None},
             permission="register",
         ),
     ),

@@ -18,6 +18,7 @@ import msgspec
 
 from discovery import feature_levels, limits, validation
 from discovery.model import (
+    HoldKind,
     Instance,
     InstanceRecord,
     KeyRecord,
@@ -89,6 +90,33 @@ class SetStatus(msgspec.Struct, frozen=True, array_like=True, tag="set_status"):
     def is_conditional(self) -> bool:
         """Whether ``if_revision`` is set, even to 0. That needs feature level 13."""
         return self.if_revision is not None
+
+
+class SetHold(msgspec.Struct, frozen=True, array_like=True, tag="set_hold"):
+    """Command that starts or ends one hold of an instance.
+
+    Args:
+        action: ``expect`` is ``start`` for an instance that is about to register, so that it never takes traffic.
+        is_unready: an instance whose hold ends becomes ``not_ready`` instead of ``ready``.
+    """
+
+    namespace: str
+    service: str
+    id: str
+    kind: HoldKind
+    action: Literal["start", "expect", "end"]
+    weight: int = 0
+    if_revision: int | None = None
+    is_unready: bool = False
+
+
+class SetHostMaintenance(msgspec.Struct, frozen=True, array_like=True, tag="set_host_maintenance"):
+    """Command that starts or ends the maintenance of a host. ``address`` is that of its agent, or empty."""
+
+    host: str
+    is_on: bool
+    address: str = ""
+    is_unready: bool = False  # as in SetHold
 
 
 class ReportChecks(msgspec.Struct, frozen=True, array_like=True, tag="judge"):
@@ -421,7 +449,7 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, tag="batch"):
         return any(isinstance(change, Register) and change.instance.mirror is not None for change in self.instances)
 
 
-_InstanceCommand = Register | Deregister | SetStatus | ReportChecks | Relocate
+_InstanceCommand = Register | Deregister | SetStatus | ReportChecks | Relocate | SetHold | SetHostMaintenance
 _CatalogCommand = _InstanceCommand | Guarded | Batch | SetService | DeleteService | Dismiss
 _LeaseCommand = Grant | Revoke | Evict | Unbrake | Checkpoint
 _TokenCommand = PutToken | ReplaceToken | DropToken
@@ -445,6 +473,8 @@ SINCE: Final[dict[type, int]] = {
     Note: feature_levels.AUDIT,
     Notes: feature_levels.AUDIT,
     Dismiss: feature_levels.LOSSES,
+    SetHold: feature_levels.HOLDS,
+    SetHostMaintenance: feature_levels.HOLDS,
 }
 """The feature level that each command type requires. Types not listed require the base level."""
 

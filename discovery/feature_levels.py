@@ -93,6 +93,8 @@ The blocks of the overlay do not keep a backup from being restored.
 """
 CRASHES: Final = 14
 """A removal says whether it was planned. The state counts repeated crashes, and a replacement can precede a loss."""
+HOLDS: Final = 14
+"""Drains, maintenance and weights that operators set are records of their own, for an instance or a host."""
 LEVEL: Final = 14
 """The highest level that this version supports."""
 

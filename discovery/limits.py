@@ -84,6 +84,7 @@ HISTORY_CHARS_MAX: Final = 64  # a history ID, which names one sequence of revis
 
 # Total state
 INSTANCES_MAX: Final = 1_000_000  # in the cluster, including mirrored ones
+MAINTENANCE_MAX: Final = 10_000  # instances in maintenance, and as many hosts
 DRAINS_RETAINED_MAX: Final = 10_000  # drains of instances that lost their lease
 DEPARTURES_MAX: Final = 10_000  # deregistrations remembered for live agents, and as many for failed ones
 LOSSES_MAX: Final = 10_000  # services whose lost instances are remembered

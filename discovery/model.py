@@ -23,6 +23,7 @@ from discovery import limits
 
 Protocol = Literal["tcp", "udp", "sctp"]
 Status = Literal["ready", "not_ready", "draining", "maintenance"]
+HoldKind = Literal["drain", "host_drain", "maintenance", "host_maintenance", "weight"]
 ServiceType = Literal["headless", "virtual", "external"]
 CheckType = Literal["http", "tcp", "grpc", "https", "alias"]
 OnFailure = Literal["not_ready", "deregister"]
@@ -156,6 +157,14 @@ class Mirror(msgspec.Struct, frozen=True, gc=False, array_like=True):
     checks: tuple[MirroredCheck, ...] = ()
 
 
+class Declared(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """An instance's own status and weight, and the holds that override them (:mod:`discovery.traffic.holds`)."""
+
+    status: Status
+    weight: int
+    holds: tuple[HoldKind, ...]
+
+
 class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The specification of one instance of a service, as registered, without lease and revisions.
 
@@ -181,6 +190,9 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
         mirror: its origin, if a sync has copied it from another system.
         follows_host: the address of a native instance is that of the agent ``host``, because the registration gave
             none. With ``inherits_address``, earlier edges would hide the address from Consul clients.
+        declared: set while it has a hold. ``status`` and ``weight`` are always those that are served. Level 14.
+        status_is_reported: its client has set ``draining`` or ``maintenance`` after registering, so only that client
+            can end it. Level 14.
     """
 
     namespace: str
@@ -207,6 +219,8 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
     inherits_host: bool = False
     mirror: Mirror | None = None
     follows_host: bool = False
+    declared: Declared | None = None
+    status_is_reported: bool = False
 
     @property
     def agent(self) -> str:
@@ -236,6 +250,7 @@ _BASIC_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("node")
 _EXTENDED_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("host")
 _POSITIONED_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("mirror")
 _MIRRORED_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("follows_host")
+_FOLLOWING_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("declared")
 
 
 class Verdict(msgspec.Struct, frozen=True, array_like=True):
@@ -500,15 +515,17 @@ def canonical_checks(checks: Checks | None) -> Any:
 
 
 def canonical_record(record: InstanceRecord) -> Any:
-    """Return a value that encodes ``record`` without the fields of feature levels 8 to 13 that it does not need.
+    """Return a value that encodes ``record`` without the fields of feature levels 8 to 14 that it does not need.
 
     Sizes and digests are computed from this form, so they equal those of versions that lack the fields. Everything
     else may encode the record itself, because decoders ignore trailing fields that they do not know.
     """
     spec = record.spec
-    if spec.follows_host:
+    if spec.declared or spec.status_is_reported:
         return record
-    if spec.mirror is not None:
+    if spec.follows_host:
+        fields = astuple(spec)[:_FOLLOWING_INSTANCE_FIELDS]
+    elif spec.mirror is not None:
         fields = astuple(spec)[:_MIRRORED_INSTANCE_FIELDS]
     elif spec.has_position:
         fields = astuple(spec)[:_POSITIONED_INSTANCE_FIELDS]

@@ -6,7 +6,7 @@ registered it, and the entry must not have been deregistered (:mod:`discovery.st
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 from aiohttp import web
@@ -22,7 +22,7 @@ from discovery.api.agents.admission import admitted
 from discovery.api.request.context import AGENT_LOCK, ALREADY_VISIBLE, Call
 from discovery.api.schema import codec
 from discovery.api.schema.types import ANYTHING, TEXT, Body, Field, choice
-from discovery.command import Deregister, Register, SetStatus
+from discovery.command import Deregister, Register, SetHold, SetHostMaintenance, SetStatus
 from discovery.consul import agent_membership
 from discovery.consul.check_definition import require_own_targets, targets_are_limited
 from discovery.consul.fields import ConsulError
@@ -36,6 +36,7 @@ from discovery.reserved_keys import consul_names, consul_records
 from discovery.reserved_keys.agents import Caller
 from discovery.reserved_keys.consul_records import MAINTENANCE, CheckRecord, ServiceRecord
 from discovery.reserved_keys.mirrored import NODE_MAINTENANCE, SERVICE_MAINTENANCE
+from discovery.traffic import holds
 from discovery.traffic.health import Hold, hold_of
 
 _DETAIL: Final = "its host no longer has it"
@@ -89,7 +90,13 @@ async def apply(
     try:
         if correction.name.kind == "instance":
             return await _correct_instance(registry, correction, agent, access, actor)
-        writer = CatalogWriter(registry, actor, access if _needs_permission(correction) else acl.FULL)
+        rights = access if _needs_permission(correction) else acl.FULL
+        if commands := _lost_holds(registry, correction, agent.agent):
+            trial = CatalogPlan(registry.store, rights, level=registry.level)
+            if _plan(trial, correction, agent) == "done":
+                _authorize(cast(InstanceRecord, correction.entry.instance).spec, access)
+                await _write_all(registry, commands, actor)
+        writer = CatalogWriter(registry, actor, rights)
         return await writer.run(lambda catalog: _plan(catalog, correction, agent))
     except PreconditionFailed:
         return "changed"
@@ -99,13 +106,46 @@ async def apply(
         return "full"
 
 
+def _lost_holds(registry: CatalogBackend, correction: Correction, agent: str) -> list[SetHold | SetHostMaintenance]:
+    """Return the commands that must precede the return of an instance, so that it keeps its holds.
+
+    It is the same process, so its drains continue. After a restore, the agent may know holds that the backup lacks.
+    """
+    record = correction.entry.instance
+    if correction.action != "restore" or record is None or registry.level < feature_levels.HOLDS:
+        return []
+    names = entries.location_of(record.spec)
+    intent = registry.store.intent(*names)
+    stored = registry.store.instance(*names)
+    if stored is not None and stored.spec.agent != record.spec.agent:
+        return []  # the ID is now another host's
+    kinds = {kind for kind in holds.DRAINS if kind in intent.holds and intent.absence and not record.lease}
+    if correction.is_inherited and record.spec.declared:
+        kinds |= set(record.spec.declared.holds) - set(intent.holds)
+    return [
+        SetHostMaintenance(agent, True)
+        if kind == "host_maintenance"
+        else SetHold(*names, kind, "expect", record.spec.weight)
+        for kind in sorted(kinds)
+    ]
+
+
+async def _write_all(registry: CatalogBackend, commands: list[SetHold | SetHostMaintenance], actor: str) -> None:
+    for command in commands:
+        await registry.write(command, actor=actor)
+
+
 async def keep_hold(registry: CatalogBackend, correction: Correction, agent: str, actor: str) -> None:
     """Put back a drain or maintenance that a restore has undone. It adds nothing to DNS, so it needs no token."""
     stored, record = entries.read(registry.store, agent, correction.name), correction.entry.instance
     if not (correction.is_inherited and record and stored and stored.instance and stored.is_on(agent)):
         return
+    if entries.location_of(record.spec) == stored.location:
+        lost = _lost_holds(registry, correction, agent)
+        without_weight = [each for each in lost if not (isinstance(each, SetHold) and each.kind == "weight")]
+        await _write_all(registry, without_weight, actor)  # a weight could attract traffic
     if (service := stored.service) is None:
-        if (hold := hold_of(record.spec.status)) and not hold_of(stored.instance.spec.status):
+        if (hold := hold_of(holds.own(record.spec).status)) and not hold_of(stored.instance.spec.status):
             await registry.write(SetStatus(*entries.location_of(stored.instance.spec), hold), actor=actor)
         return
 
@@ -179,6 +219,10 @@ async def _correct_instance(
         return "gone"
     # The store applies an operator's drain of a leased instance by itself, and keeps the given status for its end.
     hold = None if record.lease and store.drain(record.spec) else departure or _known_hold(correction, old)
+    if commands := _lost_holds(registry, correction, agent):
+        await _write_all(registry, commands, actor)
+        if old is not None and store.instance(*entries.location_of(old.spec)) != old:
+            return "changed"  # by these commands, so the next attempt finds the holds in place
     await registry.write(_registration(record, correction.entry.ttl_ms, hold, old), actor=actor)
     return "done"
 
@@ -197,18 +241,21 @@ def _authorize(spec: Instance, access: acl.Access) -> None:
 def _known_hold(correction: Correction, old: InstanceRecord | None) -> Hold | None:
     """Return the hold that the backup has, or else the one that the agent saw before the restore."""
     recorded = correction.entry.instance if correction.is_inherited else None
-    return next((hold for record in (old, recorded) if record and (hold := hold_of(record.spec.status))), None)
+    statuses = (holds.own(record.spec).status for record in (old, recorded) if record)
+    return next(filter(None, map(hold_of, statuses)), None)
 
 
 def _registration(record: InstanceRecord, ttl_ms: int, hold: Hold | None, old: InstanceRecord | None) -> Register:
     """Return the command that restores an instance under the lease ID that its client knows."""
-    spec = record.spec
+    spec = holds.own(record.spec)
     status = "ready" if hold_of(spec.status) else spec.status
     if spec.checks is not None:
         status = "ready" if old is not None and old.spec.status == "ready" else "not_ready"  # until they pass
+    # Without a lease to name, a registration with a status would count as a new process.
+    keeps_drain = not record.lease and old is not None and bool(holds.withholding(old.spec))
     return Register(
-        replace(spec, status=hold or status),
-        status_given=True,
+        replace(spec, status=hold or status, status_is_reported=spec.status_is_reported and bool(hold)),
+        status_given=not keeps_drain,
         ttl_ms=ttl_ms if record.lease else None,
         ttl_given=True,
         join=0,
@@ -288,7 +335,7 @@ def _restore_service(
 
 
 def _operator_hold(entry: Entry) -> Hold | None:
-    if entry.instance is not None and entry.instance.spec.status == "draining":
+    if entry.instance is not None and holds.own(entry.instance.spec).status == "draining":
         return "draining"
     return "maintenance" if any(map(consul_records.is_operator_check, entry.checks)) else None
 

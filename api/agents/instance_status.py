@@ -2,6 +2,7 @@
 
 The status of a Consul service follows from its checks. An operator can only put a hold on it, or take the hold off.
 The checks of a native instance decide too: an operator cannot make it ready while they fail.
+From feature level 14 the store applies these rules. The helpers here apply them at earlier levels.
 """
 
 from __future__ import annotations
@@ -15,10 +16,11 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from discovery import feature_levels
+from discovery.api.agents import holds
 from discovery.api.handlers import instances
 from discovery.api.request.context import Call
 from discovery.api.schema import codec, requests
-from discovery.command import Batch, Guards, Register, SetStatus, Written
+from discovery.command import Batch, Guards, Register, SetHold, SetStatus, Written
 from discovery.consul.planner import CatalogPlan
 from discovery.consul.reader import CatalogReader
 from discovery.consul.writer import CatalogWriter
@@ -27,6 +29,7 @@ from discovery.model import Instance, InstanceRecord
 from discovery.reserved_keys import consul_names
 from discovery.reserved_keys.consul_records import ServiceRecord
 from discovery.traffic import health
+from discovery.traffic.holds import withholding
 
 VERDICT_WAIT_S: Final = 1.0
 VERDICT_POLL_S: Final = 0.02
@@ -45,6 +48,11 @@ async def put(call: Call) -> web.StreamResponse:
 
 async def set_status(call: Call, command: SetStatus) -> Written:
     """Apply a status in the way that the instance's kind requires."""
+    if call.registry.level >= feature_levels.HOLDS:
+        result = await call.write(command)
+        if command.holder or command.status != "ready":
+            return result
+        return await holds.after_release(call, result, ("not_ready", "draining", "maintenance"))
     record = await _consul_service(call, command)
     if record is not None:
         return await _set_hold(call, command, record)
@@ -53,7 +61,7 @@ async def set_status(call: Call, command: SetStatus) -> Written:
 
 
 async def put_weight(call: Call) -> web.StreamResponse:
-    """Set the weight of a native instance, until its client registers it again."""
+    """Set the weight of a native instance. It lasts until an operator ends that hold."""
     namespace, service, id = call.instance_in_path()
     weight, revision = requests.SET_WEIGHT.read(call.body)["weight"], call.number("if_revision")
     await call.registry.barrier()
@@ -64,7 +72,9 @@ async def put_weight(call: Call) -> web.StreamResponse:
     if is_consul or record.spec.is_mirrored:
         source = "its Consul registration or service file" if is_consul else "the source of its sync"
         raise Conflict(f"the weight of {id} comes from {source}: change it there")
-    command = amendment(record, replace(record.spec, weight=weight), revision)
+    command: SetHold | Register = SetHold(namespace, service, id, "weight", "start", weight, revision)
+    if call.registry.level < feature_levels.HOLDS:
+        command = amendment(record, replace(record.spec, weight=weight), revision)
     return await instances.status_response(call, await call.write(command))
 
 
@@ -108,7 +118,9 @@ async def _require_drain_to_last(call: Call, command: SetStatus) -> None:
         codec.reject("keep_drain", "needs the parameter lease", "true")
     await call.registry.barrier()
     record = call.store.instance(command.namespace, command.service, command.id)
-    if record is not None and health.hold_of(record.spec.status) and call.store.drain(record.spec) is None:
+    if record is None or withholding(record.spec):
+        return
+    if health.hold_of(record.spec.status) and call.store.drain(record.spec) is None:
         raise PreconditionFailed(f"this request would end the status {record.spec.status}; report when it has ended")
 
 
@@ -118,7 +130,7 @@ async def _response(call: Call, command: SetStatus, result: Written) -> web.Stre
     status = result.instance.spec.status
     if command.holder or command.status != "ready" or status == "ready":
         return await instances.status_response(call, result)
-    note = f"the status is {status}, because of its checks or its own client; see `discovery explain`"
+    note = f"the status is {status}, because of its checks, its own client or its host; see `discovery explain`"
     return await instances.status_response(call, result, (note,))
 
 

@@ -56,6 +56,7 @@ class AgentView(msgspec.Struct):
             0.8.0 does so only when it joins.
         ca: a digest of the CAs in its host's CA file, ``unwritable``, or empty if it does not update that file.
         conditions: what does not work on its host. The list is empty for an agent that has failed.
+        in_maintenance: an operator has put its host into maintenance.
         network: that of its host; null before release 0.10.0. Fields that are empty or false are omitted.
     """
 
@@ -75,6 +76,7 @@ class AgentView(msgspec.Struct):
     ca: str
     conditions: list[Condition]
     network: HostNetwork | None
+    in_maintenance: bool
 
 
 class Agents(msgspec.Struct):
@@ -133,6 +135,7 @@ def _view(call: Call, agent: NodeRecord, lag: Lag, members: list[NodeRecord]) ->
         ca=agent.ca,
         conditions=readable_conditions(call, lag.conditions) if is_alive else [],
         network=agent.network,
+        in_maintenance=agent.name in call.store.held_hosts,
     )
 
 

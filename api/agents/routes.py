@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from discovery import limits
-from discovery.api.agents import check_results, corrections, membership, overlay, settings, vouchers
+from discovery.api.agents import check_results, corrections, holds, membership, overlay, settings, vouchers
 from discovery.api.request.router import Endpoint, Route
 from discovery.registry import topics
 from discovery.reserved_keys.agents import ClusterSettings, Registration
@@ -91,6 +91,31 @@ ROUTES: Final = (
             scope="each",
         ),
         DELETE=Endpoint(overlay.release, "write", responses={204: None}, permission="register", scope="each"),
+    ),
+    Route.of(
+        "holds",
+        "/api/v1/holds",
+        GET=Endpoint(
+            holds.list_all,
+            "read",
+            topic=lambda call: topics.ANYTHING,
+            responses={200: holds.Holds},
+            permission="read",
+            scope="each",
+        ),
+    ),
+    Route.of(
+        "host_maintenance",
+        "/api/v1/hosts/{name}/maintenance",
+        PUT=Endpoint(holds.start_host_maintenance, "write", responses={204: None}, permission="operate", scope="all"),
+        DELETE=Endpoint(
+            holds.end_host_maintenance,
+            "write",
+            frozenset({"status"}),
+            responses={204: None},
+            permission="operate",
+            scope="all",
+        ),
     ),
     Route.of(
         "overlay",

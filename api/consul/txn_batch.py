@@ -31,6 +31,7 @@ from discovery.model import Instance, InstanceRecord, KeyRecord, Port
 from discovery.reserved_keys import consul_names
 from discovery.reserved_keys.consul_records import CheckRecord, NodeRecord, ServiceRecord, instance_of, key_of
 from discovery.store.apply.batch import target
+from discovery.traffic import holds
 
 Kind = Literal["Node", "Service", "Check"]
 KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
@@ -135,7 +136,8 @@ class CatalogTxn:
         record = self._catalog.service(op.node, op.id) if self._has_removed else None
         if record is not None and (stored := self._plan.instance(record.label, instance_of(record))):
             # This replaces a planned removal of the instance, which would stay if nothing else about it differs.
-            self._plan.change(SetStatus(consul_names.NAMESPACE, record.label, instance_of(record), stored.spec.status))
+            status = holds.own(stored.spec).status
+            self._plan.change(SetStatus(consul_names.NAMESPACE, record.label, instance_of(record), status))
 
     def _bound(self, check: CheckRecord, service_id: str) -> CheckRecord:
         """Return a node check as a check of the service ``service_id``, if that is given."""
@@ -210,7 +212,7 @@ class CatalogTxn:
         """Return whether the finished plan changes an instance."""
         change = next((change for change in self._plan.batch().instances if target(change) == location), None)
         if isinstance(change, SetStatus):
-            return stored is None or change.status != stored.spec.status
+            return stored is None or change.status != holds.own(stored.spec).status
         return isinstance(change, Register)
 
 

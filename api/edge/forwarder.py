@@ -58,7 +58,7 @@ RENEWALS: Final = frozenset({
 """Requests that change no state that an edge has."""
 CHECK_UPDATES: Final = frozenset(f"consul_agent_check_{verb}" for verb in ("pass", "warn", "fail", "update"))
 HONOR_IDEMPOTENCY_KEY: Final = frozenset(
-    {"service", "instance", "registrations", "status", "leases", "lease", "kv", "txn"}
+    {"service", "instance", "registrations", "status", "hold", "host_maintenance", "leases", "lease", "kv", "txn"}
 )
 BACKUPS: Final = frozenset({"snapshot", "consul_snapshot"})
 TOKENS: Final = frozenset({

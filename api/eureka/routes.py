@@ -15,9 +15,9 @@ from urllib.parse import parse_qsl
 from aiohttp import hdrs, web
 from msgspec.structs import replace
 
-from discovery import limits, validation
+from discovery import feature_levels, limits, validation
 from discovery.access.acl import AccessTarget
-from discovery.api.agents import instance_status
+from discovery.api.agents import holds, instance_status
 from discovery.api.eureka import fetches, formats, mapping
 from discovery.api.handlers import instances
 from discovery.api.http.body import read_body
@@ -25,14 +25,15 @@ from discovery.api.request import loopback
 from discovery.api.request.context import Call
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, requests
-from discovery.command import Deregister, SetStatus
+from discovery.command import Deregister, SetHold, SetStatus
 from discovery.errors import Conflict, NotFound, PreconditionFailed, Unavailable
 from discovery.model import InstanceRecord
 from discovery.reserved_keys import consul_names
+from discovery.traffic.holds import DRAINS, withholding
 
 PREFIX: Final = "/eureka/"
 _BASES: Final = (PREFIX, PREFIX + "v2/", PREFIX + "namespaces/{namespace}/")
-_LOST_LEASE: Final = 1  # a drain outlasts a lease only for a registration that names one, and any will do
+_LOST_LEASE: Final = 1  # below feature level 14, a drain outlasts a lease only for a registration that names one
 _HEARTBEAT_TICK_S: Final = 0.25  # heartbeats wait for the next tick, so that they share one request to the leader
 _METADATA_ATTEMPTS: Final = 5
 
@@ -67,14 +68,19 @@ async def register(call: Call) -> web.StreamResponse:
     registration = requests.decoded_registration(*_location(call), body, lambda: call.caller)
     await call.registry.barrier()
     record = call.store.instance(*_location(call))
-    command = await instances.register_command(call, registration, (record and record.lease) or _LOST_LEASE, None)
+    has_holds = call.registry.level >= feature_levels.HOLDS
+    holder = (record and record.lease) or (0 if has_holds else _LOST_LEASE)
+    command = await instances.register_command(call, registration, holder, None)
     if record is not None and record.lease and mapping.DIRTY in (stored := dict(record.spec.meta)):
         meta = body["meta"]
         if 0 < mapping.dirty_ms(meta) < mapping.dirty_ms(stored):  # a later registration has overtaken this one
             command = replace(command, instance=record.spec, status_given=False)
         elif meta | {mapping.DIRTY: stored[mapping.DIRTY]} == stored:  # a new timestamp alone must wake no watcher
             command = replace(command, instance=replace(command.instance, meta=record.spec.meta))
-    if is_drained and (record is None or call.store.drain(record.spec) is None):
+    if is_drained and has_holds:
+        await call.write(SetHold(*_location(call), "drain", "expect"))
+        await call.write_and_wait(replace(command, holder=holder or _LOST_LEASE))
+    elif is_drained and (record is None or call.store.drain(record.spec) is None):
         await call.write(replace(command, instance=replace(command.instance, status="draining")))  # never in DNS
         await call.write_and_wait(SetStatus(*_location(call), "draining"))
     else:
@@ -88,6 +94,7 @@ async def heartbeat(call: Call) -> web.StreamResponse:
     dirty_ms = mapping.number("lastDirtyTimestamp", query.get("lastDirtyTimestamp"))
     await asyncio.sleep(_HEARTBEAT_TICK_S - asyncio.get_running_loop().time() % _HEARTBEAT_TICK_S)
     if (await call.registry.heartbeat([(*_location(call), 0)])).missing:
+        await _expect_return(call, dirty_ms)
         raise NotFound("no such instance")
     if (record := call.store.instance(*_location(call))) is not None:
         meta = dict(record.spec.meta)
@@ -97,6 +104,20 @@ async def heartbeat(call: Call) -> web.StreamResponse:
     response = call.app.respond(200, None, "")
     response.body = b""  # lets the server serialize it, which is cheaper
     return response
+
+
+async def _expect_return(call: Call, dirty_ms: int) -> None:
+    """Keep the drains of an expired instance whose process still sends heartbeats.
+
+    Its registration will have a new timestamp, like that of a new process. Only the heartbeat tells them apart.
+    """
+    if call.registry.level < feature_levels.HOLDS or not call.store.intent(*_location(call)).holds:
+        return
+    await call.registry.barrier()  # this node may not have applied the removal yet
+    intent = call.store.intent(*_location(call))
+    drains = [kind for kind in DRAINS if kind in intent.holds]
+    if drains and intent.absence and dirty_ms <= intent.absence.wall_ms:
+        await call.write(SetHold(*_location(call), drains[0], "expect"))
 
 
 async def cancel(call: Call) -> web.StreamResponse:
@@ -109,16 +130,27 @@ async def cancel(call: Call) -> web.StreamResponse:
 async def override(call: Call) -> web.StreamResponse:
     """Set the status as an operator: ``UP`` ends a drain, and any other status starts one."""
     is_up = mapping.status_name("value", _query(call).get("value", "")) == "UP"
+    if is_up and withholding((await _current(call)).spec):
+        return await _end_drain(call)
     return await _set_status(call, SetStatus(*_location(call), "ready" if is_up else "draining"))
 
 
 async def end_override(call: Call) -> web.StreamResponse:
     """Return to the status that the instance's own client has reported."""
     record = await _current(call)
+    if withholding(record.spec):
+        return await _end_drain(call)
     meta, command = dict(record.spec.meta), SetStatus(*_location(call), "ready")
     if mapping.DIRTY in meta and call.store.drain(record.spec) is None:
         command = replace(command, status=mapping.STATUSES[mapping.reported_status(meta)], holder=record.lease)
     return await _set_status(call, command)
+
+
+async def _end_drain(call: Call) -> web.StreamResponse:
+    """End the override, and no other hold."""
+    result = await call.write(SetHold(*_location(call), "drain", "end"))
+    await call.registry.visible(await holds.after_release(call, result, ("draining",)))
+    return call.app.respond(200, None, "")
 
 
 async def _set_status(call: Call, command: SetStatus) -> web.StreamResponse:

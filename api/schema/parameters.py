@@ -73,7 +73,10 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
     "site": (SITE_SCHEMA, "Select among the instances of this site only, without failover"),
     "sites": (_FLAG, "Also watch the mirrors of the service at all sites, and which sites are stale"),
     "split": (_TEXT, "Preview this split, a JSON object of percentages by tag, in place of the stored one"),
-    "status": ({"type": "string", "enum": list(STATUSES)}, "Only instances with this status"),
+    "status": (
+        {"type": "string", "enum": list(STATUSES)},
+        "Only instances with this status. For the end of a hold: ready or not_ready",
+    ),
     "tag": ({"type": "array", "items": {"type": "string"}}, "Only instances with all of these tags"),
     "to": (_TIME, "Only changes at or before this time"),
     "type": ({"type": "string", "pattern": "^[A-Za-z][A-Za-z0-9]{0,9}$"}, "The DNS record type (default A)"),
@@ -88,6 +91,7 @@ PATH: Final[dict[str, tuple[Schema, str]]] = {
     "file": (_TEXT, "A file of the web UI"),
     "id": ({"type": "string", "pattern": f"^{INSTANCE_ID.pattern}$"}, "The ID of the instance or member"),
     "lease": ({"type": "string", "pattern": LEASE_PATTERN}, "A lease ID of 16 hexadecimal digits"),
-    "name": (LABEL_SCHEMA, "The name of the token or agent"),
+    "name": (LABEL_SCHEMA, "The name of the token, agent or host"),
+    "kind": ({"type": "string", "enum": ["drain", "host_drain", "maintenance", "weight"]}, "The kind of hold"),
     "key": ({"type": "string", "minLength": 1}, "The rest of the path, percent-decoded once; may contain slashes"),
 }

@@ -40,6 +40,11 @@ def complete(registration: Registration, record: InstanceRecord | None, stored_t
             reject("node", "cannot be set: register on a Consul node with the Consul API, or omit it", shown.node)
         inherits = stored.inherits_address and stored.addresses == spec.addresses
         spec = replace(spec, node=stored.node, inherits_address=inherits, warning=stored.warning, local=stored.local)
+    if stored is not None and stored.declared is not None:  # what a hold shows must not become the instance's own
+        if spec.weight == stored.weight:
+            spec = replace(spec, weight=stored.declared.weight)
+        if spec.status == stored.status:
+            registration = replace(registration, status_given=False)
     registration = replace(registration, instance=spec, resubmission=None)
     if record is None or not shown.lease or shown.lease != record.lease:
         return registration

@@ -127,6 +127,7 @@ class InstanceView(msgspec.Struct, gc=False):
     ``host`` and ``locality`` say where the instance runs, and are omitted if unknown. ``mirror`` is present if a sync
     has copied the instance. ``dns`` has the names of its service and its own, and is empty in a mirror namespace.
     ``local`` is present if a client on the host of its Consul node has registered it.
+    ``holds`` is present if an operator has set any, and ``own_status`` is then the status without them.
     ``consul`` is present only in the response to ``?consul=true``.
     """
 
@@ -154,6 +155,8 @@ class InstanceView(msgspec.Struct, gc=False):
     locality: str | msgspec.UnsetType = msgspec.UNSET
     mirror: MirrorView | msgspec.UnsetType = msgspec.UNSET
     local: bool | msgspec.UnsetType = msgspec.UNSET
+    holds: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    own_status: str | msgspec.UnsetType = msgspec.UNSET
     notes: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     consul: ConsulView | msgspec.UnsetType = msgspec.UNSET
 
@@ -203,6 +206,8 @@ def instance(record: InstanceRecord, attached_lease: Lease | None, remaining_ms:
         spec.locality or msgspec.UNSET,
         mirror(spec.mirror) if spec.mirror else msgspec.UNSET,
         spec.local or msgspec.UNSET,
+        spec.declared.holds if spec.declared else msgspec.UNSET,
+        spec.declared.status if spec.declared else msgspec.UNSET,
     )
 
 

@@ -1,28 +1,25 @@
 // Drain and undrain a whole host, as `discovery drain --host` and `discovery undrain --host` do.
 
 import { whoami } from "./access.js";
-import { ApiError, fetchAll, setStatus } from "./api.js";
+import { ApiError, fetchAll } from "./api.js";
 import { openChange } from "./change.js";
+import { changeHold, fetchHolds } from "./holds.js";
 import { isMirrored, siteOf } from "./syncs.js";
 import { count, many, printable } from "./text.js";
 
-/**
- * A drain is set again on a draining instance, because its own client may have set that status and could end it.
- * An instance that only a request can make ready is left out, because undraining it would be such a request.
- */
 export const DRAIN = {
   label: "Drain",
-  status: "draining",
+  method: "PUT",
   done: "drained",
-  applies: ({ status, lease, checks, node }) => (status === "not_ready" ? Boolean(lease || checks?.length || node) : status !== "maintenance"),
+  applies: () => true,
   help: "The host's instances are removed from DNS immediately. They stay registered, and open connections are not affected.",
 };
 export const UNDRAIN = {
   label: "Undrain",
-  status: "ready",
+  method: "DELETE",
   done: "no longer drained",
-  applies: ({ status }) => status === "draining",
-  help: "All draining instances of the host return to DNS, whoever has drained them, unless a check is critical.",
+  applies: ({ status, holds }) => status === "draining" || holds?.includes("host_drain"),
+  help: "This ends the host's drain. An instance stays out of DNS if it has another hold, is stopping, or is not ready.",
 };
 
 const serviceOf = (instance) => `${instance.namespace}/${instance.service}`;
@@ -41,6 +38,9 @@ function isOn(host, instance) {
 
 /** Return the instances to change (`targets`), those on the host that are `left` as they are, and the effect on `services`. */
 async function loadPlan(host, action) {
+  if (!(await fetchHolds()).is_supported) {
+    throw new ApiError(409, { detail: `Until all nodes are upgraded, use discovery ${action.label.toLowerCase()} --host instead.` });
+  }
   const all = (await fetchAll("api/v1/instances", "instances", { consistency: "strong" })).filter(isDrainable);
   const isTarget = (each) => isOn(host, each) && !isMirrored(each) && action.applies(each);
   const byService = Map.groupBy(all, serviceOf);
@@ -78,7 +78,7 @@ async function applyPlan(host, action, seen, isCanceled) {
     if (stampOf(plan) !== stampOf(seen)) throw new ApiError(412, {});
     for (const each of plan.targets) {
       if (isCanceled()) return `Canceled: ${count(done)} of ${many(plan.targets.length, "instance")} changed.`;
-      await setStatus(each, action.status);
+      await changeHold(each, "host_drain", action.method);
       done += 1;
     }
   } catch (error) {

@@ -5,6 +5,7 @@ import { ApiError, fetchJson } from "./api.js";
 import { drawChecks } from "./checks.js";
 import { $, button, confirmAction, drawFacts, redraw, showToast } from "./controls.js";
 import { changeHost, DRAIN, isDrainable, UNDRAIN } from "./drain.js";
+import { drawHolds, fetchHolds } from "./holds.js";
 import { openInstance } from "./instance.js";
 import { nameOf } from "./list.js";
 import { ORDER, stateOf as healthOf } from "./registry.js";
@@ -19,13 +20,15 @@ const COLUMNS = { name: "Host", role: "Role", address: "Address", locality: "Loc
 const CATALOG = "catalog"; // the role of a host without an agent
 
 /** Return a host's state (good, late, bad or none) and its label. */
-function stateOf({ role, status, conditions = [], lag_revisions: lag, last_contact_ms: contactMs }) {
+function stateOf({ role, status, in_maintenance: isHeld, conditions = [], lag_revisions: lag, last_contact_ms: contactMs }) {
   if (role === CATALOG) return ["none", "no agent"];
+  if (isHeld && status !== "alive" && role === "edge") return ["late", "stopped, in maintenance"];
   if (status !== "alive") return ["bad", contactMs === null ? "failed" : `failed, no contact for ${span(contactMs / 1000)}`];
   if (conditions.length) {
     const names = [...new Set(conditions.map(({ name }) => name.replaceAll("_", " ")))].join(", ");
     return conditions[0].kind === "problem" ? ["bad", `needs attention: ${names}`] : ["late", `has advice: ${names}`];
   }
+  if (isHeld) return ["late", "in maintenance"];
   if (lag === null) return ["good", "alive"];
   return [lag > LAG_REVISIONS_MAX ? "late" : "good", lag ? `${many(lag, "change")} behind` : "in sync"];
 }
@@ -101,6 +104,7 @@ export class Hosts {
     let hosts;
     try {
       hosts = await fetchHosts();
+      drawHolds(await fetchHolds());
     } catch (error) {
       return this.table.fail(error);
     }

@@ -5,6 +5,7 @@ import { ApiError, fetchJson, now, pathOf, setStatus } from "./api.js";
 import { drawChecks } from "./checks.js";
 import { $, button, confirmAction, drawFacts, redraw, showToast } from "./controls.js";
 import { labelOf, reasonOf } from "./events.js";
+import { holdNameOf } from "./holds.js";
 import { remaining, titleOf } from "./list.js";
 import { stateOf } from "./registry.js";
 import { openDialog } from "./route.js";
@@ -45,6 +46,8 @@ const ACTIONS = {
 
 /** Return whether an operator can end what keeps an instance out of DNS. That is not so for a check or Consul's maintenance mode. */
 function canReturn(item) {
+  if (item.holds?.includes("host_maintenance")) return false; // it ends on the page of hosts
+  if (item.holds?.some((kind) => kind !== "weight")) return true;
   const lacks = (isBlocking) => Boolean(item.results?.checks.every((check) => !isBlocking(check)));
   if (item.status === "not_ready") return item.consul ? lacks((check) => check.status === "critical") : !item.checks;
   return item.status === "maintenance" && item.consul ? lacks((check) => check.type === "maintenance") : item.status !== "ready";
@@ -159,6 +162,8 @@ function factsOf(item, outcome) {
   const { consul } = item;
   return [
     ["Origin", isMirrored(item) ? [`It is ${originOf(item)}, and can be changed only at its source.`] : []],
+    ["Holds", (item.holds ?? []).map((kind) => holdNameOf(kind, item))],
+    ["Own status", item.own_status ? [item.own_status.replace("_", " ")] : []],
     ["Source node", item.mirror?.node ? [item.mirror.node] : []],
     ["Source checks", (item.mirror?.checks ?? []).map((check) => `${check.status}: ${check.name || check.id}`)],
     ["Consul name", consul ? [consul.name] : []],

@@ -2,6 +2,7 @@
 
 import { fetchJson, pathOf, servicePathOf } from "./api.js";
 import { InputError, openChange } from "./change.js";
+import { fetchHolds } from "./holds.js";
 import { meshOf } from "./mesh.js";
 import { percent } from "./selection.js";
 import { count, many, printable } from "./text.js";
@@ -100,7 +101,7 @@ function parseWeight(text) {
 }
 
 async function previewWeight(base, text) {
-  const source = base.meta["container.id"] ? "the label discovery.weight" : "its client, as with discovery run --weight";
+  const end = (await fetchHolds()).is_supported ? "you end its hold on the page of hosts" : "the instance is registered again, as after a restart";
   const weights = [base.weight, parseWeight(text)];
   const selections = await Promise.all(weights.map((weight) => selectionOf(base.namespace, base.service, { id: base.id, weight })));
   const shares = selections.map(({ site, outcomes }) => (site ? 0 : outcomes[0]?.percent ?? 0));
@@ -108,7 +109,7 @@ async function previewWeight(base, text) {
     head: ["Instance", "Now", "Afterward"],
     rows: [["Weight", ...weights.map(count)], ["Share of the traffic", ...shares.map(percent)]],
     warnings: shares.some(Boolean) ? [] : ["It gets no traffic with either weight."],
-    notes: base.lease ? [`The weight lasts until the instance is registered again, as after a restart. To keep it, also set it in ${source}.`] : [],
+    notes: [`The weight lasts until ${end}.`],
   };
 }
 

@@ -36,7 +36,7 @@ from discovery.reserved_keys import agents, consul_names, consul_records
 from discovery.reserved_keys.consul_records import EXPIRED, LIVENESS, UNPROVEN, CheckRecord
 from discovery.store import Store
 from discovery.store.tables.departures import INVOLUNTARY
-from discovery.traffic import health
+from discovery.traffic import health, holds
 from discovery.traffic.health import CheckStatus
 
 ABSENCE_S: Final = agents.TTL_MS / 1000 - agents.HEARTBEAT_S
@@ -801,14 +801,14 @@ class HostRecord:
         record, service = item.entry.instance, item.entry.service
         if record is None or (service is None and NATIVE not in item.results):
             return record
-        spec = record.spec
+        spec = holds.own(record.spec)
         if service is None:
             status, warning = health.state([item.results[NATIVE].status], hold=health.hold_of(spec.status))
         else:
             checks = [*self._checks(item, now), *(node_checks if service.local else ())]
             status, warning = consul_records.state_of(checks, draining=spec.status == "draining")
             spec = replace(spec, weight=service.warning if warning else service.passing)
-        return replace(record, spec=replace(spec, status=status, warning=warning))
+        return replace(record, spec=holds.with_holds_of(replace(spec, status=status, warning=warning), record.spec))
 
 
 def _joined(store: Store, agent: str) -> int:
@@ -855,7 +855,7 @@ def _stored_results(entry: Entry, agent: str) -> dict[str, tuple[Result, int]]:
     """Return the stored results of the checks that the host maintains, with their revisions."""
     record = entry.instance
     if record is not None and entry.service is None and record.spec.checks is not None:
-        status = "not_ready" if record.spec.status == "not_ready" else "ready"  # a hold hides the result
+        status = "not_ready" if holds.own(record.spec).status == "not_ready" else "ready"
         return {NATIVE: (Result(health.as_check(status, record.spec.warning)), record.mod_revision)}
     own = (check for check in entry.checks if consul_records.is_maintained_by(check, agent))
     return {check.id: (Result(check.status, check.output), check.modify) for check in own}
@@ -906,6 +906,11 @@ def _definition(entry: Entry) -> object:
         return checks
     spec = entry.instance.spec
     if entry.service is not None:
-        return entry.service, spec.addresses, spec.ports, spec.status == "draining", checks
+        return entry.service, spec.addresses, spec.ports, spec.status == "draining", holds.withholding(spec), checks
     status = (health.hold_of(spec.status) or "ready") if spec.checks else spec.status
-    return replace(spec, status=status, warning=False), entry.instance.lease, entry.ttl_ms
+    return (
+        replace(spec, status=status, warning=False, declared=None),
+        holds.withholding(spec),
+        entry.instance.lease,
+        entry.ttl_ms,
+    )

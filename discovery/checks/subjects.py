@@ -14,6 +14,7 @@ from discovery.checks.assignment import FIRST_PROBE_S_MAX, instance_hash
 from discovery.checks.results import ConsulCheck, ConsulResult, Outcome, Status
 from discovery.model import Check, InstanceRecord, Verdict
 from discovery.reserved_keys import consul_names
+from discovery.traffic import holds
 from discovery.traffic.health import worst
 
 Key = tuple[str, str, str]
@@ -152,7 +153,7 @@ class CheckedInstance(_Subject):
 
     def start(self, *, proving: bool = False) -> float:
         """Start from the stored status, or as failing until the next pass. Return the longest delay of the probes."""
-        spec = self.record.spec
+        spec = holds.own(self.record.spec)
         stored = Health(spec.status != "not_ready", warning=spec.warning)
         self.health = [Health(False, check.successes - 1) if proving else stored for check in self.checks]
         self._outputs = [None] * len(self.checks)
@@ -187,10 +188,10 @@ class CheckedInstance(_Subject):
         """Return a verdict if the stored status does not match the checks."""
         if self._is_proving and self._undecided:
             return None
-        spec = self.record.spec
+        spec = holds.own(self.record.spec)
         pairs = list(zip(self.health, self.checks, strict=True))
         remove = any(health.failed(check) and check.on_failure == "deregister" for health, check in pairs)
-        if remove and spec.status != "maintenance":
+        if remove and self.record.spec.status != "maintenance":
             return Verdict(*self.key, self.revision, "gone", self._last_failure)
         if not all(health.passing for health in self.health):
             ready = spec.status == "ready"

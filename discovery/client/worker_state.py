@@ -154,7 +154,8 @@ class WorkerState(RegistrationState):
         with contextlib.suppress(Unreachable, ValueError, LookupError, TypeError):
             if self.workers.server and self.lease is not None:
                 response = yield Request("GET", self.path, timeout_s=LEAVE_TIMEOUT_S)
-                return response.ok and response.json()["status"] not in CHECK_STATUSES
+                has_one_status = response.ok and "holds" not in response.json()  # below feature level 14
+                return has_one_status and response.json()["status"] not in CHECK_STATUSES
         return False
 
     def remove(self, reason: str = "", detail: str = "", planned: bool | None = None) -> Operation[bool]:

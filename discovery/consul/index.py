@@ -459,7 +459,7 @@ def _edits_service_ids(group: Group) -> bool:
 def _is_new(store: Store, stored: KeyRecord, label: str, id: str, revision: int) -> bool:
     """Return whether a revision created a Consul service that has no synthetic check, but only those with keys."""
     instance = store.instance(consul_names.NAMESPACE, label, id)
-    if instance is None or instance.spec.status == "draining":
+    if instance is None or instance.spec.status == "draining" or instance.spec.declared:
         return False
     return instance.create_revision == stored.create_revision == revision
 

@@ -22,7 +22,7 @@ from discovery.reserved_keys.consul_records import (
     instance_of,
     state_of,
 )
-from discovery.traffic import health, placement
+from discovery.traffic import health, holds, placement
 
 NODE_SERVICES_PER_PLAN: Final = 256  # planning does not pause; removing this many takes about 0.1 s
 _READY: Final = state_of(())
@@ -86,6 +86,8 @@ class InstancePlan:
     def _service(self, record: ServiceRecord) -> _Service:
         location = (record.label, instance_of(record))
         stored = self._plan.instance(*location)
+        if stored is not None and stored.spec.declared:  # a plan decides its own state, and the store adds the holds
+            stored = replace(stored, spec=holds.own(stored.spec))
         is_local = stored is not None and stored.spec.local
         is_braked = is_local and self._plan.key(consul_names.brake_key(*location)) is not None
         return _Service(record, location, stored, is_braked)

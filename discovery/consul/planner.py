@@ -341,7 +341,7 @@ class CatalogPlan:
                     self._authorize_target(check)
 
     def set_hold(self, record: ServiceRecord, hold: Hold | None) -> None:
-        """Start, change or end an operator's drain or maintenance. The service may be new in this plan."""
+        """Start, change or end a hold in the form of feature levels 7 to 13. The service may be new in this plan."""
         self.authorize_service(record)
         location, check = (record.label, instance_of(record)), operator_check(record)
         self.instances.drains[location] = hold == "draining"
@@ -407,12 +407,22 @@ class CatalogPlan:
         """Choose the instance ID of a new service. The first agent with a service ID gets it without a qualifier."""
         if _has_owner(record):
             plain = consul_names.instance_id(consul_names.CLUSTER_NODE, record.id)
-            if self._view.service_at(record.label, plain) is None:
+            if self._view.service_at(record.label, plain) is None and not self._would_swap_holds(record, plain):
                 native = None if record.node == consul_names.CLUSTER_NODE else self.plan.instance(record.label, plain)
                 if native is None or native.spec.addresses == spec.addresses:
                     return plain
         qualified = (consul_names.qualified_id(record.node, record.id, attempt) for attempt in count())
         return next(instance for instance in qualified if self._view.service_at(record.label, instance) is None)
+
+    def _would_swap_holds(self, record: ServiceRecord, plain: str) -> bool:
+        """Return whether the unqualified ID would give a service the holds of another node's, or shed its own."""
+        store = self.plan.store
+        if not store.has_held_instances or record.node == consul_names.CLUSTER_NODE:
+            return False
+        qualified = consul_names.qualified_id(record.node, record.id)
+        if store.intent(consul_names.NAMESPACE, record.label, qualified).holds:
+            return True
+        return store.intent(consul_names.NAMESPACE, record.label, plain).node not in ("", record.node)
 
     def _write_service(self, record: ServiceRecord, previous: ServiceRecord | None) -> None:
         """Write a service record and its indexes. A catalog registration, which has no origin, keeps the owner."""

@@ -408,7 +408,7 @@ class CatalogReader:
             return False
         if spec.status == "ready":
             return True
-        checks = own if spec.status == "draining" else [*own, *self.node_checks_of(entry)]
+        checks = own if spec.status == "draining" or spec.declared else [*own, *self.node_checks_of(entry)]
         if spec.status == "not_ready":
             return any(check.status == "critical" for check in checks)
         return any(check.kind == MAINTENANCE for check in checks)

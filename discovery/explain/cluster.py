@@ -126,11 +126,13 @@ class ClusterView(msgspec.Struct, frozen=True):
     syncs: Sequence[Mapping[str, Any]] = ()
     outages: Mapping[str, Any] | None = None
     instances: Sequence[Mapping[str, Any]] = ()
+    holds: Mapping[str, Any] | None = None  # the body of /api/v1/holds
 
     @property
     def failed_hosts(self) -> list[str]:
-        """The names of the agents that have failed."""
-        return [agent["name"] for agent in self.agents if agent["status"] != "alive"]
+        """The names of the agents that have failed, apart from the edges that are stopped for maintenance."""
+        stopped = (agent for agent in self.agents if agent["status"] != "alive")
+        return [agent["name"] for agent in stopped if not (agent.get("in_maintenance") and agent["role"] == "edge")]
 
     @property
     def members(self) -> Sequence[Mapping[str, Any]]:
@@ -639,6 +641,8 @@ def _check_syncs(view: ClusterView) -> Iterator[Finding]:
 def _check_edges(view: ClusterView) -> Iterator[Finding]:
     for agent in view.agents:
         name, lag = agent["name"], agent["lag_revisions"] or 0
+        if agent.get("in_maintenance"):
+            continue
         if agent["role"] == "edge" and agent["status"] != "alive":
             cause, remedy = _edge_failure(agent)
             remedy += f". If its host is gone, run `discovery members remove {name}`"

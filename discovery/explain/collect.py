@@ -278,6 +278,10 @@ class Collector:
             query = {"namespace": found.namespace, "service": found.service, "limit": EVENTS_MAX}
             facts.events = self._list(http.path("events"), "events", **query)
             self._crashes()
+            held = self._list(http.path("holds"), "instances")
+            facts.holds = [
+                each for each in held if (each["namespace"], each["service"]) == (found.namespace, found.service)
+            ]
         if found.instance:
             names = [instance["dns"][1] for instance in facts.instances if instances.is_named(facts, instance)]
             facts.target = replace(found, name=names[0] if names else f"{found.instance.lower()}.{found.name}")

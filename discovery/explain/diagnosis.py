@@ -10,7 +10,7 @@ from typing import Final
 
 from discovery import limits
 from discovery.access import mesh
-from discovery.explain import addresses, calls, host_diagnosis, instances, mirrors, policy
+from discovery.explain import addresses, calls, holds, host_diagnosis, instances, mirrors, policy
 from discovery.explain.calls import MeshReport
 from discovery.explain.facts import Facts, Finding, Host, Json
 from discovery.explain.host_diagnosis import brief
@@ -27,6 +27,7 @@ _REGISTERING: Final = frozenset({"engine", "tracker", "registration", "container
 _CAUSES: Final = {
     "draining": ("draining", "Run: discovery undrain {instance}"),
     "maintenance": ("in maintenance", "Run: discovery maintenance off {instance}"),
+    "host_maintenance": ("on a host in maintenance", "Run: discovery maintenance off --host HOST"),
     "consul_maintenance": ("in maintenance", "On its host, run: consul maint -disable -service=SERVICE_ID"),
     "node_maintenance": ("on a node in maintenance", "On that host, run: consul maint -disable"),
     "agent_failed": ("on a failed agent", "Start the node or edge on that host. discovery status lists the agents."),
@@ -94,6 +95,7 @@ def diagnose(facts: Facts) -> Explanation:
     findings = [*_about_server(facts), *_about_name(facts, resolves, names), *_about_source(facts)]
     findings += [*_about_settings(facts), *_about_instances(facts, reports, resolves)]
     findings += _about_crashes(facts)
+    findings += _about_holds(facts)
     findings += addresses.diagnose(facts, resolves)
     findings += _about_hosts(facts, resolves)
     findings += [*policy.diagnose(facts), *mirrors.diagnose(facts, resolves), *host_diagnosis.diagnose(facts)]
@@ -428,7 +430,20 @@ def _about_instances(facts: Facts, reports: list[InstanceReport], resolves: bool
         at_least = "At least " if len(reports) == instances.LISTED_MAX else ""
         message = f"{at_least}{count} instances are {phrase}." if count > 1 else f"Instance {first.id} {first.reason}"
         remedy = remedy.format(instance=f"{facts.target.path}/{first.id}")
+        instance = next(each for each in facts.instances if each["id"] == first.id)
+        if kinds := [kind for kind in instance.get("holds", ()) if kind != "weight"]:
+            remedy = "Run: " + " && ".join(holds.end_command(kind, instance) for kind in kinds)
         yield Finding("error" if is_cause else "warning", cause, message, remedy)
+
+
+def _about_holds(facts: Facts) -> Iterator[Finding]:
+    """Yield the holds that no status shows: weights, and those of instances that are not registered."""
+    named = [each for each in facts.holds if facts.target.instance in ("", each["id"])]
+    hidden = [each for each in named if "weight" in each["holds"] or not each["is_registered"]]
+    for each in hidden[:REMOVALS_MAX]:
+        subject = f"Instance {each['id']}" if each["is_registered"] else f"Instance {each['id']} is not registered, but"
+        remedy = "To end it: " + "; ".join(holds.end_command(kind, each) for kind in each["holds"])
+        yield Finding("note", "hold", f"{subject} has an operator's hold: {holds.describe(each)}.", remedy)
 
 
 def _no_record(facts: Facts) -> Finding:

@@ -112,6 +112,7 @@ class Facts:
     results: dict[str, Json] = field(default_factory=dict)
     events: list[Json] = field(default_factory=list)
     crashes: int = 0
+    holds: list[Json] = field(default_factory=list)  # those of the service, also without an instance
     subject: Json | None = None
     subject_missing: bool = False
     known_names: list[str] = field(default_factory=list)

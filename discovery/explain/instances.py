@@ -207,6 +207,11 @@ def why(instance: Json, result: Json, events: list[Json]) -> tuple[str, str]:
     failing = [check for check in checks if check["status"] == "critical"]
     if status != "ready" and (instance.get("mirror") or instance.get("site")):
         return _why_in_source(instance)
+    held = instance.get("holds", ())
+    if "host_maintenance" in held:
+        return "host_maintenance", "is on a host in maintenance"
+    if "maintenance" in held:
+        return "maintenance", "is in maintenance"
     if status == "draining":
         return "draining", "is draining"
     if status == "maintenance":

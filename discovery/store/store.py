@@ -25,7 +25,7 @@ from discovery.model import Change, Event, Group, Instance, InstanceRecord, KeyR
 from discovery.naming.sites import is_mirror
 from discovery.naming.zones import AliasIndex
 from discovery.store import replica
-from discovery.store.apply import audit, catalog, check_results, kv, leases, quotas, restore, tokens
+from discovery.store.apply import audit, catalog, check_results, holds, intents, kv, leases, quotas, restore, tokens
 from discovery.store.apply import batch as batches
 from discovery.store.apply.context import ApplyContext
 from discovery.store.layered import layered
@@ -41,6 +41,7 @@ from discovery.store.tables.idempotency import is_essential, is_read_only
 from discovery.store.tables.leases import LeaseRecord
 from discovery.store.tables.losses import Crashes, Loss
 from discovery.store.tables.state import Tables
+from discovery.traffic.holds import Intent
 
 
 def _note(ctx: ApplyContext, note: commands.Note) -> Result:
@@ -60,6 +61,8 @@ _HANDLERS: Final[dict[type, Callable[[ApplyContext, Any], Result]]] = {
     commands.Guarded: catalog.guarded,
     commands.Batch: batches.apply,
     commands.SetStatus: catalog.set_status,
+    commands.SetHold: holds.set_hold,
+    commands.SetHostMaintenance: holds.set_host_maintenance,
     commands.ReportChecks: check_results.report_checks,
     commands.Relocate: catalog.relocate,
     commands.SetService: catalog.set_service,
@@ -287,8 +290,30 @@ class Store:
         return self._tables.departures.cause(spec, created, self.base)
 
     def drain(self, spec: Instance) -> Drain | None:
-        """Return the operator's status of an instance with a lease, also a lost one. Edges do not have this."""
+        """Return an operator's status that was set below feature level 14. Edges do not have this."""
         return self._tables.drains.get((spec.namespace, spec.service, spec.id))
+
+    def intent(self, namespace: str, service: str, instance_id: str) -> Intent:
+        """Return what operators want for an instance, which need not be registered."""
+        return intents.find(self._tables, (namespace, service, instance_id)).at(self._tables.time_ms)
+
+    @property
+    def has_held_instances(self) -> bool:
+        """Whether any instance has an intent of feature level 14."""
+        return bool(self._tables.keys.holds.instances)
+
+    def held_instances(self) -> list[tuple[str, str, str]]:
+        """Return the sorted names of the instances that may have an :meth:`intent`."""
+        return sorted({*self._tables.keys.holds.instances, *(drain.key for drain in self._tables.drains.rows())})
+
+    @property
+    def held_hosts(self) -> Mapping[str, Intent]:
+        """A live view of the hosts in maintenance, by name in lower case."""
+        return self._tables.keys.holds.hosts
+
+    def served(self, spec: Instance) -> Instance:
+        """Return an instance as it would be served under the present holds of its ID and its host."""
+        return self._tables.keys.holds.serve(spec, self.intent(spec.namespace, spec.service, spec.id))
 
     def service(self, namespace: str, service: str) -> ServiceRecord | None:
         """Return the service's settings, or ``None``."""

@@ -159,7 +159,7 @@ def test_operator_finds_the_cause_and_drains_a_host(node: Node, shop: None) -> N
 def test_undraining_a_host_does_not_make_an_unready_instance_ready(node: Node) -> None:
     node.register("parked", "a", "10.0.0.9", host="h9", status="not_ready", ttl=None)
 
-    assert "unchanged" in discovery(node, "drain", "--host", "h9")
+    discovery(node, "drain", "--host", "h9")
     discovery(node, "undrain", "--host", "h9")
 
     assert as_json(node, "instances", "parked")["instances"][0]["status"] == "not_ready"

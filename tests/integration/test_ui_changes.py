@@ -263,13 +263,13 @@ def test_host_drain_agrees_with_the_command_line_and_refuses_an_outdated_plan(pa
     lease = node.register("app", "leaving", address, status="draining", **here).json()["lease"]["id"]
     sign_in(page, node.url, node.token, "/hosts?open=h4")
     click(page, "Drain host…")
-    text = effect(page, ["rack/app", "leaving, up", "3", "2"])
-    assert "rack/app/copy (mirrored), rack/app/held (maintenance), rack/app/other (only shares its address)" in text
+    text = effect(page, ["rack/app", "held, leaving, up", "3", "2"])
+    assert "rack/app/copy (mirrored), rack/app/other (only shares its address)" in text
 
     node.register("app", "late", address, **here)
     click(page, "Drain")
-    page.locator("#change-conflict", has_text="0 of 2 instances changed").wait_for()
-    effect(page, ["rack/app", "late, leaving, up", "4", "2"])
+    page.locator("#change-conflict", has_text="0 of 3 instances changed").wait_for()
+    effect(page, ["rack/app", "held, late, leaving, up", "4", "2"])
     assert statuses(node, "rack")["up"] == "ready"
     confirm(page, "Drain")
     node.request("PUT", f"{path}/leaving/status?lease={lease}", {"status": "ready"})
@@ -289,6 +289,25 @@ def test_host_drain_agrees_with_the_command_line_and_refuses_an_outdated_plan(pa
 
 
 @pytest.mark.long
+def test_holds_are_listed_and_ended_on_the_page_of_hosts(page: Any, node: Host) -> None:
+    add_host(node, "h5", "10.1.0.5")
+    node.register("parked", "gone", "10.1.0.6", ttl=None)
+    run_cli("maintenance", "on", "parked", "gone")
+    run_cli("deregister", "parked", "gone")
+    run_cli("maintenance", "on", "--host", "h5")
+    sign_in(page, node.url, node.token, "/hosts")
+    page.locator("#holds-title").click()
+
+    for text in ("host h5: maintenance", "default/parked/gone (not registered): maintenance"):
+        row = page.locator("#holds li", has_text=text)
+        row.get_by_role("button").click()
+        click(page, "End")
+        row.wait_for(state="hidden")
+
+    assert node.request("GET", "holds").json()["hosts"] == []
+
+
+@pytest.mark.long
 def test_weight_of_a_consul_service_is_not_offered(page: Any, node: Host) -> None:
     node.request("PUT", "/v1/agent/service/register", {"Name": "owned", "ID": "consul"})
     sign_in(page, node.url, node.token, "default/owned?instance=default/owned/consul")
@@ -304,9 +323,7 @@ def test_weight_of_a_running_client_outlasts_its_heartbeats(page: Any, secured: 
         sign_in(page, edge.url, edge.token, "default/leased?instance=default/leased/a")
 
         edit(page, "Change weight…", "4")
-        assert "until the instance is registered again" in effect(
-            page, ["Weight", "1", "4"], ["Share of the traffic", "100%", "100%"]
-        )
+        assert "until you end its hold" in effect(page, ["Weight", "1", "4"], ["Share of the traffic", "100%", "100%"])
         confirm(page)
 
         throughout(lambda: read(secured.node, path)["weight"] == 4, 5)
@@ -418,7 +435,7 @@ def test_cancel_stops_the_drain_of_a_host(page: Any, node: Host) -> None:
     for id in "abc":
         node.register("slow", id, "10.7.0.1", host="n1", ttl=None)
     held = []
-    page.route("**/services/slow/instances/a/status*", lambda route: held.append(route))
+    page.route("**/services/slow/instances/a/holds/*", lambda route: held.append(route))
     sign_in(page, node.url, node.token, "/hosts?open=n1")
     click(page, "Drain host…")
     click(page, "Drain")

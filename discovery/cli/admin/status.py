@@ -22,6 +22,7 @@ from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
 from discovery.cli.setup.layout import default_layout
 from discovery.client.http import API, Client, Response, Unreachable
+from discovery.explain import holds
 from discovery.explain.cluster import ClusterView, Finding, NodeReport, Samples, diagnose, summarize
 from discovery.explain.obstacles import Fleet
 
@@ -92,7 +93,8 @@ def _collect_view(cluster: Mapping[str, Any], server: str, token: str, timeout_s
         syncs = _fetch_list(node, "syncs") if level >= feature_levels.SITES else ()
         outages = options.read_optional(node, f"{API}outages") if level >= feature_levels.SITES else None
         instances = _fetch_ready_instances(node) if Fleet(all_agents).may_have_obstacles else []
-    return ClusterView(cluster, nodes, all_agents, tokens, syncs, outages, instances)
+        held = options.read_optional(node, f"{API}holds") if level >= feature_levels.HOLDS else None
+    return ClusterView(cluster, nodes, all_agents, tokens, syncs, outages, instances, held)
 
 
 def _fetch_ready_instances(node: Client) -> list[Mapping[str, Any]]:
@@ -187,6 +189,7 @@ def _to_json(view: ClusterView, findings: Sequence[Finding]) -> dict[str, Any]:
         "agents": view.agents,
         "failed_hosts": view.failed_hosts,
         "outages": view.outages,
+        "holds": view.holds,
         **view.cluster,
     }
 
@@ -196,7 +199,7 @@ def _format_status(view: ClusterView, findings: Sequence[Finding]) -> str:
     pairs = [(name, cluster[name]) for name in ("node", "leader", "term", "revision", "history")]
     pairs += [("level", cluster.get("level")), ("backup", _newest_backup(view))]
     parts = [output.fields(pairs), _node_table(view)]
-    parts += [*edge_table(view.agents), *_format_outages(view), *_format_failed_hosts(view)]
+    parts += [*edge_table(view.agents), *_format_outages(view), *_format_holds(view), *_format_failed_hosts(view)]
     if findings:
         parts.append("\n".join(map(_format_finding, findings)))
     verdict = summarize(view, findings)
@@ -238,6 +241,26 @@ def _format_outages(view: ClusterView) -> list[str]:
     if lost := next((name for name, each in zip(names, shown, strict=True) if each["lost"]), None):
         lines.append(output.row([f"-> if lost instances will not come back, run `discovery service dismiss {lost}`"]))
     return ["\n".join(lines), *notes]
+
+
+def _format_holds(view: ClusterView) -> list[str]:
+    """Format the holds: first those of hosts, and then those without an instance, which no other list shows."""
+    hosts = view.holds["hosts"] if view.holds else []
+    instances = sorted(view.holds["instances"], key=lambda each: each["is_registered"]) if view.holds else []
+    rows = [(f"host {host['name']}", "maintenance", host["since"]) for host in hosts]
+    for each in instances:
+        absence = "" if each["is_registered"] else " (not registered)"
+        rows.append((output.instance_name(each) + absence, holds.describe(each), each["since"]))
+    if not rows:
+        return []
+    lines = [f"holds: {len(rows):,}", output.table(("HELD", "HOLD", "SINCE"), rows[:ROWS_MAX])]
+    if len(rows) > ROWS_MAX:
+        lines.append(f"and {len(rows) - ROWS_MAX:,} more; --json has all")
+    if hosts:
+        command = holds.end_command("host_maintenance", {"host": hosts[0]["name"]})
+    else:
+        command = holds.end_command(instances[0]["holds"][0], instances[0])
+    return ["\n".join([*lines, output.row([f"-> `{command}` ends the first"])])]
 
 
 def _format_failed_hosts(view: ClusterView) -> list[str]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, Final
 
@@ -14,9 +14,12 @@ from discovery.cli.common.command import Command, Group
 from discovery.cli.services import listing
 from discovery.client import http
 from discovery.client.service_names import Service
-from discovery.model import OWN_SERVICE
+from discovery.explain.holds import end_command
+from discovery.model import OWN_SERVICE, HoldKind
 from discovery.naming import sites
+from discovery.traffic.holds import STATUS_OF
 
+_ABSENT: Final = "not registered"
 _ENDED_BY: Final = {"draining": "discovery undrain", "maintenance": "discovery maintenance off"}
 
 resume_status = click.option(
@@ -54,10 +57,10 @@ Examples:
 def drain(**selection: Any) -> None:
     """Take instances or a whole host out of DNS until `undrain`.
 
-    They stay registered with the status draining. An instance in maintenance is left as it is. `discovery instances`
-    shows their IDs and hosts.
+    They stay registered with the status draining. A drain also ends with the instance's process, and does not cover
+    later instances. `discovery instances` shows their IDs and hosts.
     """
-    _change("draining", None, **selection)
+    _change(_drain_kind(selection), None, **selection)
 
 
 @click.command(
@@ -72,9 +75,10 @@ Examples:
 def undrain(status: str, **selection: Any) -> None:
     """Put drained instances back into DNS.
 
-    Only instances with the status draining are changed. One whose checks fail stays out of DNS until they pass.
+    With --host, this ends what `drain --host` began, and otherwise the other drains. An instance stays out of DNS
+    if it has another hold, is stopping, or is not ready.
     """
-    _change(status, "draining", **selection)
+    _change(_drain_kind(selection), status, **selection)
 
 
 @click.group(
@@ -94,7 +98,8 @@ def maintenance() -> None:
 def on(**selection: Any) -> None:
     """Take instances out of DNS until `maintenance off`.
 
-    They stay registered with the status maintenance, which `drain` and `undrain` do not change.
+    They stay registered with the status maintenance, which `drain` and `undrain` do not change. It lasts through
+    restarts and reboots. With --host alone, it also covers later instances, and needs the permission operate.
     """
     _change("maintenance", None, **selection)
 
@@ -103,61 +108,148 @@ def on(**selection: Any) -> None:
 @resume_status
 @selection_options
 def off(status: str, **selection: Any) -> None:
-    """Put instances in maintenance back into DNS."""
-    _change(status, "maintenance", **selection)
+    """Put instances in maintenance back into DNS.
 
-
-def applies(current: str, status: str, ends: str | None) -> bool:
-    """Return whether to set ``status`` on an instance. ``ends`` is the status that the command ends, if any.
-
-    A drain is set again on a draining instance: its own client may have set that status, and could end it.
+    The maintenance of a host and that of a single instance end separately. The instance need not be registered.
     """
-    return current == ends if ends else current != "maintenance" or status == "maintenance"
+    _change("maintenance", status, **selection)
+
+
+def _drain_kind(selection: Mapping[str, Any]) -> HoldKind:
+    return "host_drain" if selection["host"] else "drain"
 
 
 def _change(
-    status: str, ends: str | None, *, client: http.Client, visible: str | None, as_json: bool, **selection: Any
+    kind: HoldKind, resume: str | None, *, client: http.Client, visible: str | None, as_json: bool, **selection: Any
 ) -> None:
-    """Set the status of the selected instances. Each is printed at once, so a failure shows how far the command got."""
+    """Start a hold, or end it with the status ``resume``. Each instance is printed at once, to show the progress."""
+    held = _fetch_holds(client)
+    is_whole_host = selection["host"] and selection["service"] is None and not targets.has_namespace_flag()
+    if kind == "maintenance" and is_whole_host and held:
+        _change_host(client, held, resume, visible, as_json, selection)
+        return
+    absent = _absent(held, kind) if held and resume else []
     results, skipped = [], 0
-    for instance in _select(client, **selection):
-        name, before = output.instance_name(instance), instance["status"]
+    for instance in _select(client, absent=absent, **selection):
+        name = output.instance_name(instance)
         if "mirror" in instance:
             skipped += 1
             output.warn(output.row([f"{name} was skipped: the sync {instance['mirror']['sync']} mirrors it"]))
             continue
-        if not applies(before, status, ends) or (selection["host"] and _is_parked(instance)):
-            remedy = f"; end it with `{_ENDED_BY[before]} {name}`" if before in _ENDED_BY else ""
-            results.append(instance)
-            line = f"{name}: {before}, unchanged{remedy}"
+        if held:
+            after = _set_hold(client, instance, kind, resume, visible)
         else:
-            path = http.with_query(
-                _service_of(instance).path("instances", instance["id"], "status"), {"visible": visible}
-            )
-            response = client.write("PUT", path, {"status": status})
-            if response.status == HTTPStatus.NOT_FOUND:
-                output.warn(f"{name} was deregistered in the meantime")
-                continue
-            results.append(output.require_success(response).json())
-            after = results[-1]["status"]
-            line = f"{name}: {before}, unchanged" if after == before else f"{name}: {before} -> {after}"
-            if ends and after == "maintenance":
-                line += "; a Consul client has set this maintenance: end it with `consul maint -disable`"
+            after = _set_status(client, instance, kind, resume, visible, by_host=bool(selection["host"]))
+        if after is None:
+            output.warn(f"{name} was deregistered in the meantime")
+            continue
+        results.append(after)
         if not as_json:
-            click.echo(output.row([line]))
+            click.echo(_describe(instance, after, kind, is_ending=bool(resume)))
     if skipped and not results:
         output.fail("a mirrored instance cannot be changed here", hint="change its status in the source of the sync")
     if not results:
         output.fail("no instance matches", hint="`discovery instances` lists them")
+    if kind == "maintenance" and not (held or resume):
+        output.warn("this maintenance ends when an instance restarts, because not all servers run 0.10.0 or later")
     if as_json:
-        output.print_json({"instances": results})
+        output.print_json({"instances": [each for each in results if each["status"] != _ABSENT]})
 
 
-def _is_parked(instance: Mapping[str, Any]) -> bool:
-    """Return whether only a request can make an instance ready. The end of a hold would be such a request."""
-    return instance["status"] == "not_ready" and not (
-        instance["lease"] or instance.get("checks") or instance.get("node")
+def _fetch_holds(client: http.Client) -> Mapping[str, Any] | None:
+    """Return the cluster's holds, or ``None`` if the server or the feature level is too old to have any."""
+    response = client.get(f"{http.path('holds')}?consistency=strong")
+    if response.status == HTTPStatus.NOT_FOUND:
+        return None
+    held: Mapping[str, Any] = output.require_success(response).json()
+    return held if held["is_supported"] else None
+
+
+def _absent(held: Mapping[str, Any], kind: HoldKind) -> list[Mapping[str, Any]]:
+    """Return stand-ins for the instances that have this hold but are not registered."""
+    absent = (each for each in held["instances"] if kind in each["holds"] and not each["is_registered"])
+    return [{**each, "status": _ABSENT} for each in absent]
+
+
+def _change_host(
+    client: http.Client,
+    held: Mapping[str, Any],
+    resume: str | None,
+    visible: str | None,
+    as_json: bool,
+    selection: Mapping[str, Any],
+) -> None:
+    """Start or end the maintenance of a host, and print what that did to its instances."""
+    host = selection["host"].strip().lower()
+    before = {output.instance_name(each): each for each in _select(client, **selection)}
+    if resume and not before and all(each["name"] != host for each in held["hosts"]):
+        output.fail(f"host {host} is not in maintenance and has no instances", hint="see `discovery status`")
+    path = http.with_query(http.path("hosts", host, "maintenance"), {"visible": visible, "status": resume})
+    output.require_success(client.write("DELETE" if resume else "PUT", path))
+    instances = [each for each in _select(client, **selection) if "mirror" not in each]
+    if as_json:
+        output.print_json({"instances": instances})
+        return
+    for after in instances:
+        old = before.get(output.instance_name(after), after)
+        click.echo(_describe(old, after, "host_maintenance", is_ending=bool(resume)))
+    output.hint(f"host {host} is not in maintenance" if resume else f"later instances on {host} start in maintenance")
+
+
+def _set_hold(
+    client: http.Client, instance: Mapping[str, Any], kind: HoldKind, resume: str | None, visible: str | None
+) -> Mapping[str, Any] | None:
+    """Start or end a hold, and return the instance; ``None`` if it has just been deregistered."""
+    if resume and instance["status"] in ("ready", "not_ready"):
+        return instance  # it has no hold to end, and the token need not cover its service
+    path = _service_of(instance).path("instances", instance["id"], "holds", kind)
+    response = client.write(
+        "DELETE" if resume else "PUT", http.with_query(path, {"visible": visible, "status": resume})
     )
+    if response.status == HTTPStatus.NO_CONTENT:
+        return {**instance, "status": _ABSENT}
+    return None if response.status == HTTPStatus.NOT_FOUND else output.require_success(response).json()
+
+
+def _set_status(
+    client: http.Client,
+    instance: Mapping[str, Any],
+    kind: HoldKind,
+    resume: str | None,
+    visible: str | None,
+    *,
+    by_host: bool,
+) -> Mapping[str, Any] | None:
+    """Do what :func:`_set_hold` does below feature level 14, where a hold replaces the instance's only status."""
+    current, status = instance["status"], STATUS_OF[kind]
+    would_end_another = current != status and (resume or current == "maintenance")
+    has_reporter = instance["lease"] or instance.get("checks") or instance.get("node")
+    would_become_ready = by_host and current == "not_ready" and not has_reporter  # at the end of the hold
+    if would_end_another or would_become_ready:
+        return instance
+    path = http.with_query(_service_of(instance).path("instances", instance["id"], "status"), {"visible": visible})
+    response = client.write("PUT", path, {"status": resume or status})
+    return None if response.status == HTTPStatus.NOT_FOUND else output.require_success(response).json()
+
+
+def _describe(before: Mapping[str, Any], after: Mapping[str, Any], kind: HoldKind, *, is_ending: bool) -> str:
+    """Describe the change of an instance, and what else keeps it out of service."""
+    name, status = output.instance_name(after), after["status"]
+    if status == _ABSENT:
+        return output.row([f"{name}: {_ABSENT}; its hold has ended"])
+    change = f"{status}, unchanged" if status == before["status"] else f"{before['status']} -> {status}"
+    others = [other for other in STATUS_OF if other in after.get("holds", ())]
+    if status not in _ENDED_BY or (status == STATUS_OF[kind] and not is_ending):
+        remedy = ""
+    elif others:
+        remedy = f"; end it with `{end_command(others[0], after)}`"
+    elif status != STATUS_OF[kind]:
+        remedy = f"; end it with `{_ENDED_BY[status]} {name}`"
+    elif status == "maintenance" and not after["lease"]:
+        remedy = "; a Consul client has set this maintenance: end it with `consul maint -disable`"
+    else:
+        remedy = "; its own client has set this status"
+    return output.row([f"{name}: {change}{remedy}"])
 
 
 def _service_of(instance: Mapping[str, Any]) -> Service:
@@ -165,12 +257,19 @@ def _service_of(instance: Mapping[str, Any]) -> Service:
 
 
 def _select(
-    client: http.Client, service: str | None, instance_id: str | None, namespace: str, select_all: bool,
-    address: str | Mapping[str, str] | None, host: str | None,
-) -> list[Mapping[str, Any]]:  # fmt: skip
+    client: http.Client,
+    service: str | None,
+    instance_id: str | None,
+    namespace: str,
+    select_all: bool,
+    address: str | Mapping[str, str] | None,
+    host: str | None,
+    absent: Sequence[Mapping[str, Any]] = (),
+) -> list[Mapping[str, Any]]:
     """Return the selected instances, from a linearizable read.
 
     An address selects the instances of another site only with its namespace, because sites may use the same addresses.
+    ``absent`` are the holds without an instance, which are selected by their names and their last host.
     """
     if service is None:
         if (address is None) == (host is None) or select_all:
@@ -178,7 +277,7 @@ def _select(
         only = namespace.lower() if targets.has_namespace_flag() else None
         instances = [
             instance
-            for instance in _list(client, http.API + "instances")
+            for instance in (*_list(client, http.API + "instances"), *absent)
             if _service_of(instance) != OWN_SERVICE
             and (instance["namespace"] == only if only else not sites.is_mirror(instance["namespace"]))
         ]
@@ -187,12 +286,15 @@ def _select(
         if (instance_id is not None) + select_all + (address is not None) + (host is not None) != 1:
             choices = "ID, --all, --host and --address"
             raise click.UsageError(f"give exactly one of {choices}; see `discovery instances {target}`")
+        absent = [each for each in absent if _service_of(each) == target and instance_id in (None, each["id"])]
+        if instance_id is not None and absent:
+            return absent
         if instance_id is not None:
             response = client.get(f"{target.path('instances', instance_id)}?consistency=strong")
             if response.status == HTTPStatus.NOT_FOUND:
                 output.fail(f"no instance {target}/{instance_id}", hint=f"see `discovery instances {target}`")
             return [output.require_success(response).json()]
-        instances = list(_list(client, target.path("instances")))
+        instances = [*_list(client, target.path("instances")), *absent]
     if host is not None:
         return list(filter(listing.on_host(client, host), instances))
     if isinstance(address, Mapping):

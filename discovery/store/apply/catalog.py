@@ -1,8 +1,8 @@
 """Catalog commands: register, deregister, set status, relocate, and service settings.
 
 The *holder* of an instance is the lease with which its client registered it. An *implicit* lease was created by a
-registration and ends with its last instance. A *drain* is a ``draining`` or ``maintenance`` status set by an operator,
-which survives the loss of the lease.
+registration and ends with its last instance. What operators want for an instance is in :mod:`.intents`, or below
+feature level 14 in the table of *drains*.
 
 Failure texts are replicated state and must not change; :mod:`discovery.store.failure_text` rewords them for users.
 """
@@ -27,12 +27,14 @@ from discovery.command import (
 )
 from discovery.errors import FieldError
 from discovery.model import OWN_SERVICE, Instance, InstanceRecord, Service, ServiceRecord, lease_text
+from discovery.store.apply import holds, intents
 from discovery.store.apply.context import ApplyContext, check_revision, invalid, limit_reached, unknown_lease
 from discovery.store.apply.quotas import Growth, fits_any_registration
 from discovery.store.tables.catalog import ServiceState
 from discovery.store.tables.departures import INVOLUNTARY
 from discovery.store.tables.drains import Drain
 from discovery.traffic import placement, removals
+from discovery.traffic.holds import NO_INTENT, Intent, own
 
 
 def register(ctx: ApplyContext, command: Register) -> Result:
@@ -49,23 +51,48 @@ def register(ctx: ApplyContext, command: Register) -> Result:
     lease = _resolve_lease(ctx, command, state, record)
     if isinstance(lease, Failure):
         return lease
-    drain = ctx.tables.drains.after_registration(command, ctx.time_ms) if lease[0] else None
-    if drain is not None:
+    drain, intent = None, NO_INTENT
+    if ctx.level >= feature_levels.HOLDS:
+        replaces_status = record is not None and command.status_given
+        spec, intent = _with_holds(ctx, spec, command.holder, replaces_status=replaces_status)
+    elif lease[0] and (drain := ctx.tables.drains.after_registration(command, ctx.time_ms)):
         spec = msgspec.structs.replace(spec, status=drain.status)
     if record is not None and _is_unchanged(ctx, record, spec, lease):
         result = _renew(ctx, record, lease)
     elif refusal := _quota_refusal(ctx, record, spec, lease[0]):
         return refusal
     else:
-        result = _replace(ctx, record, spec, lease, _event_detail(command, record, drain))
-    if drain is None:
+        result = _replace(ctx, record, spec, lease, _event_detail(command, record, spec, drain))
+    if ctx.level >= feature_levels.HOLDS:
+        if intent is not NO_INTENT:
+            _save_intent(ctx, spec, intent)
+    elif drain is None:
         ctx.tables.drains.on_replacement(spec)
     else:
         ctx.tables.drains.put(drain)
     return result
 
 
-def _event_detail(command: Register, old: InstanceRecord | None, drain: Drain | None) -> str:
+def _with_holds(ctx: ApplyContext, spec: Instance, holder: int, *, replaces_status: bool) -> tuple[Instance, Intent]:
+    """Return a registered instance as it is served, and the intent that is left for it. Changes nothing."""
+    intent = intents.find(ctx.tables, (spec.namespace, spec.service, spec.id))
+    if intent is NO_INTENT and not ctx.tables.keys.holds.hosts:
+        return spec, intent
+    intent = intent.at(ctx.time_ms)
+    intent = intents.after_registration(intent, spec, names_lease=bool(holder), replaces_status=replaces_status)
+    return ctx.tables.keys.holds.serve(spec, intent), intent
+
+
+def _save_intent(ctx: ApplyContext, spec: Instance, intent: Intent) -> None:
+    if spec.is_mirrored:
+        ctx.retain_holds(spec)
+    else:
+        intents.save(ctx, intents.names_of(spec), intent, "a new process has registered")
+
+
+def _event_detail(command: Register, old: InstanceRecord | None, spec: Instance, drain: Drain | None) -> str:
+    if old is None and spec.declared and spec.declared.status != spec.status:
+        return f"status {spec.status}, set by an operator"
     if old is None:
         return f"status {drain.status}, set by an operator before the lease was lost" if drain else ""
     return "" if old.lease in (0, command.holder, command.join) else "replaced by another holder"
@@ -86,7 +113,12 @@ def put_permanent(ctx: ApplyContext, command: Register) -> None:
     state = ctx.tables.catalog.find(requested.namespace, requested.service)
     record = None if state is None else state.instances.get(requested.id)
     spec, _ = _resolve_spec(ctx, command, state, record)
-    ctx.tables.drains.on_replacement(spec)
+    if ctx.level < feature_levels.HOLDS:
+        ctx.tables.drains.on_replacement(spec)
+    else:
+        spec, intent = _with_holds(ctx, spec, 0, replaces_status=False)  # in a batch, the status is that of the checks
+        if intent is not NO_INTENT:
+            _save_intent(ctx, spec, intent)
     if record is None or record.lease or record.spec != spec:
         _replace(ctx, record, spec, (0, 0, False), "replaced by another holder" if record and record.lease else "")
 
@@ -110,6 +142,8 @@ def _resolve_spec(
 ) -> tuple[Instance, list[FieldError]]:
     """Return the instance as it would be stored, and its validation errors."""
     requested = command.instance
+    if requested.declared and ctx.level >= feature_levels.HOLDS:  # it repeats a stored instance
+        requested = msgspec.structs.replace(requested, declared=None) if requested.mirror else own(requested)
     errors = validation.identity(requested, ctx.level)
     if command.if_revision is not None:
         errors += validation.revision(command.if_revision)
@@ -119,9 +153,13 @@ def _resolve_spec(
             errors.append(FieldError("lease", "must not be given together with ttl"))
     namespace, service = (requested.namespace, requested.service) if state is None else (state.namespace, state.name)
     spec = ctx.tables.interner.instance(requested, namespace, service, errors, ctx.level)
-    if record is not None and not command.status_given and record.spec.status != spec.status:
+    if record is not None and not command.status_given:
         is_takeover = record.spec.mirror is not None and spec.mirror is None  # the source's status no longer applies
-        spec = spec if is_takeover else msgspec.structs.replace(spec, status=record.spec.status)
+        stored = ctx.own(record.spec)
+        if stored.status != spec.status and not is_takeover:
+            # A successor only inherits the status, so an operator can release it.
+            is_reported = stored.status_is_reported and record.lease in (command.holder, command.join)
+            spec = msgspec.structs.replace(spec, status=stored.status, status_is_reported=is_reported)
     if record is not None and spec.inherits_host:
         same_client = record.lease != 0 and record.lease in (command.holder, command.join)
         spec = placement.keep(spec, record.spec, same_client=same_client)
@@ -274,12 +312,17 @@ def deregister(ctx: ApplyContext, command: Deregister) -> Result:
     if refusal is not None:
         return refusal
     if record is None:
-        ctx.tables.drains.discard(names)
+        if ctx.level >= feature_levels.HOLDS:
+            intents.on_deregistration(ctx, command, None)
+        else:
+            ctx.tables.drains.discard(names)
         is_correction = _take_back_loss(ctx, command)
         if ctx.level >= feature_levels.CONVERGENCE and command.reason not in INVOLUNTARY and not is_correction:
             ctx.tables.departures.on_missing(*names, ctx.departure_revision)
         return ctx.written(dns=ctx.tables.catalog.index(ctx.tables.log.floor, *names))
     ctx.remove_instance(record, command.reason, None, command.detail, command.planned)
+    if ctx.has_absent_holds:
+        intents.on_deregistration(ctx, command, record.spec)
     if record.lease:
         ctx.detach(record.lease, record.spec)
     return ctx.written(deleted=1)
@@ -355,6 +398,8 @@ def set_status(ctx: ApplyContext, command: SetStatus) -> Result:
     refusal = refusal or check_holder(record, command.holder) or status_refusal(record, command)
     if refusal is not None:
         return refusal
+    if ctx.level >= feature_levels.HOLDS:
+        return holds.set_status(ctx, command, record)
     before = record.spec.status
     # Drains are retained from feature level 7 (RETENTION). The nodes' own instances are exempt: a restore replaces
     # them.
@@ -469,7 +514,7 @@ def _move(ctx: ApplyContext, move: Relocation, record: InstanceRecord) -> None:
     errors: list[FieldError] = []
     host = move.host and ctx.tables.interner.agents.intern(move.host, errors)
     locality = move.locality and ctx.tables.interner.localities.intern(move.locality, errors)
-    old = record.spec
+    old = ctx.own(record.spec)
     addresses = ctx.tables.interner.hosts.intern((move.address,), errors) if move.address else old.addresses
     if errors or (host, locality, addresses) == (old.host, old.locality, old.addresses):
         return

@@ -42,13 +42,15 @@ def report_checks(ctx: ApplyContext, command: ReportChecks) -> Result:
 
 
 def _apply(ctx: ApplyContext, verdict: Verdict, record: InstanceRecord) -> None:
-    status, warning = record.spec.status, verdict.to == "warning"
+    # A hold does not stop the checks from deciding the instance's own status, but maintenance prevents its removal.
+    status = record.spec.status if verdict.to == "gone" else ctx.own(record.spec).status
+    warning = verdict.to == "warning"
     if warning and ctx.level < feature_levels.AGENTS:
         return
     if status == "ready" and verdict.to in ("ready", "warning"):
         if record.spec.warning != warning:
             _set_status(ctx, record, "ready", warning, verdict.detail)
-    elif status not in _APPLIES_TO[verdict.to] or (status == "ready" and _is_braked(ctx, verdict)):
+    elif status not in _APPLIES_TO[verdict.to] or (record.spec.status == "ready" and _is_braked(ctx, verdict)):
         return
     elif verdict.to == "gone":
         ctx.remove_instance(record, "check_failed", None, verdict.detail)
@@ -59,7 +61,7 @@ def _apply(ctx: ApplyContext, verdict: Verdict, record: InstanceRecord) -> None:
 
 
 def _set_status(ctx: ApplyContext, record: InstanceRecord, status: Status, warning: bool, detail: str) -> None:
-    spec = msgspec.structs.replace(record.spec, status=status, warning=warning)
+    spec = msgspec.structs.replace(ctx.own(record.spec), status=status, warning=warning)
     ctx.update_instance(record, spec, "updated" if status == "ready" else "check_failed", detail)
 
 

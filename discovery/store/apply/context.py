@@ -40,14 +40,14 @@ from discovery.model import (
 )
 from discovery.naming import sites
 from discovery.reserved_keys.agents import liveness_key
-from discovery.store.apply import audit
+from discovery.store.apply import audit, intents
 from discovery.store.tables.brakes import dependent_instances
 from discovery.store.tables.catalog import settings_size
 from discovery.store.tables.keyspace import key_scope
 from discovery.store.tables.leases import sorted_attachments
 from discovery.store.tables.ledger import LEASES, owner_of
 from discovery.store.tables.state import Tables
-from discovery.traffic import health, removals
+from discovery.traffic import health, holds, removals
 from discovery.validation import summary
 
 
@@ -62,6 +62,7 @@ class ApplyContext:
     Attributes:
         wall_ms: the time that users see, in Unix ms. Below feature level 12 it is log time.
         by_operator: the command is an operator's ``SetStatus``.
+        has_absent_holds: the command may have left a hold without an instance, so their bound must be enforced.
         revision: the revision that the changes will get.
         effects: the effects on leases, for the leader's clocks.
         owner: the token that new records are charged to, or empty.
@@ -82,6 +83,7 @@ class ApplyContext:
         "_touches_mirrors",
         "by_operator",
         "effects",
+        "has_absent_holds",
         "level",
         "owner",
         "revision",
@@ -103,6 +105,7 @@ class ApplyContext:
             self._audit_actor, actor = actor, actors.without_edge(actor)
         self.wall_ms: Final = wall_ms if wall_ms and level >= feature_levels.AUDIT else time_ms
         self.by_operator = False
+        self.has_absent_holds = False
         self._deleted_keys: dict[str, list[str]] = {}  # by reason
         self._actor = actor[: limits.ACTOR_CHARS_MAX]
         self.owner: Final = owner_of(self._actor, tables.tokens) if level >= feature_levels.QUOTAS else ""
@@ -165,8 +168,21 @@ class ApplyContext:
         self._add_event(kind, spec, None, detail)
         self._touch_dns(spec)
 
+    def own(self, spec: Instance) -> Instance:
+        """Return a stored instance without the effect of holds. Below feature level 14 it has only one status."""
+        return intents.own(self.tables, spec) if self.level >= feature_levels.HOLDS else spec
+
     def update_instance(self, record: InstanceRecord, spec: Instance, kind: EventKind, detail: str) -> InstanceRecord:
-        """Store ``spec`` as the next version of an instance, which keeps its lease. Return the new record."""
+        """Store ``spec`` as the next version of an instance, which keeps its lease. Return the new record.
+
+        ``spec`` must derive from :meth:`own`, because the holds are applied here.
+        """
+        if self.level >= feature_levels.HOLDS:
+            names = intents.names_of(spec)
+            intent = intents.find(self.tables, names)
+            if intent.unscoped:
+                intents.save(self, names, intent)
+            spec = self.tables.keys.holds.serve(spec, intent)
         updated = InstanceRecord(spec, record.lease, record.create_revision, self.revision, record.version + 1)
         self.put_instance(updated, kind, detail)
         if record.lease:
@@ -189,8 +205,15 @@ class ApplyContext:
         if self.level >= feature_levels.LOSSES:
             is_lost = not is_planned and not self._is_out_of_service(spec, kind, detail)
             self._record_loss(record, kind, last_heartbeat_ms, is_lost=is_lost)
-        self.tables.drains.on_removal((spec.namespace, spec.service, spec.id), kind, self.time_ms)
-        self.record_departure(spec, kind)
+        names = (spec.namespace, spec.service, spec.id)
+        if self.level < feature_levels.HOLDS:
+            self.tables.drains.on_removal(names, kind, self.time_ms)
+            self.record_departure(spec, kind)
+        elif spec.declared or self.tables.drains.get(names):
+            self.record_departure(self.own(spec), kind)
+            self.retain_holds(spec)
+        else:
+            self.record_departure(spec, kind)
         if self._ledger.owners:
             self._ledger.remove(("instances", spec.namespace, spec.service), spec.id, size)
             if self._catalog.find(spec.namespace, spec.service) is None:
@@ -200,6 +223,15 @@ class ApplyContext:
         self._changes.append(Change("delete", "instance", spec.namespace, spec.service, spec.id, None, kind))
         self._add_event(kind, spec, last_heartbeat_ms, detail, is_planned if has_field else None)
         self._touch_dns(spec)
+
+    def retain_holds(self, spec: Instance) -> None:
+        """Keep the holds of an instance that is gone, for its return."""
+        names = intents.names_of(spec)
+        intent = intents.find(self.tables, names)
+        if intent.holds and intent.absence is None:
+            absence = holds.Absence(self.time_ms, self.wall_ms, holds.process_of(spec), spec.agent, spec.addresses)
+            intents.save(self, names, msgspec.structs.replace(intent, absence=absence))
+            self.has_absent_holds = True
 
     def _replace_loss(self, spec: Instance, *, is_new: bool) -> None:
         """Let a new instance replace one that is lost, or else one whose loss is not known yet."""
@@ -218,7 +250,7 @@ class ApplyContext:
         else:
             is_own_report = detail.startswith(removals.COMMAND_FAILED)
         if is_own_report:  # its client drains it after the crash, so only an operator's hold counts
-            return self.tables.drains.get((spec.namespace, spec.service, spec.id)) is not None
+            return bool(holds.withholding(spec) or self.tables.drains.get(intents.names_of(spec)))
         return bool(health.hold_of(spec.status))
 
     def _record_loss(
@@ -448,6 +480,8 @@ class ApplyContext:
 
     def finish(self) -> Group | None:
         """Advance the revision if anything changed, and append to the change log, the event log and the audit trail."""
+        if self.has_absent_holds and self._changes:
+            intents.prune(self, self.time_ms)
         for reason, keys in self._deleted_keys.items():
             for entry in audit.deleted_keys(keys, reason):
                 self.audit(*entry)

@@ -161,9 +161,9 @@ def _brake_singly(
     for record in dependent_instances(lease, ctx.tables.catalog, ctx.level):
         spec = record.spec
         service = (spec.namespace, spec.service)
-        if spec.status != "ready":
+        if ctx.own(spec).status != "ready":
             continue
-        policy = policies.get(service) if spec.mirror is None else None
+        policy = policies.get(service) if spec.mirror is None and spec.status == "ready" else None
         if policy is not None and not brakes.headroom(policy, ctx.time_ms):
             key = consul_names.brake_key(spec.service, spec.id)
             own_lease = _unused_lease_id(ctx, f"{lease_id} {key}")
@@ -197,7 +197,7 @@ def _fail_checked_instances(ctx: ApplyContext, lease_id: int, lease: LeaseRecord
     agent = lease_agent(lease) if ctx.level >= feature_levels.AGENTS else ""
     for record in dependent_instances(lease, ctx.tables.catalog, ctx.level):
         spec = record.spec
-        if record.lease != lease_id and spec.status == "ready":
+        if record.lease != lease_id and ctx.own(spec).status == "ready":
             was_braked = ctx.level >= feature_levels.CONVERGENCE and ctx.tables.leases.is_attached(
                 lease_id, consul_names.brake_key(spec.service, spec.id)
             )
@@ -205,7 +205,7 @@ def _fail_checked_instances(ctx: ApplyContext, lease_id: int, lease: LeaseRecord
 
 
 def _fail(ctx: ApplyContext, record: InstanceRecord, detail: str) -> None:
-    spec = msgspec.structs.replace(record.spec, status="not_ready")
+    spec = msgspec.structs.replace(ctx.own(record.spec), status="not_ready")
     ctx.update_instance(record, spec, "check_failed", detail)
 
 

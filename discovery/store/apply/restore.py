@@ -31,6 +31,7 @@ from discovery.store.tables import agent_records, audit
 from discovery.store.tables.catalog import ServiceState
 from discovery.store.tables.changelog import ChangeLog
 from discovery.store.tables.state import Revocation, StagedRestore, Tables
+from discovery.traffic import holds
 
 STEP: Final = 2**30
 """A restore adds this to the revision and serial, to exceed any value that clients saw after the backup was taken."""
@@ -138,6 +139,8 @@ class ValidatingLoader(Loader):
                 raise InvalidInput(f"instance {spec.id} needs feature level {feature_levels.POLICIES}")
             if self.level < feature_levels.SITES and spec.mirror is not None:
                 raise InvalidInput(f"instance {spec.id} needs feature level {feature_levels.SITES}")
+            if spec.declared and self.level >= feature_levels.HOLDS:
+                _raise_if_invalid(validation.identity(holds.own(spec), self.level))
         super()._instances(rows)
         for record in rows:
             self._check_attachments(record.lease)

@@ -29,6 +29,8 @@ from discovery.command import (
     Register,
     Result,
     Revoke,
+    SetHold,
+    SetHostMaintenance,
     SetStatus,
     Switch,
     Txn,
@@ -98,6 +100,10 @@ def is_essential(command: Command, catalog: Catalog) -> bool:
     match command:
         case Guarded():
             return is_essential(command.command, catalog)
+        case SetHold():
+            return command.action != "end" and command.kind != "weight"
+        case SetHostMaintenance():
+            return command.is_on
         case SetStatus():
             return command.status != "ready"
         case Register(instance=spec, status_given=True) if spec.status != "ready":

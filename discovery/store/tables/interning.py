@@ -140,6 +140,7 @@ class Interner:
         ``namespace`` and ``service`` equal those in ``spec``, but are the string objects that the catalog holds.
         """
         extended = level >= feature_levels.AGENTS  # allows a host name, and more tags
+        has_holds = level >= feature_levels.HOLDS  # earlier versions ignore those fields
         relaxed = level >= feature_levels.NAMES
         return Instance(
             namespace,
@@ -166,6 +167,8 @@ class Interner:
             spec.inherits_host,
             spec.mirror and self._mirror(spec.mirror, errors),
             spec.follows_host,
+            spec.declared if has_holds else None,
+            spec.status_is_reported and has_holds,
         )
 
     def _mirror(self, origin: Mirror, errors: list[FieldError]) -> Mirror:
@@ -218,6 +221,8 @@ class LoadInterner:
             spec.inherits_host,
             spec.mirror and self._mirror(spec.mirror),
             spec.follows_host,
+            spec.declared,
+            spec.status_is_reported,
         )
 
     def _mirror(self, origin: Mirror) -> Mirror:

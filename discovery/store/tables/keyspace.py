@@ -5,12 +5,16 @@ from __future__ import annotations
 import weakref
 from collections.abc import Iterable, Iterator
 from copy import copy
+from typing import Final
 
 from discovery.model import Change, KeyRecord
 from discovery.reserved_keys import consul_names, sync_keys
 from discovery.store.tables.agent_records import is_own_key
+from discovery.store.tables.holds import Holds
 from discovery.store.tables.ledger import CONSUL_RECORDS, KEYS, Scope
 from discovery.store.tables.sorted_index import SortedIndex
+
+_INDEXED: Final = (sync_keys.SITE_ROOT, consul_names.HOLDS)
 
 
 def key_scope(key: str) -> Scope:
@@ -24,6 +28,7 @@ class Keyspace:
     The sorted index contains each existing key and each key with a tombstone exactly once.
 
     Attributes:
+        holds: the operators' intents, decoded from their keys.
         stale_sites: the sites whose stale key exists.
         stale_changed: the revision of the last change to such a key. It is exact only above the compaction floor.
     """
@@ -35,6 +40,7 @@ class Keyspace:
         "changed",
         "consul_bytes",
         "consul_records",
+        "holds",
         "records",
         "stale_changed",
         "stale_sites",
@@ -44,6 +50,7 @@ class Keyspace:
     def __init__(self) -> None:
         self.records: dict[str, KeyRecord] = {}
         self.tombstones: dict[str, int] = {}
+        self.holds = Holds()
         self.bytes = 0
         self.consul_records = 0  # included in the totals
         self.consul_bytes = 0
@@ -79,8 +86,14 @@ class Keyspace:
         elif growth := len(record.value) - len(old.value):
             self._count(key, 0, growth)
         self.records[key] = record
-        if key.startswith(sync_keys.SITE_ROOT):
-            self._track_stale(key, record.mod_revision)
+        if key.startswith(_INDEXED):
+            self._track(key, record.value, record.mod_revision)
+
+    def _track(self, key: str, value: bytes, revision: int) -> None:
+        if key.startswith(consul_names.HOLDS):
+            self.holds.track(key, value)
+        else:
+            self._track_stale(key, revision)
 
     def _track_stale(self, key: str, revision: int) -> None:
         if site := sync_keys.stale_site(key):
@@ -111,7 +124,8 @@ class Keyspace:
         self._count(key, -1, -len(key) - len(self.records.pop(key).value))
         self.tombstones[key] = revision
         self.changed = revision
-        self._track_stale(key, revision)
+        if key.startswith(_INDEXED):
+            self._track(key, b"", revision)
         self._sorted.touch(key, revision)
 
     def with_prefix(self, prefix: str, after: str | None = None) -> Iterator[str]:

@@ -280,7 +280,19 @@ class Recorder:
         callers = self.pick((), (), ("default/db",), ("default/db", "shop/*"), ("*",))
         return c.SetService(Service(*self.pick(*SERVICES), allow_from=callers), clears_callers=self.pick(False, True))
 
+    def hold_command(self):
+        pick = self.pick
+        specs = [record.spec for record in self.store.all_instances()]
+        if self.random.random() < 0.2:
+            hosts = sorted({"nowhere", *self.store.held_hosts, *(spec.agent for spec in specs)})
+            return c.SetHostMaintenance(pick(*hosts), pick(True, False, False))
+        name = pick(self.name(), *sorted((spec.namespace, spec.service, spec.id) for spec in specs))
+        kind = pick("drain", "host_drain", "maintenance", "weight")
+        return c.SetHold(*name, kind, pick("start", "expect", "end", "end"), pick(0, 7), is_unready=pick(False, True))
+
     def command(self):
+        if self.level >= feature_levels.HOLDS and self.random.random() < 0.08:
+            return self.hold_command()
         if self.level >= feature_levels.LOSSES and self.random.random() < 0.02:
             return c.Dismiss(*self.service())
         if self.level >= feature_levels.CONTAINERS and self.random.random() < 0.02:

@@ -82,6 +82,7 @@ class Entry:
     registered: bool = False
     up: bool = False  # its application passes its check or sends heartbeats
     held: bool = False  # by an operator's drain or maintenance
+    maintained: bool | None = False  # that hold outlasts its registration; None if a restore may have ended it
     paused: bool = False
     removed: bool = False  # by an operator at another host
     adopted: bool = False  # its agent has lost its record, and so does not know its client's token
@@ -143,7 +144,9 @@ class Entry:
         match action:
             case Action.REGISTER:
                 self.registered = self.up = True
-                self.held = self.paused = self.removed = self.unknown = self.report_unknown = False
+                self.paused = self.removed = self.report_unknown = False
+                self.held = bool(self.maintained)
+                self.unknown = self.maintained is None
                 self.adopted = False
                 self.registrations += 1
             case Action.DEREGISTER:
@@ -156,6 +159,8 @@ class Entry:
                 self.paused = action is Action.PAUSE
             case Action.DRAIN | Action.MAINTAIN | Action.RELEASE:
                 self.held = action is not Action.RELEASE
+                if action is not Action.DRAIN:
+                    self.maintained = action is Action.MAINTAIN
         self._date_death(now + (self._lingers_s if action is Action.STOP else 0))
 
     def adopt(self) -> None:
@@ -181,6 +186,7 @@ class _Saved:
     registered: bool = False
     held: bool = False
     registrations: int = 0
+    maintained: bool | None = False
 
 
 @dataclass
@@ -250,7 +256,9 @@ class Model:
 
     def back_up(self) -> None:
         """Record a backup."""
-        self._backup = {entry.id: _Saved(entry.registered, entry.held, entry.registrations) for entry in self}
+        self._backup = {
+            entry.id: _Saved(entry.registered, entry.held, entry.registrations, entry.maintained) for entry in self
+        }
 
     def restore(self, faulty: Collection[str] = ()) -> None:
         """Record a restore of the last backup. It undoes an operator's removal of an entry that the backup has.
@@ -275,3 +283,14 @@ class Model:
                     entry.held = True
                 else:
                     entry.unknown = True
+            _restore_maintenance(entry, saved)
+
+
+def _restore_maintenance(entry: Entry, saved: _Saved) -> None:
+    """Apply the backup's maintenance. A later one returns only if an agent restores the entry with it."""
+    may_return = entry.maintained is not False and entry.kind not in UNRECORDED
+    entry.maintained = None if may_return and not saved.maintained else saved.maintained
+    if saved.maintained is not False and not entry.held:
+        entry.operated, entry.pinned = True, False
+        entry.held = bool(saved.maintained)
+        entry.unknown |= saved.maintained is None

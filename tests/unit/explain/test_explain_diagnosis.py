@@ -314,3 +314,16 @@ def test_verdict_says_that_the_nodes_refuse_the_token_of_the_edge(status):
 
     assert "has a revoked token" in explanation.verdict
     assert [finding.code for finding in explanation.findings if "revoked" in finding.message] == ["edge_token"]
+
+
+def test_remedy_ends_each_hold_of_an_instance():
+    held = instance(status="maintenance", namespace="default", service="web", host="e1")
+    [finding] = diagnose(facts_of(held | {"holds": ["drain", "host_maintenance"]})).findings
+    assert finding.code == "host_maintenance"
+    assert finding.remedy == "Run: discovery undrain default/web/a && discovery maintenance off --host e1"
+
+
+def test_hold_without_an_instance_is_shown():
+    absent = {"namespace": "default", "service": "web", "id": "b", "holds": ["maintenance"], "is_registered": False}
+    [finding] = diagnose(facts_of(instance(), holds=[absent])).findings
+    assert finding.message == "Instance b is not registered, but has an operator's hold: maintenance."

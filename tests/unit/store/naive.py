@@ -11,6 +11,7 @@ import copy
 import msgspec
 
 from discovery import command as c
+from discovery import feature_levels
 from discovery.store import Totals
 
 
@@ -235,6 +236,11 @@ class Naive:
         numbers = {"revision": mod, "create_revision": create, "version": version, "lease": lease, "value": value}
         left, right = numbers[compare.target], compare.value
         return {"==": left == right, "!=": left != right, "<": left < right, ">": left > right}[compare.op]
+
+
+def covers(command, level):
+    """Return whether the model knows a command. It has no holds, which ``apply/test_holds.py`` covers."""
+    return level < feature_levels.HOLDS or not isinstance(command, c.SetStatus)
 
 
 def summary(result):

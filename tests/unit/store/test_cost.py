@@ -61,7 +61,7 @@ class Timed:
         assert elapsed < self.limit_s
 
 
-def test_instance_takes_at_most_630_bytes(commands):
+def test_instance_takes_at_most_640_bytes(commands):
     """This covers record, lease and indexes. The bounded logs are measured separately, since they do not scale."""
     gc.collect()
     tracemalloc.start()
@@ -78,7 +78,7 @@ def test_instance_takes_at_most_630_bytes(commands):
     finally:
         tracemalloc.stop()
     print(f"bytes per instance: {bare / INSTANCES:.0f}, with the full logs {total / INSTANCES:.0f}")
-    assert bare / INSTANCES <= 630
+    assert bare / INSTANCES <= 640
     assert (total - bare) <= 8 * 1024 * 1024
 
 

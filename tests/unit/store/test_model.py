@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from discovery import command as c
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.model import Instance, Policy, Port, Service
 from discovery.store import Store
 from harness.scale import scaled
@@ -127,10 +127,12 @@ MANY = settings(max_examples=scaled(25, 150), suppress_health_check=[HealthCheck
 
 
 @settings(MANY, max_examples=scaled(60, 150))
-@given(LOGS)
-def test_store_matches_naive_model(new_log, naive, commands):
-    log, model = new_log(), naive.Naive()
+@given(LOGS, st.sampled_from([feature_levels.HOLDS - 1, feature_levels.LEVEL]))
+def test_store_matches_naive_model(new_log, naive, commands, level):
+    log, model = new_log(level=level), naive.Naive()
     for command in commands:
+        if not naive.covers(command, level):
+            continue
         before = log.store.digest()
         outcome = log.outcome(command)
         assert naive.summary(outcome.result) == model.apply(command), (command, outcome.result)

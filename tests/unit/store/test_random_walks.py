@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from discovery import command as c
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.errors import CorruptData
 from discovery.feed import edge_frames
 from discovery.model import Check, Checks, Instance, Policy, Port, Service, Verdict
@@ -227,11 +227,15 @@ def apply_changes(state, outcome):
 
 
 @pytest.mark.parametrize("seed", range(scaled(6, 25)))
-def test_replayed_and_reloaded_nodes_match_model(new_log, naive, seed):
+@pytest.mark.parametrize("level", [feature_levels.HOLDS - 1, feature_levels.LEVEL])
+def test_replayed_and_reloaded_nodes_match_model(new_log, naive, seed, level):
     """One node replays the whole log, and the other is occasionally reloaded from a snapshot."""
     walker, original, reloaded, model, watcher = Walker(seed), new_log(), new_log(), naive.Naive(), {}
+    original.level = reloaded.level = level
     for _ in range(120):
         command = walker.command(original.store)
+        if not naive.covers(command, level):
+            continue
         if walker.random.random() < 0.1:
             reloaded.store = Store.load(reloaded.store.snapshot().chunks())
         outcome = original.outcome(command)

@@ -124,6 +124,7 @@ async def test_repeated_registration_and_heartbeats_write_nothing(client: Any, r
             "name": "h4",
             "role": "edge",
             "id": FIRST,
+            "in_maintenance": False,
             "address": "10.0.0.4",
             "locality": "",
             "meta": {"rack": "r1"},

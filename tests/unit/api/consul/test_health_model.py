@@ -55,10 +55,10 @@ class Host:
         return [key for key, _ in self.registry.store.keys("consul/") if "serfHealth" not in key]
 
 
-@pytest.fixture
-async def host(client, registry):
+@pytest.fixture(params=[feature_levels.HOLDS - 1, feature_levels.LEVEL])
+async def host(client, registry, request):
     registry.enable_agents()
-    registry.level = registry.apply_level = feature_levels.LEVEL
+    registry.level = registry.apply_level = request.param
     host = Host(client, await client.add_edge("e1", "10.0.0.7"), registry)
     host.without_service = host.records()
     await host.agent("service/register", SERVICE)
@@ -186,7 +186,7 @@ async def test_new_service_gets_a_hold_in_the_same_plan(host, registry, hold):
 
 @pytest.mark.parametrize("cause", ["deregistration", "expiry", "earlier version"])
 async def test_removed_instance_leaves_no_records(host, registry, cause):
-    await host.set_status("maintenance")
+    await host.agent("service/maintenance/m?enable=true")
     registry.lead.ready = cause != "earlier version"
     if cause == "expiry":
         lease = (await host.client.request("PUT", INSTANCE, {"address": "10.0.0.7", "ttl": 5})).json["lease"]["id"]
@@ -202,7 +202,7 @@ async def test_removed_instance_leaves_no_records(host, registry, cause):
 
 
 async def test_registration_does_not_inherit_the_records_of_a_removed_instance(host):
-    await host.set_status("maintenance")
+    await host.agent("service/maintenance/m?enable=true")
     await host.agent("check/fail/service:m")
     await host.client.request("DELETE", INSTANCE)
     await host.agent("service/register", SERVICE)

@@ -248,7 +248,7 @@ async def test_invalid_registration_names_the_field(client, body, field):
 
 
 @pytest.mark.parametrize(
-    ("path", "body"), [(f"{ONE}/status?value=OUT_OF_SERVICE", None), (f"{NATIVE}/status", {"status": "maintenance"})]
+    ("path", "body"), [(f"{ONE}/status?value=OUT_OF_SERVICE", None), (f"{NATIVE}/status", {"status": "draining"})]
 )
 async def test_drain_outlasts_heartbeats_registrations_and_the_lease(client, registry, path, body):
     await register(client)
@@ -257,6 +257,7 @@ async def test_drain_outlasts_heartbeats_registrations_and_the_lease(client, reg
     await register(client, lastDirtyTimestamp="3000")
     assert (await shown(client))["status"] == "OUT_OF_SERVICE"
     expire(registry)
+    assert await status_of(client, "PUT", f"{ONE}?status=UP&lastDirtyTimestamp=3000") == 404
     await register(client, lastDirtyTimestamp="4000")
     assert (await shown(client))["overriddenStatus"] == "OUT_OF_SERVICE"
     assert await status_of(client, "DELETE", f"{ONE}/status") == 200

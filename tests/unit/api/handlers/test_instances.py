@@ -220,7 +220,7 @@ async def test_weight_changes_nothing_else(client: Any) -> None:
 
     assert after["weight"] == 7
     assert after["lease"]["id"] == lease
-    assert {name for name in before if before[name] != after[name]} <= {"weight", "revision", "lease"}
+    assert {name for name in before if before[name] != after[name]} <= {"weight", "revision", "lease", "holds"}
     assert (await client.request("PUT", f"{FIRST}/status?lease={lease}", {"status": "ready"})).json[
         "status"
     ] == "draining"

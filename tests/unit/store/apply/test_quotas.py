@@ -381,12 +381,12 @@ def test_token_cannot_displace_the_retained_drains_of_others(monkeypatch, operat
 
     for id, token in [("drained", operator), *((f"a{number}", "a") for number in range(8))]:
         lease = resume(id).lease.id
-        machine.apply(SetStatus("default", "web", id, "maintenance"), token)
+        machine.apply(SetStatus("default", "web", id, "draining"), token)
         machine.apply(Revoke(lease), "a")
         machine.apply(Revoke(resume(id).lease.id), "a")
         machine.reload()
     statuses = [resume(id).instance.spec.status for id in ("drained", "a4", "a5")]
-    assert statuses == ["maintenance", "ready", "maintenance"]
+    assert statuses == ["draining", "ready", "draining"]
 
 
 def test_consul_reserve_is_bounded_for_each_token_and_in_total(monkeypatch):

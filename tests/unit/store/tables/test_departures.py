@@ -36,7 +36,7 @@ def test_deregistration_of_an_expired_instance_is_remembered(log):
 @pytest.mark.parametrize("status", ["draining", "maintenance"])
 def test_status_of_an_expired_instance_is_remembered(log, status):
     record = add_on_host(log)
-    log(SetStatus("default", "web", "web-0", status))
+    log(SetStatus("default", "web", "web-0", status, record.lease))
     expire(log, record)
     assert log.store.departure(record.spec) == status
 

@@ -1,4 +1,4 @@
-"""An operator's drain outlasts the lease and the status reports of the instance's own client."""
+"""Below level 14, an operator's drain outlasts the lease and the status reports of the instance's own client."""
 
 from __future__ import annotations
 
@@ -9,6 +9,11 @@ from discovery.command import Evict, Meta, Revoke, SetStatus, Stage, Switch, enc
 from discovery.store import Store
 from discovery.store.snapshot.reader import load
 from discovery.store.snapshot.writer import NODE_ONLY
+
+
+@pytest.fixture
+def log(new_log):
+    return new_log(level=feature_levels.HOLDS - 1)
 
 
 def set_status(log, status, id="web-0", holder=0):

@@ -1,0 +1,173 @@
+"""Handlers that list, start and end the holds of instances and hosts (``docs/reference/holds.md``)."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
+
+import msgspec
+from aiohttp import web
+from msgspec.structs import replace
+
+from discovery import feature_levels
+from discovery.api.handlers import instances
+from discovery.api.request.context import Call
+from discovery.api.request.pagination import in_slices
+from discovery.api.schema import codec, views
+from discovery.command import SetHold, SetHostMaintenance, Written
+from discovery.consul import agent_membership
+from discovery.consul.planner import CatalogPlan
+from discovery.consul.reader import CatalogReader
+from discovery.consul.writer import CatalogWriter
+from discovery.errors import NotFound
+from discovery.model import HoldKind, Instance, InstanceRecord
+from discovery.reserved_keys import consul_names
+from discovery.reserved_keys.agents import PERMISSION_TARGET
+from discovery.traffic import holds
+
+_STARTED_HERE: Final[tuple[HoldKind, ...]] = ("drain", "host_drain", "maintenance")
+
+
+class InstanceHolds(msgspec.Struct):
+    """The holds of an instance, with its last host and addresses. ``since`` is when the latest began, if known."""
+
+    namespace: str
+    service: str
+    id: str
+    holds: tuple[str, ...]
+    weight: int | None
+    since: str | None
+    is_registered: bool
+    host: str
+    addresses: tuple[str, ...]
+
+
+class HeldHost(msgspec.Struct):
+    """A host in maintenance."""
+
+    name: str
+    since: str | None
+
+
+class Holds(msgspec.Struct):
+    """The holds that the client may read. ``is_supported`` is false below feature level 14."""
+
+    hosts: list[HeldHost]
+    instances: list[InstanceHolds]
+    is_supported: bool
+
+
+async def list_all(call: Call) -> web.StreamResponse:
+    """List the hosts in maintenance and the instances with holds, also those that are not registered."""
+    store, access = call.store, call.access
+    revision = store.revision
+    body = Holds([], [], call.registry.level >= feature_levels.HOLDS)
+    if access.allows_any_in("read", consul_names.NAMESPACE) or access.allows("read", PERMISSION_TARGET):
+        body.hosts = [HeldHost(name, views.timestamp(each.since_ms)) for name, each in sorted(store.held_hosts.items())]
+    async for names in in_slices(store.held_instances()):
+        intent = store.intent(*names)
+        if intent.holds and call.can_read(*names[:2]):
+            body.instances.append(_view(names, intent, store.instance(*names)))
+    return call.read_response(body, revision, revision)
+
+
+def _view(names: tuple[str, str, str], intent: holds.Intent, record: InstanceRecord | None) -> InstanceHolds:
+    last = intent.absence or holds.Absence(0, 0)
+    return InstanceHolds(
+        *names,
+        holds=intent.holds,
+        weight=intent.weight if "weight" in intent.holds else None,
+        since=views.timestamp(intent.since_ms) if intent.since_ms else None,
+        is_registered=record is not None,
+        host=record.spec.agent if record else last.host,
+        addresses=record.spec.addresses if record else last.addresses,
+    )
+
+
+def _kind(call: Call, allowed: tuple[HoldKind, ...]) -> HoldKind:
+    for kind in allowed:
+        if kind == call.parameters["kind"]:
+            return kind
+    codec.reject("kind", f"must be one of {', '.join(allowed)}", call.parameters["kind"])
+
+
+def _is_unready(call: Call) -> bool:
+    status = call.option("status") or "ready"
+    if status not in ("ready", "not_ready"):
+        codec.reject("status", "must be ready or not_ready", status)
+    return status == "not_ready"
+
+
+async def put(call: Call) -> web.StreamResponse:
+    """Start a hold of an instance."""
+    kind = _kind(call, _STARTED_HERE)
+    result = await call.write(SetHold(*call.instance_in_path(), kind, "start", if_revision=call.number("if_revision")))
+    return await instances.status_response(call, result)
+
+
+async def delete(call: Call) -> web.StreamResponse:
+    """End one hold of an instance. The response is 204 if the instance is not registered."""
+    kind = _kind(call, (*_STARTED_HERE, "weight"))
+    command = SetHold(*call.instance_in_path(), kind, "end", if_revision=call.number("if_revision"))
+    result = await call.write(replace(command, is_unready=_is_unready(call)))
+    if result.instance is None:
+        return await call.write_response(result, 204)
+    if kind != "weight":
+        result = await after_release(call, result, (holds.STATUS_OF[kind],))
+    return await instances.status_response(call, result)
+
+
+async def after_release(call: Call, result: Written, statuses: Collection[str]) -> Written:
+    """Complete the end of holds with these statuses for a Consul service, and return the result that follows."""
+    if result.instance is None or not await _derive_from_checks(call, result.instance.spec, statuses):
+        return result
+    spec = result.instance.spec
+    record = call.store.instance(spec.namespace, spec.service, spec.id) or result.instance
+    revision = max(result.revision, record.mod_revision)
+    return replace(result, revision=revision, dns=record.mod_revision, instance=record)
+
+
+async def _derive_from_checks(call: Call, spec: Instance, statuses: Collection[str]) -> bool:
+    """End what an operator has put into a Consul service's own status: ``not_ready``, or a hold below level 14.
+
+    Return whether the instance may have changed.
+    """
+    if spec.namespace != consul_names.NAMESPACE or holds.own(spec).status not in statuses:
+        return False
+    record = CatalogReader(call.store, ()).record(spec.id, spec.service)
+    if record is None:
+        return False
+
+    def plan(catalog: CatalogPlan) -> None:
+        catalog.set_hold(record, None)
+
+    await CatalogWriter(call.registry, call.actor).run(plan)
+    return True
+
+
+async def _host(call: Call) -> tuple[str, str, list[Instance]]:
+    """Return the name of the host in the path, the address of its agent if it has one, and its instances."""
+    name = call.parameters["name"].lower()
+    await call.registry.barrier()
+    agent = agent_membership.find(call.store, name)
+    address = agent.address if agent else ""
+    records = in_slices(list(call.store.all_instances()))
+    return name, address, [record.spec async for record in records if holds.is_on_host(record.spec, name, address)]
+
+
+async def start_host_maintenance(call: Call) -> web.StreamResponse:
+    """Put a host into maintenance, with its present and later instances."""
+    name, address, specs = await _host(call)
+    if not (address or specs or name in call.store.held_hosts):
+        raise NotFound(f"no agent or instance has the host {name}: see `discovery members` and `discovery instances`")
+    return await call.write_response(await call.write(SetHostMaintenance(name, True, address)), 204)
+
+
+async def end_host_maintenance(call: Call) -> web.StreamResponse:
+    """End the maintenance of a host. Also succeeds if it has none."""
+    is_unready = _is_unready(call)
+    name, address, specs = await _host(call)
+    for spec in specs:
+        if holds.own(spec).status == "maintenance":
+            await _derive_from_checks(call, spec, ("maintenance",))
+    return await call.write_response(await call.write(SetHostMaintenance(name, False, address, is_unready)), 204)

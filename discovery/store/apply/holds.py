@@ -1,0 +1,182 @@
+"""The commands that start and end holds, and changes of status from feature level 14.
+
+Failure texts are replicated state and must not change.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from discovery import limits, validation
+from discovery.command import Failure, Result, SetHold, SetHostMaintenance, SetStatus
+from discovery.errors import FieldError
+from discovery.model import CONTAINER_ID, HoldKind, Instance, InstanceRecord
+from discovery.reserved_keys import consul_names
+from discovery.store.apply import intents
+from discovery.store.apply.context import ApplyContext, check_revision, invalid
+from discovery.traffic import health, holds
+from discovery.traffic.holds import DRAINS, NO_INTENT, STATUS_OF, Intent
+
+
+def set_hold(ctx: ApplyContext, command: SetHold) -> Result:
+    """Start or end one hold of an instance. Ending a hold that does not exist is not an error."""
+    names = (command.namespace, command.service, command.id)
+    if errors := validation.names(*names, ctx.level):
+        return invalid(errors)
+    record = ctx.tables.catalog.instance(*names)
+    if refusal := check_revision(command.if_revision, record.mod_revision if record else 0):
+        return refusal
+    intent = intents.find(ctx.tables, names).at(ctx.time_ms)
+    if command.action == "end":
+        intent = _without(intent, command.kind)
+    elif refusal := _start_refusal(ctx, command, record, intent):
+        return refusal
+    else:
+        intent = _with(ctx, intent, command)
+    if record is None or record.spec.is_mirrored:
+        intents.save(ctx, names, intent)
+        ctx.has_absent_holds = True
+        return ctx.written()
+    spec = ctx.own(record.spec)
+    if command.action == "end":
+        spec = _released(ctx, spec, command.kind)
+        if command.is_unready:
+            spec = _unready(record.spec, spec, command.kind)
+    return _update(ctx, record, spec, intent)
+
+
+def _with(ctx: ApplyContext, intent: Intent, command: SetHold) -> Intent:
+    if command.kind not in intent.holds:
+        owner = intent.owner if "maintenance" in intent.holds else ctx.owner  # maintenance stays in its token's share
+        intent = replace(intent, since_ms=ctx.wall_ms, owner=owner)
+    if command.kind == "weight":
+        intent = replace(intent, weight=command.weight)
+    return replace(intent.adding(command.kind), absence=None)
+
+
+def _without(intent: Intent, kind: HoldKind) -> Intent:
+    if intent.unscoped and STATUS_OF.get(intent.unscoped) == STATUS_OF.get(kind):
+        intent = intent.without(intent.unscoped)
+    return intent.without(kind)
+
+
+def _start_refusal(
+    ctx: ApplyContext, command: SetHold, record: InstanceRecord | None, intent: Intent
+) -> Failure | None:
+    if command.kind == "host_maintenance":
+        return invalid([FieldError("kind", "must be a hold of an instance")])
+    if not 0 <= command.weight <= validation.UINT16_MAX:
+        return invalid([FieldError("weight", f"must be 0..{validation.UINT16_MAX}")])
+    if command.action == "start":
+        if record is None:
+            return Failure("not_found", f"no instance {command.id} of {command.service}: register it first")
+        if record.spec.is_mirrored:
+            return Failure("conflict", f"instance {command.id} is mirrored by a sync: change it in the source")
+    if command.kind == "maintenance" and "maintenance" not in intent.holds:
+        return _limit_refusal(ctx)
+    return None
+
+
+def _limit_refusal(ctx: ApplyContext) -> Failure | None:
+    """Bound maintenance, which never ends by itself. One token gets half, so that it cannot lock out the others."""
+    owners = [intent.owner for intent in ctx.tables.keys.holds.instances.values() if "maintenance" in intent.holds]
+    has_used_share = bool(ctx.owner) and owners.count(ctx.owner) >= limits.MAINTENANCE_MAX // 2
+    return _too_many("instances") if has_used_share or len(owners) >= limits.MAINTENANCE_MAX else None
+
+
+def _too_many(subjects: str) -> Failure:
+    return Failure("conflict", f"too many {subjects} are in maintenance: end some (see `discovery status`), or drain")
+
+
+def _is_consul_service(ctx: ApplyContext, spec: Instance) -> bool:
+    key = consul_names.key(consul_names.SERVICES, spec.service, spec.id)
+    return spec.namespace == consul_names.NAMESPACE and key in ctx.tables.keys.records
+
+
+def _released(ctx: ApplyContext, spec: Instance, kind: HoldKind) -> Instance:
+    """End the status of a hold if the instance was only registered with it, and so waits for an operator.
+
+    A container's status is always its engine's, and that of a Consul service follows from its checks.
+    """
+    if spec.status != STATUS_OF.get(kind) or spec.status_is_reported:
+        return spec
+    if CONTAINER_ID in dict(spec.meta) or _is_consul_service(ctx, spec):
+        return spec
+    return replace(spec, status="not_ready" if spec.checks else "ready")
+
+
+def _unready(stored: Instance, own: Instance, kind: HoldKind) -> Instance:
+    """Keep an instance out of service after a hold, if it had that hold or its status."""
+    was_held = stored.status == STATUS_OF.get(kind) or kind in holds.withholding(stored)
+    return replace(own, status="not_ready") if was_held and own.status == "ready" else own
+
+
+def _update(ctx: ApplyContext, record: InstanceRecord, own: Instance, intent: Intent) -> Result:
+    """Store an instance's own state and its intent, and serve what follows from them."""
+    old = record.spec
+    old_own = ctx.own(old)
+    new = ctx.tables.keys.holds.serve(own, intent)
+    if not old.is_mirrored:
+        intents.save(ctx, intents.names_of(old), replace(intent, node=old.node), is_audited=old.status != new.status)
+    if old.status != new.status:
+        detail = f"status {old.status} -> {new.status}"
+    elif old_own.status != own.status:
+        detail = f"own status {old_own.status} -> {own.status}"
+    else:
+        detail = f"status {new.status}, weight {new.weight}"
+    if new != old:
+        record = ctx.update_instance(record, own, "updated", detail)
+    return ctx.written(dns=record.mod_revision, instance=record, lease=ctx.brief_lease(record.lease))
+
+
+def set_status(ctx: ApplyContext, command: SetStatus, record: InstanceRecord) -> Result:
+    """Apply an accepted status request. Only one from an operator changes holds."""
+    names = intents.names_of(record.spec)
+    spec = ctx.own(record.spec)
+    intent = intents.find(ctx.tables, names)
+    is_hold = health.hold_of(command.status) is not None
+    if not ctx.by_operator or spec.is_mirrored:
+        is_reported = is_hold and bool(command.holder)
+        return _update(ctx, record, replace(spec, status=command.status, status_is_reported=is_reported), intent)
+    if is_hold:
+        return set_hold(ctx, SetHold(*names, "drain" if command.status == "draining" else "maintenance", "start"))
+    remaining = intent.without(*DRAINS, "maintenance")
+    spec = _released(ctx, _released(ctx, spec, "drain"), "maintenance")
+    has_checks = spec.checks is not None or _is_consul_service(ctx, spec)
+    only_reveals = command.status == "ready" and (has_checks or remaining != intent)
+    if not (only_reveals or health.hold_of(spec.status)):
+        spec = replace(spec, status=command.status)
+    return _update(ctx, record, spec, remaining)
+
+
+def set_host_maintenance(ctx: ApplyContext, command: SetHostMaintenance) -> Result:
+    """Start or end the maintenance of a host, and serve its instances accordingly."""
+    host, hosts = command.host, ctx.tables.keys.holds.hosts
+    if errors := validation.node(host) + validation.key(consul_names.key(consul_names.HOLDS, host), level=ctx.level):
+        return invalid(errors)
+    before = hosts.get(host)
+    if command.is_on and before is None:
+        if len(hosts) >= limits.MAINTENANCE_MAX:
+            return _too_many("hosts")
+        intent = Intent(("host_maintenance",), since_ms=ctx.wall_ms, owner=ctx.owner, address=command.address)
+        intents.write(ctx, (host,), intent)
+        ctx.audit("status", "maintenance", host, "all instances of the host")
+    elif not command.is_on and before is not None:
+        intents.write(ctx, (host,), NO_INTENT)
+        ctx.audit("status", "resumed", host, "all instances of the host")
+    for record in _instances_on(ctx, host, before.address if before else command.address):
+        spec = ctx.own(record.spec)
+        intent = intents.find(ctx.tables, intents.names_of(spec))
+        if not command.is_on:
+            spec = _released(ctx, spec, "host_maintenance")
+            intent = _without(intent, "host_maintenance")
+            if command.is_unready:
+                spec = _unready(record.spec, spec, "host_maintenance")
+        _update(ctx, record, spec, intent)
+    return ctx.written()
+
+
+def _instances_on(ctx: ApplyContext, host: str, address: str) -> list[InstanceRecord]:
+    records = (record for service in ctx.tables.catalog.all_services() for record in service.instances.values())
+    covered = (record for record in records if holds.is_on_host(record.spec, host, address))
+    return sorted(covered, key=lambda record: intents.names_of(record.spec))

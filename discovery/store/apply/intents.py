@@ -1,0 +1,140 @@
+"""Read and write the operators' intents, and apply what registrations and removals do to them.
+
+This applies from feature level 14. An entry of the earlier table (:mod:`discovery.store.tables.drains`) counts as an
+intent, and becomes one with the next change of its instance. That covers both an upgrade and an old backup.
+"""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+import msgspec
+from msgspec.structs import replace
+
+from discovery import limits
+from discovery.command import AuditKind, Deregister
+from discovery.model import CONTAINER_ID, HoldKind, Instance
+from discovery.reserved_keys import consul_names
+from discovery.store.tables.departures import INVOLUNTARY
+from discovery.store.tables.drains import InstanceKey
+from discovery.store.tables.state import Tables
+from discovery.traffic import holds
+from discovery.traffic.holds import DRAINS, NO_INTENT, Absence, Intent
+
+
+class Context(Protocol):
+    """The part of :class:`.context.ApplyContext` that changes intents."""
+
+    tables: Tables
+
+    def put_key(self, key: str, value: bytes, lease: int) -> None:
+        """Write a key."""
+
+    def remove_key(self, key: str, reason: str) -> None:
+        """Remove an existing key."""
+
+    def audit(self, kind: AuditKind, action: str, name: str, detail: str = "") -> None:
+        """Record a change in the audit trail."""
+
+
+def names_of(spec: Instance) -> InstanceKey:
+    """Return the namespace, service and ID of an instance."""
+    return spec.namespace, spec.service, spec.id
+
+
+def find(tables: Tables, names: InstanceKey) -> Intent:
+    """Return the intent for an instance, which need not be registered."""
+    drain = tables.drains.get(names)
+    if drain is None:
+        return tables.keys.holds.instances.get(names, NO_INTENT)
+    kind: HoldKind = "drain" if drain.status == "draining" else "maintenance"
+    absence = None if drain.lost_ms is None else Absence(drain.lost_ms, drain.lost_ms)
+    if drain.lost_ms is not None and tables.time_ms - drain.lost_ms >= limits.DRAIN_RETENTION_MS:
+        return NO_INTENT  # at its level, maintenance lapsed too
+    return Intent((kind,), owner=drain.owner, unscoped=kind, absence=absence)
+
+
+def own(tables: Tables, spec: Instance) -> Instance:
+    """Return a stored instance without the effect of holds."""
+    drain = tables.drains.get(names_of(spec))
+    if drain is None or drain.lost_ms is not None:
+        return holds.own(spec)
+    is_unproven = spec.checks is not None and drain.reported == "ready"  # results were not stored during that drain
+    is_reported = drain.reported in ("draining", "maintenance")
+    return replace(spec, status="not_ready" if is_unproven else drain.reported, status_is_reported=is_reported)
+
+
+def write(ctx: Context, names: tuple[str, ...], intent: Intent) -> None:
+    """Store the intent for a host or an instance, unless it is unchanged. One without holds is removed."""
+    key = consul_names.key(consul_names.HOLDS, *names)
+    stored = ctx.tables.keys.records.get(key)
+    if intent.holds:
+        value = msgspec.json.encode(intent)
+        if stored is None or stored.value != value:
+            ctx.put_key(key, value, 0)
+    elif stored is not None:
+        ctx.remove_key(key, "deleted")
+
+
+def save(ctx: Context, names: InstanceKey, intent: Intent, cause: str = "", *, is_audited: bool = False) -> None:
+    """Store the intent for an instance. ``is_audited`` means that a change of its status has recorded this."""
+    before = find(ctx.tables, names)
+    ctx.tables.drains.discard(names)
+    write(ctx, names, intent)
+    if not is_audited and _describe(before) != _describe(intent):
+        action = "released" if len(intent.holds) < len(before.holds) else "held"
+        detail = f"holds {_describe(before)} -> {_describe(intent)}"
+        ctx.audit("status", action, "/".join(names), f"{detail}; {cause}" if cause else detail)
+
+
+def _describe(intent: Intent) -> str:
+    return ",".join(f"weight={intent.weight}" if kind == "weight" else kind for kind in intent.holds) or "none"
+
+
+def after_registration(intent: Intent, spec: Instance, *, names_lease: bool, replaces_status: bool) -> Intent:
+    """Return the intent for an instance that registers. A new process ends the drains of its predecessor.
+
+    Args:
+        names_lease: the client had the instance before. Any lease counts: it may have missed the latest response.
+        replaces_status: the registration sets the status of an existing instance.
+    """
+    if not intent.holds or spec.is_mirrored:  # a mirror leaves the holds for the client that may yet return
+        return intent
+    if intent.absence is None:
+        is_same_process = not replaces_status
+    else:
+        is_same_process = bool(intent.absence.process) and intent.absence.process == holds.process_of(spec)
+    if not (names_lease or is_same_process):
+        intent = intent.without(*DRAINS)
+    return replace(intent, absence=None, node=spec.node)
+
+
+def on_deregistration(ctx: Context, command: Deregister, spec: Instance | None) -> None:
+    """End the drains of an instance, unless the same process may return. ``spec`` is ``None`` if it was gone."""
+    names = (command.namespace, command.service, command.id)
+    intent = find(ctx.tables, names)
+    if not intent.holds or command.reason in INVOLUNTARY or (spec and spec.is_mirrored):
+        return
+    # A tracker withdraws a running container whose address it cannot update in time, and may repeat that request.
+    may_be_container = spec is None or CONTAINER_ID in dict(spec.meta)
+    is_withdrawal = may_be_container and bool(command.holder) and command.reason == "deregistered"
+    if not is_withdrawal:
+        save(ctx, names, intent.without(*DRAINS), "the instance was deregistered")
+
+
+def prune(ctx: Context, time_ms: int) -> None:
+    """Bound the drains and weights of absent instances. The token with the most loses its oldest."""
+    absent = sorted(
+        (intent.absence.time_ms if intent.absence else time_ms, names)
+        for names, intent in ctx.tables.keys.holds.instances.items()
+        if "maintenance" not in intent.holds and (intent.absence or ctx.tables.catalog.instance(*names) is None)
+    )
+    by_owner: dict[str, list[InstanceKey]] = {}
+    for absent_ms, names in reversed(absent):
+        if time_ms - absent_ms >= limits.DRAIN_RETENTION_MS:
+            save(ctx, names, NO_INTENT, "the instance did not return")
+        else:
+            by_owner.setdefault(ctx.tables.keys.holds.instances[names].owner, []).append(names)
+    for _ in range(sum(map(len, by_owner.values())) - limits.DRAINS_RETAINED_MAX):
+        largest = max(by_owner, key=lambda owner: (len(by_owner[owner]), owner))
+        save(ctx, by_owner[largest].pop(), NO_INTENT, "too many absent instances have holds")

@@ -1,0 +1,63 @@
+"""The index of the operators' intents.
+
+Each intent is stored in a reserved key, so snapshots, backups and the feed of edges carry it like any other record.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from discovery import validation
+from discovery.model import Instance
+from discovery.reserved_keys import consul_names
+from discovery.store.tables.drains import InstanceKey
+from discovery.traffic import holds
+from discovery.traffic.holds import NO_INTENT, Intent
+
+_YEAR_9999_MS: Final = 253_402_300_799_000
+_decode: Final = msgspec.json.Decoder(Intent).decode
+
+
+def _read(value: bytes) -> Intent:
+    """Decode a stored intent. An operator can write anything to its key, and that must not stop ``apply``."""
+    try:
+        intent = _decode(value)
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return NO_INTENT
+    is_valid = 0 <= intent.weight <= validation.UINT16_MAX and len(set(intent.holds)) == len(intent.holds)
+    return intent if is_valid and 0 <= intent.since_ms <= _YEAR_9999_MS else NO_INTENT
+
+
+class Holds:
+    """The decoded intents, in no particular order."""
+
+    __slots__ = ("hosts", "instances")
+
+    def __init__(self) -> None:
+        self.hosts: dict[str, Intent] = {}
+        self.instances: dict[InstanceKey, Intent] = {}
+
+    def track(self, key: str, value: bytes) -> None:
+        """Follow a change of a key under ``consul_names.HOLDS``. The value of a deleted key is empty."""
+        intent = _read(value)
+        parts = consul_names.parts(key, consul_names.HOLDS)
+        if key != consul_names.key(consul_names.HOLDS, *parts):
+            return  # with two spellings of one name, the index would depend on the order of loading
+        match parts:
+            case [host] if intent.holds:
+                self.hosts[host] = intent
+            case [host]:
+                self.hosts.pop(host, None)
+            case [namespace, service, id] if intent.holds:
+                self.instances[namespace, service, id] = intent
+            case [namespace, service, id]:
+                self.instances.pop((namespace, service, id), None)
+
+    def serve(self, spec: Instance, intent: Intent) -> Instance:
+        """Return an instance as it is served under its intent and that of its host."""
+        hosts = self.hosts.keys() & {spec.agent.lower()} if spec.agent else self.hosts
+        if any(holds.is_on_host(spec, host, self.hosts[host].address) for host in hosts):
+            intent = intent.adding("host_maintenance")
+        return holds.served(spec, intent)

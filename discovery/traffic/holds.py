@@ -1,0 +1,118 @@
+"""An operator's holds, and the rule that combines them with what an instance declares. No I/O.
+
+The client and the checks decide an instance's *own* status. An operator's intent is a separate record, and
+:func:`served` derives what every interface shows. ``docs/reference/holds.md`` has the table of states and events.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from discovery import limits
+from discovery.model import EUREKA_TIMESTAMP, OWN_SERVICE, Declared, HoldKind, Instance, Status
+
+STATUS_OF: Final[dict[HoldKind, Status]] = {
+    "host_maintenance": "maintenance",
+    "maintenance": "maintenance",
+    "host_drain": "draining",
+    "drain": "draining",
+}
+"""The status that each hold gives. The first one that an instance has wins."""
+DRAINS: Final[tuple[HoldKind, ...]] = ("drain", "host_drain")
+"""The holds that end with the instance's process."""
+
+
+class Absence(msgspec.Struct, frozen=True):
+    """When a held instance was removed, in log time and by the wall clock, its :func:`process_of`, and its place."""
+
+    time_ms: int
+    wall_ms: int
+    process: str = ""
+    host: str = ""
+    addresses: tuple[str, ...] = ()
+
+
+class Intent(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What operators want for one instance or host. It is a stored format.
+
+    Args:
+        weight: counts if ``holds`` has ``weight``.
+        since_ms, owner: when the latest hold began, and the token that it is charged to.
+        node: the instance's Consul node, for which its ID stays reserved.
+        address: that of a host.
+        unscoped: a hold from before feature level 14. It may have been set for the instance or for its whole host.
+    """
+
+    holds: tuple[HoldKind, ...] = ()
+    weight: int = 0
+    since_ms: int = 0
+    owner: str = ""
+    node: str = ""
+    address: str = ""
+    unscoped: HoldKind | None = None
+    absence: Absence | None = None
+
+    def adding(self, kind: HoldKind) -> Intent:
+        """Return the intent with one more hold."""
+        return replace(self.without(kind), holds=tuple(sorted({*self.holds, kind})))
+
+    def without(self, *kinds: HoldKind) -> Intent:
+        """Return the intent without these holds."""
+        remaining = tuple(kind for kind in self.holds if kind not in kinds)
+        return replace(self, holds=remaining, unscoped=self.unscoped if self.unscoped in remaining else None)
+
+    def at(self, time_ms: int) -> Intent:
+        """Return what is left at a log time. Only maintenance outlasts a long absence."""
+        if self.absence is None or time_ms - self.absence.time_ms < limits.DRAIN_RETENTION_MS:
+            return self
+        return self.without(*DRAINS, "weight")
+
+
+NO_INTENT: Final = Intent()
+
+
+def own(spec: Instance) -> Instance:
+    """Return an instance as its client and its checks have declared it, without the effect of any hold."""
+    if spec.declared is None:
+        return spec
+    return replace(spec, status=spec.declared.status, weight=spec.declared.weight, declared=None)
+
+
+def served(spec: Instance, intent: Intent) -> Instance:
+    """Return an instance as every interface shows it. ``intent`` includes the maintenance of its host."""
+    spec = own(spec)
+    if not intent.holds or spec.is_mirrored:
+        return spec
+    status = next((status for kind, status in STATUS_OF.items() if kind in intent.holds), spec.status)
+    weight = intent.weight if "weight" in intent.holds else spec.weight
+    return replace(spec, status=status, weight=weight, declared=Declared(spec.status, spec.weight, intent.holds))
+
+
+def with_holds_of(spec: Instance, stored: Instance) -> Instance:
+    """Return an instance as it is served under the holds that a stored copy of it shows."""
+    return served(spec, Intent(stored.declared.holds, stored.weight) if stored.declared else NO_INTENT)
+
+
+def withholding(spec: Instance) -> list[HoldKind]:
+    """Return the holds that keep a stored instance out of service."""
+    if spec.declared is None:
+        return []
+    return [kind for kind in spec.declared.holds if kind in STATUS_OF]
+
+
+def is_on_host(spec: Instance, host: str, address: str) -> bool:
+    """Return whether a host's maintenance covers an instance: it names the host, or names none and has its address."""
+    if spec.is_mirrored or (spec.namespace, spec.service) == OWN_SERVICE:
+        return False
+    if spec.agent:
+        return spec.agent.lower() == host
+    return address in spec.addresses or host in spec.addresses
+
+
+def process_of(spec: Instance) -> str:
+    """Return what identifies the process of a Eureka client, which cannot name a lease; empty if nothing does."""
+    timestamp = dict(spec.meta).get(EUREKA_TIMESTAMP, "0")
+    return "" if timestamp == "0" else f"{timestamp} {spec.addresses[0]}"

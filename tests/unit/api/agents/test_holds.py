@@ -1,0 +1,224 @@
+"""Holds through the three APIs, and through the corrections of agents."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from discovery import feature_levels
+from discovery.agent import entries
+from discovery.agent.entries import Correction, Name
+from discovery.command import Deregister, Revoke
+from discovery.reserved_keys.agents import FILE_CLIENT
+from harness.api.server import serving
+
+WEB = "/api/v1/namespaces/default/services/web/instances/web"
+HOST = "/api/v1/hosts/e1/maintenance"
+REGISTER, DEREGISTER = "/v1/agent/service/register", "/v1/agent/service/deregister/web"
+
+
+@pytest.fixture
+async def edge(client, registry):
+    registry.enable_agents()
+    registry.level = registry.apply_level = feature_levels.LEVEL
+    return await client.add_edge("e1", "10.0.0.1")
+
+
+async def send(client, method, path, body=None):
+    response = await client.request(method, path, body)
+    assert response.status < 300, response.body
+    return response.json if response.body else None
+
+
+async def status(client):
+    return (await send(client, "GET", WEB))["status"]
+
+
+async def set_status(client, status, query=""):
+    await send(client, "PUT", f"{WEB}/status{query}", {"status": status})
+
+
+async def register_eureka(client, timestamp=1000, address="10.0.0.1"):
+    fields = {"app": "WEB", "hostName": "web", "ipAddr": address, "dataCenterInfo": {"name": "MyOwn"}}
+    await send(client, "POST", "/eureka/apps/WEB", {"instance": fields | {"lastDirtyTimestamp": timestamp}})
+
+
+CLIENTS = {
+    "leased": lambda edge: send(edge, "PUT", WEB, {"status": "ready"}),
+    "permanent": lambda edge: send(edge, "PUT", WEB, {"status": "ready", "ttl": None}),
+    "consul": lambda edge: send(edge, "PUT", REGISTER, {"Name": "web"}),
+    "eureka": register_eureka,
+}
+
+
+@pytest.mark.parametrize("kind", CLIENTS)
+@pytest.mark.parametrize(("hold", "expected"), [("maintenance", "maintenance"), ("draining", "ready")])
+async def test_restart_ends_a_drain_but_not_maintenance(client, edge, kind, hold, expected):
+    await CLIENTS[kind](edge)
+    await set_status(client, hold)
+    await send(edge, *(("PUT", DEREGISTER) if kind == "consul" else ("DELETE", WEB)))
+    await CLIENTS[kind](edge)
+    assert await status(client) == expected
+
+
+@pytest.mark.parametrize("kind", CLIENTS)
+async def test_host_maintenance_covers_later_instances(client, edge, kind):
+    await send(client, "PUT", HOST)
+    await CLIENTS[kind](edge)
+    assert await send(client, "GET", "/v1/health/service/web?passing") == []
+    await send(client, "DELETE", HOST)
+    assert len(await send(client, "GET", "/v1/health/service/web?passing")) == 1
+
+
+async def test_operator_does_not_publish_a_stopping_process(client, edge):
+    lease = (await CLIENTS["leased"](edge))["lease"]["id"]
+    await set_status(edge, "draining", f"?lease={lease}")
+    await set_status(client, "ready")
+    assert await status(client) == "draining"
+
+
+async def test_end_of_a_drain_leaves_a_permanent_instance_unready(client, edge):
+    await send(edge, "PUT", WEB, {"status": "not_ready", "ttl": None})
+    await set_status(client, "draining")
+    await set_status(client, "ready")
+    assert await status(client) == "not_ready"
+
+
+async def test_weight_survives_a_registration_until_it_is_ended(client, edge):
+    await send(edge, "PUT", WEB, {})
+    await send(client, "PUT", f"{WEB}/weight", {"weight": 7})
+    assert (await send(edge, "PUT", WEB, {"weight": 2}))["weight"] == 7
+    assert (await send(client, "DELETE", f"{WEB}/holds/weight"))["weight"] == 2
+
+
+async def test_drain_survives_the_withdrawal_of_a_running_container(client, edge):
+    body = {"status": "ready", "meta": {"container.id": "c"}}
+    lease = (await send(edge, "PUT", WEB, body))["lease"]["id"]
+    await set_status(client, "draining")
+    await send(edge, "DELETE", f"{WEB}?lease={lease}&reason=deregistered")
+    await send(edge, "PUT", f"{WEB}?lease={lease}", body)
+    assert await status(client) == "draining"
+
+
+@pytest.mark.parametrize(
+    ("heartbeat", "timestamp", "address", "expected"),
+    [
+        (None, 2000, "10.0.0.1", "ready"),
+        (None, 1000, "10.0.0.2", "ready"),
+        (2**50, 2**50, "10.0.0.1", "ready"),
+        (None, 1000, "10.0.0.1", "draining"),
+        (1000, 2000, "10.0.0.1", "draining"),
+    ],
+)
+async def test_eureka_override_returns_only_with_its_process(
+    client, edge, registry, heartbeat, timestamp, address, expected
+):
+    await register_eureka(edge)
+    await send(client, "PUT", "/eureka/apps/WEB/web/status?value=OUT_OF_SERVICE")
+    await registry.write(Revoke(registry.store.instance("default", "web", "web").lease))
+    if heartbeat:
+        assert (await edge.request("PUT", f"/eureka/apps/WEB/web?lastDirtyTimestamp={heartbeat}")).status == 404
+    await register_eureka(edge, timestamp, address)
+    assert await status(client) == expected
+
+
+@pytest.mark.parametrize("method", ["PUT", "DELETE"])
+async def test_eureka_override_does_not_end_maintenance(client, edge, method):
+    await register_eureka(edge)
+    await set_status(client, "maintenance")
+    await send(client, method, "/eureka/apps/WEB/web/status?value=UP")
+    assert await status(client) == "maintenance"
+
+
+async def test_consul_maintenance_ends_with_the_service_and_not_with_a_hold(client, edge):
+    await CLIENTS["consul"](edge)
+    await send(edge, "PUT", "/v1/agent/service/maintenance/web?enable=true")
+    await send(client, "DELETE", f"{WEB}/holds/maintenance")
+    assert await status(client) == "maintenance"
+    await send(edge, "PUT", DEREGISTER)
+    await CLIENTS["consul"](edge)
+    assert await status(client) == "ready"
+
+
+@pytest.mark.parametrize("held", ["e1", "e2"])
+async def test_maintenance_stays_on_its_host_when_consul_services_share_an_id(client, edge, registry, held):
+    def by_host():
+        return {each.spec.node: each.spec for each in registry.store.instances("default", "web").values()}
+
+    edges = [edge, await client.add_edge("e2", "10.0.0.2")]
+    for each in edges:
+        await CLIENTS["consul"](each)
+    await send(client, "PUT", f"{WEB.removesuffix('web')}{by_host()[held].id}/holds/maintenance")
+    for each in edges:
+        await send(each, "PUT", DEREGISTER)
+    for each in reversed(edges):
+        await CLIENTS["consul"](each)
+    assert [host for host, spec in by_host().items() if spec.status == "maintenance"] == [held]
+
+
+@pytest.mark.parametrize(
+    ("hold", "path"),
+    [("draining", f"{WEB}/holds/host_drain"), ("maintenance", f"{WEB}/holds/maintenance"), ("maintenance", HOST)],
+)
+async def test_hold_of_a_consul_service_from_before_the_upgrade_lasts_and_ends(client, edge, registry, hold, path):
+    registry.level = registry.apply_level = feature_levels.HOLDS - 1
+    await CLIENTS["consul"](edge)
+    await set_status(client, hold)
+    registry.level = registry.apply_level = feature_levels.HOLDS
+    await CLIENTS["consul"](edge)
+    assert await status(client) == hold
+    await send(client, "DELETE", path)
+    assert await status(client) == "ready"
+
+
+@pytest.mark.parametrize("kind", ["leased", "consul"])
+@pytest.mark.parametrize("path", [f"{WEB}/holds/drain", f"{WEB}/holds/maintenance", HOST])
+@pytest.mark.parametrize("case", ["still held", "ended meanwhile", "not in the backup"])
+async def test_agent_restores_an_instance_with_the_holds_that_apply(client, edge, registry, kind, path, case):
+    await CLIENTS[kind](edge)
+    await send(client, "PUT", path)
+    held = await status(client)
+    name = Name("service", "web") if kind == "consul" else Name.of_instance("default", "web", "web")
+    entry = entries.read(registry.store, "e1", name)
+    await registry.write(Deregister("default", "web", "web", reason="check_failed"))
+    if case != "still held":
+        await send(client, "DELETE", path)
+
+    correction = Correction("restore", name, "h1", 0, entry, case == "not in the backup")
+    await send(client.via("e1", FILE_CLIENT), "POST", "/api/v1/agents/e1/corrections", msgspec.json.encode(correction))
+
+    assert await status(client) == ("ready" if case == "ended meanwhile" else held)
+    await send(client, "DELETE", path)
+    assert await status(client) == "ready"
+
+
+async def test_putting_a_response_back_keeps_the_own_status(client, edge):
+    await send(edge, "PUT", WEB, {"status": "not_ready"})
+    shown = await send(client, "PUT", f"{WEB}/holds/drain")
+    assert (await send(client, "PUT", WEB, shown))["own_status"] == "not_ready"
+
+
+async def test_token_sees_and_changes_only_the_holds_of_its_services(client, edge, registry):
+    await CLIENTS["leased"](edge)
+    await set_status(client, "maintenance")
+    token = await send(client, "POST", "/api/v1/tokens", {"name": "db", "allow": ["register:default/db"]})
+    headers = {"Authorization": f"Bearer {token['token']}"}
+    async with serving(registry, "none") as closed:
+        assert (await closed.request("GET", "/api/v1/holds", None, headers)).json["instances"] == []
+        for method, path in (("PUT", HOST), ("DELETE", HOST), ("DELETE", f"{WEB}/holds/maintenance")):
+            assert (await closed.request(method, path, None, headers)).status == 403
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "expected"),
+    [
+        ("PUT", "/api/v1/hosts/typo/maintenance", 404),
+        ("PUT", f"{WEB}/holds/drain", 404),
+        ("PUT", f"{WEB}/holds/host_maintenance", 400),
+        ("DELETE", f"{HOST}?status=draining", 400),
+    ],
+)
+async def test_bad_request_changes_nothing(client, edge, registry, method, path, expected):
+    revision = registry.store.revision
+    assert (await client.request(method, path)).status == expected
+    assert registry.store.revision == revision
