@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import json
-import shutil
 import subprocess
 import sys
 import time
-import urllib.parse
-import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,8 +15,8 @@ import pytest
 
 from harness.cluster.cli import run_cli
 from harness.cluster.nodes import free_port
+from harness.cluster.prometheus import QUIET_S, Prometheus, scraping
 from harness.cluster.secured import SecuredCluster, secured_cluster
-from harness.guides import Page
 from harness.waiting import eventually
 
 pytestmark = pytest.mark.long
@@ -27,23 +24,6 @@ pytestmark = pytest.mark.long
 DEPLOY: Final = Path(__file__).parents[2] / "deploy"
 DRAIN: Final = {"status": "draining"}
 MINUTE_S: Final = 60
-QUIET_S: Final = 40  # longer than a scrape, an evaluation and the delay of an alert together
-
-
-class Prometheus:
-    """The query API of a running Prometheus."""
-
-    def __init__(self, address: str) -> None:
-        self._url = f"http://{address}/api/v1/query?query="
-
-    def query(self, expression: str) -> list[dict[str, Any]]:
-        with urllib.request.urlopen(self._url + urllib.parse.quote(expression), timeout=30) as response:
-            return json.load(response)["data"]["result"]
-
-    def firing(self, template: str = "{}") -> list[str]:
-        """Return the name and the subject of each alert that fires. ``template`` can look into the past."""
-        alerts = (sample["metric"] for sample in self.query(template.format('ALERTS{alertstate="firing"}')))
-        return sorted(f"{alert['alertname']} {alert.get('service') or alert.get('host')}" for alert in alerts)
 
 
 @pytest.fixture
@@ -54,20 +34,10 @@ def site(tmp_path: Path) -> Iterator[SecuredCluster]:
 
 
 @pytest.fixture
-def prometheus(site: SecuredCluster, require_tool: Callable[[str, str], str], tmp_path: Path) -> Iterator[Prometheus]:
-    [block] = Page("operations.md").blocks("Alerts and dashboard", "yaml")
-    config = block.text
-    for number, node in enumerate(site.nodes, 1):
-        config = config.replace(f"10.0.0.{number}:8500", f"{node.host}:{node.http_port}")
-    (tmp_path / "prometheus.yml").write_text(config)
-    (tmp_path / "prometheus.token").write_text(run_cli("tokens", "create", "prometheus", "--allow", "read").stdout)
-    shutil.copy(site.node.home / "ca.pem", tmp_path)
-    shutil.copy(DEPLOY / "prometheus/alerts.yml", tmp_path)
-    address = f"127.0.0.1:{free_port()}"
-    flags = ["--config.file=prometheus.yml", "--storage.tsdb.path=tsdb", f"--web.listen-address={address}"]
-    with running([require_tool("prometheus", "prometheus"), *flags], cwd=tmp_path):
-        server = Prometheus(address)
-        eventually(lambda: len(server.query("discovery_build_info")) == len(site.nodes), MINUTE_S, "the first scrapes")
+def prometheus(site: SecuredCluster, tmp_path: Path) -> Iterator[Prometheus]:
+    targets = [f"{node.host}:{node.http_port}" for node in site.nodes]
+    token = run_cli("tokens", "create", "prometheus", "--allow", "read").stdout
+    with scraping(tmp_path, targets, token, (site.node.home / "ca.pem").read_text()) as server:
         yield server
 
 
