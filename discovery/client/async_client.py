@@ -8,7 +8,7 @@ import contextlib
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Self, Unpack
 
-from discovery.client import async_http, base, stop_signal
+from discovery.client import async_http, base, default_stop, stop_signal
 from discovery.client.adapters import for_aiohttp
 from discovery.client.async_runner import AsyncRunner
 from discovery.client.balancer import ZONE, Call, Services
@@ -234,6 +234,11 @@ class _Background(Owned, abc.ABC):
         await self.close()
 
 
+def _exit(leave: Callable[[], object], wake: Callable[[], object], task: asyncio.Task[Any]) -> default_stop.Exit:
+    """Return the calls with which another thread ends the registration that a task keeps."""
+    return default_stop.Exit(leave, lambda: task.get_loop().call_soon_threadsafe(wake), task.done, needs_loop=True)
+
+
 class AsyncServiceRegistration(base.BaseRegistration, _Background):
     """An instance that a task keeps registered."""
 
@@ -247,8 +252,7 @@ class AsyncServiceRegistration(base.BaseRegistration, _Background):
         if self._plan.wait:
             await self._runner.run(self._state.register_first(self._client._operations))
         self._task = self._runner.start("discovery-registration", self._state.keep(base.clock, self._plan.drain_s))
-        loop = asyncio.get_running_loop()
-        self._guard_stop(lambda: loop.call_soon_threadsafe(self._runner.wake))
+        self._guard_stop(_exit(self._state.leave, self._runner.wake, self._task))
 
     def set_status(self, status: Status) -> None:
         """Report a status in the background. It does not end an operator's drain."""
@@ -263,6 +267,7 @@ class AsyncServiceRegistration(base.BaseRegistration, _Background):
             self._task = self._task or self._runner.start("discovery-registration", self._state.remove())
             await asyncio.wait([self._task], timeout=stop_signal.remaining_s())
         finally:
+            default_stop.discard(self)
             with contextlib.closing(self._state.workers):
                 await self._runner.stop()
 
@@ -279,6 +284,7 @@ class AsyncRegistrationGroup(base.BaseGroup, _Background):
     async def _start(self) -> None:
         await self._runner.run(self._state.register_first())
         self._task = self._runner.start("discovery-group", self._state.keep())
+        default_stop.add(self, _exit(self._state.leave, self._runner.wake, self._task))
 
     async def _stop(self) -> None:
         self._state.leave()
@@ -287,6 +293,7 @@ class AsyncRegistrationGroup(base.BaseGroup, _Background):
             self._task = self._task or self._runner.start("discovery-group", self._state.remove())
             await asyncio.wait([self._task])
         finally:
+            default_stop.discard(self)
             await self._runner.stop()
 
 

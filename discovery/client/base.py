@@ -18,7 +18,7 @@ from datetime import timedelta
 from typing import Any, Final, Generic, Required, TypeAlias, TypedDict, TypeVar, cast, get_args
 
 from discovery import limits
-from discovery.client import bulk, errors, follower, profile
+from discovery.client import bulk, default_stop, errors, follower, profile
 from discovery.client.balancer import Balancer
 from discovery.client.cache_state import CacheState
 from discovery.client.forks import Owned
@@ -297,9 +297,11 @@ class BaseRegistration(Owned):
         if plan.status is not None:
             state.set_status(plan.status)
 
-    def _guard_stop(self, wake: Callable[[], object]) -> None:
-        if self._plan.drain_s is not None:
-            self._guard = Guard(self._state, self._plan.drain_s, wake)
+    def _guard_stop(self, exit: default_stop.Exit) -> None:
+        if self._plan.drain_s is None:
+            default_stop.add(self, exit)
+        else:
+            self._guard = Guard(self._state, self._plan.drain_s, exit.wake)
 
     def _leave(self) -> None:
         if self._guard is not None:

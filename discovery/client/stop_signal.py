@@ -20,12 +20,14 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from types import FrameType
-from typing import Final
+from typing import Final, NoReturn
 
 from discovery.client.forks import PerProcess
 from discovery.client.registration_state import DEREGISTER_TIMEOUT_S, RegistrationState
 
 logger: Final = logging.getLogger("discovery.client")
+
+Action = Callable[[int, FrameType | None], object] | int
 
 GUNICORN: Final = "gunicorn.arbiter"
 POLL_S: Final = 0.02  # only during the drain
@@ -110,7 +112,7 @@ class Guard(threading.Thread):
 class _Handler:
     """A handler that defers the previous one. A repeated signal waits too: systemd and a master may each send one."""
 
-    previous: Callable[[int, FrameType | None], object] | int
+    previous: Action
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         stop = _stop()
@@ -123,9 +125,30 @@ class _Handler:
         if callable(self.previous):
             self.previous(number, frame)
         else:
-            signal.signal(number, signal.SIG_DFL)
-            signal.raise_signal(number)
-            os._exit(128 + number)  # the kernel ignores that signal in the first process of a container
+            die(number)
+
+
+def die(number: int) -> NoReturn:
+    """End the process as the default action of a signal does. Runs in the main thread."""
+    signal.signal(number, signal.SIG_DFL)
+    signal.raise_signal(number)
+    os._exit(128 + number)  # the kernel ignores that signal in the first process of a container
+
+
+def final_handler() -> Action | None:
+    """Return the handler that gets SIGTERM, after any drain."""
+    handler = signal.getsignal(signal.SIGTERM)
+    return handler.previous if isinstance(handler, _Handler) else handler
+
+
+def set_final_handler(action: Action) -> None:
+    """Replace :func:`final_handler`, if this thread may."""
+    handler = signal.getsignal(signal.SIGTERM)
+    if isinstance(handler, _Handler):
+        handler.previous = action
+        return
+    with contextlib.suppress(ValueError):  # only the main thread of the main interpreter may
+        signal.signal(signal.SIGTERM, action)
 
 
 def _wrap(*_: object) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Self, Unpack
 
-from discovery.client import base, errors, http, stop_signal
+from discovery.client import base, default_stop, errors, http, stop_signal
 from discovery.client.balancer import ZONE, Call, Services
 from discovery.client.base import Duration, InstanceSpec, RegisterOptions
 from discovery.client.cache_state import CacheState
@@ -282,7 +282,7 @@ class ServiceRegistration(base.BaseRegistration, _Closing):
             with contextlib.closing(self._runner), contextlib.closing(state.workers):
                 self._runner.run(state.remove())
             raise
-        self._guard_stop(self._runner.wake)
+        self._guard_stop(default_stop.Exit(state.leave, self._runner.wake, self._ended.is_set))
 
     def set_status(self, status: Status) -> None:
         """Report a status in the background. It does not end an operator's drain."""
@@ -297,6 +297,7 @@ class ServiceRegistration(base.BaseRegistration, _Closing):
         self._leave()
         self._runner.wake()
         self._ended.wait(stop_signal.remaining_s())
+        default_stop.discard(self)
         self._runner.stop()
         self._client._forget(self.close)
 
@@ -317,6 +318,7 @@ class RegistrationGroup(base.BaseGroup, _Closing):
             with contextlib.closing(self._runner):
                 self._runner.run(state.remove())
             raise
+        default_stop.add(self, default_stop.Exit(state.leave, self._runner.wake, self._ended.is_set))
 
     def close(self) -> None:
         """Deregister the instances. If no server responds, they expire after the TTL."""
@@ -325,6 +327,7 @@ class RegistrationGroup(base.BaseGroup, _Closing):
         self._state.leave()
         self._runner.wake()
         self._ended.wait()
+        default_stop.discard(self)
         self._client._forget(self.close)
 
 

@@ -348,6 +348,7 @@ def test_client_needs_no_unix_or_server_module_and_deregisters_at_exit(server: A
             "traffic",
             "traffic.health",
             "traffic.reach",
+            "traffic.removals",
             "traffic.selection",
         )
     }

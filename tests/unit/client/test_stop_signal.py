@@ -1,4 +1,4 @@
-"""SIGTERM in a process whose registration drains. ``test_python_client_examples.py`` covers the real servers."""
+"""SIGTERM in a process that has registered. ``test_python_client_examples.py`` covers the real servers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from discovery.client import AsyncClient, Client, stop_signal
+from discovery.client import AsyncClient, Client, default_stop, stop_signal
 from harness.waiting import eventually
 
 LEASE = {"lease": {"id": "00aa", "ttl": 30.0, "remaining": 30.0}, "ttl": 30.0}
@@ -25,6 +25,8 @@ def handled(server, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[list[str]]
     server.respond_with((200, LEASE))
     stop = stop_signal._Stop()
     monkeypatch.setattr(stop_signal, "_stop", lambda: stop)
+    process = default_stop._Process()
+    monkeypatch.setattr(default_stop, "_process", lambda: process)
     monkeypatch.setattr(stop_signal, "CHECK_S", 0.01)
     calls: list[list[str]] = []
     previous = signal.signal(signal.SIGTERM, lambda *_: calls.append([each.method for each in server.requests]))
@@ -130,3 +132,69 @@ def test_first_process_of_a_container_exits_although_the_kernel_ignores_the_sign
     result = subprocess.run(command, stdout=subprocess.DEVNULL, timeout=20)
     assert result.returncode == 128 + signal.SIGTERM
     assert server.requests[-1].method == "DELETE"
+
+
+PROVIDERS = {
+    "one": "Client(url).register('web'); stop(); print('went on')",
+    "many": "Client(url).register_many([{'service': 'web', 'address': '10.0.0.7'}]); stop(); print('went on')",
+    "asyncio": "asyncio.run(serve())",
+}
+PRELUDE = """
+import asyncio, signal, sys
+from discovery.client import AsyncClient, Client
+
+url = sys.argv[1]
+
+def stop():
+    signal.raise_signal(signal.SIGTERM)
+
+async def serve():
+    await AsyncClient(url).register("web")
+    stop()
+    await asyncio.Event().wait()
+"""
+
+
+def run_provider(server, program: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-u", "-c", PRELUDE + program, server.url]
+    return subprocess.run(command, stdout=subprocess.PIPE, text=True, timeout=60)
+
+
+@pytest.mark.parametrize("provider", PROVIDERS)
+def test_provider_without_drain_deregisters_and_dies_of_the_signal(server, provider) -> None:
+    instance = {"namespace": "default", "service": "web", "status": "ready", "weight": 1, "priority": 0}
+    instance |= {"addresses": [], "ports": [], "tags": [], "meta": {}}
+    server.respond_with((200, LEASE | LEASE["lease"] | instance))  # for the grant and for the registration
+    result = run_provider(server, PROVIDERS[provider])
+    assert result.returncode == -signal.SIGTERM
+    assert result.stdout == ""
+    assert server.requests[-1].method == "DELETE"
+
+
+def test_provider_that_drains_one_of_two_instances_deregisters_both(server) -> None:
+    program = "c = Client(url); c.register('a', drain=0); c.register('b'); stop(); asyncio.run(asyncio.sleep(60))"
+    assert run_provider(server, program).returncode == -signal.SIGTERM
+    assert [each.method for each in server.requests].count("DELETE") == 2
+
+
+def test_later_handler_that_calls_its_predecessor_keeps_the_program_running(server) -> None:
+    program = """
+registration = Client(url).register("web")
+previous = signal.signal(signal.SIGTERM, lambda *arguments: callable(previous) and previous(*arguments))
+stop()
+print(registration.state)
+"""
+    assert run_provider(server, program).stdout == "registered\n"
+
+
+def test_handler_that_was_set_in_c_is_kept(server) -> None:
+    program = "import faulthandler; faulthandler.register(signal.SIGTERM); " + PROVIDERS["one"]
+    assert run_provider(server, program).stdout == "went on\n"
+
+
+@pytest.mark.parametrize("action", [signal.SIG_DFL, signal.SIG_IGN])
+def test_action_is_as_before_after_a_registration_without_drain(server, action) -> None:
+    signal.signal(signal.SIGTERM, action)
+    with Client(server.url) as client:
+        client.register("web")
+    assert signal.getsignal(signal.SIGTERM) == action

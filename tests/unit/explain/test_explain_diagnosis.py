@@ -327,3 +327,11 @@ def test_hold_without_an_instance_is_shown():
     absent = {"namespace": "default", "service": "web", "id": "b", "holds": ["maintenance"], "is_registered": False}
     [finding] = diagnose(facts_of(instance(), holds=[absent])).findings
     assert finding.message == "Instance b is not registered, but has an operator's hold: maintenance."
+
+
+def test_crash_loop_is_reported_while_the_name_resolves():
+    crash = {"id": "a", "kind": "container_died", "time": "2026-01-01T00:00:00Z", "detail": "exit 1", "planned": False}
+    [finding] = diagnose(facts_of(instance(), events=[crash], crashes=8)).findings
+    assert finding.code == "crash_loop"
+    assert "8 times" in finding.message
+    assert "exit 1" in finding.message

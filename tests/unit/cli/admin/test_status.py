@@ -153,7 +153,15 @@ def test_status_lists_down_services_and_failing_syncs_without_failing(
 ) -> None:
     alone = cluster_status | {"leader": "n1", "level": 13, "members": cluster_status["members"][:1]}
     sync = {"sync": "consul/old", "stale": False, "connected": 1, "reason": "cannot write web"}
-    cart = {"namespace": "shop", "service": "cart", "state": "down", "ready": 0, "not_ready": 0, "lost": 2}
+    cart = {
+        "namespace": "shop",
+        "service": "cart",
+        "state": "down",
+        "ready": 0,
+        "not_ready": 0,
+        "lost": 2,
+        "crashes": 8,
+    }
     date = {"Date": formatdate()}
     probe = [(200, alone), (200, {}, date), (200, alone), (200, METRICS)]
     lists = [{"agents": []}, {"syncs": [sync]}, {"services": [cart], "down": 1, "degraded": 3, "drained": 1}]
@@ -164,6 +172,7 @@ def test_status_lists_down_services_and_failing_syncs_without_failing(
     assert result.stdout.endswith("advice; 1 service is down\n")
     assert "services: 1 down, 3 degraded, 1 drained\n" in result.stdout
     assert "shop/cart  down   0      0          2\nand 4 more" in result.stdout
+    assert "shop/cart is in a crash loop: it has crashed 8 times" in result.stdout
     assert "`discovery explain shop/cart`" in result.stdout
     assert "`discovery service dismiss shop/cart`" in result.stdout
 

@@ -1,0 +1,106 @@
+"""Deregister before SIGTERM kills a program that does not handle that signal.
+
+The handler here only stands in for the default action: the program still dies of the signal. Unlike
+:mod:`discovery.client.stop_signal`, it never replaces or delays a handler of the program.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from types import FrameType
+from typing import Final
+
+from discovery.client import stop_signal
+from discovery.client.forks import PerProcess
+from discovery.client.registration_state import DEREGISTER_TIMEOUT_S
+
+
+@dataclass(frozen=True)
+class Exit:
+    """The thread-safe calls that end a registration. ``needs_loop`` means that an event loop sends its requests."""
+
+    leave: Callable[[], object]
+    wake: Callable[[], object]
+    has_left: Callable[[], bool]
+    needs_loop: bool = False
+
+
+@dataclass
+class _Process:
+    """The exits of the open registrations, and the progress since SIGTERM."""
+
+    exits: dict[object, Exit] = field(default_factory=dict)
+    is_leaving: bool = False
+    has_left: bool = False
+
+
+_process: Final = PerProcess(_Process).get
+
+
+def add(registration: object, exit: Exit) -> None:
+    """Have a registration end on SIGTERM, if that signal would otherwise kill the process at once."""
+    _process().exits[registration] = exit
+    if stop_signal.final_handler() == signal.SIG_DFL and not _is_handled_in_c():
+        stop_signal.set_final_handler(_on_signal)
+
+
+def discard(registration: object) -> None:
+    """Forget a registration that has ended."""
+    _process().exits.pop(registration, None)
+    _restore_if_unused()
+
+
+def _restore_if_unused() -> None:
+    if not _process().exits and stop_signal.final_handler() is _on_signal:
+        stop_signal.set_final_handler(signal.SIG_DFL)
+
+
+def _is_handled_in_c() -> bool:
+    """Return whether an extension has set a handler, of which Python knows nothing. Only Linux tells."""
+    if signal.getsignal(signal.SIGTERM) != signal.SIG_DFL:
+        return False
+    with contextlib.suppress(OSError), open("/proc/self/status", "rb") as status:
+        masks = [int(line.split()[1], 16) for line in status if line.startswith((b"SigCgt:", b"SigIgn:"))]
+        return any(mask & (1 << (signal.SIGTERM - 1)) for mask in masks)
+    return False
+
+
+def _on_signal(number: int, _: FrameType | None) -> None:
+    if stop_signal.final_handler() is not _on_signal:
+        return  # a later handler calls its predecessor, which it would not have done with the default action
+    process = _process()
+    exits = list(process.exits.values())
+    if process.has_left or not exits:
+        stop_signal.die(number)
+    if process.is_leaving:  # systemd and a master may each send the signal
+        return
+    process.is_leaving = True
+    # The interrupted code may hold a lock that waking a registration needs.
+    thread = threading.Thread(target=_leave, args=[exits], name="discovery-stop", daemon=True)
+    thread.start()
+    if not any(exit.needs_loop for exit in exits):
+        thread.join(DEREGISTER_TIMEOUT_S)
+        stop_signal.die(number)
+
+
+def _leave(exits: list[Exit]) -> None:
+    """End the registrations, and raise the signal again."""
+    deadline = time.monotonic() + DEREGISTER_TIMEOUT_S
+    for exit in exits:
+        exit.leave()
+        with contextlib.suppress(RuntimeError):  # its event loop is closed
+            exit.wake()
+    while time.monotonic() < deadline and not all(exit.has_left() for exit in exits):
+        time.sleep(stop_signal.POLL_S)
+    _process().has_left = True
+    os.kill(os.getpid(), signal.SIGTERM)
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_restore_if_unused)  # a child must die at once, even inside C code
