@@ -344,7 +344,7 @@ def delete(name: str, namespace: str, as_json: bool, client: http.Client) -> Non
 @options.namespace
 @options.client
 def dismiss(name: str, namespace: str, as_json: bool, client: http.Client) -> None:
-    """Stop reporting the instances that a service has lost, and its crash loop.
+    """Stop reporting a service's lost instances and crashes.
 
     Instances that expired or crashed make their service down or degraded in `discovery status`, the web UI and the
     alerts. Dismiss them if they will not come back. The service keeps its settings and its other instances.

@@ -15,6 +15,7 @@ from discovery import limits
 from discovery.command import Deregister, Evict, Get, Grant, Meta, Put, Revoke, Txn, encode
 from discovery.model import Instance, Port
 from discovery.store import Store
+from discovery.store.tables.arrivals import Arrivals
 from discovery.store.tables.interning import Interner
 
 INSTANCES = 20_000
@@ -71,6 +72,7 @@ def test_instance_takes_at_most_640_bytes(commands):
         gc.collect()
         total = tracemalloc.get_traced_memory()[0] - before
         tables = store._tables
+        tables.arrivals = Arrivals()
         tables.log.groups.clear()
         tables.events.events.clear()
         gc.collect()
