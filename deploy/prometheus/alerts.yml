@@ -211,7 +211,11 @@ groups:
       # Processes
 
       - alert: DiscoveryHostProblem
-        expr: max by (job, host, condition) (discovery_host_condition{kind="problem"}) == 1
+        expr: |
+          max by (job, host, condition) (
+            discovery_host_condition{kind="problem"} == 1
+              unless on (job, instance, host) discovery_host_maintenance
+          )
         for: 1m
         labels: { severity: warning }
         annotations:
@@ -372,7 +376,11 @@ groups:
 
       - alert: DiscoveryHostFailed
         # DiscoveryMemberAway covers the nodes.
-        expr: max by (job, host) (discovery_agent_failed{role="edge"} and on (job, instance) discovery:newest_node)
+        expr: |
+          max by (job, host) (
+            discovery_agent_failed{role="edge"} and on (job, instance) discovery:newest_node
+              unless on (job, instance, host) discovery_host_maintenance
+          )
         for: 20s
         labels: { severity: warning }
         annotations:

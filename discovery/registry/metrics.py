@@ -289,6 +289,8 @@ def _node_metrics(node: NodeStats, connections: HttpServerStats) -> Iterator[Met
     yield from _raft_metrics(node, status)
     yield from _disk_metrics(node, status.disk)
     yield from _certificate_metrics({"peers": status.certificate, "clients": connections.certificate()})
+    held_hosts = dict.fromkeys(node.store.held_hosts, 1)
+    yield _gauges("discovery_host_maintenance", "1 for a host in maintenance.", "host", held_hosts)
     own = condition_samples(node.node_id, conditions_of(node))
     sources = (*node.samples, *node.fleet_samples)
     yield from _families(({}, sample) for sample in chain(own, *(source() for source in sources)))

@@ -107,3 +107,14 @@ def test_only_a_crash_loop_raises_an_alert(hosts: list[Host], prometheus: Promet
     assert "default/job is in a crash loop" in node.shell("discovery status").stdout
     explanation = json.loads(edge.shell("discovery explain job --json").stdout)
     assert "crash_loop" in [finding["code"] for finding in explanation["findings"]]
+
+
+def test_restart_policy_of_podman_does_not_hide_a_crash_loop(tmp_path: Path) -> None:
+    with debian_hosts(tmp_path, ["n1"], [PODMAN]) as [node]:
+        node.install()
+        node.import_busybox("podman")
+        set_up("discovery init --systemd --containers", [node])
+
+        start(node, "job", "--restart always", "sleep 5; exit 1")
+
+        eventually(lambda: outages(node).get("job", {}).get("crashes"), TIMEOUT_S, "the crash loop", poll_s=2)

@@ -75,7 +75,8 @@ WEB: Final = 'discovery_service_{}{{namespace="default",service="web",{}}}'
 DOWN: Final = {WEB.format("state", 'state="down"'): "1x30"}
 LOOP: Final = {WEB.format("crashes", 'impact="down"'): "3+1x30"}
 PARTIAL_LOOP: Final = {WEB.format("crashes", 'impact="degraded"'): "3+1x30"}
-FAILED_AGENT: Final = 'discovery_agent_failed{{host="h",role="{}"}}'
+FAILED_AGENT: Final = 'discovery_agent_failed{{host="e1",role="{}"}}'
+MAINTENANCE: Final = {'discovery_host_maintenance{host="e1"}': "1x30"}
 CUT_OFF: Final = {"discovery_raft_applied_index": "4000x30", "discovery_raft_commit_index": "4000x30"}
 
 
@@ -103,6 +104,8 @@ CASES: Final[dict[str, tuple[dict[str, Mapping[str, str]], set[str]]]] = {
     "edge has failed": (on(NODES, {FAILED_AGENT.format("edge"): "1x30"}), {"HostFailed"}),
     "agent of a node has failed": (on(NODES, {FAILED_AGENT.format("node"): "1x30"}), set()),
     "problem of an edge": ({"n1": {CONDITION.format("engine", "problem"): "1x30"}}, {"HostProblem"}),
+    "edge fails in maintenance": (on(NODES, {FAILED_AGENT.format("edge"): "1x30"} | MAINTENANCE), set()),
+    "problem in maintenance": ({"n1": {CONDITION.format("engine", "problem"): "1x30"} | MAINTENANCE}, set()),
     "advice for an edge": ({"n1": {CONDITION.format("container_labels", "advice"): "1x30"}}, set()),
     "stale sync": ({"n1": {"discovery_sync_stale": "1x30"}}, {"SyncStale"}),
     "sync is rejected": ({"n1": {"discovery_sync_failing_services": "2x30"}}, {"SyncIncomplete"}),

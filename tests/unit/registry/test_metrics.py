@@ -35,6 +35,7 @@ def scrape(
         node_id="n1",
         store=SimpleNamespace(
             revision=44,
+            held_hosts={"e1": None},
             floor=3,
             serial=9,
             totals=lambda: Totals(5, 4, 3, 2, 1),
@@ -152,3 +153,9 @@ def test_metric_names_follow_prometheus_conventions() -> None:
     names = [name for name in scrape(HttpCounters()) if name.startswith("discovery_")]
     assert names
     assert all(name == name.lower() and not name.endswith(("_ms", "_millis", "_count")) for name in names)
+
+
+def test_host_in_maintenance_is_exported():
+    [sample] = scrape(HttpCounters())["discovery_host_maintenance"]
+    assert sample.labels == {"host": "e1"}
+    assert sample.value == 1
