@@ -160,8 +160,10 @@ class ApplyContext:
             self._audit_status(spec)
         before, after = self._catalog.put_instance(record)
         self.tables.departures.on_registration(spec)
-        if before is None or self.tables.losses.services:
-            self._replace_loss(spec, is_new=before is None)
+        has_losses = self.tables.losses.services or self.tables.losses.instances
+        is_replacement = has_losses and self._replace_loss(spec, is_new=before is None)
+        if before is None and not is_replacement and self.level >= feature_levels.CRASHES:
+            self.tables.arrivals.add((spec.namespace, spec.service), spec.id, self.wall_ms)
         if self.owner or self._ledger.owners:
             self._ledger.put(("instances", spec.namespace, spec.service), spec.id, self.owner, before, after)
         self._changes.append(Change("put", "instance", spec.namespace, spec.service, spec.id, record))
@@ -233,15 +235,11 @@ class ApplyContext:
             intents.save(self, names, msgspec.structs.replace(intent, absence=absence))
             self.has_absent_holds = True
 
-    def _replace_loss(self, spec: Instance, *, is_new: bool) -> None:
-        """Let a new instance replace one that is lost, or else one whose loss is not known yet."""
+    def _replace_loss(self, spec: Instance, *, is_new: bool) -> bool:
+        """Let a new instance replace a lost one, and return whether it did."""
         key, losses = (spec.namespace, spec.service), self.tables.losses
-        if losses.instances:
-            losses.instances.pop((key, spec.id), None)  # later reports are about the new run
-        if losses.services and losses.on_put(key, self.wall_ms, is_new=is_new, is_ready=spec.status == "ready"):
-            return
-        if is_new and self.level >= feature_levels.CRASHES:
-            self.tables.arrivals.add(key, spec.id, self.wall_ms)
+        losses.instances.pop((key, spec.id), None)  # later reports are about the new run
+        return losses.on_put(key, self.wall_ms, is_new=is_new, is_ready=spec.status == "ready")
 
     def _is_out_of_service(self, spec: Instance, kind: EventKind, detail: str) -> bool:
         """Return whether an instance that has failed was drained or in maintenance before."""
