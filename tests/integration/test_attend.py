@@ -102,7 +102,7 @@ def test_container_is_registered_renewed_and_deregistered_on_exit(
     assert first.headers["Idempotency-Key"]
     assert records.read_leases("oci-a") == {PATH: "00aa"}
     container.kill()
-    expected = "DELETE ?reason=container_died&detail=process+exited+with+code+137&lease=00aa"
+    expected = "DELETE ?reason=container_died&detail=process+exited+with+code+137&planned=false&lease=00aa"
     eventually(lambda: request_lines(server, "DELETE") == [expected], TIMEOUT_S)
     eventually(lambda: not list(records.keys()), TIMEOUT_S)
 
