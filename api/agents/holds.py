@@ -158,7 +158,8 @@ async def _host(call: Call) -> tuple[str, str, list[Instance]]:
 async def start_host_maintenance(call: Call) -> web.StreamResponse:
     """Put a host into maintenance, with its present and later instances."""
     name, address, specs = await _host(call)
-    if not (address or specs or name in call.store.held_hosts):
+    is_node = call.store.key(consul_names.key(consul_names.NODES, call.parameters["name"])) is not None
+    if not (address or is_node or specs or name in call.store.held_hosts):
         raise NotFound(f"no agent or instance has the host {name}: see `discovery members` and `discovery instances`")
     return await call.write_response(await call.write(SetHostMaintenance(name, True, address)), 204)
 

@@ -87,6 +87,8 @@ def served(spec: Instance, intent: Intent) -> Instance:
     if not intent.holds or spec.is_mirrored:
         return spec
     status = next((status for kind, status in STATUS_OF.items() if kind in intent.holds), spec.status)
+    if spec.status == "maintenance":  # a drain must not expose it to removal by its checks
+        status = spec.status
     weight = intent.weight if "weight" in intent.holds else spec.weight
     return replace(spec, status=status, weight=weight, declared=Declared(spec.status, spec.weight, intent.holds))
 

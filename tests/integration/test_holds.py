@@ -22,7 +22,7 @@ def statuses(host: Node) -> dict[str, str]:
 
 
 def resolved(host: Node) -> list[str]:
-    return sorted(host.query("web.default.svc.cluster.local").addresses)
+    return sorted(host.query("web.default").addresses)
 
 
 def agent_status(node: Node, name: str) -> str | None:
@@ -36,6 +36,7 @@ def test_maintenance_lasts_through_a_reboot_and_a_restore(tmp_path: Path) -> Non
         eventually(lambda: agent_status(node, "e1") == "alive")
         edge.register("web", "a", "127.0.3.1", ttl=5)
         edge.register("web", "b", "127.0.3.2", ttl=600)
+        eventually(lambda: resolved(edge) == ["127.0.3.1", "127.0.3.2"])
         run_cli("maintenance", "on", "web", "b")
         run_cli("deregister", "web", "b")
         run_cli("maintenance", "on", "--host", "e1", env=on_edge)

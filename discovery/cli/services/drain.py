@@ -120,9 +120,17 @@ def _drain_kind(selection: Mapping[str, Any]) -> HoldKind:
 
 
 def _change(
-    kind: HoldKind, resume: str | None, *, client: http.Client, visible: str | None, as_json: bool, **selection: Any
+    kind: HoldKind,
+    resume: str | None,
+    *,
+    client: http.Client,
+    visible: str | None,
+    as_json: bool,
+    select_all: bool,
+    **selection: Any,
 ) -> None:
     """Start a hold, or end it with the status ``resume``. Each instance is printed at once, to show the progress."""
+    _check_selection(select_all=select_all, **selection)
     held = _fetch_holds(client)
     is_whole_host = selection["host"] and selection["service"] is None and not targets.has_namespace_flag()
     if kind == "maintenance" and is_whole_host and held:
@@ -256,12 +264,25 @@ def _service_of(instance: Mapping[str, Any]) -> Service:
     return Service(instance["namespace"], instance["service"])
 
 
+def _check_selection(
+    service: str | None, instance_id: str | None, namespace: str, select_all: bool, address: object, host: str | None
+) -> None:
+    """Raise UsageError unless the arguments select instances in exactly one way."""
+    if service is None:
+        if (address is None) == (host is None) or select_all:
+            raise click.UsageError("give SERVICE ID, SERVICE --all, --host NAME or --address IP")
+        return
+    target, instance_id = targets.instance_or_service(service, instance_id, namespace)
+    if (instance_id is not None) + select_all + (address is not None) + (host is not None) != 1:
+        choices = "ID, --all, --host and --address"
+        raise click.UsageError(f"give exactly one of {choices}; see `discovery instances {target}`")
+
+
 def _select(
     client: http.Client,
     service: str | None,
     instance_id: str | None,
     namespace: str,
-    select_all: bool,
     address: str | Mapping[str, str] | None,
     host: str | None,
     absent: Sequence[Mapping[str, Any]] = (),
@@ -272,8 +293,6 @@ def _select(
     ``absent`` are the holds without an instance, which are selected by their names and their last host.
     """
     if service is None:
-        if (address is None) == (host is None) or select_all:
-            raise click.UsageError("give SERVICE ID, SERVICE --all, --host NAME or --address IP")
         only = namespace.lower() if targets.has_namespace_flag() else None
         instances = [
             instance
@@ -283,9 +302,6 @@ def _select(
         ]
     else:
         target, instance_id = targets.instance_or_service(service, instance_id, namespace)
-        if (instance_id is not None) + select_all + (address is not None) + (host is not None) != 1:
-            choices = "ID, --all, --host and --address"
-            raise click.UsageError(f"give exactly one of {choices}; see `discovery instances {target}`")
         absent = [each for each in absent if _service_of(each) == target and instance_id in (None, each["id"])]
         if instance_id is not None and absent:
             return absent

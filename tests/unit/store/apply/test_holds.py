@@ -193,6 +193,12 @@ def test_maintenance_from_before_the_upgrade_lasts(new_log, event):
     assert status(log) == "maintenance"
 
 
+def test_drain_does_not_hide_the_own_maintenance_of_an_instance(log):
+    register(log, status="maintenance")
+    change(log, "drain")
+    assert status(log) == "maintenance"
+
+
 def test_maintenance_is_refused_at_its_limit_but_a_drain_is_not(log, refused, monkeypatch):
     monkeypatch.setattr(limits, "MAINTENANCE_MAX", 1)
     register(log)

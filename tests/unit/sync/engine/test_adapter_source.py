@@ -26,7 +26,7 @@ from discovery.sync.engine.reconciler import Reconciler
 from discovery.sync.engine.registry import PermanentError, TemporaryError
 from discovery.sync.engine.source_status import CONNECTED_TTL_S, SourceConflict
 from discovery.sync.engine.work_queue import WorkQueue
-from discovery.traffic.health import COMMAND_FAILED
+from discovery.traffic.removals import COMMAND_FAILED
 from harness.api.virtual_time import TimedRegistry
 from harness.scale import scaled
 from harness.waiting import eventually
