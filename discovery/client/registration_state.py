@@ -215,9 +215,10 @@ class RegistrationState(Renewal):
             return (yield from self._report_without_leader(status, str(error)))
         if response.status >= 500:
             return (yield from self._report_without_leader(status, f"cannot renew: {format_problem(response)}"))
-        # A registry that shows holds keeps them apart from this report.
-        may_end_drain = response.ok and "holds" not in response.json()
-        if may_end_drain and response.json()["status"] not in (*CHECK_STATUSES, self._sent_status):
+        # A registry that shows holds keeps them apart from this client's own drain. A check's result must still be
+        # repeated after a hold, because an operator can end that with not_ready.
+        may_postpone = response.ok and (status in CHECK_STATUSES or "holds" not in response.json())
+        if may_postpone and response.json()["status"] not in (*CHECK_STATUSES, self._sent_status):
             self._log_once(f"another client set the status to {response.json()['status']}; leaving it unchanged")
             self._reported_status = None  # the last report was overwritten, so report again after the drain
             yield from self._report_keeping_drain(status)
