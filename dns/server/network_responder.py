@@ -6,7 +6,8 @@ about 0.1 us per query, so tags are used only if networks are configured or a ho
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from discovery import limits
@@ -31,8 +32,14 @@ class NetworkResponder(Responder):
     Either every cache key has a tag or none does, so no query can imitate another audience's key.
     """
 
-    def __init__(self, settings: DnsSettings, version: str, cookies: Cookies | None = None) -> None:
-        super().__init__(settings, version, cookies)
+    def __init__(
+        self,
+        settings: DnsSettings,
+        version: str = "",
+        cookies: Cookies | None = None,
+        wall_clock: Callable[[], float] = time.time,
+    ) -> None:
+        super().__init__(settings, version, cookies, wall_clock)
         self._zone: Zone | None = None
         self._uses_tags = False
         self._hosts_version = 0
