@@ -145,10 +145,12 @@ async def test_cluster_visibility_names_lagging_nodes(start_members, worker, mon
     assert await nodes[0].registry.visible(result, cluster=True) == (True, [])
     assert all("a" in dns_worker.ids for dns_worker in workers)
     workers[2].silent = True
-    frozen = nodes[2].clock()
     with monkeypatch.context() as patch:  # once the node has killed its worker, it no longer lags
-        patch.setattr(nodes[2].hub, "clock", lambda: frozen)
+        for node in nodes:
+            frozen = node.clock()
+            patch.setattr(node.hub, "clock", lambda now=frozen: now)
         result = await nodes[0].registry.write(leased("b"))
+        await until(lambda: all("b" in dns_worker.ids for dns_worker in workers[:2]))
         assert await nodes[0].registry.visible(result, cluster=True) == (True, ["n3"])
     await until(lambda: nodes[2].killed == [workers[2].pid])
 

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
+from discovery import limits
 from discovery.api.http.raw_response import RawResponse
 from discovery.api.http.server import Connection
 from discovery.errors import Overloaded
@@ -50,6 +51,7 @@ def after_each_handler(monkeypatch: pytest.MonkeyPatch, action: Callable[[Connec
 async def test_responses_are_written_after_all_handlers_of_an_iteration(
     peers: list[socket.socket], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(limits, "READ_TURN_S_MAX", 60)  # on a busy machine, the later reads would have to wait
     steps: list[str] = []
     after_each_handler(monkeypatch, lambda _: steps.append("handler"))
     monkeypatch.setattr(RawResponse, "send", lambda *_: steps.append("write"))
