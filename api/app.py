@@ -190,13 +190,14 @@ class App:
         self._callers: Final = callers.Callers(now)
         self._rate_limiter: Final = RateLimiter(settings.rate_limit) if settings.rate_limit else None
         routes: Iterable[Route] = (*ROUTES, *consul.ROUTES, *eureka.ROUTES, *consul_login.ROUTES)
+        node_routes = routes
         self._key_reads: KeyReads | None = None
         if self.link is not None:
             forwarder = Forwarder(self.link, registry, settings.anonymous, self.authorizer, settings.own)
             routes = edge_routes(routes, forwarder)
             self._key_reads = KeyReads(registry, forwarder)
         if settings.host is not None:
-            routes = with_record(routes, settings.host)
+            routes = with_record(routes, node_routes, settings.host)
         self._router: Final = Router(map(audited, eureka.translated(routes)))
         self._now: Final = now
 

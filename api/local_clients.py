@@ -20,6 +20,7 @@ from discovery import limits
 from discovery.access.acl import AccessTarget
 from discovery.agent.entries import Location, Name, name_of
 from discovery.agent.host import Host
+from discovery.api import offline_writes
 from discovery.api.auth import request_token
 from discovery.api.consul.protocol.request import (
     ConsulRequest,
@@ -45,15 +46,18 @@ SLOW_REMOVAL_S: Final = 0.1
 """How long the host's DNS waits for the registry to remove a container. A cut takes seconds to notice."""
 
 
-def with_record(routes: Iterable[Route], host: Host) -> Iterator[Route]:
-    """Yield the routes, with those that concern the record wrapped."""
-    for route in routes:
+def with_record(routes: Iterable[Route], node_routes: Iterable[Route], host: Host) -> Iterator[Route]:
+    """Yield the routes, with those that concern the record wrapped. ``node_routes`` are the same at a node."""
+    for route, at_node in zip(routes, node_routes, strict=True):
         methods = dict(route.methods)
         for method, endpoint in route.methods.items():
             key, handler = (method, route.name), endpoint.handler
             named = _DEREGISTRATIONS.get(key)
             note = None if named is None else partial(_note_deregistration, named)
             wrappers: list[Wrapper | None] = [_WRAPPERS.get(key), note, _save if key in _WITHDRAWALS else None]
+            if key in _DECLARABLE:
+                write = offline_writes.Write(at_node.methods[method].handler, _DECLARABLE[key])
+                wrappers.append(partial(offline_writes.declaring, write))
             for wrapper in filter(None, wrappers):
                 handler = update_wrapper(partial(wrapper, host, handler), handler)
                 methods[method] = structs.replace(endpoint, handler=handler)
@@ -79,7 +83,7 @@ def _may_speak_for(host: Host, call: Call, name: Name) -> bool:
 
 
 async def _read_body(call: Call) -> bytes:
-    call.body = await read_body(call.app.bodies, call.request, limits.HTTP_BODY_BYTES_MAX)
+    call.body = call.body or await read_body(call.app.bodies, call.request, limits.HTTP_BODY_BYTES_MAX)
     return call.body
 
 
@@ -139,6 +143,18 @@ def _named_in_transaction(call: Call) -> set[Name]:
     return names
 
 
+async def _service_in_path(call: Call) -> Name:
+    return Name("service", call.parameters["id"])
+
+
+async def _service_in_body(call: Call) -> Name | None:
+    try:
+        fields = decode_object(await _read_body(call))
+        return Name("service", string_field(fields, "ID") or string_field(fields, "Name"))
+    except ConsulError:
+        return None  # the handler reports it
+
+
 # Registrations
 
 
@@ -189,6 +205,8 @@ async def _register_instances(host: Host, handler: Handler, call: Call) -> web.S
 
 async def _report(verb: str, host: Host, handler: Handler, call: Call) -> web.StreamResponse:
     id, started_s = call.parameters["id"], host.clock()
+    if host.declarations.items and await _report_declared(verb, host, call) and host.record.ttl_check(id) is None:
+        return ConsulRequest(call).respond_empty()
     if (name := host.record.ttl_check(id)) is None or not _is_local(call):
         return await handler(call)
     try:
@@ -212,6 +230,31 @@ async def _report(verb: str, host: Host, handler: Handler, call: Call) -> web.St
         return request.respond_empty() if is_known else await handler(call)
 
     return await with_plain_errors(accept)(call)
+
+
+async def _report_declared(verb: str, host: Host, call: Call) -> bool:
+    """Apply a report to the TTL check of an undelivered service, and return whether there is one."""
+    try:
+        status, output = report_of(ConsulRequest(call), verb, await _read_body(call) if verb == "update" else b"")
+    except ConsulError:
+        return False  # the handler reports it
+    found = host.declarations.find_check(call.parameters["id"])
+    if found is None or found[1].kind != "ttl":
+        return False
+    name, check = found
+    async with host.requesting(name):  # a delivery that is under way has the earlier result
+        if host.declarations.find_check(check.id) is None or not _may_change_declared(host, call, name):
+            return False
+        host.declarations.report(name, check.id, status, output, host.clock())
+        await host.publish_declarations()
+    return True
+
+
+def _may_change_declared(host: Host, call: Call, name: Name) -> bool:
+    declaration = host.declarations.items.get(name)
+    entry = None if declaration is None else declaration.entry or declaration.base
+    access = offline_writes.verified_access(host, call)
+    return entry is not None and access is not None and offline_writes.may_change(access, entry)
 
 
 async def _set_maintenance(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
@@ -260,25 +303,29 @@ def _is_local_writer(host: Host, call: Call, location: Location, lease: int) -> 
 def _note_renewal(
     host: Host, call: Call, location: Location, lease: int, *, is_active: bool = True, sent_s: float = math.inf
 ) -> bool:
+    name = Name.of_instance(*location)
+    if is_active and name in host.declarations.items and _may_change_declared(host, call, name):
+        host.declarations.renewing(name, lease, min(sent_s, host.clock()))
     if host.record.is_settled or not _is_local_writer(host, call, location, lease):
         return False
-    return host.renewing(Name.of_instance(*location), lease, request_token(call), is_active=is_active, sent_s=sent_s)
+    return host.renewing(name, lease, request_token(call), is_active=is_active, sent_s=sent_s)
 
 
 async def _heartbeat(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
     """Renew a lease. If that fails, the attempt still shows that the client is alive."""
-    if not host.record.is_settled or host.was_paused:
+    started_s = host.clock()
+    if not host.record.is_settled or host.declarations.items or host.was_paused:
         _require_waiting_client(host, call)
         _note_renewal(host, call, _location(call), call.lease_option())
     try:
         response = await handler(call)
     except (NotFound, ServerError) as error:
-        if not await _is_restored(host, call, error.status):
+        if not await _is_restored(host, call, error.status, started_s):
             raise
     else:
         if response.status < 300 and host.is_edge and _is_local(call):  # the client may have logged in again
             host.adopt_token(Name.of_instance(*_location(call)), request_token(call))
-        if response.status < 300 or not await _is_restored(host, call, response.status):
+        if response.status < 300 or not await _is_restored(host, call, response.status, started_s):
             return response
     try:
         return await handler(call)
@@ -286,10 +333,10 @@ async def _heartbeat(host: Host, handler: Handler, call: Call) -> web.StreamResp
         raise NotApplied("this agent is still restoring the instance; retry") from None
 
 
-async def _is_restored(host: Host, call: Call, status: int) -> bool:
+async def _is_restored(host: Host, call: Call, status: int, sent_s: float) -> bool:
     """Note a heartbeat that failed. If the registry has lost its instance, wait for the agent to restore that."""
     is_noted = (status == 404 or status >= 500) and not connection_of(call.request).is_abandoned()
-    is_noted = is_noted and _note_renewal(host, call, _location(call), call.lease_option())
+    is_noted = is_noted and _note_renewal(host, call, _location(call), call.lease_option(), sent_s=sent_s)
     return is_noted and status == 404 and await host.wait_restored(_location(call))
 
 
@@ -387,6 +434,18 @@ _WRAPPERS: Final[dict[tuple[str, str], Wrapper]] = {
     ("PUT", "eureka_instance"): _heartbeat,
     ("DELETE", "eureka_instance"): _deregister_instance,
 }
+_DECLARABLE: Final[dict[tuple[str, str], Callable[[Call], Awaitable[Name | None]] | None]] = {
+    ("PUT", "consul_agent_service_register"): _service_in_body,
+    ("PUT", "consul_agent_service_deregister"): _service_in_path,
+    ("PUT", "consul_agent_service_maintenance"): _service_in_path,
+    ("PUT", "instance"): None,
+    ("POST", "registrations"): None,
+    ("PUT", "status"): None,
+    ("DELETE", "instance"): None,
+    ("POST", "eureka_app"): None,
+    ("DELETE", "eureka_instance"): None,
+}
+"""The requests that count on this host during an outage, each with the Consul service that it names."""
 _DEREGISTRATIONS: Final[dict[tuple[str, str], Callable[[Call], set[Name]]]] = {
     ("DELETE", "instance"): _named_in_path,
     ("DELETE", "eureka_instance"): _named_in_path,

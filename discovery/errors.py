@@ -178,6 +178,12 @@ class OutcomeUnknown(ServerError):
     code, title, status = "outcome_unknown", "Outcome unknown", 504
 
 
+class Queued(OutcomeUnknown):
+    """The cluster is out of reach. The agent shows the write on its own host, and will try to deliver it."""
+
+    code, title = "queued", "Queued"
+
+
 class CorruptData(RegistryError):
     """A data file is corrupt before its tail, so the node stops. The message gives the file, offset and remedy."""
 

@@ -86,6 +86,8 @@ CONDITIONAL_STATUS: Final = 13
 """A change of an instance's status can depend on its revision."""
 COMPRESSION: Final = 13
 """An edge can decode compressed frames in its feed."""
+DECLARATIONS: Final = 14
+"""Agents deliver the writes that their local clients made during an outage."""
 ROUTES: Final = 14
 """Agents report their hosts' container networks, and containers the other addresses at which callers reach them.
 

@@ -36,6 +36,8 @@ from discovery.reserved_keys import consul_names, consul_records
 from discovery.reserved_keys.agents import Caller
 from discovery.reserved_keys.consul_records import MAINTENANCE, CheckRecord, ServiceRecord
 from discovery.reserved_keys.mirrored import NODE_MAINTENANCE, SERVICE_MAINTENANCE
+from discovery.store import Store
+from discovery.store.tables.departures import Cause
 from discovery.traffic import holds
 from discovery.traffic.health import Hold, hold_of
 
@@ -169,7 +171,18 @@ def _is_current(correction: Correction, history: str, stored: Entry | None, agen
     """Return whether a correction is based on the stored entry, and may change it."""
     if (correction.history, correction.created) != (history, 0 if stored is None else stored.created):
         return False
+    if correction.is_declared:
+        if stored is None or stored.instance is None:
+            return True
+        return stored.is_on(agent) and stored.instance.mod_revision == correction.declared_on
     return correction.action == "restore" or (stored is not None and stored.is_on(agent))
+
+
+def _departure(store: Store, correction: Correction, spec: Instance) -> Cause | None:
+    """Return how an instance left the registry. A declared one is new, so its predecessors do not count."""
+    if correction.is_declared:
+        return store.departure_since(spec, correction.entry.created)
+    return store.departure(spec, correction.entry.created)
 
 
 def _require_own(correction: Correction, agent: str) -> None:
@@ -199,6 +212,12 @@ async def _correct_instance(
     if not _is_current(correction, store.history, stored, agent):
         return "changed"
     old = None if stored is None else stored.instance
+    if isinstance(correction.removal, Deregister):
+        removal = _declared_removal(correction, correction.removal, old)
+        if old is None:  # nothing shows any more that it was this agent's
+            _authorize_missing(removal, access)
+        await registry.write(removal, actor=actor)
+        return "done"
     if correction.action != "restore":
         if old is not None and correction.action == "remove":
             removal = Deregister(*entries.location_of(old.spec), if_revision=old.mod_revision, detail=_DETAIL)
@@ -214,7 +233,7 @@ async def _correct_instance(
         _authorize(record.spec, access)
     if record.spec.checks is not None and targets_are_limited(store.key, access):
         require_own_targets((check.target for check in record.spec.checks.items), record.spec.addresses)
-    departure = None if old else store.departure(record.spec, record.create_revision)
+    departure = None if old else _departure(store, correction, record.spec)
     if departure == "deregistered":
         return "gone"
     # The store applies an operator's drain of a leased instance by itself, and keeps the given status for its end.
@@ -223,8 +242,25 @@ async def _correct_instance(
         await _write_all(registry, commands, actor)
         if old is not None and store.instance(*entries.location_of(old.spec)) != old:
             return "changed"  # by these commands, so the next attempt finds the holds in place
+    if correction.is_declared:  # the status is the client's latest word, and not a copy of the registry's
+        hold = hold_of(record.spec.status)
     await registry.write(_registration(record, correction.entry.ttl_ms, hold, old), actor=actor)
     return "done"
+
+
+def _declared_removal(correction: Correction, removal: Deregister, old: InstanceRecord | None) -> Deregister:
+    """Return a client's deregistration. It also counts after the lease has expired, because a clean stop is no loss."""
+    if correction.name != correction.name.of_instance(removal.namespace, removal.service, removal.id):
+        codec.reject("removal", "must be that of the named entry")
+    if not removal.holder or not removal.detail.isprintable():
+        codec.reject("removal", "must have a lease and a printable detail")
+    return replace(removal, if_revision=0 if old is None else old.mod_revision)
+
+
+def _authorize_missing(removal: Deregister, access: acl.Access) -> None:
+    target = acl.AccessTarget(removal.namespace, removal.service)
+    if not (access.allows("register", target) or access.registers_containers(removal.namespace)):
+        raise permission_error(access, "register", str(target))
 
 
 def _authorize(spec: Instance, access: acl.Access) -> None:
@@ -281,7 +317,8 @@ def _plan(catalog: CatalogPlan, correction: Correction, agent: Caller) -> Outcom
             return _restore_service(catalog, correction, service, agent, stored)
         catalog.put_check(_placed(correction.entry.checks[0], agent.agent, None, agent))
         return "done"
-    assert stored is not None
+    if stored is None:
+        return "changed"
     if correction.action == "report":
         return _report(catalog, correction.entry.checks, stored)
     if stored.service is not None:
@@ -308,7 +345,7 @@ def _restore_service(
     entry = correction.entry
     assert entry.instance is not None
     spec = entry.instance.spec
-    departure = None if stored else catalog.plan.store.departure(spec, entry.created)
+    departure = None if stored else _departure(catalog.plan.store, correction, spec)
     if departure == "deregistered" or (not stored and catalog.is_deregistered(service.node, service.id, entry.created)):
         return "gone"
     service = replace(service, origin=agent.agent_address, file_agent="")
@@ -321,7 +358,8 @@ def _restore_service(
     catalog.put_service(ServiceRegistration(service, address, port, checks, agent), replace_checks=True)
     for check in stored.checks if stored else ():  # its client may have ended a maintenance that the backup has
         is_ended = check.kind == MAINTENANCE and all(own.id != check.id for own in checks)
-        if is_ended and check.create <= catalog.plan.store.base and not consul_records.is_operator_check(check):
+        is_known = correction.is_declared or check.create <= catalog.plan.store.base
+        if is_ended and is_known and not consul_records.is_operator_check(check):
             catalog.remove_check(check)
     hold = _operator_hold(entry) if correction.is_inherited and not (stored and _operator_hold(stored)) else None
     others = (*checks, *entries.checks_of(catalog.plan.store, "", service.node))
@@ -360,6 +398,8 @@ BODY: Final = Body(
         "created": Field(ANYTHING, "The revision at which the stored entry was created, or 0 if there is none"),
         "entry": Field(ANYTHING, "The entry in the edge's record"),
         "is_inherited": Field(ANYTHING, "Whether that entry is from an earlier history"),
+        "declared_on": Field(ANYTHING, "For a client's queued write, the revision of the stored instance, or 0"),
+        "removal": Field(ANYTHING, "A client's queued deregistration"),
         "voucher": Field(TEXT, "Stands for the token that registered the entry"),
     }
 )

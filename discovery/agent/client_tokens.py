@@ -29,6 +29,10 @@ class Credentials(NamedTuple):
     voucher: str = ""
 
 
+def _is_local(token: str) -> bool:
+    return "@" in token.partition(".")[0]
+
+
 async def _no_voucher(token: str) -> str:
     return ""
 
@@ -134,9 +138,42 @@ class ClientTokens:
     def credentials(self, name: Name) -> list[Credentials]:
         """Return the proofs with which to restore an entry, in the order in which to try them."""
         token = self._tokens.get(name, "")
-        token = "" if "@" in token.partition(".")[0] else token  # no node knows an edge's local token
+        token = "" if _is_local(token) else token  # no node knows an edge's local token
         proofs = (Credentials(voucher=self._vouchers.get(name, "")), Credentials(token))
         return [proof for proof in proofs if any(proof)] or [Credentials()]
+
+    @property
+    def needs_no_token(self) -> bool:
+        """Whether the cluster has no tokens, or has accepted a registration from this host without one."""
+        return not self._store().token_table or "" in self._vouchers.values()
+
+    def secret_of(self, token: str) -> Token | None:
+        """Return the valid secret that a node would check. An edge sends its own in place of its local token."""
+        if self._own_token is not None and _is_local(token):
+            token = self._own_token()
+        return self._valid(token)
+
+    def subject_of(self, token: str) -> str:
+        """Return what identifies a token of the cluster without granting anything; empty for any other."""
+        secret = self.secret_of(token)
+        return "" if secret is None else token_lifecycle.voucher_subject(secret)
+
+    def has_ended(self, subject: str) -> bool:
+        """Return whether the token with this subject has expired or was revoked."""
+        try:
+            if subject:
+                token_of_voucher(self._store(), subject)
+        except Forbidden:
+            return True
+        return False
+
+    def credentials_of(self, token: str, subject: str) -> Credentials:
+        """Return the proof with which to deliver a declaration. After a restart, only the subject is known."""
+        if token and not _is_local(token):
+            return Credentials(token)
+        if self._own_token is None or not subject:
+            return Credentials(voucher=subject)
+        return Credentials(voucher=next((each for each in self._vouchers.values() if each.startswith(subject)), ""))
 
     def keep(self, names: Container[Name]) -> dict[Name, str]:
         """Forget the entries that are not in ``names``, and return the vouchers to save."""

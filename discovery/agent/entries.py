@@ -12,6 +12,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
+from discovery.command import Deregister
 from discovery.model import CONTAINER_ID, OWN_SERVICE, Instance, InstanceRecord
 from discovery.reserved_keys import consul_names, consul_records
 from discovery.reserved_keys.agents import is_loopback
@@ -61,6 +62,11 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     def created(self) -> int:
         """The revision at which it was created."""
         return self.checks[0].create if self.instance is None else self.instance.create_revision
+
+    @property
+    def lease(self) -> int:
+        """The lease of its instance, or 0."""
+        return 0 if self.instance is None else self.instance.lease
 
     @property
     def location(self) -> Location | None:
@@ -120,6 +126,8 @@ class Correction(msgspec.Struct, frozen=True):
         history, created: the history and :attr:`Entry.created` of the stored entry that it changes; 0 if there is none.
         is_inherited: ``entry`` is from before a restore, so the registry has no record of why it lacks the entry.
         voucher: stands for the token that registered ``entry`` (:mod:`discovery.api.agents.vouchers`).
+        declared_on: it delivers a declaration, provided that the stored instance has this revision; 0 if there is none.
+        removal: the client's own deregistration. Nodes accept these two fields from feature level 14.
     """
 
     action: Literal["restore", "remove", "report"]
@@ -129,6 +137,13 @@ class Correction(msgspec.Struct, frozen=True):
     entry: Entry = Entry()
     is_inherited: bool = False
     voucher: str = ""
+    declared_on: int | msgspec.UnsetType = msgspec.UNSET
+    removal: Deregister | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def is_declared(self) -> bool:
+        """Whether it delivers a declaration."""
+        return self.declared_on is not msgspec.UNSET
 
 
 def location_of(spec: Instance) -> Location:

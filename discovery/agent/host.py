@@ -22,20 +22,25 @@ from typing import Final, Protocol
 from msgspec.structs import replace
 
 from discovery import feature_levels, limits
-from discovery.agent.client_tokens import ClientTokens
+from discovery.agent import entries
+from discovery.agent.client_tokens import ClientTokens, Credentials
+from discovery.agent.declarations import Declaration
 from discovery.agent.entries import Correction, Location, Name, Outcome
 from discovery.agent.record import HostRecord
 from discovery.agent.record_file import RecordFile
 from discovery.agent.view import HostView
 from discovery.checks.subjects import Key
+from discovery.command import Deregister
 from discovery.conditions import Condition, unsaved
 from discovery.errors import NotApplied, OutcomeUnknown, RegistryError
-from discovery.model import Group, InstanceRecord, Lease, Status
+from discovery.model import Group, Instance, InstanceRecord, Lease, Status
 from discovery.raft.protocol.status import RaftStatus
 from discovery.registry.waiters import ChangeNotifier
+from discovery.reserved_keys import consul_records
 from discovery.reserved_keys.agents import AgentInfo
 from discovery.store import Store
 from discovery.traffic.health import CheckStatus
+from discovery.traffic.hosts import UNDELIVERED
 
 log: Final = logging.getLogger(__name__)
 
@@ -71,6 +76,18 @@ class State(Protocol):
 
 
 _uptime_s: Final = partial(time.clock_gettime, time.CLOCK_BOOTTIME)  # unlike the monotonic clock, it runs in a suspend
+
+
+def _in_dns(spec: Instance) -> object:
+    return spec.addresses, spec.ports, spec.hostname, spec.tags, spec.meta, spec.status, spec.priority, spec.weight
+
+
+def _marked(declared: InstanceRecord | None, stored: InstanceRecord | None) -> InstanceRecord | None:
+    """Mark a declared instance for DNS, so that other hosts get nothing that the cluster has not committed."""
+    if declared is None or (stored is not None and _in_dns(declared.spec) == _in_dns(stored.spec)):
+        return declared
+    meta = tuple(sorted({*declared.spec.meta, UNDELIVERED}))
+    return replace(declared, spec=replace(declared.spec, meta=meta))
 
 
 class _Request:
@@ -127,6 +144,11 @@ class Host:
         self.is_edge: Final = own_token is not None
         self.clock: Final = clock
         self.record: Final[HostRecord] = file.open_record(clock())
+        self.declarations: Final = file.declarations
+        self._declared_version = self.declarations.version
+        self._declared_tokens: dict[Name, str] = {}
+        self._planned: dict[Name, Declaration] = {}  # the declarations from which the due corrections were made
+        self._planned_tokens: dict[Name, str] = {}
         self.prove: Callable[[Key], bool] = lambda key: False
         self.is_duplicate: Callable[[], bool] = lambda: False
         self.wake: Callable[[], None] = lambda: None
@@ -175,6 +197,8 @@ class Host:
         """Note the result of an active check."""
         version = self.record.version
         self.record.probed(key, status, self.clock())
+        if self.declarations.items and not key[0]:
+            self.declarations.probed(entries.check_subject(key[2])[2], status, self.clock())
         if self.record.version != version:
             self._changed()
 
@@ -205,11 +229,33 @@ class Host:
         self._is_publishing = False
         store, now = self._state.store, self.clock()
         own = self.record.own_entries(store, now) | dict.fromkeys(self._hidden)
-        self._has_overrides = bool(own)
+        self._review_declarations()
+        node_checks = self.record.own_node_checks(store, now) if own or self.declarations.items else []
+        declared = self.declarations.own_entries(store, node_checks, now)
+        own |= declared
+        self._has_overrides = bool(own or self.declarations.items)
         if self.is_duplicate():
             own = {}
-        self._override({location: None if entry is None else entry.instance for location, entry in own.items()})
-        self.view.show(own, self.record.own_node_checks(store, now) if own else ())
+        for_dns = {location: None if entry is None else entry.instance for location, entry in own.items()}
+        for location in declared.keys() & own.keys():
+            for_dns[location] = _marked(for_dns[location], store.instance(*location))
+        self._override(for_dns)
+        self.view.show(own, node_checks)
+
+    def _review_declarations(self) -> None:
+        """End the declarations that have lost their basis, and note whether the rest must be saved."""
+        declarations, store = self.declarations, self._state.store
+        declarations.drop_overtaken(store)
+        for name, declaration in list(declarations.items.items()):
+            knows_token = store.revision >= declaration.revision  # not while the store is loading
+            if knows_token and self.tokens.has_ended(declaration.token):
+                log.warning("dropping the undelivered change of %s: its token has expired or was revoked", name)
+                declarations.end(name)
+        if self._declared_version != declarations.version:
+            self._declared_version = declarations.version
+            tokens = self._declared_tokens
+            self._declared_tokens = {name: tokens[name] for name in tokens.keys() & declarations.items.keys()}
+            self.record.version += 1
 
     # Background tasks
 
@@ -371,7 +417,32 @@ class Host:
         )
         if due or self._has_overrides:
             self._refresh()
-        return due
+        return self._with_deliveries(due) if self.declarations.items else due
+
+    def _with_deliveries(self, due: list[Correction]) -> list[Correction]:
+        """Add the declarations to the record's corrections. Each replaces the restoration of its entry."""
+        contact_s = self.record.contact_s
+        if contact_s is None or self.is_duplicate():
+            return due
+        self._planned = self.declarations.items.copy()
+        self._planned_tokens = self._declared_tokens.copy()
+        due = [each for each in due if each.action != "restore" or each.name not in self._planned]
+        busy = {each.name for each in due}
+        deliveries = self.declarations.corrections(self._state.store, self.clock(), contact_s)
+        return due + [each for each in deliveries if each.name not in busy]
+
+    def _still_wants(self, correction: Correction) -> bool:
+        if not correction.is_declared:
+            return self.record.still_wants(correction, self.clock())
+        current = self.declarations.items.get(correction.name)
+        return current is not None and current.sent_s == self._planned[correction.name].sent_s
+
+    def credentials(self, correction: Correction) -> list[Credentials]:
+        """Return the proofs with which to send a correction, in the order in which to try them."""
+        name = correction.name
+        if correction.is_declared:
+            return [self.tokens.credentials_of(self._declared_tokens.get(name, ""), self._planned[name].token)]
+        return self.tokens.credentials(name) if correction.action == "restore" else [Credentials()]
 
     @contextlib.asynccontextmanager
     async def correcting(self, correction: Correction) -> AsyncIterator[bool]:
@@ -380,7 +451,7 @@ class Host:
         Yield false if the block must skip the correction, because the entry is being changed or has changed.
         """
         name = correction.name
-        if name in self._requests or name in self._corrections or not self.record.still_wants(correction, self.clock()):
+        if name in self._requests or name in self._corrections or not self._still_wants(correction):
             yield False
             return
         done = self._corrections[name] = asyncio.Event()
@@ -392,8 +463,81 @@ class Host:
 
     def corrected(self, correction: Correction, outcome: Outcome | None, sent_s: float) -> None:
         """Take note of the outcome of a correction. ``None`` means that it was refused."""
-        self.record.corrected(self._state.store, correction, outcome, sent_s)
+        if not correction.is_declared:
+            self.record.corrected(self._state.store, correction, outcome, sent_s)
+        elif outcome != "changed":
+            self._delivered(correction, outcome, sent_s)
         self._changed()
+
+    def _delivered(self, correction: Correction, outcome: Outcome | None, sent_s: float) -> None:
+        name = correction.name
+        if isinstance(correction.removal, Deregister):
+            self.declarations.end_removal(name)
+            if outcome == "done":
+                self.record.removed(name, correction.removal.holder)
+            return
+        if self._still_wants(correction):
+            self.declarations.end(name)
+        if outcome == "done":
+            self.record.registered(self._state.store, name, sent_s)
+            if name in self._planned_tokens:
+                self._accept_token(name, self._planned_tokens[name])
+
+    # For the API: see discovery.api.offline_writes
+
+    @property
+    def takes_declarations(self) -> bool:
+        """Whether the cluster can accept declarations from this agent."""
+        # An edge that starts during a cut knows no level, but only such a cluster stores the network of its host.
+        node = consul_records.find_node(self._state.store.key, self.record.agent)
+        if node is None or self.is_duplicate():
+            return False
+        return self._state.level >= feature_levels.DECLARATIONS or node.network is not None
+
+    def declaration(self, name: Name) -> Declaration:
+        """Return the declaration of an entry. If there is none, return one that asks for nothing yet."""
+        if name in self.declarations.items:
+            return self.declarations.items[name]
+        store = self._state.store
+        base = entries.read(store, self.record.agent, name)
+        if base is None and name in self.record.items:  # the registry has lost it
+            base = self.record.items[name].entry
+        return Declaration(store.history, store.revision, base, follows_removal=self.record.is_withdrawn(name))
+
+    def declare(self, name: Name, declaration: Declaration, token: str, sent_s: float) -> bool:
+        """Record a declaration, and return whether it counts. Then call :meth:`publish_declarations`."""
+        items = self.declarations.items
+        if name in items:
+            if sent_s < items[name].sent_s:
+                return False
+        elif not self.is_cut_off or len(items) >= limits.HOST_ENTRIES_MAX:
+            return False
+        subject = self.tokens.subject_of(token)
+        self.declarations.put(name, replace(declaration, token=subject, sent_s=sent_s, alive_s=self.clock()))
+        self._declared_tokens[name] = token
+        if declaration.removal is not None and self.record.is_container(name):
+            self.record.died(name, declaration.removal.holder, sent_s)  # even if the cluster refuses the removal
+        return True
+
+    async def publish_declarations(self) -> None:
+        """Show the changed declarations, and save them."""
+        async with self.saving():
+            self._publish()
+
+    def answered(self, name: Name, sent_s: float, *, is_removal: bool, is_accepted: bool) -> None:
+        """End what a request has declared, because the cluster has decided on that request itself."""
+        declaration = self.declarations.items.get(name)
+        if declaration is None or declaration.sent_s != sent_s:
+            return
+        if is_removal:
+            if is_accepted and declaration.removal is not None:
+                self.record.removed(name, declaration.removal.holder)
+            self.declarations.end_removal(name)
+        elif is_accepted:
+            self.declarations.end(name)
+        else:
+            self.declarations.end_entry(name)
+        self._publish()
 
     # For the API: see discovery.api.local_clients
 

@@ -18,7 +18,6 @@ from typing import Final, Protocol, TypeVar
 
 from msgspec.structs import replace
 
-from discovery.agent.client_tokens import Credentials
 from discovery.agent.entries import Correction, Name, Outcome
 from discovery.agent.files import plan
 from discovery.agent.files.model import Definition, Directory
@@ -264,8 +263,7 @@ class Reconciler:
 
     async def _send_correction(self, correction: Correction) -> Outcome:
         """Try the credentials of an entry in turn. Raises the last refusal."""
-        is_restoration = correction.action == "restore"
-        *others, last = self.host.tokens.credentials(correction.name) if is_restoration else [Credentials()]
+        *others, last = self.host.credentials(correction)
         for token, voucher in others:
             with contextlib.suppress(Unauthorized, Forbidden):
                 return await self._transport.correct(replace(correction, voucher=voucher), token)

@@ -212,6 +212,11 @@ class HostRecord:
         return self._contact_s is not None
 
     @property
+    def contact_s(self) -> float | None:
+        """When the present contact began."""
+        return self._contact_s
+
+    @property
     def is_settled(self) -> bool:
         """Whether no entry is in doubt."""
         return not self._doubts
@@ -393,7 +398,7 @@ class HostRecord:
             elif own.status != result.status and own.source != "pending" and name not in self._doubts:
                 own = replace(result, at_s=now)
             results[id] = own
-        has_new_lease = old is None or _lease_of(old.entry) != _lease_of(stored)
+        has_new_lease = old is None or old.entry.lease != stored.lease
         if has_new_lease and name in self._doubts:
             self._doubts[name] = _Doubt()  # it was about another client
         self._set_removal(name, None)
@@ -487,7 +492,7 @@ class HostRecord:
 
     def died(self, name: Name, lease: int, now: float) -> None:
         """Note that an instance or its container has exited. While that is in doubt, the host's DNS leaves it out."""
-        if self.is_container(name) and lease in (0, _lease_of(self.items[name].entry)):
+        if self.is_container(name) and lease in (0, self.items[name].entry.lease):
             self._doubt(name, now)  # its address may be reused before the agent notices a cut
         if self.renewing(name, lease, None):
             self._doubts[name].died_s = now
@@ -520,6 +525,11 @@ class HostRecord:
         """Note a deregistration that the registry has not received."""
         if name in self.items:
             self._remove(name, pending=True)
+
+    def removed(self, name: Name, lease: int) -> None:
+        """Note a deregistration that the registry has received. If the lease had expired, no revision shows it."""
+        if name in self.items and self.items[name].entry.lease == lease:
+            self._remove(name, pending=False)
 
     def deregistered(self, name: Name) -> None:
         """Note that a local client has asked for the removal of an entry, which no restore may then undo."""
@@ -830,10 +840,6 @@ def _with_status(record: InstanceRecord, status: Status) -> InstanceRecord:
 
 def _is_renewed_by_client(entry: Entry) -> bool:
     return entry.service is None and entry.instance is not None and entry.instance.spec.checks is None
-
-
-def _lease_of(entry: Entry) -> int:
-    return 0 if entry.instance is None else entry.instance.lease
 
 
 def _index_keys(entry: Entry) -> list[Location | str | int]:

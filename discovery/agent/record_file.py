@@ -18,8 +18,9 @@ from typing import Final, Literal
 
 import msgspec
 
+from discovery.agent.declarations import Declaration, Declarations
 from discovery.agent.entries import Name
-from discovery.agent.record import Contents, HostRecord
+from discovery.agent.record import ABSENCE_S, Contents, HostRecord
 from discovery.system import atomic_file
 
 log: Final = logging.getLogger(__name__)
@@ -36,6 +37,7 @@ class _Saved(msgspec.Struct):
     boot: str
     contents: Contents
     vouchers: list[tuple[Name, str]] = []
+    declarations: list[tuple[Name, Declaration]] = []
 
 
 def boot_id() -> str:
@@ -52,6 +54,7 @@ class RecordFile:
 
     Attributes:
         vouchers: the saved vouchers of the entries.
+        declarations: those of the host, which are saved with the record.
         error: why the last write failed; ``None`` if it succeeded.
     """
 
@@ -60,6 +63,7 @@ class RecordFile:
         self._agent: Final = agent
         self._boot: Final = boot
         self.error: OSError | None = None
+        self.declarations: Final = Declarations(agent)
         self.vouchers: dict[Name, str] = {}
 
     def open_record(self, now: float) -> HostRecord:
@@ -71,6 +75,8 @@ class RecordFile:
             if saved.agent != self._agent:
                 self._warn_of_new_id(saved)
                 contents = Contents()
+            else:
+                self.declarations.load(saved.declarations, now, was_absent=absent_s > ABSENCE_S)
             record = HostRecord(self._agent, saved.id, self._boot, contents, now, absent_s)
             self.vouchers = dict(saved.vouchers)
         except (OSError, ValueError, msgspec.MsgspecError) as error:
@@ -92,8 +98,9 @@ class RecordFile:
 
     def encode(self, record: HostRecord, vouchers: Mapping[Name, str]) -> bytes:
         """Return the content of the file."""
+        declarations = [*self.declarations.items.items()]
         return msgspec.json.encode(
-            _Saved(1, record.agent, record.id, record.boot, record.contents(), [*vouchers.items()])
+            _Saved(1, record.agent, record.id, record.boot, record.contents(), [*vouchers.items()], declarations)
         )
 
     def write(self, data: bytes) -> bool:

@@ -55,6 +55,14 @@ class Response:
         return f"{self.status} {rules or document.get('detail') or document.get('title') or ''}".strip()
 
 
+class Queued(Unreachable):
+    """No server could apply a write, but this host's agent shows it locally and will try to deliver it."""
+
+
+def _is_queued(response: Response) -> bool:
+    return isinstance(response.value, dict) and response.value.get("type") == "/problems/queued"
+
+
 def describe_error(error: Exception) -> str:
     """Describe a failed request. aiohttp's own text for a connection error includes the repr of the SSL context."""
     if isinstance(error, aiohttp.ClientConnectorCertificateError):
@@ -166,6 +174,7 @@ class AsyncClient:
 
     async def _send(self, token: str, request: Request | Stream, expect_json: bool) -> protocol.Response:
         reasons = []
+        failure = Unreachable
         for url in self._servers.attempts():
             try:
                 response = await self._exchange(token, url, request)
@@ -175,11 +184,13 @@ class AsyncClient:
                     self.reachable = True
                     return response
                 reasons.append(f"{url}: {_decode(response).error_text()}")
+                if _is_queued(_decode(response)):
+                    failure = Queued
             except (aiohttp.ClientError, OSError, TimeoutError, InvalidServer) as error:
                 reasons.append(f"{url}: {describe_error(error)}")
             self._servers.failed(url)
         self.reachable = False
-        raise Unreachable("; ".join(reasons))
+        raise failure("; ".join(reasons))
 
     def _reread(self, token: str) -> str:
         if self._token_file:

@@ -326,6 +326,10 @@ class RegistrationState(Renewal):
             detail: a description to record with the event.
             planned: whether somebody asked the instance to stop; by default, the reason decides.
         """
+        if self.lease is None and self._attempt_key:
+            # A cut-off agent may show the last attempt on its host. The condition spares what the registry has.
+            with contextlib.suppress(Unreachable):
+                yield self._request("DELETE", "?if_revision=0", timeout_s=LEAVE_TIMEOUT_S)
         for query in removals.queries(reason, detail, planned):
             status = yield from self._send_best_effort("DELETE", with_query("", query))
             if status != 400:

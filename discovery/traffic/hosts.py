@@ -23,6 +23,8 @@ OVERLAY_INTERFACE: Final = "discovery0"
 """A host has the overlay while this interface has an IPv4 address."""
 FROM_HOST: Final = "host"
 """Stands for the host's own addresses among the subnets of callers."""
+UNDELIVERED: Final = ("discovery.undelivered", "true")
+"""The metadata that marks an instance for the DNS workers as one that only the callers on their own host may get."""
 _CALLERS_MAX: Final = 4096  # source addresses whose host is remembered
 
 
@@ -96,6 +98,7 @@ class Hosts:
     def __init__(self, hosts: Iterable[Host] = ()) -> None:
         self.version = 0
         self.have_containers = False
+        self.have_undelivered = False
         self.own: Host | None = None
         self._by_name: Final[dict[str, Host]] = {}
         self._by_address: Final[dict[str, set[str]]] = {}
@@ -113,6 +116,12 @@ class Hosts:
         """Describe this daemon's host."""
         if host != self.own:
             self.own = host
+            self._changed()
+
+    def set_undelivered(self, have_undelivered: bool) -> None:
+        """Say whether this daemon's host serves instances that the others must not get."""
+        if have_undelivered != self.have_undelivered:
+            self.have_undelivered = have_undelivered
             self._changed()
 
     def put(self, name: str, host: Host | None) -> None:

@@ -61,7 +61,10 @@ class NetworkResponder(Responder):
         self._by_tag.clear()
 
     def _needs_tags(self) -> bool:
-        return self._zone is not None and (self.settings.has_networks or self._zone.hosts.have_containers)
+        if self._zone is None:
+            return False
+        hosts = self._zone.hosts
+        return self.settings.has_networks or hosts.have_containers or hosts.have_undelivered
 
     def _follow_hosts(self) -> None:
         """Catch up with the hosts, and keep the limits. Call this only between queries."""

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from discovery.dns.protocol import name
 from discovery.model import Instance
-from discovery.traffic.hosts import Hosts, seen_from
+from discovery.traffic.hosts import UNDELIVERED, Hosts, seen_from
 from discovery.traffic.reach import Viewpoint
 from discovery.traffic.selection import Position
 
@@ -21,14 +21,18 @@ class Audience(NamedTuple):
         network: the name of the clients' network, or ``None`` if they are on no known one.
         viewpoint: that of their host, or ``None`` if they get the registered addresses.
         position: where a policy places them, or ``None`` for the position of this agent.
+        only_committed: they are on another host, and this one serves instances that the cluster lacks.
     """
 
     network: str | None = None
     viewpoint: Viewpoint | None = None
     position: Position | None = None
+    only_committed: bool = False
 
     def sees(self, spec: Instance) -> Instance | None:
         """Like :func:`discovery.traffic.hosts.seen_from`. The instance keeps its name, even if an address gave it."""
+        if self.only_committed and UNDELIVERED in spec.meta:
+            return None
         seen = seen_from(self.viewpoint, spec)
         if seen is None or seen is spec:
             return seen
@@ -37,13 +41,15 @@ class Audience(NamedTuple):
 
 def audience_of(client: bytes, network: str | None, hosts: Hosts) -> Audience:
     """Return the audience of a client, given its packed IP address, which may be empty, and its network."""
-    host = hosts.of_caller(_address_text(client)) if client and hosts.have_containers else None
-    if host is None:
-        return Audience(network)
+    host_matters = hosts.have_containers or hosts.have_undelivered
+    host = hosts.of_caller(_address_text(client)) if client and host_matters else None
+    only_committed = hosts.have_undelivered and (host is None or host is not hosts.own)
+    if host is None or not hosts.have_containers:
+        return Audience(network, only_committed=only_committed)
     # Containers have a second name server, and musl takes whichever answer comes first. So both must agree.
     is_second_server = host is not hosts.own and host.network.tracks_containers
     position = Position(host.name, host.locality) if is_second_server else None
-    return Audience(network, hosts.viewpoint(host), position)
+    return Audience(network, hosts.viewpoint(host), position, only_committed)
 
 
 def _address_text(client: bytes) -> str:

@@ -13,6 +13,7 @@ import zlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from functools import cached_property
+from ipaddress import ip_address
 from itertools import chain, count, filterfalse, groupby
 from operator import attrgetter
 from typing import Final, Protocol
@@ -39,7 +40,7 @@ from discovery.naming import name_text, sites, static_records
 from discovery.naming.static_records import StaticRecords
 from discovery.naming.zones import CONSUL_ZONE, Zones, ancestors, forward_zones, is_reverse, is_within
 from discovery.reserved_keys import consul_names, sync_keys
-from discovery.traffic.hosts import Hosts
+from discovery.traffic.hosts import UNDELIVERED, Hosts
 from discovery.traffic.networks import Networks
 from discovery.traffic.selection import Position
 
@@ -309,6 +310,7 @@ class Zone:
         self.aliases: Final = AliasTable(origin.zones, origin.static_labels)
         self.budget: Final = IndexBudget(index_bytes_max)
         self.mirrors: Final = MirrorTable(self.budget)
+        self._undelivered: Final[dict[InstanceKey, Instance]] = {}
         self.overridden: Final[dict[tuple[str, str], dict[str, Instance | None]]] = {}
         self.unsettled: Final[set[tuple[str, str]]] = set()
         self._with_failover: set[ServiceView] = set()
@@ -496,7 +498,16 @@ class Zone:
             if not stored:
                 del self.overridden[service]
 
+    def is_undelivered(self, address: bytes) -> bool:
+        """Return whether an instance that only this host knows has a packed address."""
+        text = str(ip_address(address))
+        return any(text in spec.addresses for spec in self._undelivered.values())
+
     def _serve_or_withdraw(self, key: InstanceKey, spec: Instance | None) -> None:
+        self._undelivered.pop(key, None)
+        if spec is not None and UNDELIVERED in spec.meta:
+            self._undelivered[key] = spec
+        self.hosts.set_undelivered(bool(self._undelivered))
         if spec is None:
             self._withdraw(*key)
         else:

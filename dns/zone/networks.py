@@ -58,7 +58,8 @@ class NetworkCatalog:
 
     def _seen(self, view: ServiceView) -> ServiceView:
         is_pseudo_service = not view.namespace
-        if self._audience.viewpoint is None or is_pseudo_service:
+        sees_all = self._audience.viewpoint is None and not self._audience.only_committed
+        if sees_all or is_pseudo_service:
             return view.for_network(self._audience.network)
         return self._views.get(view, self._audience)
 
@@ -96,6 +97,8 @@ class NetworkCatalog:
 
     def ptr_names(self, address: bytes) -> PtrNames | None:
         """Return the PTR targets of an address."""
+        if self._audience.only_committed and self._zone.is_undelivered(address):
+            return None
         return self._zone.ptr_names(address)
 
     def has_address_below(self, prefix: Prefix) -> bool:

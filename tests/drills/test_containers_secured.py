@@ -40,6 +40,12 @@ def wait_until_everywhere(hosts, name, addresses):
     eventually(lambda: all(host.resolve(name) == addresses for host in hosts), TIMEOUT_S, f"{name} at {addresses}")
 
 
+def wait_until_only_local(host, name, address):
+    dig = f"dig +short @{host.machine.address} {name}.svc.cluster.local"
+    eventually(lambda: host.machine.shell(dig).stdout.split() == [address], TIMEOUT_S, f"{name} on its own host")
+    assert host.resolve(name) == []  # this query comes from outside
+
+
 def wait_for_finding(host, subject, text):
     def found():
         return [each for each in host.findings() if each["node"] == subject and text in each["what"]]
@@ -203,12 +209,21 @@ def test_edge_that_is_cut_off_drops_its_dead_containers_and_keeps_the_others(hos
         wait_until_everywhere([worker], f"{name}.default", [])
     assert worker.resolve("survivor.default") == [survivor.address()]
 
+    newcomer = worker.start_container("newcomer")
+    wait_until_only_local(worker, "newcomer.default", newcomer.address())
+    assert f"resolves to {newcomer.address()}" in worker.machine.shell("discovery explain newcomer").stdout
+    explanation = worker.machine.shell("discovery explain first").stdout
+    assert "does not resolve" in explanation
+    assert "1 of 1 ready" not in explanation
+
     worker.stop_and_start()
+    wait_until_only_local(worker, "newcomer.default", newcomer.address())
     for name in ("first", "second"):
         wait_until_everywhere([worker], f"{name}.default", [])
     assert worker.resolve("survivor.default") == [survivor.address()]
 
     network.heal()
+    wait_until_everywhere(hosts, "newcomer.default", [newcomer.address()])
     wait_until_everywhere(hosts, "survivor.default", [survivor.address()])
     for name in ("first", "second"):
         wait_until_everywhere(hosts, f"{name}.default", [])

@@ -82,7 +82,11 @@ class Remove(msgspec.Struct, frozen=True):
     cause: Cause
 
 
-Action = Register | Update | SetStatus | Remove
+class Withdraw(msgspec.Struct, frozen=True):
+    """Action: take back a registration that only this host's agent has."""
+
+
+Action = Register | Update | SetStatus | Remove | Withdraw
 
 
 def _endpoints(body: Mapping[str, Any]) -> set[object]:
@@ -100,6 +104,7 @@ class Planner:
 
     def __init__(self) -> None:
         self.registered: dict[Key, Registered] = {}
+        self.queued: set[Key] = set()  # the agent holds a registration that the registry lacks
         self._claims: dict[Key, dict[str, Claim]] = {}
         self._keys: dict[str, frozenset[Key]] = {}
         self._causes: dict[str, Cause] = {}
@@ -202,7 +207,9 @@ class Planner:
     def _decide(self, key: Key) -> Action | None:
         owner, current = self.owner(key), self.registered.get(key)
         if current is None:
-            return None if owner is None else Register(owner)
+            if owner is not None:
+                return Register(owner)
+            return Withdraw() if key in self.queued else None
         if owner is None or owner.container != current.container:
             return Remove(current, self._causes.get(current.container, NO_CAUSE))
         if current.is_abandoned and self.is_outdated(key):
@@ -227,6 +234,7 @@ class Planner:
     def mark_registered(self, key: Key, registration: Registered) -> None:
         """Record a successful registration or update."""
         self.registered[key] = registration
+        self.queued.discard(key)
 
     def mark_unknown(self, key: Key, field: Literal["body", "status"]) -> None:
         """Record that a new value is being sent. Until that succeeds, even the old value must be sent again."""

@@ -4,8 +4,8 @@ Each task gets the next action from the planner, performs it, records the outcom
 retried with exponential backoff and jitter. A registration that the registry rejects is reported once and retried
 less often. If another running container, on any host, holds the instance id, the task waits until the id is free.
 
-An agent that cannot reach the registry learns from the attempts. A deregistration takes an instance out of its host's
-DNS, and a heartbeat puts it back.
+An agent that cannot reach the registry learns from the attempts. It shows each registration and deregistration to the
+callers on its host, and a heartbeat puts an instance back.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from discovery import limits
 from discovery.client import bulk
-from discovery.client.async_http import AsyncClient, Response, Unreachable
+from discovery.client.async_http import AsyncClient, Queued, Response, Unreachable
 from discovery.client.protocol import instance_path, path
 from discovery.client.renewal import Renewal
 from discovery.containers.model.desired import META_ENGINE, META_HOST, META_ID, META_NAME, Claim, Key
@@ -38,6 +38,7 @@ from discovery.containers.tracker.plan import (
     Remove,
     SetStatus,
     Update,
+    Withdraw,
 )
 from discovery.containers.tracker.registrar import REGISTRY_ERRORS, Registrar
 from discovery.containers.tracker.tasks import BackgroundTasks, wait_for_event
@@ -228,12 +229,22 @@ class Reconciler:
     async def _register(self, key: Key, action: Register) -> float:
         claim = action.claim
         # Naming the lost lease restores an operator's drain.
-        response = await self._put(claim, self.planner.lost_lease(claim), 0)
+        try:
+            response = await self._put(claim, self.planner.lost_lease(claim), 0)
+        except Queued:
+            self.planner.queued.add(key)
+            raise
         if response.ok:
             return self._record_success(key, claim, response, "registered")
         return (
             await self._resolve_conflict(key, claim) if response.status == 412 else self._on_rejected(claim, response)
         )
+
+    async def _withdraw(self, key: Key, action: Withdraw) -> float:
+        with contextlib.suppress(Queued):  # the condition spares any instance that the registry has
+            await self._client.send("DELETE", instance_path(key), {"if_revision": 0})
+        self.planner.queued.discard(key)
+        return 0.0
 
     async def _put(self, claim: Claim, lease: str | None, if_revision: int) -> Response:
         body = {**claim.body, "status": claim.status}
@@ -313,7 +324,12 @@ class Reconciler:
     async def _remove(self, key: Key, action: Remove) -> float:
         """Deregister the instance. Unlike an expiry, this is never delayed by the eviction brake (``min_healthy``)."""
         current, cause = action.current, action.cause
-        response = await self._delete(key, current.lease, cause)
+        try:
+            response = await self._delete(key, current.lease, cause)
+        except Queued:  # the agent delivers it, so a successor need not wait
+            self._mark_lost(key, current.lease)
+            self._telemetry.registry_unreachable("the agent has queued a deregistration")
+            return 0.0
         if not response.ok and response.status not in (404, 409):
             raise Unreachable(response.error_text())
         self._mark_lost(key, current.lease)
@@ -514,6 +530,7 @@ def _from_response(container: str, instance: dict[str, Any]) -> Registered:
 
 _HANDLERS: Final[dict[type, Callable[..., Awaitable[float]]]] = {
     Register: Reconciler._register,
+    Withdraw: Reconciler._withdraw,
     Update: Reconciler._update,
     SetStatus: Reconciler._set_status,
 }

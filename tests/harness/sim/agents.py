@@ -7,6 +7,8 @@ checked against :mod:`harness.fleet.model`:
   deregistration has won, and every live entry is back under its lease.
 - After each event at a host, its DNS has not brought back a dead or deregistered entry, or a lease that ran out.
 - A host that is cut off follows its own checks, and keeps publishing its live entries across the link's return.
+- In a last outage, which is a cut or a lost quorum, applications start, move and stop (:mod:`harness.sim.outage`).
+  Every interface of their host follows within a second, and those of all hosts afterwards.
 - No agent logs an error.
 
 This command reproduces a seed exactly on the same commit. ``--verbose`` prints its journal with the agents' logs.
@@ -55,6 +57,7 @@ from harness.sim.event_loop import SimLoop
 from harness.sim.hosts import AgentNode, Machine, SimEdge
 from harness.sim.invariants import Invariants, Violation
 from harness.sim.network import Network, World
+from harness.sim.outage import Applications
 from harness.sim.sockets import Sockets
 
 ROUNDS: Final = 3
@@ -65,6 +68,8 @@ KINDS: Final = frozenset(FaultKind) - {
     FaultKind.SLOW, FaultKind.FULL, FaultKind.FULL_OFFLINE, FaultKind.CLOCK, FaultKind.COPY
 }  # fmt: skip
 """The faults that the simulated hosts can have. Of a reverted disk, only the agent's record goes back."""
+_CHANGES: Final = 6
+_NOTICE_S: Final = 5.0  # until an agent knows that it cannot write
 _OPERATION_GAP_S: Final = (0.0, 0.1)
 _HEAL_DELAY_S: Final = (0.0, 3.0)
 _RETRANSMISSION_S: Final = 0.2  # after this time without acknowledgments, TCP also stalls in the other direction
@@ -152,6 +157,36 @@ class AgentSimulation:
             await self._play(step)
         await asyncio.sleep(TTL_S + 1)
         await self._converge(expired=True)
+        await self._change_during_an_outage()
+
+    async def _change_during_an_outage(self) -> None:
+        for client in self._clients.values():  # the plan has ended
+            client.stop_application()
+        self._services = []
+        host = self.world.random.choice(list(self.agents))
+        applications = Applications(self._machines[host])
+        for _ in range(_CHANGES // 2):
+            await applications.change()
+
+        loses_quorum = self.world.random.random() < 0.5
+        isolated = [name for name in NODES if name != host][:2] if loses_quorum else [host]
+        self._inject([Fault(FaultKind.CUT, name) for name in isolated])
+        await asyncio.sleep(_NOTICE_S)
+        for _ in range(_CHANGES):
+            request = applications.change()
+            await asyncio.sleep(1)
+            for difference in await applications.differences(self._machines[host]):
+                raise Violation(f"during the outage, {difference}")
+            await request
+
+        self.log("HEAL")
+        self.network.heal()
+        deadline = self.world.now + TIMEOUT_S
+        for machine in self._machines.values():
+            while found := await applications.differences(machine):
+                if self.world.now > deadline:
+                    raise Violation(f"after the outage, {found[0]}")
+                await asyncio.sleep(1)
 
     async def _play(self, step: Round) -> None:
         backup = await self._back_up() if step.restore else b""

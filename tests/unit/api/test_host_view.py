@@ -3,17 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from discovery.agent import host as host_module
 from discovery.agent.record_file import RecordFile
 from discovery.checks.allowlist import Allowlist
-from discovery.client import AsyncClient
+from discovery.client import AsyncClient, async_http
+from discovery.command import Deregister, DropToken, PutToken, SetHostMaintenance
+from discovery.containers.model.desired import Claim
+from discovery.containers.tracker.plan import DIED, Cause
+from discovery.containers.tracker.reconciler import Reconciler
+from discovery.containers.tracker.tasks import BackgroundTasks
+from discovery.containers.tracker.telemetry import Telemetry
+from discovery.registry.agent_directory import AgentDirectory
+from discovery.security import tokens
+from discovery.traffic import hosts
 from harness.api.agent import Agent
 from harness.api.interfaces import offered
 from harness.api.server import serving
@@ -33,6 +44,7 @@ CONTAINER = {"address": "172.17.0.2", "port": 80, "ttl": 30, "meta": {"container
 async def agent(registry: Any, agent_scope: None, tmp_path: Path, monkeypatch: Any) -> AsyncIterator[Agent]:
     monkeypatch.setattr(host_module, "DELIVERY_WAIT_S", 0)
     agent = Agent(registry, tmp_path)
+    AgentDirectory.of(registry).set_own(hosts.Host("n1", OWN, hosts.HostNetwork(bridges=("172.17.0.0/16",))))
     async with serving(registry, agent=agent.info, allowed=Allowlist(["10.0.0.0/8"]), host=agent.host) as agent.client:
         await agent.register()
         await agent.run_for(3)
@@ -174,3 +186,264 @@ async def test_agent_with_a_new_id_names_the_former_one(agent: Agent, tmp_path: 
     RecordFile(tmp_path, "other", "boot").open_record(0)
 
     assert "from 'n1' to 'other', so it drops the 1 services" in caplog.text
+
+
+# Declarations
+
+
+def eureka(status: str) -> dict[str, Any]:
+    instance = {"instanceId": "web", "app": "WEB", "hostName": OWN, "ipAddr": OWN, "status": status}
+    return {"instance": instance | {"dataCenterInfo": {"name": "MyOwn"}, "port": {"$": 80, "@enabled": "true"}}}
+
+
+async def heal(agent: Agent, *addresses: str) -> None:
+    """End the cut, and assert that all callers then get these addresses."""
+    agent.heal()
+    await agent.run_for(4)
+    await expect(agent.client.remote("10.0.0.9"), *addresses)
+    await expect(agent.client, *addresses)
+    assert agent.host.declarations.items == {}
+
+
+STARTS = {
+    "native": ("PUT", WEB, NATIVE),
+    "consul": ("PUT", REGISTER, CONSUL),
+    "eureka": ("POST", "/eureka/apps/WEB", eureka("UP")),
+}
+STOPS = {
+    "native": ("DELETE", WEB),
+    "consul": ("PUT", "/v1/agent/service/deregister/web"),
+    "eureka": ("DELETE", "/eureka/apps/WEB/web"),
+}
+MAINTENANCE = "/v1/agent/service/maintenance/web?enable="
+
+
+@pytest.mark.parametrize(("api", "status"), [("native", 504), ("consul", 500), ("eureka", 504)])
+async def test_declared_service_serves_its_host_and_later_the_cluster(agent: Agent, api: str, status: int) -> None:
+    agent.cut()
+
+    for _ in range(2):
+        assert (await agent.client.request(*STARTS[api])).status == status
+
+    assert agent.overrides == {"web": "ready"}
+    await expect(agent.client, OWN)
+    await expect(agent.client.remote("10.0.0.9"))
+    await heal(agent, OWN)
+
+
+@pytest.mark.parametrize("api", STARTS)
+@pytest.mark.parametrize("ends_running", [False, True])
+async def test_declared_restarts_end_in_the_last_state(agent: Agent, api: str, ends_running: bool) -> None:
+    await agent.client.request(*STARTS[api])
+    agent.cut()
+
+    for _ in range(2):
+        await agent.client.request(*STOPS[api])
+        await expect(agent.client)
+        await agent.client.request(*STARTS[api])
+        await expect(agent.client, OWN)
+
+    if ends_running:
+        await heal(agent, OWN)
+    else:
+        await agent.client.request(*STOPS[api])
+        await heal(agent)
+
+
+@pytest.mark.parametrize(
+    ("api", "change"),
+    [
+        ("native", STOPS["native"]),
+        ("eureka", STOPS["eureka"]),
+        ("eureka", ("POST", "/eureka/apps/WEB", eureka("DOWN"))),
+        ("consul", ("PUT", MAINTENANCE + "true")),
+    ],
+)
+async def test_declared_withdrawal_counts_at_once_and_is_delivered(agent: Agent, api: str, change: Any) -> None:
+    await agent.client.request(*STARTS[api])
+    agent.cut()
+
+    await agent.client.request(*change)
+
+    await expect(agent.client)
+    assert agent.overrides["web"] != "ready"
+    await heal(agent)
+
+
+async def test_declared_end_of_a_clients_maintenance_is_delivered(agent: Agent) -> None:
+    await agent.put(REGISTER, CONSUL)
+    await agent.put(MAINTENANCE + "true")
+    agent.cut()
+
+    await agent.put(MAINTENANCE + "false")
+
+    await expect(agent.client, OWN)
+    await heal(agent, OWN)
+
+
+async def test_declared_service_follows_its_ttl_check(agent: Agent) -> None:
+    agent.cut()
+    await agent.put(REGISTER, CONSUL | {"Check": {"TTL": "5s"}})
+    await expect(agent.client)
+
+    assert await agent.put("/v1/agent/check/pass/service:web") == 200
+    await expect(agent.client, OWN)
+
+    await agent.run_for(6)
+    await expect(agent.client)
+
+
+@pytest.mark.parametrize(("planned", "losses"), [("true", 0), ("false", 1)])
+async def test_declared_clean_stop_is_no_loss(agent: Agent, tmp_path: Path, planned: str, losses: int) -> None:
+    lease = await start(agent, NATIVE)
+    agent.cut()
+    await agent.client.request("DELETE", f"{WEB}?lease={lease}&planned={planned}")
+    await agent.expire(int(lease, 16))
+
+    restarted = Agent(agent.registry, tmp_path)
+    restarted.heal()
+    await restarted.run_for(3)
+
+    assert sum(loss.count for _, loss in agent.registry.store.services_with_losses() if loss) == losses
+
+
+async def test_declared_instance_ends_when_its_client_falls_silent(agent: Agent) -> None:
+    agent.cut()
+    await agent.put(WEB, NATIVE)
+    await agent.run_for(20)
+    await agent.put(f"{WEB}/heartbeat")
+    await agent.run_for(20)
+    await expect(agent.client, OWN)
+
+    await agent.run_for(11)
+
+    await expect(agent.client)
+    await heal(agent)
+
+
+@pytest.mark.parametrize("change", [{"address": "10.0.0.2"}, {"host": "n2"}, {"ttl": None}])
+async def test_instance_that_is_not_the_hosts_own_is_not_declared(agent: Agent, change: Any) -> None:
+    agent.cut()
+
+    assert await agent.put(WEB, NATIVE | change) == 503
+
+    await expect(agent.client)
+
+
+@pytest.mark.parametrize("api", ["native", "consul"])
+async def test_declared_registration_does_not_end_a_hold(agent: Agent, api: str) -> None:
+    method, path, body = STARTS[api]
+    await agent.client.request(method, path, body)
+    await agent.put(f"{WEB}/status", {"status": "maintenance"})
+    agent.cut()
+
+    await agent.client.request(method, path, body | {"tags": ["new"]})
+
+    await expect(agent.client)
+    await heal(agent)
+
+
+@pytest.mark.parametrize("change", [STOPS["native"], ("PUT", WEB, NATIVE | {"port": 81})])
+async def test_declared_change_yields_to_a_later_registration(agent: Agent, change: Any) -> None:
+    await start(agent, NATIVE)
+    agent.cut()
+    await agent.client.request(*change)
+
+    agent.heal()
+    await agent.client.remote("10.0.0.2").request("PUT", WEB, NATIVE | {"address": "10.0.0.2"})
+
+    await heal(agent, "10.0.0.2")
+
+
+async def test_declared_change_yields_to_a_later_deregistration(agent: Agent) -> None:
+    await start(agent, NATIVE)
+    agent.cut()
+    await agent.put(WEB, NATIVE | {"port": 81})
+
+    agent.registry.apply(Deregister("default", "web", "web"))
+
+    await heal(agent)
+
+
+async def test_declared_instance_needs_its_token(agent: Agent) -> None:
+    text, token = tokens.generate("app", ("register:default/web",))
+    agent.registry.apply(PutToken(token))
+    headers = {"Authorization": f"Bearer {text}"}
+    agent.cut()
+    async with serving(agent.registry, "read", agent=agent.info, host=agent.host) as client:
+        await client.request("PUT", WEB, NATIVE)
+        await client.request("PUT", REGISTER, CONSUL | {"Name": "db"}, headers)
+        assert agent.overrides == {}
+        await client.request("PUT", WEB, NATIVE, headers)
+        await expect(client, OWN)
+
+    agent.registry.apply(DropToken("app"))
+
+    await heal(agent)
+
+
+async def test_declared_containers_follow_their_tracker(agent: Agent) -> None:
+    def claim(container: str, address: str) -> Claim:
+        meta = {"container.id": container, "container.host": "n1", "container.engine": "/run/d.sock"}
+        body = {"addresses": [address], "ports": [{"port": 80, "protocol": "tcp"}], "meta": meta, "ttl": 30}
+        return Claim(("default", "web", container), container, container, "1", body, "ready")
+
+    async def shows(*addresses: str) -> None:
+        def shown() -> set[str]:
+            return {each.spec.addresses[0] for each in agent.host.view.store.instances("default", "web").values()}
+
+        await until(lambda: shown() == set(addresses), 5)
+        await expect(agent.client, *addresses)
+
+    tasks = BackgroundTasks()
+    async with async_http.AsyncClient([f"http://127.0.0.1:{agent.client.port}"]) as client:
+        tracker = Reconciler(client, "n1", Telemetry(), tasks)
+        tracker.set_claims("a", [claim("a", "172.17.0.2")])
+        await shows("172.17.0.2")
+        agent.cut()
+
+        tracker.set_claims("a", [], Cause(DIED))
+        await shows()
+        tracker.set_claims("a", [claim("a", "172.17.0.3")])
+        tracker.set_claims("b", [claim("b", "172.17.0.2")])
+        await shows("172.17.0.2", "172.17.0.3")
+        tracker.set_claims("b", [], Cause(DIED))
+        await shows("172.17.0.3")
+
+        agent.heal()
+        await until(lambda: tracker.is_idle)
+        await heal(agent, "172.17.0.3")
+        tasks.close()
+
+
+async def test_record_without_declarations_still_opens(agent: Agent, tmp_path: Path) -> None:
+    await agent.put(REGISTER, CONSUL)
+    await agent.host.save()
+    saved = json.loads((tmp_path / "host.json").read_bytes())
+    del saved["declarations"]
+    (tmp_path / "host.json").write_text(json.dumps(saved))
+
+    assert list(Agent(agent.registry, tmp_path).host.record.items) == [("service", "web")]
+
+
+@pytest.mark.parametrize("api", STARTS)
+async def test_maintenance_of_the_host_covers_a_declared_instance(agent: Agent, api: str) -> None:
+    agent.registry.apply(SetHostMaintenance("n1", True))
+    agent.cut()
+
+    await agent.client.request(*STARTS[api])
+
+    assert agent.overrides == {"web": "maintenance"}
+    await expect(agent.client)
+    await heal(agent)
+
+
+async def test_agent_that_knows_no_feature_level_yet_takes_declarations(agent: Agent) -> None:
+    agent.info = replace(agent.info, network=hosts.HostNetwork(addresses=(OWN,)))
+    await agent.register()
+    agent.cut()
+    agent.registry.level = 0
+
+    assert await agent.put(WEB, NATIVE) == 504
+
+    await expect(agent.client, OWN)

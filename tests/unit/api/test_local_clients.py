@@ -322,7 +322,7 @@ async def test_dead_container_leaves_the_dns_of_a_cut_host_until_it_runs_again(a
     agent.cut()
 
     response = await agent.client.request("DELETE", f"{DB}?lease={lease}&reason=container_died")
-    assert response.status == 503
+    assert response.status == 504
     await until(lambda: agent.overrides == {"db": None}, 5)
 
     agent.now += 1
@@ -384,7 +384,7 @@ async def test_restart_during_a_cut_does_not_bring_a_stopped_instance_back(
     lease = f"{await register_lease(agent):016x}"
     await agent.host.save()
     agent.cut()
-    assert (await agent.client.request("DELETE", f"{DB}?lease={lease}")).status == 503
+    assert (await agent.client.request("DELETE", f"{DB}?lease={lease}")).status == 504
 
     restarted = Agent(agent.registry, tmp_path, boot)
 

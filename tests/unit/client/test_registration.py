@@ -148,13 +148,13 @@ def test_drain_that_was_lost_is_reported_again() -> None:
     assert client.bodies[-1] == b'{"status": "draining"}'
 
 
-def test_leaving_sends_nothing_if_never_registered() -> None:
+def test_leaving_only_withdraws_the_attempt_if_never_registered() -> None:
     client = FakeClient(None)
     state = registration(client)
     state.step()
     state.run(state.start_drain())
     state.deregister()
-    assert len(client.requests) == 1
+    assert client.requests == [("PUT", ""), ("DELETE", "?if_revision=0")]
 
 
 def test_leaving_tolerates_unreachable_servers() -> None:

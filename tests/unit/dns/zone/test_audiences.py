@@ -15,6 +15,7 @@ from discovery.dns.zone.settings import DnsSettings
 from discovery.feed import consul_keys
 from discovery.model import Policy, Service
 from discovery.reserved_keys.consul_names import NODES
+from discovery.traffic.hosts import UNDELIVERED, HostNetwork
 from harness.fakes.container_hosts import DOCKER, container, host
 from harness.fakes.dns_case import Registry, query_packet
 from harness.scale import scaled
@@ -141,3 +142,23 @@ def test_cached_answers_equal_fresh_ones_after_any_change(seed, form, monkeypatc
                 cached = worker.reply(client, name, rtype)
                 assert dnslib.RCODE[cached.header.rcode] == fresh["rcode"], name
                 assert {str(record.rdata) for record in cached.rr} == {each["data"] for each in fresh["answers"]}, name
+
+
+@pytest.mark.parametrize("name", [WEB, f"a.{WEB}", "web.service.consul"])
+@pytest.mark.parametrize("has_containers", [False, True])
+def test_undelivered_instance_is_served_only_to_its_own_host(name, has_containers):
+    worker, spec = Worker(), container("a", "h1", "10.0.0.1")
+    if not has_containers:
+        for number in (1, 2):
+            worker.describe(replace(host(number), network=HostNetwork()))
+
+    worker.zone.override(("default", "web", "a"), replace(spec, meta=(*spec.meta, UNDELIVERED)))
+    for _ in range(3):
+        assert worker.addresses("127.0.0.1", name) == ["10.0.0.1"]
+        assert worker.addresses(H2, name) == []
+        assert worker.addresses(STRANGER, name) == []
+        assert worker.reply(H2, "1.0.0.10.in-addr.arpa", "PTR").rr == []
+
+    worker.zone.put_instance(spec)
+    worker.zone.end_override(("default", "web", "a"))
+    assert worker.addresses(H2, name) == ["10.0.0.1"]

@@ -1,0 +1,228 @@
+"""Turn the write of a local client into a declaration (:mod:`discovery.agent.declarations`) during an outage.
+
+The request is *rehearsed*: a node's handler runs on the host's view, also at an edge, and is stopped where it would
+write. So each API parses, validates and authorizes as usual, and the agent sees only the resulting commands.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable, Iterator
+from copy import copy
+from typing import Final, NamedTuple, NoReturn, cast
+
+from aiohttp import web
+from msgspec.structs import replace
+
+from discovery import feature_levels
+from discovery.access import acl
+from discovery.access.acl import Access, AccessTarget
+from discovery.agent import commands
+from discovery.agent.declarations import Declaration
+from discovery.agent.entries import Entry, Name
+from discovery.agent.host import Host
+from discovery.api.auth import CONSUL_PREFIX, request_token
+from discovery.api.http import problem
+from discovery.api.http.server import connection_of
+from discovery.api.request.context import CLIENT, Call, ServedRegistry
+from discovery.api.request.token_access import access_of
+from discovery.command import Batch, Command, Deregister, Register, SetStatus
+from discovery.errors import NotApplied, Queued, RegistryError
+from discovery.reserved_keys.agents import is_loopback
+from discovery.store import Store
+
+Handler = Callable[[Call], Awaitable[web.StreamResponse]]
+
+_QUEUED: Final = (
+    "the cluster is out of reach; this agent shows the change to the callers on its host, and will try to deliver it; "
+    "repeat the request to learn the outcome"
+)
+
+
+class Write(NamedTuple):
+    """An endpoint whose requests can be declared.
+
+    Attributes:
+        at_node: the handler of a node.
+        service_of: returns the Consul service that a request names. Native commands name their own instances.
+    """
+
+    at_node: Handler
+    service_of: Callable[[Call], Awaitable[Name | None]] | None
+
+
+class _Declared(NamedTuple):
+    name: Name
+    before: Declaration
+    declaration: Declaration
+    is_removal: bool
+
+
+class _Rehearsal:
+    """A registry that reads the host's view, and collects commands instead of applying them."""
+
+    def __init__(self, call: Call) -> None:
+        self._view: Final = call.app.view
+        self.level: Final = max(call.registry.level, feature_levels.DECLARATIONS)  # 0 if an edge starts in a cut
+        self.waiting: Final = call.registry.waiting
+        self.status: Final = call.registry.status
+        self.commands: Final[list[Command]] = []
+
+    @property
+    def store(self) -> Store:
+        return self._view.store
+
+    def has_leader(self) -> bool:
+        return False  # so that no command joins those of other requests
+
+    async def barrier(self) -> None:
+        """Return at once: the view is all that this host knows."""
+
+    async def write(self, command: Command, **options: object) -> NoReturn:
+        self.commands.append(command)
+        await self._stop()
+
+    async def _stop(self, *arguments: object, **options: object) -> NoReturn:
+        raise NotApplied("this is a rehearsal")
+
+    visible = renew_lease = _stop
+
+
+async def declaring(write: Write, host: Host, handler: Handler, call: Call) -> web.StreamResponse:
+    """Send a write to the cluster. While that is out of reach, also declare it."""
+    sent_s = host.clock()
+    is_rehearsed = bool(host.declarations.items) or host.is_cut_off
+    declared = await _declare(write, host, call, sent_s) if is_rehearsed else []
+    if declared and host.is_cut_off and all(map(_is_from_tracker, declared)):
+        return _queued(call)  # its next request, with the container's new address, waits for this one
+
+    try:
+        response = await (_send_in_order(host, handler, call, declared) if declared else handler(call))
+    except RegistryError as error:
+        if await _stays_queued(write, host, call, sent_s, declared, error.status):
+            return _queued(call)
+        raise
+    is_plain_success = response.status < 300 and not declared
+    if not is_plain_success and await _stays_queued(write, host, call, sent_s, declared, response.status):
+        return _queued(call)
+    return response
+
+
+def _is_from_tracker(declared: _Declared) -> bool:
+    entry = declared.declaration.entry or declared.before.entry or declared.before.base
+    return commands.is_tracked(entry)
+
+
+async def _send_in_order(host: Host, handler: Handler, call: Call, declared: list[_Declared]) -> web.StreamResponse:
+    """Keep the delivery of an earlier declaration from overtaking a request."""
+    async with contextlib.AsyncExitStack() as stack:
+        for each in declared:
+            if not host.record.is_withdrawn(each.name):  # otherwise the request waits for that removal
+                await stack.enter_async_context(host.requesting(each.name))
+        return await handler(call)
+
+
+async def _stays_queued(
+    write: Write, host: Host, call: Call, sent_s: float, declared: list[_Declared], status: int
+) -> bool:
+    """Apply the cluster's response to the declarations of a request. Return whether they still await delivery."""
+    if status >= 500:
+        if not declared and host.is_cut_off:  # the agent may have noticed the outage only meanwhile
+            declared = await _declare(write, host, call, sent_s)
+        return bool(declared)
+    if status == 404:  # the entry has expired, or is itself undelivered
+        return any(not each.is_removal for each in declared)
+    for each in declared:
+        host.answered(each.name, sent_s, is_removal=each.is_removal, is_accepted=status < 300)
+    if declared:
+        await host.save()
+    return False
+
+
+def _queued(call: Call) -> web.StreamResponse:
+    error = Queued(_QUEUED)
+    if call.request.raw_path.startswith(CONSUL_PREFIX):  # Consul's clients retry after a 500
+        return call.app.respond(500, problem.plain_text(error), problem.TEXT)
+    return call.app.problem(error)
+
+
+async def _declare(write: Write, host: Host, call: Call, sent_s: float) -> list[_Declared]:
+    """Rehearse a request, and record and save what it may declare."""
+    if not host.takes_declarations or (access := verified_access(host, call)) is None:
+        return []
+    service = None if write.service_of is None else await write.service_of(call)
+    registry = _Rehearsal(call)
+    rehearsed = copy(call)
+    rehearsed.registry = cast(ServedRegistry, registry)
+    rehearsed.access = access
+    rehearsed.log_denial = None
+    with contextlib.suppress(RegistryError):  # the real attempt reports it
+        await write.at_node(rehearsed)
+
+    declared = []
+    has_left = connection_of(call.request).is_abandoned()  # such a client may have died, or written elsewhere since
+    for each in _effects(host, registry, service):
+        if (each.is_removal or not has_left) and _is_allowed(call, access, each):
+            is_recorded = host.declare(each.name, each.declaration, request_token(call), sent_s)
+            if is_recorded:
+                declared.append(each)
+    if declared:
+        await host.publish_declarations()
+    return declared
+
+
+def _effects(host: Host, rehearsal: _Rehearsal, service: Name | None) -> Iterator[_Declared]:
+    for command in rehearsal.commands:
+        if isinstance(command, Batch) and service is not None:
+            entry = commands.after_batch(rehearsal.store, command, host.record.agent, service)
+            before = host.declaration(service)
+            if entry is not None or before.entry is not None:  # the record takes the removal of a committed service
+                yield _Declared(service, before, replace(before, entry=entry), is_removal=entry is None)
+        elif isinstance(command, Register | Deregister | SetStatus):
+            name = Name.of_instance(*commands.location_of(command))
+            before = host.declaration(name)
+            after = commands.after_command(before, command, rehearsal.store)
+            if after is not None:
+                yield _Declared(name, before, after, is_removal=isinstance(command, Deregister))
+
+
+def verified_access(host: Host, call: Call) -> Access | None:
+    """Return what the cluster would let a local client do, or ``None`` if this host cannot tell or it is not local."""
+    if CLIENT in call.request.headers or not call.caller.is_local:
+        return None
+    if not host.is_edge:
+        return call.access
+    # An edge may have admitted the request without a check, because a node checks what it forwards.
+    text = request_token(call)
+    if text and call.app.tokens.verify(text) is None:
+        return None
+    secret = host.tokens.secret_of(text)
+    if secret is not None:
+        return access_of(secret, acl.global_access("none"), lambda: True)
+    return call.access if host.tokens.needs_no_token else None
+
+
+def may_change(access: Access, entry: Entry) -> bool:
+    """Return whether a client may register or remove an entry."""
+    assert entry.instance is not None
+    spec = entry.instance.spec
+    return access.allows("register", AccessTarget(spec.namespace, spec.service)) or access.owns(spec)
+
+
+def _is_allowed(call: Call, access: Access, declared: _Declared) -> bool:
+    """Return whether a declaration names only this host's instances and addresses, within the client's rules."""
+    base, entry = declared.before.base, declared.declaration.entry
+    for each in filter(None, (base, declared.before.entry, entry)):
+        if each.is_from_file or not each.belongs_to(call.app.agent.name) or not may_change(access, each):
+            return False
+    if entry is None or entry.instance is None:
+        return True
+    accepted = base.instance.spec.addresses if base and base.instance else ()
+    return all(address in accepted or _is_own_address(call, address) for address in entry.instance.spec.addresses)
+
+
+def _is_own_address(call: Call, address: str) -> bool:
+    hosts = call.app.agents.hosts
+    if address == call.app.agent.address or is_loopback(address):
+        return True
+    return hosts.own is not None and hosts.of_caller(address) is hosts.own

@@ -1,0 +1,238 @@
+"""Remember what local clients have asked for while the cluster was out of reach, until it is delivered. No I/O.
+
+For example, a container restarts with another address while its host is cut off. Its tracker deregisters it and
+registers it again, and both requests fail. Together they make one *declaration*. The host's view (:mod:`.view`) shows
+it at once, and the reconciler delivers it after the cut: first the removal, and then the new entry.
+
+:mod:`.commands` turns a request into a declaration. This module decides what the host shows of it, and how it ends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from discovery.agent import entries
+from discovery.agent.entries import Correction, Entry, Location, Name
+from discovery.command import Deregister
+from discovery.reserved_keys import consul_records
+from discovery.reserved_keys.consul_records import EXPIRED, CheckRecord
+from discovery.store import Store
+from discovery.traffic import health, holds
+from discovery.traffic.health import CheckStatus
+
+SILENCE_S_MIN: Final = 15.0
+"""A client's attempts can be this far apart whatever its TTL, because each waits for the cluster."""
+CLIENT_FIRST_S: Final = 7.0
+"""How long after contact returns a conditional registration is left to its client, whose retry it would make fail."""
+
+
+class Declaration(msgspec.Struct, frozen=True):
+    """The last wishes of the local clients for one entry. It is a stored format.
+
+    Args:
+        history, revision: the state of the store when they were made.
+        base: the entry that the registry had then.
+        removal: the deregistration of ``base``, if that is a native instance.
+        entry: what the registry should have in the end.
+        follows_removal: the host itself has removed ``base``, so that removal does not count against ``entry``.
+        token: identifies the client's token, as the start of a voucher does. Empty if it is none of the cluster's.
+        sent_s: when the last request began.
+        alive_s: when the client last repeated its request or sent a heartbeat.
+        reported_s: by check ID, when the client last reported a result.
+    """
+
+    history: str
+    revision: int
+    base: Entry | None = None
+    removal: Deregister | None = None
+    entry: Entry | None = None
+    follows_removal: bool = False
+    is_conditional: bool = False
+    token: str = ""
+    sent_s: float = 0.0
+    alive_s: float = 0.0
+    reported_s: dict[str, float] = {}
+
+    def is_abandoned(self, now: float) -> bool:
+        """Return whether the entry needs heartbeats, and its client has fallen silent."""
+        if self.entry is None or not self.entry.ttl_ms:
+            return False
+        return now - self.alive_s > max(self.entry.ttl_ms / 1000, SILENCE_S_MIN)
+
+    def is_overtaken(self, store: Store, stored: Entry | None) -> bool:
+        """Return whether the cluster has since committed another registration of this name, or restored a backup."""
+        if store.history != self.history:
+            return bool(store.history)
+        if stored is None or store.revision < self.revision:
+            return False
+        return self.base is None or _registration(stored) != _registration(self.base)
+
+    def checks(self, now: float) -> tuple[CheckRecord, ...]:
+        """Return the checks of the entry. One whose TTL has run out is critical."""
+        assert self.entry is not None
+        checks = []
+        for check in self.entry.checks:
+            silent_s = now - self.reported_s.get(check.id, self.sent_s)
+            has_expired = check.kind == "ttl" and silent_s > check.ttl_ms / 1000
+            checks.append(replace(check, status="critical", output=EXPIRED) if has_expired else check)
+        return tuple(checks)
+
+
+class Declarations:
+    """The undelivered declarations of one agent's host.
+
+    Attributes:
+        version: grows with every change that must be saved.
+    """
+
+    def __init__(self, agent: str) -> None:
+        self._agent: Final = agent
+        self.items: Final[dict[Name, Declaration]] = {}
+        self.version = 0
+
+    def load(self, saved: Iterable[tuple[Name, Declaration]], now: float, *, was_absent: bool) -> None:
+        """Continue after a restart. An entry is left to its client if it may have stopped or moved meanwhile."""
+        for name, declaration in saved:
+            entry = declaration.entry
+            if entry is not None and (was_absent or entry.is_container):
+                entry = None
+            self.put(name, replace(declaration, entry=entry, sent_s=now, alive_s=now, reported_s={}))
+
+    def put(self, name: Name, declaration: Declaration) -> None:
+        """Replace a declaration. One that asks for nothing ends."""
+        old = self.items.get(name)
+        if declaration.entry is None and declaration.removal is None:
+            self.end(name)
+            return
+        self.items[name] = declaration
+        if old is None or (old.entry, old.removal) != (declaration.entry, declaration.removal):
+            self.version += 1
+
+    def end(self, name: Name) -> None:
+        """Forget a declaration, if there is one."""
+        if self.items.pop(name, None) is not None:
+            self.version += 1
+
+    def end_removal(self, name: Name) -> None:
+        """Forget the removal in a declaration, and keep the entry that follows it."""
+        if name in self.items:
+            self.put(name, replace(self.items[name], removal=None))
+
+    def end_entry(self, name: Name) -> None:
+        """Forget the entry in a declaration, and keep the removal that precedes it."""
+        if name in self.items:
+            self.put(name, replace(self.items[name], entry=None))
+
+    # What the host's clients and checks say
+
+    def renewing(self, name: Name, lease: int, sent_s: float) -> None:
+        """Note a heartbeat. If it names the lease of a removed instance, that instance runs after all."""
+        declaration = self.items.get(name)
+        if declaration is None or sent_s <= declaration.sent_s:
+            return
+        if declaration.entry is not None:
+            if lease in (0, declaration.entry.lease):
+                self.put(name, replace(declaration, alive_s=max(sent_s, declaration.alive_s)))
+        elif lease and declaration.base is not None and lease == declaration.base.lease:
+            self.end(name)
+
+    def find_check(self, id: str) -> tuple[Name, CheckRecord] | None:
+        """Return the declared check with this ID, and the name of its entry."""
+        for name, declaration in self.items.items():
+            for check in declaration.entry.checks if declaration.entry else ():
+                if check.id == id:
+                    return name, check
+        return None
+
+    def report(self, name: Name, id: str, status: CheckStatus, output: str, now: float) -> None:
+        """Note the result of a declared check."""
+        declaration = self.items[name]
+        assert declaration.entry is not None
+        checks = tuple(
+            replace(check, status=status, output=output) if check.id == id and check.status != status else check
+            for check in declaration.entry.checks
+        )
+        entry = replace(declaration.entry, checks=checks)
+        self.put(name, replace(declaration, entry=entry, reported_s=declaration.reported_s | {id: now}))
+
+    def probed(self, id: str, status: CheckStatus, now: float) -> None:
+        """Note the result of a stored active check. It counts for a declared one with the same definition."""
+        if (found := self.find_check(id)) is None:
+            return
+        name, check = found
+        base = self.items[name].base
+        if base is not None and any(old.id == id and old.definition == check.definition for old in base.checks):
+            self.report(name, id, status, "", now)
+
+    # Decisions
+
+    def drop_overtaken(self, store: Store) -> None:
+        """End the declarations that a later committed write has replaced."""
+        for name, declaration in list(self.items.items()):
+            if declaration.is_overtaken(store, entries.read(store, self._agent, name)):
+                self.end(name)
+
+    def own_entries(self, store: Store, node_checks: Sequence[CheckRecord], now: float) -> dict[Location, Entry | None]:
+        """Return the entries that the host shows instead of the store's. ``None`` hides an instance."""
+        found: dict[Location, Entry | None] = {}
+        for declaration in self.items.values():
+            base, entry = declaration.base, declaration.entry
+            if base is not None and base.location is not None:
+                found.setdefault(base.location, None)
+            if entry is not None and entry.location is not None and not declaration.is_abandoned(now):
+                found[entry.location] = _served(store, replace(entry, checks=declaration.checks(now)), node_checks)
+        # Another host's Consul service may have got the same instance ID meanwhile.
+        return {location: entry for location, entry in found.items() if not self._is_foreign(store, location)}
+
+    def _is_foreign(self, store: Store, location: Location) -> bool:
+        stored = store.instance(*location)
+        return stored is not None and self._agent not in (stored.spec.host, stored.spec.node)
+
+    def corrections(self, store: Store, now: float, contact_s: float) -> Iterator[Correction]:
+        """Yield the next step of each delivery. The store must have been current since ``contact_s``."""
+        for name, declaration in list(self.items.items()):
+            stored = entries.read(store, self._agent, name)
+            revision = stored.instance.mod_revision if stored and stored.instance else 0
+            step = Correction("remove", name, store.history, stored.created if stored else 0, declared_on=revision)
+            if declaration.removal is not None:
+                yield replace(step, removal=declaration.removal)
+            elif declaration.is_abandoned(now):
+                self.end(name)
+            elif not declaration.is_conditional or now - contact_s >= CLIENT_FIRST_S:
+                yield replace(step, action="restore", entry=_to_deliver(declaration, store, now))
+
+
+def _to_deliver(declaration: Declaration, store: Store, now: float) -> Entry:
+    """Return the entry with a date. The cluster refuses it if somebody has deregistered that name since."""
+    entry = declaration.entry
+    assert entry is not None
+    assert entry.instance is not None
+    created = store.revision + 1 if declaration.follows_removal else declaration.revision
+    return replace(entry, instance=replace(entry.instance, create_revision=created), checks=declaration.checks(now))
+
+
+def _served(store: Store, entry: Entry, node_checks: Sequence[CheckRecord]) -> Entry:
+    """Return an entry with the status that its checks and an operator's holds give it."""
+    assert entry.instance is not None
+    spec = holds.own(entry.instance.spec)
+    if (service := entry.service) is not None:
+        checks = [*entry.checks, *(node_checks if service.local else ())]
+        status, warning = consul_records.state_of(checks, draining=spec.status == "draining")
+        spec = replace(spec, status=status, warning=warning, weight=service.warning if warning else service.passing)
+    stored = store.instance(*entries.location_of(spec))
+    if stored is not None and entry.lease and stored.lease == entry.lease:
+        # An edge cannot tell a hold from before feature level 14 from the status of the client.
+        spec = replace(spec, status=health.hold_of(holds.own(stored.spec).status) or spec.status)
+    return replace(entry, instance=replace(entry.instance, spec=store.served(spec)))
+
+
+def _registration(entry: Entry) -> object:
+    """Return the parts of an entry that only a client's write changes, and no failure, check result or hold."""
+    assert entry.instance is not None
+    spec = entry.instance.spec
+    checks = {check.id: check.definition for check in entry.checks if not consul_records.is_operator_check(check)}
+    return entry.created, entry.lease, spec.addresses, spec.ports, spec.tags, spec.meta, entry.service, checks

@@ -1,0 +1,81 @@
+"""Applications that start, move and stop while their host cannot write, and what every interface must then show."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import Any, Final
+
+from harness.api.interfaces import offered
+from harness.sim.agent_clients import attempt, insist
+from harness.sim.hosts import Machine
+
+SERVICE: Final = "changing"
+APIS: Final = ("native", "consul", "eureka")
+_SUBNET: Final = "127.1.0."  # every host may declare a loopback address
+_TTL_S: Final = 600  # so that the applications need no heartbeats
+_TIMEOUT_S: Final = 30.0
+
+
+async def interfaces(machine: Machine, service: str) -> dict[str, set[str]]:
+    """Return the addresses that each HTTP interface of a host offers to a caller on that host."""
+
+    async def send(method: str, path: str, body: Any) -> bytes:
+        return (await insist(machine.sockets, machine.name, method, path, body)).body
+
+    return await offered(send, service)
+
+
+class Applications:
+    """One application for each API on a host. None repeats a request, so the agent must deliver them all."""
+
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
+        self._addresses: dict[str, str] = {}
+        self._starts = 0
+
+    def change(self) -> asyncio.Task[object]:
+        """Start, move or stop a random application, and return its request."""
+        machine = self._machine
+        api = machine.world.random.choice(APIS)
+        send = partial(attempt, machine.sockets, machine.name, timeout_s=_TIMEOUT_S)
+        if api in self._addresses and machine.world.random.random() < 0.6:
+            del self._addresses[api]
+            return asyncio.create_task(send(*_stop(api), None))
+        self._starts += 1
+        self._addresses[api] = f"{_SUBNET}{self._starts}"
+        return asyncio.create_task(send(*_start(api, self._addresses[api])))
+
+    async def differences(self, machine: Machine) -> list[str]:
+        """Describe the interfaces of a host that do not offer exactly the running applications."""
+        expected = set(self._addresses.values())
+        shown = await interfaces(machine, SERVICE)
+        shown["DNS"] = {address for address in machine.published() if address.startswith(_SUBNET)}
+        wrong = {interface: addresses for interface, addresses in shown.items() if addresses != expected}
+        return [f"{machine.name} must offer {self._addresses}, but has {wrong}"] if wrong else []
+
+
+def _start(api: str, address: str) -> tuple[str, str, object]:
+    if api == "native":
+        return "PUT", _stop(api)[1], {"address": address, "port": 80, "ttl": _TTL_S}
+    if api == "consul":
+        return "PUT", "/v1/agent/service/register", {"ID": api, "Name": SERVICE, "Address": address, "Port": 80}
+    instance = {
+        "instanceId": api,
+        "app": SERVICE,
+        "hostName": address,
+        "ipAddr": address,
+        "status": "UP",
+        "dataCenterInfo": {"name": "MyOwn"},
+        "port": {"$": 80, "@enabled": "true"},
+        "leaseInfo": {"durationInSecs": _TTL_S},
+    }
+    return "POST", f"/eureka/apps/{SERVICE}", {"instance": instance}
+
+
+def _stop(api: str) -> tuple[str, str]:
+    if api == "native":
+        return "DELETE", f"/api/v1/namespaces/default/services/{SERVICE}/instances/{api}"
+    if api == "consul":
+        return "PUT", f"/v1/agent/service/deregister/{api}"
+    return "DELETE", f"/eureka/apps/{SERVICE}/{api}"
