@@ -9,10 +9,13 @@ from __future__ import annotations
 import copy
 
 import msgspec
+from msgspec.structs import replace
 
 from discovery import command as c
 from discovery import feature_levels
+from discovery.model import Declared
 from discovery.store import Totals
+from discovery.traffic.holds import Absence, Intent
 
 
 class Refused(Exception):
@@ -20,6 +23,8 @@ class Refused(Exception):
 
 
 class Naive:
+    """The store at feature level 13."""
+
     def __init__(self):
         self.instances, self.services, self.keys, self.leases, self.last = {}, {}, {}, {}, {}
         self.revision = self.serial = 0
@@ -87,8 +92,6 @@ class Naive:
         if settings_ and settings_[0].type == "external":
             raise Refused("conflict")
         old = self.instances.get(key)
-        if old and not command.status_given:
-            spec = msgspec.structs.replace(spec, status=old[0].status)
         ttl = command.ttl_ms
         if not command.ttl_given:
             ttl = (settings_ and settings_[0].default_ttl_ms) or 15_000
@@ -104,17 +107,25 @@ class Naive:
             raise Refused("conflict")
         else:
             lease = command.new_lease
-        drain = self.drains.pop(key, None)
-        if drain and lease and (command.holder or (old and not command.status_given)):
-            silent = command.holder and not command.status_given
-            self.drains[key] = drain if silent else (drain[0], command.instance.status)
-            spec = msgspec.structs.replace(spec, status=drain[0])
+        spec = self.registered(command, key, old, lease)
         same = old and old[0] == spec and old[1] == lease and (not lease or self.leases[lease]["ttl"] == ttl)
         if lease:
             self.grant_lease(lease, ttl, True)
         if not same:
             self.created = old is None
             self.store_row(self.instances, key, spec, lease, key)
+
+    def registered(self, command, key, old, lease):
+        """Return the instance that an accepted registration stores."""
+        spec = command.instance
+        if old and not command.status_given:
+            spec = replace(spec, status=old[0].status)
+        drain = self.drains.pop(key, None)
+        if drain and lease and (command.holder or (old and not command.status_given)):
+            silent = command.holder and not command.status_given
+            self.drains[key] = drain if silent else (drain[0], command.instance.status)
+            spec = replace(spec, status=drain[0])
+        return spec
 
     def check_holder(self, command):
         key = (command.namespace, command.service, command.id)
@@ -137,15 +148,15 @@ class Naive:
         self.check_holder(command)
         spec, lease, *_ = self.instances[key]
         status = command.status
-        drained, reported = self.drains.pop(key, (None, "ready"))
+        drained, reported = self.drains.pop(key, (None, "not_ready" if spec.status == "not_ready" else "ready"))
         if command.holder and drained:
             self.drains[key], status = (drained, status), drained
         elif lease and not command.holder and status in ("draining", "maintenance"):
             self.drains[key] = (status, reported)
-        elif status == "ready":
+        elif drained and status == "ready":
             status = reported
         if spec.status != status:
-            self.store_row(self.instances, key, msgspec.structs.replace(spec, status=status), lease, key)
+            self.store_row(self.instances, key, replace(spec, status=status), lease, key)
 
     def setservice(self, command):
         spec = command.service
@@ -238,9 +249,91 @@ class Naive:
         return {"==": left == right, "!=": left != right, "<": left < right, ">": left > right}[compare.op]
 
 
-def covers(command, level):
-    """Return whether the model knows a command. It has no holds, which ``apply/test_holds.py`` covers."""
-    return level < feature_levels.HOLDS or not isinstance(command, c.SetStatus)
+class NaiveWithHolds(Naive):
+    """The store from feature level 14, with the holds that ``SetStatus`` starts. Its clock stands still."""
+
+    def __init__(self, time_ms):
+        super().__init__()
+        self.time_ms = time_ms
+
+    def held(self, key):
+        stored = self.keys.get(hold_key(key))
+        return set(msgspec.json.decode(stored[0])["holds"]) if stored else set()
+
+    def set_held(self, key, kinds, absence=None):
+        name = hold_key(key)
+        stored = self.keys.get(name)
+        value = msgspec.json.encode(Intent(tuple(sorted(kinds)), since_ms=self.time_ms, absence=absence))
+        if stored and not kinds:
+            self.drop_row(self.keys, name, (name,))
+        elif kinds and (not stored or stored[0] != value):
+            self.store_row(self.keys, name, value, 0, (name,))
+
+    def served(self, key, spec):
+        kinds = self.held(key)
+        if not kinds:
+            return spec
+        status = "maintenance" if "maintenance" in {*kinds, spec.status} else "draining"
+        return replace(spec, status=status, declared=Declared(spec.status, spec.weight, tuple(sorted(kinds))))
+
+    def drop_row(self, table, key, topic):
+        if table is self.instances:
+            spec = table[key][0]
+            self.set_held(key, self.held(key), Absence(self.time_ms, self.time_ms, "", spec.host, spec.addresses))
+        super().drop_row(table, key, topic)
+
+    def registered(self, command, key, old, lease):
+        spec = own(command.instance)
+        keeps_status = old and not command.status_given
+        if keeps_status and own(old[0]).status != spec.status:
+            is_reported = old[0].status_is_reported and old[1] in (command.holder, command.join)
+            spec = replace(spec, status=own(old[0]).status, status_is_reported=is_reported)
+        kinds = self.held(key)
+        if not (command.holder or keeps_status):
+            kinds.discard("drain")
+        self.set_held(key, kinds)
+        return self.served(key, spec)
+
+    def deregister(self, command):
+        key = (command.namespace, command.service, command.id)
+        may_repeat_withdrawal = command.holder and key not in self.instances
+        super().deregister(command)
+        if self.held(key) and not may_repeat_withdrawal:
+            intent = msgspec.json.decode(self.keys[hold_key(key)][0], type=Intent)
+            self.set_held(key, self.held(key) - {"drain"}, intent.absence)
+
+    def setstatus(self, command):
+        key = self.check_holder(command)
+        if key not in self.instances:
+            raise Refused("not_found")
+        stored, lease, *_ = self.instances[key]
+        spec = own(stored)
+        kind = {"draining": "drain", "maintenance": "maintenance"}.get(command.status)
+        if command.holder:
+            spec = replace(spec, status=command.status, status_is_reported=bool(kind))
+        elif kind:
+            self.set_held(key, self.held(key) | {kind})
+        else:
+            stays_unready = self.held(key) and spec.status == "not_ready"
+            if not (stays_unready or spec.status_is_reported):
+                spec = replace(spec, status=command.status)
+            self.set_held(key, set())
+        spec = self.served(key, spec)
+        if spec != stored:
+            self.store_row(self.instances, key, spec, lease, key)
+
+
+def hold_key(key):
+    return "consul/hold/" + "/".join(key)
+
+
+def own(spec):
+    return replace(spec, status=spec.declared.status, declared=None) if spec.declared else spec
+
+
+def model_of(log):
+    """Return an empty model for the feature level of a log."""
+    return NaiveWithHolds(log.time_ms) if log.level >= feature_levels.HOLDS else Naive()
 
 
 def summary(result):
@@ -277,7 +370,7 @@ def assert_equal_state(store, naive):
         for number, lease in naive.leases.items()
     }
     for number, lease in leases.items():
-        assert store.brief_lease(number) == msgspec.structs.replace(lease, instances=(), keys=())
+        assert store.brief_lease(number) == replace(lease, instances=(), keys=())
     services = {key[:2] for key in naive.instances} | set(naive.services)
     held = sum(len(key) + len(row[0]) for key, row in naive.keys.items())
     assert store.totals() == Totals(len(instances), len(services), len(naive.keys), held, len(leases))

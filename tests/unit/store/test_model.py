@@ -31,7 +31,7 @@ LEASES = st.integers(1, 6)
 MAYBE_LEASE = st.integers(0, 6)
 CONDITION = mostly(st.none(), st.integers(0, 12))
 TTLS = st.sampled_from([1_000, 60_000])
-STATUSES = st.sampled_from(["ready", "not_ready", "draining"])
+STATUSES = st.sampled_from(["ready", "not_ready", "draining", "maintenance"])
 TERMS = st.sampled_from([1, 1, 1, 2])
 
 ADDRESSES = st.sampled_from(
@@ -129,10 +129,9 @@ MANY = settings(max_examples=scaled(25, 150), suppress_health_check=[HealthCheck
 @settings(MANY, max_examples=scaled(60, 150))
 @given(LOGS, st.sampled_from([feature_levels.HOLDS - 1, feature_levels.LEVEL]))
 def test_store_matches_naive_model(new_log, naive, commands, level):
-    log, model = new_log(level=level), naive.Naive()
+    log = new_log(level=level)
+    model = naive.model_of(log)
     for command in commands:
-        if not naive.covers(command, level):
-            continue
         before = log.store.digest()
         outcome = log.outcome(command)
         assert naive.summary(outcome.result) == model.apply(command), (command, outcome.result)

@@ -15,7 +15,7 @@ from discovery import command as c
 from discovery import feature_levels, limits
 from discovery.errors import CorruptData
 from discovery.feed import edge_frames
-from discovery.model import Check, Checks, Instance, Policy, Port, Service, Verdict
+from discovery.model import STATUSES, Check, Checks, Instance, Policy, Port, Service, Verdict
 from discovery.store import Store, replica
 from discovery.store.tables.agent_records import keys_of
 from harness.scale import scaled
@@ -143,6 +143,20 @@ class Walker:
         return c.Txn((compare,), tuple(puts[:1] + other), tuple(other + puts))
 
 
+class StatusWalker(Walker):
+    """A generator in which operators and clients often set the status of the same instances."""
+
+    def __init__(self, seed):
+        super().__init__(seed)
+        self.choices.append((self.set_any_status, 30))
+
+    def set_any_status(self, store):
+        names = self.some([names for names in NAMES if store.instance(*names)], NAMES[0])
+        record = store.instance(*names)
+        holder = record.lease if record and self.random.random() < 0.4 else 0
+        return c.SetStatus(*names, self.random.choice(STATUSES), holder)
+
+
 class AgentWalker(Walker):
     """A generator that also uses agents, local instances, host names, warnings, the brake and restores."""
 
@@ -228,14 +242,14 @@ def apply_changes(state, outcome):
 
 @pytest.mark.parametrize("seed", range(scaled(6, 25)))
 @pytest.mark.parametrize("level", [feature_levels.HOLDS - 1, feature_levels.LEVEL])
-def test_replayed_and_reloaded_nodes_match_model(new_log, naive, seed, level):
+@pytest.mark.parametrize("walker_type", [Walker, StatusWalker])
+def test_replayed_and_reloaded_nodes_match_model(new_log, naive, seed, level, walker_type):
     """One node replays the whole log, and the other is occasionally reloaded from a snapshot."""
-    walker, original, reloaded, model, watcher = Walker(seed), new_log(), new_log(), naive.Naive(), {}
-    original.level = reloaded.level = level
+    walker, watcher = walker_type(seed), {}
+    original, reloaded = new_log(level=level), new_log(level=level)
+    model = naive.model_of(original)
     for _ in range(120):
         command = walker.command(original.store)
-        if not naive.covers(command, level):
-            continue
         if walker.random.random() < 0.1:
             reloaded.store = Store.load(reloaded.store.snapshot().chunks())
         outcome = original.outcome(command)
