@@ -89,7 +89,7 @@ def _has_large_result(command: Command) -> bool:
     """Return whether the result may be much larger than the command, so that small requests could fill the table."""
     if isinstance(command, Txn):
         return any(isinstance(op, Get) for op in (*command.then, *command.orelse))
-    return isinstance(command, SetStatus)
+    return isinstance(command, SetStatus | SetHold)
 
 
 def is_essential(command: Command, catalog: Catalog) -> bool:

@@ -5,7 +5,20 @@ from __future__ import annotations
 import pytest
 
 from discovery import feature_levels, limits
-from discovery.command import Compare, Delete, Failure, Get, Idempotency, Meta, Put, Revoke, SetStatus, Txn, encode
+from discovery.command import (
+    Compare,
+    Delete,
+    Failure,
+    Get,
+    Idempotency,
+    Meta,
+    Put,
+    Revoke,
+    SetHold,
+    SetStatus,
+    Txn,
+    encode,
+)
 from discovery.store import Store
 
 
@@ -104,6 +117,7 @@ def test_large_results_leave_capacity_for_writes(log, monkeypatch):
     assert {log(command, "late").code for command in (swap, SetStatus("default", "web", "web-0", "ready"))} == {
         "overloaded"
     }
+    assert log(SetHold("default", "web", "web-0", "weight", "start"), "late").code == "overloaded"
     assert log(swap, "swap-0") == results[0]
     assert log(Put("a", b""), "mine").changed
     assert log(Txn((), (Put("a", b""),), ()), "mine, too").changed
