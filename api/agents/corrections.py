@@ -93,7 +93,7 @@ async def apply(
         if correction.name.kind == "instance":
             return await _correct_instance(registry, correction, agent, access, actor)
         rights = access if _needs_permission(correction) else acl.FULL
-        if commands := _lost_holds(registry, correction, agent.agent):
+        if commands := _lost_holds(registry, correction, agent.agent, access):
             trial = CatalogPlan(registry.store, rights, level=registry.level)
             if _plan(trial, correction, agent) == "done":
                 _authorize(cast(InstanceRecord, correction.entry.instance).spec, access)
@@ -108,28 +108,42 @@ async def apply(
         return "full"
 
 
-def _lost_holds(registry: CatalogBackend, correction: Correction, agent: str) -> list[SetHold | SetHostMaintenance]:
+def _lost_holds(
+    registry: CatalogBackend, correction: Correction, agent: str, access: acl.Access
+) -> list[SetHold | SetHostMaintenance]:
     """Return the commands that must precede the return of an instance, so that it keeps its holds.
 
     It is the same process, so its drains continue. After a restore, the agent may know holds that the backup lacks.
+    Unless the store confirms that restore, each of those needs its usual permission.
     """
     record = correction.entry.instance
     if correction.action != "restore" or record is None or registry.level < feature_levels.HOLDS:
         return []
     names = entries.location_of(record.spec)
-    intent = registry.store.intent(*names)
-    stored = registry.store.instance(*names)
+    store = registry.store
+    intent = store.intent(*names)
+    stored = store.instance(*names)
     if stored is not None and stored.spec.agent != record.spec.agent:
         return []  # the ID is now another host's
     kinds = {kind for kind in holds.DRAINS if kind in intent.holds and intent.absence and not record.lease}
-    if correction.is_inherited and record.spec.declared:
-        kinds |= set(record.spec.declared.holds) - set(intent.holds)
-    return [
-        SetHostMaintenance(agent, True)
-        if kind == "host_maintenance"
-        else SetHold(*names, kind, "expect", record.spec.weight)
-        for kind in sorted(kinds)
+    inherited = set(record.spec.declared.holds) if correction.is_inherited and record.spec.declared else set()
+    if store.restored or access.allows("register", acl.AccessTarget(*names[:2])):
+        kinds |= inherited - {*intent.holds, "host_maintenance"}
+    commands: list[SetHold | SetHostMaintenance] = [
+        SetHold(*names, kind, "expect", record.spec.weight) for kind in sorted(kinds)
     ]
+    if "host_maintenance" in inherited and (store.restored or access.allows("operate")):
+        commands += _lost_host_maintenance(store, agent)
+    return commands
+
+
+def _lost_host_maintenance(store: Store, agent: str) -> list[SetHostMaintenance]:
+    """Return the command that puts a host back into maintenance, unless the change log shows a later decision."""
+    host = agent.lower()
+    if store.index_of_key(consul_names.key(consul_names.HOLDS, host)) > store.floor:
+        return []
+    member = agent_membership.find(store, agent)
+    return [SetHostMaintenance(host, True, member.address if member else "")]
 
 
 async def _write_all(registry: CatalogBackend, commands: list[SetHold | SetHostMaintenance], actor: str) -> None:
@@ -139,11 +153,13 @@ async def _write_all(registry: CatalogBackend, commands: list[SetHold | SetHostM
 
 async def keep_hold(registry: CatalogBackend, correction: Correction, agent: str, actor: str) -> None:
     """Put back a drain or maintenance that a restore has undone. It adds nothing to DNS, so it needs no token."""
+    if not registry.store.restored:
+        return
     stored, record = entries.read(registry.store, agent, correction.name), correction.entry.instance
     if not (correction.is_inherited and record and stored and stored.instance and stored.is_on(agent)):
         return
     if entries.location_of(record.spec) == stored.location:
-        lost = _lost_holds(registry, correction, agent)
+        lost = _lost_holds(registry, correction, agent, acl.Access([]))
         without_weight = [each for each in lost if not (isinstance(each, SetHold) and each.kind == "weight")]
         await _write_all(registry, without_weight, actor)  # a weight could attract traffic
     if (service := stored.service) is None:
@@ -238,7 +254,7 @@ async def _correct_instance(
         return "gone"
     # The store applies an operator's drain of a leased instance by itself, and keeps the given status for its end.
     hold = None if record.lease and store.drain(record.spec) else departure or _known_hold(correction, old)
-    if commands := _lost_holds(registry, correction, agent):
+    if commands := _lost_holds(registry, correction, agent, access):
         await _write_all(registry, commands, actor)
         if old is not None and store.instance(*entries.location_of(old.spec)) != old:
             return "changed"  # by these commands, so the next attempt finds the holds in place

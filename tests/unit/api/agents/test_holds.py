@@ -9,7 +9,9 @@ from discovery import feature_levels
 from discovery.agent import entries
 from discovery.agent.entries import Correction, Name
 from discovery.command import Deregister, Revoke
+from discovery.model import Instance
 from discovery.reserved_keys.agents import FILE_CLIENT
+from discovery.store.recovery import with_new_history
 from harness.api.server import serving
 
 WEB = "/api/v1/namespaces/default/services/web/instances/web"
@@ -41,6 +43,12 @@ async def set_status(client, status, query=""):
 async def register_eureka(client, timestamp=1000, address="10.0.0.1"):
     fields = {"app": "WEB", "hostName": "web", "ipAddr": address, "dataCenterInfo": {"name": "MyOwn"}}
     await send(client, "POST", "/eureka/apps/WEB", {"instance": fields | {"lastDirtyTimestamp": timestamp}})
+
+
+def recover(registry):
+    """Start a new history, as a restore does."""
+    store = registry.store
+    store._tables = with_new_history(store, "h2", store.time_ms)._tables
 
 
 CLIENTS = {
@@ -183,13 +191,66 @@ async def test_agent_restores_an_instance_with_the_holds_that_apply(client, edge
     await registry.write(Deregister("default", "web", "web", reason="check_failed"))
     if case != "still held":
         await send(client, "DELETE", path)
+    if case == "not in the backup":
+        recover(registry)
 
-    correction = Correction("restore", name, "h1", 0, entry, case == "not in the backup")
+    correction = Correction("restore", name, registry.store.history, 0, entry, case == "not in the backup")
     await send(client.via("e1", FILE_CLIENT), "POST", "/api/v1/agents/e1/corrections", msgspec.json.encode(correction))
 
     assert await status(client) == ("ready" if case == "ended meanwhile" else held)
     await send(client, "DELETE", path)
     assert await status(client) == "ready"
+
+
+async def entry_with_ended_hold(client, edge, registry, path):
+    """Return the edge's entry of an instance, with a hold that the registry no longer has."""
+    await CLIENTS["leased"](edge)
+    await send(client, "PUT", path)
+    entry = entries.read(registry.store, "e1", Name.of_instance("default", "web", "web"))
+    await send(client, "DELETE", path)
+    return entry
+
+
+async def send_inherited(client, registry, entry, rule):
+    """Restore an entry from an earlier history with a client's token that has one rule. Return the HTTP status."""
+    own = await send(client, "POST", "/api/v1/tokens", {"name": "edge", "allow": ["register:system/agents"]})
+    app = await send(client, "POST", "/api/v1/tokens", {"name": "app", "allow": [rule]})
+    headers = {"X-Registry-Agent-Token": own["token"], "Authorization": f"Bearer {app['token']}"}
+    name = Name.of_instance(*entry.location)
+    body = msgspec.json.encode(Correction("restore", name, registry.store.history, entry.created, entry, True))
+    async with serving(registry, "none") as closed:
+        response = await closed.via("e1", FILE_CLIENT).request("POST", "/api/v1/agents/e1/corrections", body, headers)
+    return response.status
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+@pytest.mark.parametrize(
+    ("path", "service", "expected"), [(HOST, "web", 200), (HOST, "db", 403), (f"{WEB}/holds/maintenance", "db", 403)]
+)
+async def test_edge_starts_a_hold_without_its_permission_only_after_a_restore(
+    client, edge, registry, is_restored, path, service, expected
+):
+    entry = await entry_with_ended_hold(client, edge, registry, path)
+    if is_restored:
+        recover(registry)
+    assert await send_inherited(client, registry, entry, f"register:default/{service}") == expected
+    assert await status(client) == ("maintenance" if is_restored else "ready")
+
+
+async def test_edge_does_not_put_back_host_maintenance_that_ended_after_the_restore(client, edge, registry):
+    entry = await entry_with_ended_hold(client, edge, registry, HOST)
+    await send(client, "PUT", HOST)
+    recover(registry)
+    await send(client, "DELETE", HOST)
+    assert await send_inherited(client, registry, entry, "register:default/web") == 200
+    assert await status(client) == "ready"
+
+
+async def test_host_maintenance_that_an_edge_puts_back_covers_its_address(client, edge, registry):
+    entry = await entry_with_ended_hold(client, edge, registry, HOST)
+    recover(registry)
+    assert await send_inherited(client, registry, entry, "register:default/web") == 200
+    assert registry.store.served(Instance("default", "db", "db", ("10.0.0.1",), ())).status == "maintenance"
 
 
 async def test_putting_a_response_back_keeps_the_own_status(client, edge):
