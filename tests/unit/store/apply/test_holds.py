@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -11,6 +12,7 @@ from discovery import feature_levels, limits
 from discovery.command import Evict, Put, ReportChecks, SetHold, SetHostMaintenance, SetStatus, Stage, Switch, Written
 from discovery.model import CONTAINER_ID, Check, Checks, Verdict
 from discovery.store import Store
+from discovery.store.apply import intents
 from discovery.store.snapshot.writer import NODE_ONLY
 from discovery.traffic import holds
 
@@ -254,3 +256,12 @@ def test_node_and_edge_always_serve_what_the_holds_imply(log, seed):
         for stored in log.store.all_instances():
             assert log.store.served(stored.spec) == stored.spec
             assert edge.served(stored.spec) == stored.spec
+
+
+def test_deregistration_after_a_drain_does_not_scan_all_holds(log):
+    """Otherwise, stopping a drained fleet takes quadratic time."""
+    register(log)
+    change(log, "drain")
+    with mock.patch.object(intents, "prune") as prune:
+        assert log.deregister().deleted == 1
+    prune.assert_not_called()
