@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
-from os.path import commonprefix
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -56,8 +55,16 @@ def deleted_keys(keys: Sequence[str], reason: str) -> list[Entry]:
     cause = "" if reason == "deleted" else f"lease {reason}"
     if len(keys) <= limits.TXN_OPS_MAX:
         return [Entry("key", "deleted", key, cause) for key in keys]
-    prefix = commonprefix(keys)  # noqa: RUF071 -- keys are not paths
+    prefix = _common_prefix(keys)
     return [Entry("key", "deleted", f"{prefix}*", _join(f"{len(keys)} keys", cause))]
+
+
+def _common_prefix(keys: Sequence[str]) -> str:
+    prefix = min(keys)
+    last = max(keys)  # all other keys sort between these two, so they share what these share
+    while not last.startswith(prefix):
+        prefix = prefix[:-1]
+    return prefix
 
 
 def internal_key(key: str, old: KeyRecord | None, value: bytes | None) -> Entry | None:
