@@ -28,7 +28,7 @@ from discovery.dns.zone.aliases import Aliases, AliasTable, top_label
 from discovery.dns.zone.budget import IndexBudget
 from discovery.dns.zone.instance import Addresses, address_rdata, rdata
 from discovery.dns.zone.mirrors import Mirrors, MirrorTable, SiteView, may_fail_over, without_unused_origin
-from discovery.dns.zone.ptr_index import PtrIndex
+from discovery.dns.zone.ptr_index import PtrIndex, relative_name
 from discovery.dns.zone.reverse import Prefix, PtrNames
 from discovery.dns.zone.rotation import RoundRobin
 from discovery.dns.zone.service import ServiceType, ServiceView, is_published, publishes_not_ready
@@ -498,10 +498,17 @@ class Zone:
             if not stored:
                 del self.overridden[service]
 
-    def is_undelivered(self, address: bytes) -> bool:
-        """Return whether an instance that only this host knows has a packed address."""
+    def is_undelivered(self, view: ServiceView) -> bool:
+        """Return whether the registry lacks all published instances of a service. Raises ``IndexIncomplete``."""
+        stored = self.overridden.get(view.key, {})
+        added = {id for id, spec in stored.items() if spec is None and (*view.key, id) in self._undelivered}
+        return bool(added) and view.published.keys() <= added
+
+    def committed_ptr_names(self, address: bytes) -> PtrNames | None:
+        """Return the PTR targets of an address, without the instances that only this host knows."""
         text = str(ip_address(address))
-        return any(text in spec.addresses for spec in self._undelivered.values())
+        undelivered = {relative_name(spec) for spec in self._undelivered.values() if text in spec.addresses}
+        return self._ptr_index.names(address, without=undelivered)
 
     def _serve_or_withdraw(self, key: InstanceKey, spec: Instance | None) -> None:
         self._undelivered.pop(key, None)

@@ -43,8 +43,8 @@ class AudienceViews:
 class NetworkCatalog:
     """A :class:`discovery.dns.zone.catalog.Catalog` that shows the zone to one audience.
 
-    Only instances and their addresses are filtered. All other data, including PTR records, comes directly from the
-    zone. So the name of a service exists even if all its instances are withheld. A lookup of a large service can
+    Only instances and their addresses are filtered. A withheld instance still has its PTR record and gives its service
+    a name, unless it is undelivered. All other data comes directly from the zone. A lookup of a large service can
     raise :class:`discovery.dns.zone.build.IndexIncomplete`.
     """
 
@@ -71,7 +71,13 @@ class NetworkCatalog:
     def find(self, namespace: bytes, service: bytes) -> ServiceView | None:
         """Return the service if its name exists in DNS."""
         view = self._zone.find(namespace, service)
-        return None if view is None else self._seen(view)
+        if view is None:
+            return None
+        seen = self._seen(view)
+        may_lack_name = self._audience.only_committed and not seen.exists() and not view.failover
+        if may_lack_name and self._zone.is_undelivered(view):
+            return None
+        return seen
 
     def find_mirror(self, namespace: bytes, service: bytes, site: str) -> ServiceView | None:
         """Return a service at another site if it has a ready instance there."""
@@ -97,8 +103,8 @@ class NetworkCatalog:
 
     def ptr_names(self, address: bytes) -> PtrNames | None:
         """Return the PTR targets of an address."""
-        if self._audience.only_committed and self._zone.is_undelivered(address):
-            return None
+        if self._audience.only_committed:
+            return self._zone.committed_ptr_names(address)
         return self._zone.ptr_names(address)
 
     def has_address_below(self, prefix: Prefix) -> bool:

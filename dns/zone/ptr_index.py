@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from typing import Final
 
 from discovery import limits
@@ -80,14 +80,15 @@ class PtrIndex:
         self._targets = SortedLines()
         self._ttls = SortedLines()
 
-    def names(self, address: bytes) -> PtrNames | None:
+    def names(self, address: bytes, without: Container[str] = ()) -> PtrNames | None:
         """Return the first ``DNS_PTR_NAMES_MAX`` targets of an address, with the lowest TTL of all its targets."""
         prefix = ".".join(map(str, address)) + " " if len(address) == 4 else f":{address.hex()} "
         lowest = self._ttls.first(prefix)
         names, start = PtrNames(), ""
         while len(names) < limits.DNS_PTR_NAMES_MAX and (rest := self._targets.first(prefix, start)) is not None:
             target = rest.partition(" ")[0]
-            names.add(target.encode(), None if lowest is None else int(lowest[:_TTL_DIGITS]))
+            if target not in without:
+                names.add(target.encode(), None if lowest is None else int(lowest[:_TTL_DIGITS]))
             start = target + "!"  # follows all lines of this target
         return names or None
 

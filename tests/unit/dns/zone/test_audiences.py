@@ -162,3 +162,40 @@ def test_undelivered_instance_is_served_only_to_its_own_host(name, has_container
     worker.zone.put_instance(spec)
     worker.zone.end_override(("default", "web", "a"))
     assert worker.addresses(H2, name) == ["10.0.0.1"]
+
+
+def declare(worker, spec):
+    worker.zone.override((spec.namespace, spec.service, spec.id), replace(spec, meta=(*spec.meta, UNDELIVERED)))
+
+
+@pytest.mark.parametrize("name", [WEB, f"a.{WEB}", "web.service.consul"])
+def test_undelivered_service_has_no_name_for_other_hosts(name):
+    worker, spec = Worker(), container("a", "h1", "10.0.0.1")
+    declare(worker, spec)
+    declare(worker, replace(spec, service="db"))  # it keeps the audiences apart after the delivery
+    for _ in range(3):
+        assert worker.reply(H2, name).header.rcode == dnslib.RCODE.NXDOMAIN
+        assert worker.addresses(LOCAL, name) == ["10.0.0.1"]
+
+    worker.zone.put_instance(spec)
+    worker.zone.end_override(("default", "web", "a"))
+
+    assert worker.addresses(H2, name) == ["10.0.0.1"]
+
+
+@pytest.mark.parametrize("id", ["a", "b"], ids=["moved", "added"])
+def test_undelivered_instance_leaves_other_hosts_the_committed_name(id):
+    worker = Worker(container("a", "h1", "172.17.0.2"))
+
+    declare(worker, container(id, "h1", "172.17.0.3"))
+
+    assert worker.reply(H2).header.rcode == dnslib.RCODE.NOERROR
+
+
+def test_undelivered_instance_leaves_other_hosts_the_committed_ptr_of_its_address():
+    worker = Worker(container("a", "h1", "10.0.0.1"))
+
+    declare(worker, container("b", "h1", "10.0.0.1"))
+
+    reply = worker.reply(H2, "1.0.0.10.in-addr.arpa", "PTR")
+    assert [str(record.rdata) for record in reply.rr] == [f"a.{WEB}."]

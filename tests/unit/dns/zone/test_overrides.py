@@ -5,10 +5,12 @@ from __future__ import annotations
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from discovery.dns.primary import transfer
 from discovery.dns.zone import service
 from discovery.model import Service
+from discovery.traffic.hosts import UNDELIVERED
 from harness.fakes.dns_case import Registry, instance
 from harness.scale import scaled
 from tests.unit.dns.primary.test_transfer import TRANSFER_ORIGIN, make_zone, rows
@@ -82,3 +84,19 @@ def test_transfers_are_consistent_while_publish_not_ready_changes(monkeypatch, p
         return after, rows(transfer.ixfr(zone, TRANSFER_ORIGIN, zone.serial - 1))
 
     assert transfers(0) == transfers(10)
+
+
+@pytest.mark.parametrize(
+    "key", [("default", "web", "a"), ("default", "web", "b"), ("default", "db", "a"), ("new", "db", "a")]
+)
+def test_transfers_omit_an_undelivered_instance(key):
+    zone, plain = make_zone(), make_zone()
+    serial = zone.serial
+    spec = instance(*key[1:], "10.0.0.9", ports={"new": 80})
+    zone.override(key, replace(spec, namespace=key[0], meta=(UNDELIVERED,)))
+    for each in (zone, plain):
+        each.put_instance(instance("web", "a", "10.0.0.1"))
+        each.serial += 1
+
+    assert rows(transfer.axfr(zone, TRANSFER_ORIGIN)) == rows(transfer.axfr(plain, TRANSFER_ORIGIN))
+    assert rows(transfer.ixfr(zone, TRANSFER_ORIGIN, serial)) == rows(transfer.ixfr(plain, TRANSFER_ORIGIN, serial))
