@@ -36,7 +36,7 @@ from discovery.api.request.context import CLIENT, Call
 from discovery.api.request.router import Route
 from discovery.api.schema import codec, requests
 from discovery.consul.fields import ConsulError, object_field, string_field
-from discovery.errors import InvalidInput, NotApplied, NotFound, RegistryError, ServerError
+from discovery.errors import InvalidInput, NotApplied, NotFound, OutcomeUnknown, RegistryError, ServerError
 from discovery.reserved_keys import consul_names
 
 Handler = Callable[[Call], Awaitable[web.StreamResponse]]
@@ -44,6 +44,10 @@ Wrapper = Callable[[Host, Handler, Call], Awaitable[web.StreamResponse]]
 
 SLOW_REMOVAL_S: Final = 0.1
 """How long the host's DNS waits for the registry to remove a container. A cut takes seconds to notice."""
+_STATUS_IS_LOCAL: Final = (
+    "the cluster has not confirmed the status, but the callers on this host may already get it; "
+    "repeat the request until it succeeds"
+)
 
 
 def with_record(routes: Iterable[Route], node_routes: Iterable[Route], host: Host) -> Iterator[Route]:
@@ -365,16 +369,22 @@ async def _set_status(host: Host, handler: Handler, call: Call) -> web.StreamRes
 
     started_s = host.clock()
 
-    def note_status() -> None:
-        if _note_renewal(host, call, location, lease, sent_s=started_s):
-            host.set_status(Name.of_instance(*location), status, started_s)
+    def note_status() -> bool:
+        if not _note_renewal(host, call, location, lease, sent_s=started_s):
+            return False
+        host.set_status(Name.of_instance(*location), status, started_s)
+        return True
 
-    note_status()
+    was_noted = note_status()
     try:
-        return await handler(call)
-    except ServerError:  # the agent may have noticed the cut only meanwhile
-        note_status()
+        response = await handler(call)
+    except ServerError as error:  # the agent may have noticed the cut only meanwhile
+        if note_status() or was_noted:
+            raise OutcomeUnknown(_STATUS_IS_LOCAL) from error
         raise
+    if was_noted and response.status == NotApplied.status:  # an edge relays a node's error
+        raise OutcomeUnknown(_STATUS_IS_LOCAL)
+    return response
 
 
 async def _deregister_instance(host: Host, handler: Handler, call: Call) -> web.StreamResponse:

@@ -21,7 +21,7 @@ from discovery.access import acl, actors
 from discovery.access.acl import Access, AccessTarget, Permission, permission_error
 from discovery.agent.view import HostView
 from discovery.api.http.body import Uploads
-from discovery.api.request import editions
+from discovery.api.request import editions, member_news
 from discovery.api.request.candidate_cache import CandidateCache
 from discovery.api.request.coalescing import Coalescer
 from discovery.api.request.list_cache import ListCache
@@ -500,7 +500,8 @@ class Call:
         }
         if self.edition:
             headers[INDEX] = str(editions.join(self.edition, index))
-            headers[HISTORY] = self.history
+            if self.route == "watch" or not self.learns_members:
+                headers[HISTORY] = self.history
             headers[VIEW] = str(self.edition)
         if sites.SEPARATOR in (namespace := self.parameters.get("namespace", "")):
             site = sites.split(codec.ascii_lower(namespace))[1]
@@ -510,6 +511,11 @@ class Call:
     def position_headers(self) -> dict[str, str]:
         """Return the header with this agent's name and locality, for clients that apply a policy themselves."""
         return {POSITION: " ".join(self.app.agent.position).rstrip()}
+
+    @property
+    def learns_members(self) -> bool:
+        """Whether the client follows the membership. Up to release 0.9.0, another history means another cluster."""
+        return member_news.HEADER in self.request.headers
 
     @property
     def asks_for_viewpoint(self) -> bool:

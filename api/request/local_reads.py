@@ -78,9 +78,13 @@ def _reads_change_log(call: Call) -> bool:
     """
     if "key_prefix" in call.query:
         return True
+    if call.asks_for_viewpoint:
+        return False
+    if call.learns_members:  # a sync, or a client from before views
+        return True
     resumes = "since" in call.query or hdrs.LAST_EVENT_ID in call.request.headers
     continues_store = call.option("history") in (None, call.registry.store.history)
-    return resumes and continues_store and not call.asks_for_viewpoint
+    return resumes and continues_store
 
 
 def _services(call: Call) -> list[tuple[str, str]]:

@@ -69,7 +69,10 @@ class Declaration(msgspec.Struct, frozen=True):
             return bool(store.history)
         if stored is None or store.revision < self.revision:
             return False
-        return self.base is None or _registration(stored) != _registration(self.base)
+        if self.base is None or _registration(stored) != _registration(self.base):
+            return True
+        # A process that has stopped stays stopped, even if its last report arrives late.
+        return self.removal is None and _reported(stored) != _reported(self.base)
 
     def checks(self, now: float) -> tuple[CheckRecord, ...]:
         """Return the checks of the entry. One whose TTL has run out is critical."""
@@ -236,3 +239,13 @@ def _registration(entry: Entry) -> object:
     spec = entry.instance.spec
     checks = {check.id: check.definition for check in entry.checks if not consul_records.is_operator_check(check)}
     return entry.created, entry.lease, spec.addresses, spec.ports, spec.tags, spec.meta, entry.service, checks
+
+
+def _reported(entry: Entry) -> object:
+    """Return what else the client of a native instance can change under its lease."""
+    assert entry.instance is not None
+    if entry.service is not None or not entry.lease:
+        return None
+    spec = holds.own(entry.instance.spec)
+    status = spec.status if spec.checks is None else None
+    return status, spec.weight, spec.priority, spec.hostname

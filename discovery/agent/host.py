@@ -240,7 +240,13 @@ class Host:
         for location in declared.keys() & own.keys():
             for_dns[location] = _marked(for_dns[location], store.instance(*location))
         self._override(for_dns)
+        if own and self._may_have_earlier_nodes:  # they would take the view's index for a revision, and wait for it
+            own = {}
         self.view.show(own, node_checks)
+
+    @property
+    def _may_have_earlier_nodes(self) -> bool:
+        return 0 < self._state.level < feature_levels.DECLARATIONS and not self.takes_declarations
 
     def _review_declarations(self) -> None:
         """End the declarations that have lost their basis, and note whether the rest must be saved."""

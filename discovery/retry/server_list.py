@@ -149,6 +149,11 @@ class Known:
     digest: str = "none"
 
 
+def _cluster_history(headers: Mapping[str, str]) -> str:
+    """Return the history in a response, without the suffix that a host's view of itself adds."""
+    return headers.get("x-registry-history", "").partition(".")[0]
+
+
 class ServerList:
     """The servers of one client, which all its connections share.
 
@@ -305,7 +310,7 @@ class ServerList:
             return
         advertised = headers.get(HEADER.lower(), "").split() if self._learns else []
         if advertised and (self._is_same_cluster(headers) or self._is_replacement(url, advertised)):
-            self.learn(headers.get("x-registry-history", ""), advertised)
+            self.learn(_cluster_history(headers), advertised)
         if status < 500 and status != 429:
             self.served(url)
 
@@ -320,7 +325,7 @@ class ServerList:
     def _is_same_cluster(self, headers: Mapping[str, str]) -> bool:
         revision = headers.get("x-registry-revision", "")
         is_restored = revision.isdecimal() and len(revision) < 20 and int(revision) >= RESTORED_REVISION
-        return is_restored or self.known.history in ("", headers.get("x-registry-history"))
+        return is_restored or self.known.history in ("", _cluster_history(headers))
 
     def _is_replacement(self, url: str, advertised: Sequence[str]) -> bool:
         """Return whether the new cluster at a configured server has taken the place of the known one."""

@@ -12,17 +12,19 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from discovery import feature_levels
 from discovery.agent import host as host_module
 from discovery.agent.record_file import RecordFile
 from discovery.checks.allowlist import Allowlist
 from discovery.client import AsyncClient, async_http
-from discovery.command import Deregister, DropToken, PutToken, SetHostMaintenance
+from discovery.command import Deregister, DropToken, PutToken, Register, SetHostMaintenance
 from discovery.containers.model.desired import Claim
 from discovery.containers.tracker.plan import DIED, Cause
 from discovery.containers.tracker.reconciler import Reconciler
 from discovery.containers.tracker.tasks import BackgroundTasks
 from discovery.containers.tracker.telemetry import Telemetry
 from discovery.registry.agent_directory import AgentDirectory
+from discovery.retry import server_list
 from discovery.security import tokens
 from discovery.traffic import hosts
 from harness.api.agent import Agent
@@ -447,3 +449,85 @@ async def test_agent_that_knows_no_feature_level_yet_takes_declarations(agent: A
     assert await agent.put(WEB, NATIVE) == 504
 
     await expect(agent.client, OWN)
+
+
+@pytest.mark.parametrize("change", [{"status": "draining"}, {"weight": 7}, {"priority": 7}, {"hostname": "other"}])
+async def test_declared_registration_yields_to_a_later_write_under_its_lease(agent: Agent, change: Any) -> None:
+    path = f"{WEB}?lease={await start(agent, NATIVE)}"
+    agent.cut()
+    assert await agent.put(path, NATIVE | {"port": 81}) == 504
+    stored = agent.registry.store.instance("default", "web", "web")
+    later = replace(stored.spec, **change)
+
+    agent.registry.apply(
+        Register(
+            later,
+            status_given=True,
+            ttl_ms=30_000,
+            ttl_given=True,
+            join=0,
+            holder=stored.lease,
+            new_lease=stored.lease,
+            if_revision=None,
+        )
+    )
+    committed = agent.registry.store.instance("default", "web", "web")
+    agent.heal()
+    await agent.run_for(4)
+
+    assert committed != stored
+    assert agent.registry.store.instance("default", "web", "web") == committed
+
+
+async def test_status_that_changes_nothing_on_the_host_gets_503(agent: Agent) -> None:
+    await start(agent, NATIVE)
+    agent.cut()
+
+    assert await agent.put(f"{WEB}/status?lease={1:016x}", {"status": "not_ready"}) == 503
+
+    await expect(agent.client, OWN)
+
+
+# Clients and nodes that do not know views
+
+
+async def test_client_that_learns_members_reads_the_view_under_the_clusters_history(agent: Agent) -> None:
+    agent.cut()
+    await agent.put(WEB, NATIVE)
+
+    response = await agent.client.request("GET", INSTANCES, headers={server_list.HEADER: "0"})
+
+    assert OWN in response.body.decode()
+    assert response.headers["X-Registry-History"] == agent.registry.store.history
+
+
+async def test_watch_of_a_sync_or_an_earlier_client_ignores_the_view(agent: Agent) -> None:
+    agent.cut()
+    await agent.put(WEB, NATIVE)
+
+    async with agent.client.watch("?namespace=default", headers={server_list.HEADER: "0"}) as watch:
+        assert (await watch.next())["kind"] == "synced"
+        assert watch.response.headers["X-Registry-History"] == agent.registry.store.history
+
+
+@pytest.mark.parametrize("histories", [("h.n1.7", "h"), ("h", "h.n2.7")])
+def test_history_of_a_view_belongs_to_the_same_cluster(histories: tuple[str, str]) -> None:
+    urls = ["http://10.0.0.1:8500", "http://10.0.0.2:8500"]
+    servers = server_list.ServerList(urls[:1], lambda: 0.0, learns=True)
+
+    for url, history in zip(urls, histories, strict=True):
+        servers.admit(url, 200, {"x-registry-history": history, "x-registry-members": " ".join(urls)})
+
+    assert servers.known.history == "h"
+
+
+async def test_index_stays_a_revision_while_an_earlier_node_may_get_it(agent: Agent) -> None:
+    await agent.put(REGISTER, CONSUL)
+    agent.registry.level = feature_levels.DECLARATIONS - 1
+    agent.cut()
+
+    await agent.put("/v1/agent/check/fail/service:web")
+
+    response = await agent.client.request("GET", INSTANCES)
+    assert int(response.headers["X-Registry-Index"]) <= agent.registry.store.revision
+    assert agent.overrides == {"web": "not_ready"}

@@ -354,7 +354,7 @@ async def test_status_that_its_own_client_sets_counts_in_the_dns_of_a_cut_host(a
     lease = f"{await register_lease(agent):016x}"
     agent.cut()
 
-    assert await agent.put(f"{DB}/status?lease={lease}", {"status": status}) == 503
+    assert await agent.put(f"{DB}/status?lease={lease}", {"status": status}) == 504
     assert agent.overrides == {"db": status}
 
     await agent.put(f"{DB}/heartbeat?lease={lease}")
@@ -530,7 +530,7 @@ async def test_status_that_fails_late_does_not_replace_a_later_request(
     await agent.client.request(method, f"{DB}{path}?lease={lease}", body)
 
     timed_out.set()
-    assert await early == 503
+    assert await early == 504
 
     assert agent.overrides == {"db": expected}
 
