@@ -416,10 +416,14 @@ class CatalogPlan:
 
     def _would_swap_holds(self, record: ServiceRecord, plain: str) -> bool:
         """Return whether the unqualified ID would give a service the holds of another node's, or shed its own."""
-        store = self.plan.store
-        if not store.has_held_instances or record.node == consul_names.CLUSTER_NODE:
+        if record.node == consul_names.CLUSTER_NODE:
             return False
         qualified = consul_names.qualified_id(record.node, record.id)
+        service = (consul_names.NAMESPACE, record.label)
+        keys = [consul_names.key(consul_names.HOLDS, *service, instance) for instance in (plain, qualified)]
+        if all(self.plan.key(key) is None for key in keys):
+            return False  # these reads are guarded, so the usual registration needs no read barrier
+        store = self.plan.store
         if store.intent(consul_names.NAMESPACE, record.label, qualified).holds:
             return True
         return store.intent(consul_names.NAMESPACE, record.label, plain).node not in ("", record.node)

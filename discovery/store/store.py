@@ -301,11 +301,6 @@ class Store:
         """Return what operators want for an instance, which need not be registered."""
         return intents.find(self._tables, (namespace, service, instance_id)).at(self._tables.time_ms)
 
-    @property
-    def has_held_instances(self) -> bool:
-        """Whether any instance has an intent of feature level 14."""
-        return bool(self._tables.keys.holds.instances)
-
     def held_instances(self) -> list[tuple[str, str, str]]:
         """Return the sorted names of the instances that may have an :meth:`intent`."""
         return sorted({*self._tables.keys.holds.instances, *(drain.key for drain in self._tables.drains.rows())})
