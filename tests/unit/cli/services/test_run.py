@@ -120,7 +120,7 @@ def show_signals(run: Callable[..., Wrapped], *options: str) -> Wrapped:
 def test_instance_is_registered_while_the_command_runs(run, server) -> None:
     wrapped = run("sh", "-c", "read line < /dev/null; sleep 0.5; exit 3")
     assert wrapped.exit_code() == 3
-    delete = "DELETE ?detail=the+command+failed%3A+exit+status+3&lease=00aa"
+    delete = "DELETE ?detail=the+command+failed%3A+exit+status+3&planned=false&lease=00aa"
     assert requests(server) == ["PUT ", "PUT /heartbeat?lease=00aa", "PUT /status?lease=00aa", delete]
 
 
@@ -166,7 +166,7 @@ def test_signal_is_deferred_during_the_drain(run, server) -> None:
 @pytest.mark.parametrize(
     ("number", "detail"),
     [
-        (signal.SIGKILL, "detail=the+command+failed%3A+exit+status+137&"),
+        (signal.SIGKILL, "detail=the+command+failed%3A+exit+status+137&planned=false&"),
         (signal.SIGTERM, ""),  # systemd signals all processes of a unit
     ],
 )
