@@ -54,6 +54,9 @@ async def stream_changes(
     history = call.store.history
 
     def on_new_edition() -> None:
+        if call.registry.store.history != history:  # a restore changes the view too, but the client must know of it
+            watcher.end_history()
+            return
         watcher.terminate("view", "this host knows of a change that the cluster lacks, or no longer does; watch again")
 
     with (

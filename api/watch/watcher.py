@@ -150,6 +150,10 @@ class Watcher:
             transport.write(self._manager.end_message(self.revision, reason, detail, self.group.format))
         self._finish(reason)
 
+    def end_history(self) -> None:
+        """End the watch because its revisions belong to an earlier history."""
+        self.terminate("history", "a new history has started; read the state again")
+
     def _finish(self, reason: str) -> None:
         if not self.end_reason:
             self.end_reason = reason
@@ -208,7 +212,7 @@ class Watcher:
             await self._wait_writable()
             store = self._manager.store
             if store.history != self._history:
-                self.terminate("history", "a new history has started; read the state again")
+                self.end_history()
             elif self.revision < store.floor:
                 self._compacted()
             elif self._mid_revision:
