@@ -151,7 +151,8 @@ def test_edge_runs_checks_of_both_apis_and_its_restart_changes_nothing(tmp_path:
         register_consul(edge, target)
         timing = {"interval": 3, "timeout": 3, "failure_threshold": 1}
         check = {"type": "http", "port": target.port, "warning_statuses": [429], **timing}
-        assert edge.register("web", "a", "127.0.0.1", ttl=TTL_S, checks=[check]).status == 201
+        ttl_s = 3 * TTL_S  # it must outlast the restart, also on a busy machine
+        assert edge.register("web", "a", "127.0.0.1", ttl=ttl_s, checks=[check]).status == 201
         wait_for_consul_status(node, "passing")
         assert consul_check(node)["Output"] == f"HTTP GET http://localhost:{target.port}/consul: 204 No Content"
 
@@ -159,7 +160,7 @@ def test_edge_runs_checks_of_both_apis_and_its_restart_changes_nothing(tmp_path:
         edge.kill()
         killed = time.monotonic()
         edge.start().wait_ready()
-        eventually(lambda: len(target.runners(killed + TTL_S)) == 2, what="probes after one TTL")
+        eventually(lambda: len(target.runners(killed + ttl_s)) == 2, 60, "probes after one TTL")
         assert (node.serial(), node.request("GET", "events").json()["events"]) == (serial, events)
 
         target.status = 429

@@ -139,7 +139,7 @@ def operate(page: Any, node: Host, namespace: str, host: str, look: Audit = lamb
     look("weight")
     confirm(page)
     after = read(node, f"{namespace}/services/web/instances/web-0")
-    assert after == before | {"weight": 3, "revision": after["revision"]}
+    assert after == before | {"weight": 3, "holds": ["weight"], "own_status": "ready", "revision": after["revision"]}
     page.keyboard.press("Escape")
 
     page.get_by_role("link", name="Hosts").click()
