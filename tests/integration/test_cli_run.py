@@ -154,6 +154,7 @@ def test_successor_with_the_same_id_is_not_deregistered(node: Node, run: Run) ->
     assert resolves(node, "same")
 
 
+@pytest.mark.long
 def test_command_starts_before_the_cluster_and_registers_again_after_it_loses_its_data(
     tmp_path: Path, run: Run
 ) -> None:

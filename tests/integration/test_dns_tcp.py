@@ -80,6 +80,7 @@ def test_half_closed_client_gets_responses(worker: DnsWorker) -> None:
         assert sock.recv(1) == b"", "the server must then close the connection"
 
 
+@pytest.mark.long
 def test_slow_reader_gets_all_responses(worker: DnsWorker) -> None:
     """2,000 responses of about 6 KB exceed the output limit, so the server pauses reading and resumes later."""
     with worker.tcp() as sock:

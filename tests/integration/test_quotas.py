@@ -64,6 +64,7 @@ def test_token_that_floods_the_idempotency_table_can_be_found_and_revoked(start:
     operate(node, "tokens", "revoke", "team-a")
 
 
+@pytest.mark.long
 def test_bulk_registrations_that_fill_the_idempotency_table_stop_no_other_client(tmp_path: Path) -> None:
     items = [{"namespace": "bulk", "service": "web", "id": str(number), "body": LARGE} for number in range(50)]
     with running_node(tmp_path) as node:

@@ -31,8 +31,9 @@ KNOWN_NAMES = [f"web.default.{ZONE}.", "web", "web.default", f"web.default.{ZONE
 UNKNOWN_NAMES = ["absent", "absent.default", f"absent.default.{ZONE}", "absent.example.com", "a.invalid"]
 EXAMPLE = Path(__file__).parents[2] / "docs" / "examples" / "java.security"
 JAVA_TTL_S, JAVA_NEGATIVE_TTL_S = 30.0, 10.0  # Java's default positive and negative cache times
+GO = pytest.param("go", marks=pytest.mark.long)  # its probe compiles Go's standard library
 # These resolvers use the search list of resolv.conf.
-LANGUAGES = ["go", "java", "node", "python", "rust"]
+LANGUAGES = [GO, "java", "node", "python", "rust"]
 SRV = ["go", "java", "node"]
 
 
@@ -171,7 +172,7 @@ def test_hundred_instances_resolve_over_tcp(find: Find, language: str) -> None:
     assert set(find(language, "many").records) == set(MANY)
 
 
-@pytest.mark.parametrize("language", SRV)
+@pytest.mark.parametrize("language", [GO, "java", "node"])
 def test_srv_lookup_returns_ports(find: Find, language: str) -> None:
     result = find(language, f"srv:_http._tcp.web.default.{ZONE}").records
     ports = {record.rpartition(":")[2] for record in result}

@@ -7,6 +7,7 @@ import os
 import signal
 from pathlib import Path
 
+import pytest
 from click.testing import Result
 
 from harness.cluster.cli import run_cli
@@ -68,6 +69,7 @@ def test_worker_that_restarts_without_siphash24_serves_without_cookies(tmp_path:
         assert eventually(lambda: query_dns(address, name, timeout_s=1).addresses) == ["10.1.2.3"]
 
 
+@pytest.mark.long
 def test_broken_versions_change_nothing_and_children_die_with_the_upgraded_supervisor(tmp_path: Path) -> None:
     (broken := tmp_path / "broken").mkdir()
     prefix = ("env", f"PYTHONPATH={broken}")
