@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -40,6 +41,20 @@ class _Process:
     has_left: bool = False
 
 
+class _DefaultAction(int):
+    """A handler that the ``signal`` module reports as ``SIG_DFL``, because it equals that number.
+
+    Programs ask for the current handler to decide whether to set their own, and whether theirs must end the process.
+    """
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        _on_signal(number, frame)
+
+    def __int__(self) -> int:
+        raise TypeError("not a plain number")  # otherwise signal.signal() would set the real default action
+
+
+_DEFAULT_ACTION: Final = _DefaultAction(signal.SIG_DFL)
 _process: Final = PerProcess(_Process).get
 
 
@@ -47,7 +62,8 @@ def add(registration: object, exit: Exit) -> None:
     """Have a registration end on SIGTERM, if that signal would otherwise kill the process at once."""
     _process().exits[registration] = exit
     if stop_signal.final_handler() == signal.SIG_DFL and not _is_handled_in_c():
-        stop_signal.set_final_handler(_on_signal)
+        # After its shutdown, uvicorn restores the handler that it saw and raises the signal again, so it must see ours.
+        stop_signal.set_final_handler(_on_signal if "uvicorn" in sys.modules else _DEFAULT_ACTION)
 
 
 def discard(registration: object) -> None:
@@ -57,8 +73,13 @@ def discard(registration: object) -> None:
 
 
 def _restore_if_unused() -> None:
-    if not _process().exits and stop_signal.final_handler() is _on_signal:
+    if not _process().exits and _is_installed():
         stop_signal.set_final_handler(signal.SIG_DFL)
+
+
+def _is_installed() -> bool:
+    handler = stop_signal.final_handler()
+    return handler is _DEFAULT_ACTION or handler is _on_signal
 
 
 def _is_handled_in_c() -> bool:
@@ -72,7 +93,7 @@ def _is_handled_in_c() -> bool:
 
 
 def _on_signal(number: int, _: FrameType | None) -> None:
-    if stop_signal.final_handler() is not _on_signal:
+    if not _is_installed():
         return  # a later handler calls its predecessor, which it would not have done with the default action
     process = _process()
     exits = list(process.exits.values())

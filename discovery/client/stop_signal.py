@@ -9,6 +9,7 @@ interrupts it with SIGURG, which has no effect by default.
 
 from __future__ import annotations
 
+import _signal  # type: ignore[import-not-found]
 import contextlib
 import logging
 import os
@@ -135,9 +136,15 @@ def die(number: int) -> NoReturn:
     os._exit(128 + number)  # the kernel ignores that signal in the first process of a container
 
 
+def _current_handler() -> Action | None:
+    """Return the handler as it was set. ``signal.getsignal`` shows that of ``default_stop`` as ``SIG_DFL``."""
+    handler: Action | None = _signal.getsignal(signal.SIGTERM)
+    return handler
+
+
 def final_handler() -> Action | None:
     """Return the handler that gets SIGTERM, after any drain."""
-    handler = signal.getsignal(signal.SIGTERM)
+    handler = _current_handler()
     return handler.previous if isinstance(handler, _Handler) else handler
 
 
@@ -153,7 +160,7 @@ def set_final_handler(action: Action) -> None:
 
 def _wrap(*_: object) -> None:
     """Wrap the current handler if that is possible. Runs in the main thread."""
-    previous = signal.getsignal(signal.SIGTERM)
+    previous = _current_handler()
     if previous is None or previous == signal.SIG_IGN or isinstance(previous, _Handler):
         return
     if not str(getattr(previous, "__module__", "")).startswith(_EVENT_LOOPS):

@@ -171,8 +171,15 @@ def test_provider_without_drain_deregisters_and_dies_of_the_signal(server, provi
     assert server.requests[-1].method == "DELETE"
 
 
-def test_provider_that_drains_one_of_two_instances_deregisters_both(server) -> None:
-    program = "c = Client(url); c.register('a', drain=0); c.register('b'); stop(); asyncio.run(asyncio.sleep(60))"
+@pytest.mark.parametrize(("first", "second"), [(0, None), (None, 0)])
+def test_provider_that_drains_one_of_two_instances_deregisters_both(server, first, second) -> None:
+    program = f"""
+client = Client(url)
+client.register("a", drain={first})
+client.register("b", drain={second})
+stop()
+asyncio.run(asyncio.sleep(60))
+"""
     assert run_provider(server, program).returncode == -signal.SIGTERM
     assert [each.method for each in server.requests].count("DELETE") == 2
 
@@ -187,6 +194,37 @@ print(registration.state)
     assert run_provider(server, program).stdout == "registered\n"
 
 
+def test_later_handler_that_exits_unless_it_has_a_predecessor_still_exits(server) -> None:
+    program = """
+Client(url).register("web")
+previous = signal.signal(signal.SIGTERM, lambda *arguments: previous(*arguments) if callable(previous) else sys.exit(7))
+stop()
+"""
+    assert run_provider(server, program).returncode == 7
+
+
+def test_program_that_replaces_only_the_default_action_still_sets_its_handler(server) -> None:
+    program = """
+Client(url).register("web")
+if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
+stop()
+"""
+    assert run_provider(server, program).returncode == 7
+
+
+def test_provider_deregisters_when_uvicorn_restores_the_handler_and_raises_the_signal_again(server) -> None:
+    program = """
+sys.modules["uvicorn"] = type(sys)("uvicorn")
+Client(url).register("web")
+previous = signal.signal(signal.SIGTERM, lambda *_: None)
+signal.signal(signal.SIGTERM, previous)
+stop()
+"""
+    assert run_provider(server, program).returncode == -signal.SIGTERM
+    assert server.requests[-1].method == "DELETE"
+
+
 def test_handler_that_was_set_in_c_is_kept(server) -> None:
     program = "import faulthandler; faulthandler.register(signal.SIGTERM); " + PROVIDERS["one"]
     assert run_provider(server, program).stdout == "went on\n"
@@ -198,3 +236,4 @@ def test_action_is_as_before_after_a_registration_without_drain(server, action) 
     with Client(server.url) as client:
         client.register("web")
     assert signal.getsignal(signal.SIGTERM) == action
+    assert not callable(stop_signal.final_handler())
