@@ -17,7 +17,7 @@ from discovery.access import acl
 from discovery.access.acl import permission_error
 from discovery.agent import entries
 from discovery.agent.entries import Correction, Entry, Outcome
-from discovery.api.agents import vouchers
+from discovery.api.agents import legacy_holds, lost_holds, vouchers
 from discovery.api.agents.admission import admitted
 from discovery.api.request.context import AGENT_LOCK, ALREADY_VISIBLE, Call
 from discovery.api.schema import codec
@@ -93,7 +93,7 @@ async def apply(
         if correction.name.kind == "instance":
             return await _correct_instance(registry, correction, agent, access, actor)
         rights = access if _needs_permission(correction) else acl.FULL
-        if commands := _lost_holds(registry, correction, agent.agent, access):
+        if commands := lost_holds.commands(registry, correction, agent.agent, access):
             trial = CatalogPlan(registry.store, rights, level=registry.level)
             if _plan(trial, correction, agent) == "done":
                 _authorize(cast(InstanceRecord, correction.entry.instance).spec, access)
@@ -108,68 +108,33 @@ async def apply(
         return "full"
 
 
-def _lost_holds(
-    registry: CatalogBackend, correction: Correction, agent: str, access: acl.Access
-) -> list[SetHold | SetHostMaintenance]:
-    """Return the commands that must precede the return of an instance, so that it keeps its holds.
-
-    It is the same process, so its drains continue. After a restore, the agent may know holds that the backup lacks.
-    Unless the store confirms that restore, each of those needs its usual permission.
-    """
-    record = correction.entry.instance
-    if correction.action != "restore" or record is None or registry.level < feature_levels.HOLDS:
-        return []
-    names = entries.location_of(record.spec)
-    store = registry.store
-    intent = store.intent(*names)
-    stored = store.instance(*names)
-    if stored is not None and stored.spec.agent != record.spec.agent:
-        return []  # the ID is now another host's
-    kinds = {kind for kind in holds.DRAINS if kind in intent.holds and intent.absence and not record.lease}
-    inherited = set(record.spec.declared.holds) if correction.is_inherited and record.spec.declared else set()
-    if store.restored or access.allows("register", acl.AccessTarget(*names[:2])):
-        kinds |= inherited - {*intent.holds, "host_maintenance"}
-    commands: list[SetHold | SetHostMaintenance] = [
-        SetHold(*names, kind, "expect", record.spec.weight) for kind in sorted(kinds)
-    ]
-    if "host_maintenance" in inherited and (store.restored or access.allows("operate")):
-        commands += _lost_host_maintenance(store, agent)
-    return commands
-
-
-def _lost_host_maintenance(store: Store, agent: str) -> list[SetHostMaintenance]:
-    """Return the command that puts a host back into maintenance, unless the change log shows a later decision."""
-    host = agent.lower()
-    if store.index_of_key(consul_names.key(consul_names.HOLDS, host)) > store.floor:
-        return []
-    member = agent_membership.find(store, agent)
-    return [SetHostMaintenance(host, True, member.address if member else "")]
-
-
 async def _write_all(registry: CatalogBackend, commands: list[SetHold | SetHostMaintenance], actor: str) -> None:
     for command in commands:
         await registry.write(command, actor=actor)
 
 
 async def keep_hold(registry: CatalogBackend, correction: Correction, agent: str, actor: str) -> None:
-    """Put back a drain or maintenance that a restore has undone. It adds nothing to DNS, so it needs no token."""
-    if not registry.store.restored:
-        return
+    """Put back a drain or maintenance that a recent restore has undone. It adds nothing to DNS, so needs no token."""
     stored, record = entries.read(registry.store, agent, correction.name), correction.entry.instance
     if not (correction.is_inherited and record and stored and stored.instance and stored.is_on(agent)):
         return
+    since = lost_holds.since_restore(registry.store)
+    if not since.is_recent:
+        return
     if entries.location_of(record.spec) == stored.location:
-        lost = _lost_holds(registry, correction, agent, acl.Access([]))
+        lost = lost_holds.commands(registry, correction, agent, acl.Access([]))
         without_weight = [each for each in lost if not (isinstance(each, SetHold) and each.kind == "weight")]
         await _write_all(registry, without_weight, actor)  # a weight could attract traffic
+    if since.has_released(*entries.location_of(stored.instance.spec)):
+        return
     if (service := stored.service) is None:
         if (hold := hold_of(holds.own(record.spec).status)) and not hold_of(stored.instance.spec.status):
             await registry.write(SetStatus(*entries.location_of(stored.instance.spec), hold), actor=actor)
         return
 
     def plan(catalog: CatalogPlan) -> None:
-        if (hold := _operator_hold(correction.entry)) and not _operator_hold(stored):
-            catalog.set_hold(service, hold)
+        if (hold := legacy_holds.of_service(correction.entry)) and not legacy_holds.of_service(stored):
+            catalog.set_legacy_hold(service, hold)
         for check in correction.entry.checks:
             if check.id == SERVICE_MAINTENANCE + service.id:
                 catalog.put_check(consul_records.maintenance_check(service, SERVICE_MAINTENANCE, check.notes))
@@ -252,14 +217,11 @@ async def _correct_instance(
     departure = None if old else _departure(store, correction, record.spec)
     if departure == "deregistered":
         return "gone"
-    # The store applies an operator's drain of a leased instance by itself, and keeps the given status for its end.
-    hold = None if record.lease and store.drain(record.spec) else departure or _known_hold(correction, old)
-    if commands := _lost_holds(registry, correction, agent, access):
+    hold = _own_hold(registry, correction, old, departure)
+    if commands := lost_holds.commands(registry, correction, agent, access):
         await _write_all(registry, commands, actor)
         if old is not None and store.instance(*entries.location_of(old.spec)) != old:
             return "changed"  # by these commands, so the next attempt finds the holds in place
-    if correction.is_declared:  # the status is the client's latest word, and not a copy of the registry's
-        hold = hold_of(record.spec.status)
     await registry.write(_registration(record, correction.entry.ttl_ms, hold, old), actor=actor)
     return "done"
 
@@ -290,11 +252,17 @@ def _authorize(spec: Instance, access: acl.Access) -> None:
             raise permission_error(access, permission, str(target))
 
 
-def _known_hold(correction: Correction, old: InstanceRecord | None) -> Hold | None:
-    """Return the hold that the backup has, or else the one that the agent saw before the restore."""
-    recorded = correction.entry.instance if correction.is_inherited else None
-    statuses = (holds.own(record.spec).status for record in (old, recorded) if record)
-    return next(filter(None, map(hold_of, statuses)), None)
+def _own_hold(
+    registry: CatalogBackend, correction: Correction, old: InstanceRecord | None, departure: Hold | None
+) -> Hold | None:
+    """Return the own status with which an instance returns, if that keeps it out of service."""
+    record = cast(InstanceRecord, correction.entry.instance)
+    if correction.is_declared:  # the status is the client's latest word, and not a copy of the registry's
+        return hold_of(record.spec.status)
+    recorded = hold_of(holds.own(record.spec).status) if correction.is_inherited else None
+    if registry.level < feature_levels.HOLDS or registry.store.drain(record.spec):
+        return legacy_holds.of_restored_instance(registry.store, record, old, departure or recorded)
+    return departure or recorded
 
 
 def _registration(record: InstanceRecord, ttl_ms: int, hold: Hold | None, old: InstanceRecord | None) -> Register:
@@ -377,21 +345,8 @@ def _restore_service(
         is_known = correction.is_declared or check.create <= catalog.plan.store.base
         if is_ended and is_known and not consul_records.is_operator_check(check):
             catalog.remove_check(check)
-    hold = _operator_hold(entry) if correction.is_inherited and not (stored and _operator_hold(stored)) else None
-    others = (*checks, *entries.checks_of(catalog.plan.store, "", service.node))
-    if departure == "draining" or (departure and not any(check.kind == MAINTENANCE for check in others)):
-        hold = departure
-    elif departure:
-        hold = _operator_hold(entry)  # the status alone does not tell whose maintenance it was
-    if hold is not None and (restored := catalog.service(service.node, service.id)) is not None:
-        catalog.set_hold(restored, hold)
+    legacy_holds.restore_to_service(catalog, correction, stored, departure)
     return "done"
-
-
-def _operator_hold(entry: Entry) -> Hold | None:
-    if entry.instance is not None and holds.own(entry.instance.spec).status == "draining":
-        return "draining"
-    return "maintenance" if any(map(consul_records.is_operator_check, entry.checks)) else None
 
 
 def _placed(check: CheckRecord, node: str, service: ServiceRecord | None, agent: Caller) -> CheckRecord:

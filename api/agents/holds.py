@@ -72,6 +72,8 @@ async def list_all(call: Call) -> web.StreamResponse:
 
 
 def _view(names: tuple[str, str, str], intent: holds.Intent, record: InstanceRecord | None) -> InstanceHolds:
+    if record is not None and record.spec.is_mirrored:
+        record = None  # the holds wait for the instance that the mirror has replaced
     last = intent.absence or holds.Absence(0, 0)
     return InstanceHolds(
         *names,
@@ -139,7 +141,7 @@ async def _derive_from_checks(call: Call, spec: Instance, statuses: Collection[s
         return False
 
     def plan(catalog: CatalogPlan) -> None:
-        catalog.set_hold(record, None)
+        catalog.set_legacy_hold(record, None)
 
     await CatalogWriter(call.registry, call.actor).run(plan)
     return True

@@ -7,7 +7,16 @@ import { count, element, printable, setText } from "./text.js";
 
 const LISTED_MAX = 100;
 
-export const fetchHolds = () => fetchJson("api/v1/holds");
+/** Return the body of /api/v1/holds. During an upgrade, the request may reach a node that lacks this route. */
+export async function fetchHolds() {
+  try {
+    return await fetchJson("api/v1/holds");
+  } catch (error) {
+    if (error.status !== 404) throw error;
+    return { hosts: [], instances: [], is_supported: false };
+  }
+}
+
 export const holdNameOf = (kind, { weight }) => (kind === "weight" ? `weight ${weight}` : kind.replace("_", " "));
 
 /** Start (PUT) or end (DELETE) a hold of an instance, if it still has its revision. */

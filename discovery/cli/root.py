@@ -69,6 +69,7 @@ COMMANDS: Final = {
         "drain": ("services.drain:drain", "Take instances or a whole host out of DNS until `undrain`."),
         "undrain": ("services.drain:undrain", "Put drained instances back into DNS."),
         "maintenance": ("services.drain:maintenance", "Start or end the maintenance of instances."),
+        "weight": ("services.drain:weight", "Override the weight of instances, or end that."),
         "service": ("services.service:service", "Shift a service's traffic, or manage its settings."),
     },
     "Data": {

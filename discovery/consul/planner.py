@@ -340,7 +340,7 @@ class CatalogPlan:
                 for check in self._view.checks_of(record.label, instance):
                     self._authorize_target(check)
 
-    def set_hold(self, record: ServiceRecord, hold: Hold | None) -> None:
+    def set_legacy_hold(self, record: ServiceRecord, hold: Hold | None) -> None:
         """Start, change or end a hold in the form of feature levels 7 to 13. The service may be new in this plan."""
         self.authorize_service(record)
         location, check = (record.label, instance_of(record)), operator_check(record)
@@ -560,7 +560,10 @@ class CatalogPlan:
         return True
 
     def hidden_failure(self, label: str, instance: str) -> str:
-        """Return an event detail if a check of the instance is critical, but a hold keeps that from its status."""
+        """Return an event detail if a check of the instance is critical, but its status does not show that.
+
+        Consul's maintenance mode replaces even the own status, so no event reports a failure during it.
+        """
         stored = self.plan.instance(label, instance)
         if stored is None or not health.hold_of(stored.spec.status):
             return ""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -10,13 +11,16 @@ _COMMANDS: Final = {
     "host_drain": "discovery undrain --host {host}",
     "maintenance": "discovery maintenance off {namespace}/{service}/{id}",
     "host_maintenance": "discovery maintenance off --host {host}",
-    "weight": "DELETE /api/v1/namespaces/{namespace}/services/{service}/instances/{id}/holds/weight",
+    "weight": "discovery weight reset {namespace}/{service}/{id}",
 }
 
 
 def end_command(kind: str, instance: Mapping[str, Any]) -> str:
     """Return what ends a hold of an instance, or of an item of ``/api/v1/holds``."""
-    return _COMMANDS[kind].format_map({**instance, "host": instance.get("host") or "HOST"})
+    host = instance.get("host") or instance.get("node")  # a Consul client can give its node any name
+    if not host and kind == "host_drain" and instance.get("addresses"):
+        host = instance["addresses"][0]
+    return _COMMANDS[kind].format_map({**instance, "host": shlex.quote(host or "HOST")})
 
 
 def describe(instance: Mapping[str, Any]) -> str:

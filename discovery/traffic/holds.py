@@ -26,13 +26,17 @@ DRAINS: Final[tuple[HoldKind, ...]] = ("drain", "host_drain")
 
 
 class Absence(msgspec.Struct, frozen=True):
-    """When a held instance was removed, in log time and by the wall clock, its :func:`process_of`, and its place."""
+    """When a held instance was removed, in log time and by the wall clock, its :func:`process_of`, and its place.
+
+    ``is_expected`` means that the next registration counts as the same process.
+    """
 
     time_ms: int
     wall_ms: int
     process: str = ""
     host: str = ""
     addresses: tuple[str, ...] = ()
+    is_expected: bool = False
 
 
 class Intent(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -165,6 +165,20 @@ def test_undraining_a_host_does_not_make_an_unready_instance_ready(node: Node) -
     assert as_json(node, "instances", "parked")["instances"][0]["status"] == "not_ready"
 
 
+@pytest.mark.long
+def test_weight_is_set_and_reset_also_without_its_instance(agent: Node) -> None:
+    service = f"weighted-{agent.id}"
+    agent.register(service, "a", "10.0.0.8", weight=2, ttl=None)
+    agent.register(service, "b", "10.0.0.9", ttl=None)
+    assert "a: weight 2 -> 7" in discovery(agent, "weight", "set", "7", service, "--all")
+    discovery(agent, "deregister", service, "b")
+    assert "a: weight 7 -> 2" in discovery(agent, "weight", "reset", service, "a")
+    assert "a: weight 2, unchanged" in discovery(agent, "weight", "reset", service, "a")
+    assert "its hold has ended" in discovery(agent, "weight", "reset", service, "b")
+    assert "no instance" in discovery(agent, "weight", "reset", service, "b", code=1)
+    assert "65535" in discovery(agent, "weight", "set", "65536", service, "a", code=2)
+
+
 def test_command_that_crashes_leaves_its_service_down(agent: Node) -> None:
     name = f"crash-{agent.id}"
     wait = f"until {PROGRAM} instances {name} | grep -q ready; do sleep 0.1; done"

@@ -1,4 +1,4 @@
-"""``drain``, ``undrain`` and ``maintenance``: take instances out of DNS, and put them back."""
+"""``drain``, ``undrain``, ``maintenance`` and ``weight``: start and end an operator's holds."""
 
 from __future__ import annotations
 
@@ -115,6 +115,38 @@ def off(status: str, **selection: Any) -> None:
     _change("maintenance", status, **selection)
 
 
+@click.group(
+    cls=Group,
+    epilog="""\b
+Examples:
+  discovery weight set 10 web web-0
+  discovery weight reset web --all""",
+)
+def weight() -> None:
+    """Override the weight of instances, or end that."""
+
+
+@weight.command("set")
+@click.argument("new_weight", metavar="WEIGHT", type=click.IntRange(0, validation.UINT16_MAX))
+@selection_options
+def set_weight(**selection: Any) -> None:
+    """Give instances a weight until `weight reset`.
+
+    It lasts through restarts and new registrations. The weight of a Consul service comes only from its registration.
+    """
+    _change("weight", None, **selection)
+
+
+@weight.command("reset")
+@selection_options
+def reset_weight(**selection: Any) -> None:
+    """Return instances to the weight that they registered.
+
+    The instance need not be registered now.
+    """
+    _change("weight", "ready", **selection)
+
+
 def _drain_kind(selection: Mapping[str, Any]) -> HoldKind:
     return "host_drain" if selection["host"] else "drain"
 
@@ -127,11 +159,14 @@ def _change(
     visible: str | None,
     as_json: bool,
     select_all: bool,
+    new_weight: int | None = None,
     **selection: Any,
 ) -> None:
     """Start a hold, or end it with the status ``resume``. Each instance is printed at once, to show the progress."""
     _check_selection(select_all=select_all, **selection)
     held = _fetch_holds(client)
+    if kind == "weight" and not held:
+        output.fail("this command needs 0.10.0 or later on all servers", hint="register the instance with the weight")
     is_whole_host = selection["host"] and selection["service"] is None and not targets.has_namespace_flag()
     if kind == "maintenance" and is_whole_host and held:
         _change_host(client, held, resume, visible, as_json, selection)
@@ -144,7 +179,9 @@ def _change(
             skipped += 1
             output.warn(output.row([f"{name} was skipped: the sync {instance['mirror']['sync']} mirrors it"]))
             continue
-        if held:
+        if new_weight is not None:
+            after = _put(client, instance, "weight", new_weight, visible)
+        elif held:
             after = _set_hold(client, instance, kind, resume, visible)
         else:
             after = _set_status(client, instance, kind, resume, visible, by_host=bool(selection["host"]))
@@ -155,7 +192,7 @@ def _change(
         if not as_json:
             click.echo(_describe(instance, after, kind, is_ending=bool(resume)))
     if skipped and not results:
-        output.fail("a mirrored instance cannot be changed here", hint="change its status in the source of the sync")
+        output.fail("a mirrored instance cannot be changed here", hint="change it in the source of the sync")
     if not results:
         output.fail("no instance matches", hint="`discovery instances` lists them")
     if kind == "maintenance" and not (held or resume):
@@ -208,7 +245,7 @@ def _set_hold(
     client: http.Client, instance: Mapping[str, Any], kind: HoldKind, resume: str | None, visible: str | None
 ) -> Mapping[str, Any] | None:
     """Start or end a hold, and return the instance; ``None`` if it has just been deregistered."""
-    if resume and instance["status"] in ("ready", "not_ready"):
+    if resume and instance["status"] not in _ENDED_BY and kind not in instance.get("holds", ()):
         return instance  # it has no hold to end, and the token need not cover its service
     path = _service_of(instance).path("instances", instance["id"], "holds", kind)
     response = client.write(
@@ -235,8 +272,14 @@ def _set_status(
     would_become_ready = by_host and current == "not_ready" and not has_reporter  # at the end of the hold
     if would_end_another or would_become_ready:
         return instance
-    path = http.with_query(_service_of(instance).path("instances", instance["id"], "status"), {"visible": visible})
-    response = client.write("PUT", path, {"status": resume or status})
+    return _put(client, instance, "status", resume or status, visible)
+
+
+def _put(
+    client: http.Client, instance: Mapping[str, Any], field: str, value: object, visible: str | None
+) -> Mapping[str, Any] | None:
+    path = http.with_query(_service_of(instance).path("instances", instance["id"], field), {"visible": visible})
+    response = client.write("PUT", path, {field: value})
     return None if response.status == HTTPStatus.NOT_FOUND else output.require_success(response).json()
 
 
@@ -245,7 +288,9 @@ def _describe(before: Mapping[str, Any], after: Mapping[str, Any], kind: HoldKin
     name, status = output.instance_name(after), after["status"]
     if status == _ABSENT:
         return output.row([f"{name}: {_ABSENT}; its hold has ended"])
-    change = f"{status}, unchanged" if status == before["status"] else f"{before['status']} -> {status}"
+    if kind == "weight":
+        return output.row([f"{name}: weight {_transition(before['weight'], after['weight'])}"])
+    change = _transition(before["status"], status)
     others = [other for other in STATUS_OF if other in after.get("holds", ())]
     if status not in _ENDED_BY or (status == STATUS_OF[kind] and not is_ending):
         remedy = ""
@@ -258,6 +303,10 @@ def _describe(before: Mapping[str, Any], after: Mapping[str, Any], kind: HoldKin
     else:
         remedy = "; its own client has set this status"
     return output.row([f"{name}: {change}{remedy}"])
+
+
+def _transition(before: object, after: object) -> str:
+    return f"{after}, unchanged" if before == after else f"{before} -> {after}"
 
 
 def _service_of(instance: Mapping[str, Any]) -> Service:

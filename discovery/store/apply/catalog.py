@@ -320,11 +320,9 @@ def deregister(ctx: ApplyContext, command: Deregister) -> Result:
         if ctx.level >= feature_levels.CONVERGENCE and command.reason not in INVOLUNTARY and not is_correction:
             ctx.tables.departures.on_missing(*names, ctx.departure_revision)
         return ctx.written(dns=ctx.tables.catalog.index(ctx.tables.log.floor, *names))
-    had_absent_holds = ctx.has_absent_holds  # from an earlier part of a batch
     ctx.remove_instance(record, command.reason, None, command.detail, command.planned)
-    if ctx.has_absent_holds:
+    if ctx.level >= feature_levels.HOLDS:
         intents.on_deregistration(ctx, command, record.spec)
-        ctx.has_absent_holds = had_absent_holds or names in ctx.tables.keys.holds.instances
     if record.lease:
         ctx.detach(record.lease, record.spec)
     return ctx.written(deleted=1)

@@ -39,6 +39,7 @@ from discovery.model import (
     lease_text,
 )
 from discovery.naming import sites
+from discovery.reserved_keys import consul_names
 from discovery.reserved_keys.agents import liveness_key
 from discovery.store.apply import audit, intents
 from discovery.store.tables.brakes import dependent_instances
@@ -62,7 +63,6 @@ class ApplyContext:
     Attributes:
         wall_ms: the time that users see, in Unix ms. Below feature level 12 it is log time.
         by_operator: the command is an operator's ``SetStatus``.
-        has_absent_holds: the command may have left a hold without an instance, so their bound must be enforced.
         revision: the revision that the changes will get.
         effects: the effects on leases, for the leader's clocks.
         owner: the token that new records are charged to, or empty.
@@ -76,6 +76,7 @@ class ApplyContext:
         "_deleted_keys",
         "_detached",
         "_events",
+        "_hold_keys",
         "_leases",
         "_ledger",
         "_published_brakes",
@@ -83,7 +84,6 @@ class ApplyContext:
         "_touches_mirrors",
         "by_operator",
         "effects",
-        "has_absent_holds",
         "level",
         "owner",
         "revision",
@@ -105,7 +105,7 @@ class ApplyContext:
             self._audit_actor, actor = actor, actors.without_edge(actor)
         self.wall_ms: Final = wall_ms if wall_ms and level >= feature_levels.AUDIT else time_ms
         self.by_operator = False
-        self.has_absent_holds = False
+        self._hold_keys: list[str] = []  # those that this command has written or removed
         self._deleted_keys: dict[str, list[str]] = {}  # by reason
         self._actor = actor[: limits.ACTOR_CHARS_MAX]
         self.owner: Final = owner_of(self._actor, tables.tokens) if level >= feature_levels.QUOTAS else ""
@@ -230,10 +230,17 @@ class ApplyContext:
         """Keep the holds of an instance that is gone, for its return."""
         names = intents.names_of(spec)
         intent = intents.find(self.tables, names)
-        if intent.holds and intent.absence is None:
+        if intent.holds and (intent.absence is None or intent.absence.is_expected):
             absence = holds.Absence(self.time_ms, self.wall_ms, holds.process_of(spec), spec.agent, spec.addresses)
             intents.save(self, names, msgspec.structs.replace(intent, absence=absence))
-            self.has_absent_holds = True
+
+    def _follow_hold_keys(self) -> None:
+        """Serve what the changed holds imply. Any command that writes or removes keys may have changed them."""
+        for record in intents.affected_by(self.tables, self._hold_keys):
+            own = self.own(record.spec)
+            intent = intents.find(self.tables, intents.names_of(own))
+            if self.tables.keys.holds.serve(own, intent) != record.spec:
+                self.update_instance(record, own, "updated", "the key of a hold was changed")
 
     def _replace_loss(self, spec: Instance, *, is_new: bool) -> bool:
         """Let a new instance replace a lost one, and return whether it did."""
@@ -334,6 +341,8 @@ class ApplyContext:
         if self.owner or self._ledger.owners:
             self._ledger.put(key_scope(key), key, self.owner, self.tables.keys.size(key), len(key) + len(value))
         self.tables.keys.put(key, record)
+        if key.startswith(consul_names.HOLDS):
+            self._hold_keys.append(key)
         if not audit.is_client_key(key):
             if entry := audit.internal_key(key, old, value):
                 self.audit(*entry)
@@ -357,6 +366,8 @@ class ApplyContext:
             self.audit(*entry)
         self._ledger.remove(key_scope(key), key, self.tables.keys.size(key) or 0)
         self.tables.keys.remove(key, self.revision)
+        if key.startswith(consul_names.HOLDS):
+            self._hold_keys.append(key)
         self._changes.append(Change("delete", "key", "", "", key, None, reason))
 
     # Leases
@@ -478,8 +489,9 @@ class ApplyContext:
 
     def finish(self) -> Group | None:
         """Advance the revision if anything changed, and append to the change log, the event log and the audit trail."""
-        if self.has_absent_holds and self._changes:
+        if self._hold_keys and self.level >= feature_levels.HOLDS:
             intents.prune(self, self.time_ms)
+            self._follow_hold_keys()
         for reason, keys in self._deleted_keys.items():
             for entry in audit.deleted_keys(keys, reason):
                 self.audit(*entry)

@@ -34,8 +34,7 @@ def set_hold(ctx: ApplyContext, command: SetHold) -> Result:
     else:
         intent = _with(ctx, intent, command)
     if record is None or record.spec.is_mirrored:
-        intents.save(ctx, names, intent)
-        ctx.has_absent_holds = True
+        intents.save(ctx, names, _expected(ctx, intent) if command.action == "expect" else intent)
         return ctx.written()
     spec = ctx.own(record.spec)
     if command.action == "end":
@@ -51,7 +50,12 @@ def _with(ctx: ApplyContext, intent: Intent, command: SetHold) -> Intent:
         intent = replace(intent, since_ms=ctx.wall_ms, owner=owner)
     if command.kind == "weight":
         intent = replace(intent, weight=command.weight)
-    return replace(intent.adding(command.kind), absence=None)
+    return intent.adding(command.kind)
+
+
+def _expected(ctx: ApplyContext, intent: Intent) -> Intent:
+    absence = intent.absence or holds.Absence(ctx.time_ms, ctx.wall_ms)
+    return replace(intent, absence=replace(absence, time_ms=ctx.time_ms, is_expected=True))
 
 
 def _without(intent: Intent, kind: HoldKind) -> Intent:
@@ -117,7 +121,10 @@ def _update(ctx: ApplyContext, record: InstanceRecord, own: Instance, intent: In
     old_own = ctx.own(old)
     new = ctx.tables.keys.holds.serve(own, intent)
     if not old.is_mirrored:
-        intents.save(ctx, intents.names_of(old), replace(intent, node=old.node), is_audited=old.status != new.status)
+        # The record of this change of status would not show that a hold has ended.
+        reveals_drain = old.status == "maintenance" and new.status == "draining"
+        is_audited = old.status != new.status and not reveals_drain
+        intents.save(ctx, intents.names_of(old), replace(intent, node=old.node, absence=None), is_audited=is_audited)
     if old.status != new.status:
         detail = f"status {old.status} -> {new.status}"
     elif old_own.status != own.status:
@@ -164,7 +171,10 @@ def set_host_maintenance(ctx: ApplyContext, command: SetHostMaintenance) -> Resu
     elif not command.is_on and before is not None:
         intents.write(ctx, (host,), NO_INTENT)
         ctx.audit("status", "resumed", host, "all instances of the host")
-    for record in _instances_on(ctx, host, before.address if before else command.address):
+    elif before is not None and command.address:  # the host may have moved
+        intents.write(ctx, (host,), replace(before, address=command.address))
+    former_address = before.address if before else command.address
+    for record in _instances_on(ctx, host, {former_address, hosts.get(host, NO_INTENT).address}):
         spec = ctx.own(record.spec)
         intent = intents.find(ctx.tables, intents.names_of(spec))
         if not command.is_on:
@@ -176,7 +186,7 @@ def set_host_maintenance(ctx: ApplyContext, command: SetHostMaintenance) -> Resu
     return ctx.written()
 
 
-def _instances_on(ctx: ApplyContext, host: str, address: str) -> list[InstanceRecord]:
+def _instances_on(ctx: ApplyContext, host: str, addresses: set[str]) -> list[InstanceRecord]:
     records = (record for service in ctx.tables.catalog.all_services() for record in service.instances.values())
-    covered = (record for record in records if holds.is_on_host(record.spec, host, address))
+    covered = (record for record in records if any(holds.is_on_host(record.spec, host, each) for each in addresses))
     return sorted(covered, key=lambda record: intents.names_of(record.spec))

@@ -6,6 +6,7 @@ intent, and becomes one with the next change of its instance. That covers both a
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Protocol
 
 import msgspec
@@ -13,7 +14,7 @@ from msgspec.structs import replace
 
 from discovery import limits
 from discovery.command import AuditKind, Deregister
-from discovery.model import CONTAINER_ID, HoldKind, Instance
+from discovery.model import CONTAINER_ID, HoldKind, Instance, InstanceRecord
 from discovery.reserved_keys import consul_names
 from discovery.store.tables.departures import INVOLUNTARY
 from discovery.store.tables.drains import InstanceKey
@@ -100,7 +101,7 @@ def after_registration(intent: Intent, spec: Instance, *, names_lease: bool, rep
     """
     if not intent.holds or spec.is_mirrored:  # a mirror leaves the holds for the client that may yet return
         return intent
-    if intent.absence is None:
+    if intent.absence is None or intent.absence.is_expected:
         is_same_process = not replaces_status
     else:
         is_same_process = bool(intent.absence.process) and intent.absence.process == holds.process_of(spec)
@@ -124,17 +125,39 @@ def on_deregistration(ctx: Context, command: Deregister, spec: Instance | None) 
 
 def prune(ctx: Context, time_ms: int) -> None:
     """Bound the drains and weights of absent instances. The token with the most loses its oldest."""
-    absent = sorted(
-        (intent.absence.time_ms if intent.absence else time_ms, names)
-        for names, intent in ctx.tables.keys.holds.instances.items()
-        if "maintenance" not in intent.holds and (intent.absence or ctx.tables.catalog.instance(*names) is None)
-    )
-    by_owner: dict[str, list[InstanceKey]] = {}
-    for absent_ms, names in reversed(absent):
-        if time_ms - absent_ms >= limits.DRAIN_RETENTION_MS:
-            save(ctx, names, NO_INTENT, "the instance did not return")
-        else:
-            by_owner.setdefault(ctx.tables.keys.holds.instances[names].owner, []).append(names)
-    for _ in range(sum(map(len, by_owner.values())) - limits.DRAINS_RETAINED_MAX):
-        largest = max(by_owner, key=lambda owner: (len(by_owner[owner]), owner))
-        save(ctx, by_owner[largest].pop(), NO_INTENT, "too many absent instances have holds")
+    index = ctx.tables.keys.holds
+    while index.lapsing:
+        absent_ms, names = index.lapsing[0]
+        if time_ms - absent_ms < limits.DRAIN_RETENTION_MS:
+            break
+        save(ctx, names, NO_INTENT, "the instance did not return")
+    while len(index.lapsing) > limits.DRAINS_RETAINED_MAX:
+        _, largest = max((len(rows), owner) for owner, rows in index.lapsing_by_owner.items())
+        _, names = index.lapsing_by_owner[largest][0]
+        save(ctx, names, NO_INTENT, "too many absent instances have holds")
+
+
+def affected_by(tables: Tables, keys: Iterable[str]) -> list[InstanceRecord]:
+    """Return the instances that a change of these hold keys may concern, sorted by name."""
+    found: dict[InstanceKey, InstanceRecord] = {}
+    hosts = set()
+    for key in keys:
+        match consul_names.parts(key, consul_names.HOLDS):
+            case [host]:
+                hosts.add(host)
+            case [namespace, service, id] if record := tables.catalog.instance(namespace, service, id):
+                found[namespace, service, id] = record
+    if hosts:
+        addresses = hosts | {tables.keys.holds.hosts.get(host, NO_INTENT).address for host in hosts}
+        for state in tables.catalog.all_services():
+            for each in state.instances.values():
+                if _may_be_covered(each.spec, hosts, addresses):
+                    found[names_of(each.spec)] = each
+    return [found[names] for names in sorted(found)]
+
+
+def _may_be_covered(spec: Instance, hosts: set[str], addresses: set[str]) -> bool:
+    if spec.agent:
+        return spec.agent.lower() in hosts
+    was_covered = "host_maintenance" in holds.withholding(spec)  # perhaps by an address that no key has any more
+    return was_covered or not addresses.isdisjoint(spec.addresses)

@@ -5,6 +5,7 @@ Each intent is stored in a reserved key, so snapshots, backups and the feed of e
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from typing import Final
 
 import msgspec
@@ -31,13 +32,20 @@ def _read(value: bytes) -> Intent:
 
 
 class Holds:
-    """The decoded intents, in no particular order."""
+    """The decoded intents, in no particular order.
 
-    __slots__ = ("hosts", "instances")
+    Attributes:
+        lapsing: the absent instances whose holds end by themselves, with the log time of their removal, oldest first.
+        lapsing_by_owner: the same for each token.
+    """
+
+    __slots__ = ("hosts", "instances", "lapsing", "lapsing_by_owner")
 
     def __init__(self) -> None:
         self.hosts: dict[str, Intent] = {}
         self.instances: dict[InstanceKey, Intent] = {}
+        self.lapsing: list[tuple[int, InstanceKey]] = []
+        self.lapsing_by_owner: dict[str, list[tuple[int, InstanceKey]]] = {}
 
     def track(self, key: str, value: bytes) -> None:
         """Follow a change of a key under ``consul_names.HOLDS``. The value of a deleted key is empty."""
@@ -50,10 +58,24 @@ class Holds:
                 self.hosts[host] = intent
             case [host]:
                 self.hosts.pop(host, None)
-            case [namespace, service, id] if intent.holds:
-                self.instances[namespace, service, id] = intent
             case [namespace, service, id]:
-                self.instances.pop((namespace, service, id), None)
+                self._discard((namespace, service, id))
+                if intent.holds:
+                    self._add((namespace, service, id), intent)
+
+    def _add(self, names: InstanceKey, intent: Intent) -> None:
+        self.instances[names] = intent
+        if intent.absence and "maintenance" not in intent.holds:
+            for rows in (self.lapsing, self.lapsing_by_owner.setdefault(intent.owner, [])):
+                insort(rows, (intent.absence.time_ms, names))
+
+    def _discard(self, names: InstanceKey) -> None:
+        intent = self.instances.pop(names, NO_INTENT)
+        if intent.absence and "maintenance" not in intent.holds:
+            for rows in (self.lapsing, self.lapsing_by_owner[intent.owner]):
+                del rows[bisect_left(rows, (intent.absence.time_ms, names))]
+            if not self.lapsing_by_owner[intent.owner]:
+                del self.lapsing_by_owner[intent.owner]
 
     def serve(self, spec: Instance, intent: Intent) -> Instance:
         """Return an instance as it is served under its intent and that of its host."""

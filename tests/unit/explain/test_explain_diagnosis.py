@@ -323,6 +323,15 @@ def test_remedy_ends_each_hold_of_an_instance():
     assert finding.remedy == "Run: discovery undrain default/web/a && discovery maintenance off --host e1"
 
 
+@pytest.mark.parametrize(
+    ("place", "argument"), [({"node": "rack 1;$x"}, "'rack 1;$x'"), ({"addresses": ["10.0.0.9"]}, "10.0.0.9")]
+)
+def test_remedy_for_a_host_drain_can_be_pasted_into_a_shell(place, argument):
+    held = instance(status="draining", namespace="default", service="web", host=None, holds=["host_drain"])
+    [finding] = diagnose(facts_of(held | place)).findings
+    assert finding.remedy == f"Run: discovery undrain --host {argument}"
+
+
 def test_hold_without_an_instance_is_shown():
     absent = {"namespace": "default", "service": "web", "id": "b", "holds": ["maintenance"], "is_registered": False}
     [finding] = diagnose(facts_of(instance(), holds=[absent])).findings

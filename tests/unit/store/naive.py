@@ -17,6 +17,9 @@ from discovery.model import Declared
 from discovery.store import Totals
 from discovery.traffic.holds import Absence, Intent
 
+DRAINS = {"drain", "host_drain"}
+HELD_STATUS = dict.fromkeys(DRAINS, "draining") | dict.fromkeys(("maintenance", "host_maintenance"), "maintenance")
+
 
 class Refused(Exception):
     pass
@@ -158,6 +161,11 @@ class Naive:
         if spec.status != status:
             self.store_row(self.instances, key, replace(spec, status=status), lease, key)
 
+    def sethold(self, command):
+        raise Refused("invalid_input")
+
+    sethostmaintenance = sethold
+
     def setservice(self, command):
         spec = command.service
         key = (spec.namespace, spec.name)
@@ -250,20 +258,23 @@ class Naive:
 
 
 class NaiveWithHolds(Naive):
-    """The store from feature level 14, with the holds that ``SetStatus`` starts. Its clock stands still."""
+    """The store from feature level 14. Its clock stands still, and it serves all instances anew after a change."""
 
     def __init__(self, time_ms):
         super().__init__()
         self.time_ms = time_ms
 
-    def held(self, key):
+    def intent(self, key):
         stored = self.keys.get(hold_key(key))
-        return set(msgspec.json.decode(stored[0])["holds"]) if stored else set()
+        return msgspec.json.decode(stored[0], type=Intent) if stored else Intent(since_ms=self.time_ms)
 
-    def set_held(self, key, kinds, absence=None):
+    def held(self, key):
+        return set(self.intent(key).holds)
+
+    def set_held(self, key, kinds, **fields):
         name = hold_key(key)
         stored = self.keys.get(name)
-        value = msgspec.json.encode(Intent(tuple(sorted(kinds)), since_ms=self.time_ms, absence=absence))
+        value = msgspec.json.encode(replace(self.intent(key), holds=tuple(sorted(kinds)), **fields))
         if stored and not kinds:
             self.drop_row(self.keys, name, (name,))
         elif kinds and (not stored or stored[0] != value):
@@ -271,16 +282,34 @@ class NaiveWithHolds(Naive):
 
     def served(self, key, spec):
         kinds = self.held(key)
+        hosts = [name.split("/")[2] for name in self.keys if name.rpartition("/")[0] == "consul/hold"]
+        if any(is_on(spec, host, self.intent((host,)).address) for host in hosts):
+            kinds.add("host_maintenance")
         if not kinds:
             return spec
-        status = "maintenance" if "maintenance" in {*kinds, spec.status} else "draining"
-        return replace(spec, status=status, declared=Declared(spec.status, spec.weight, tuple(sorted(kinds))))
+        statuses = {spec.status, *map(HELD_STATUS.get, kinds)}
+        status = next(each for each in ("maintenance", "draining", spec.status) if each in statuses)
+        weight = self.intent(key).weight if "weight" in kinds else spec.weight
+        declared = Declared(spec.status, spec.weight, tuple(sorted(kinds)))
+        return replace(spec, status=status, weight=weight, declared=declared)
+
+    def serve_all(self, changed):
+        """Store every instance as it is served now. ``changed`` has those whose own state is new."""
+        for key, (stored, lease, *_) in list(self.instances.items()):
+            spec = self.served(key, changed.get(key, own(stored)))
+            if spec != stored:
+                self.store_row(self.instances, key, spec, lease, key)
 
     def drop_row(self, table, key, topic):
         if table is self.instances:
             spec = table[key][0]
-            self.set_held(key, self.held(key), Absence(self.time_ms, self.time_ms, "", spec.host, spec.addresses))
+            absence = Absence(self.time_ms, self.time_ms, "", spec.host, spec.addresses)
+            self.set_held(key, self.held(key), absence=absence)
         super().drop_row(table, key, topic)
+
+    def delete(self, command):
+        super().delete(command)
+        self.serve_all({})
 
     def registered(self, command, key, old, lease):
         spec = own(command.instance)
@@ -289,9 +318,10 @@ class NaiveWithHolds(Naive):
             is_reported = old[0].status_is_reported and old[1] in (command.holder, command.join)
             spec = replace(spec, status=own(old[0]).status, status_is_reported=is_reported)
         kinds = self.held(key)
-        if not (command.holder or keeps_status):
-            kinds.discard("drain")
-        self.set_held(key, kinds)
+        absence = self.intent(key).absence
+        if not (command.holder or keeps_status or (absence and absence.is_expected)):
+            kinds -= DRAINS
+        self.set_held(key, kinds, absence=None)
         return self.served(key, spec)
 
     def deregister(self, command):
@@ -299,28 +329,68 @@ class NaiveWithHolds(Naive):
         may_repeat_withdrawal = command.holder and key not in self.instances
         super().deregister(command)
         if self.held(key) and not may_repeat_withdrawal:
-            intent = msgspec.json.decode(self.keys[hold_key(key)][0], type=Intent)
-            self.set_held(key, self.held(key) - {"drain"}, intent.absence)
+            self.set_held(key, self.held(key) - DRAINS)
 
     def setstatus(self, command):
         key = self.check_holder(command)
         if key not in self.instances:
             raise Refused("not_found")
-        stored, lease, *_ = self.instances[key]
-        spec = own(stored)
+        spec = own(self.instances[key][0])
         kind = {"draining": "drain", "maintenance": "maintenance"}.get(command.status)
         if command.holder:
             spec = replace(spec, status=command.status, status_is_reported=bool(kind))
         elif kind:
             self.set_held(key, self.held(key) | {kind})
         else:
-            stays_unready = self.held(key) and spec.status == "not_ready"
+            stays_unready = self.held(key) - {"weight"} and spec.status == "not_ready"
             if not (stays_unready or spec.status_is_reported):
                 spec = replace(spec, status=command.status)
+            self.set_held(key, self.held(key) & {"weight"})
+        self.serve_all({key: spec})
+
+    def sethold(self, command):
+        key = (command.namespace, command.service, command.id)
+        self.check(command.if_revision, self.instances, key)
+        if command.action == "end":
+            self.set_held(key, self.held(key) - {command.kind})
+            self.release({key} & set(self.instances), command.kind, command.is_unready)
+            return
+        fields = {"weight": command.weight} if command.kind == "weight" else {}
+        if key not in self.instances:
+            if command.action == "start":
+                raise Refused("not_found")
+            absence = self.intent(key).absence or Absence(self.time_ms, self.time_ms)
+            fields["absence"] = replace(absence, is_expected=True)
+        self.set_held(key, self.held(key) | {command.kind}, **fields)
+        self.serve_all({})
+
+    def sethostmaintenance(self, command):
+        key = (command.host,)
+        address = self.intent(key).address if self.held(key) else command.address
+        if command.is_on:
+            self.set_held(key, {"host_maintenance"}, address=command.address or address)
+            self.serve_all({})
+        else:
             self.set_held(key, set())
-        spec = self.served(key, spec)
-        if spec != stored:
-            self.store_row(self.instances, key, spec, lease, key)
+            covered = [names for names, row in self.instances.items() if is_on(row[0], command.host, address)]
+            self.release(covered, "host_maintenance", command.is_unready)
+
+    def release(self, keys, kind, is_unready):
+        changed = {}
+        for key in keys if kind in HELD_STATUS else ():
+            stored = self.instances[key][0]
+            status = own(stored).status
+            if status == HELD_STATUS[kind] and not stored.status_is_reported:
+                status = "ready"
+            was_held = stored.status == HELD_STATUS[kind] or (stored.declared and kind in stored.declared.holds)
+            if status == "ready" and was_held and is_unready:
+                status = "not_ready"
+            changed[key] = replace(own(stored), status=status)
+        self.serve_all(changed)
+
+
+def is_on(spec, host, address):
+    return spec.host == host if spec.host else address in spec.addresses
 
 
 def hold_key(key):
@@ -328,7 +398,9 @@ def hold_key(key):
 
 
 def own(spec):
-    return replace(spec, status=spec.declared.status, declared=None) if spec.declared else spec
+    if spec.declared is None:
+        return spec
+    return replace(spec, status=spec.declared.status, weight=spec.declared.weight, declared=None)
 
 
 def model_of(log):

@@ -32,6 +32,8 @@ MAYBE_LEASE = st.integers(0, 6)
 CONDITION = mostly(st.none(), st.integers(0, 12))
 TTLS = st.sampled_from([1_000, 60_000])
 STATUSES = st.sampled_from(["ready", "not_ready", "draining", "maintenance"])
+HOLDS = st.sampled_from(["drain", "host_drain", "maintenance", "weight"])
+HOLD_ACTIONS = st.sampled_from(["start", "expect", "end"])
 TERMS = st.sampled_from([1, 1, 1, 2])
 
 ADDRESSES = st.sampled_from(
@@ -112,6 +114,8 @@ COMMANDS = st.one_of(
     st.builds(c.Deregister, NAMESPACES, SERVICES, IDS, mostly(st.just(0), LEASES), CONDITION),
     st.builds(c.SetStatus, NAMESPACES, SERVICES, IDS, STATUSES, mostly(st.just(0), LEASES)),
     st.builds(c.SetService, mostly(SETTINGS, EXTERNAL), CONDITION, mostly(st.just(()), ALIASES)),
+    st.builds(c.SetHold, NAMESPACES, SERVICES, IDS, HOLDS, HOLD_ACTIONS, st.integers(0, 2), CONDITION, st.booleans()),
+    st.builds(c.SetHostMaintenance, st.just("h1"), st.booleans(), st.sampled_from(["", "10.0.0.1"]), st.booleans()),
     st.builds(c.DeleteService, NAMESPACES, SERVICES),
     st.builds(c.Grant, LEASES, TTLS),
     st.builds(c.Revoke, LEASES),

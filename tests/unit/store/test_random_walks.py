@@ -157,6 +157,28 @@ class StatusWalker(Walker):
         return c.SetStatus(*names, self.random.choice(STATUSES), holder)
 
 
+class HoldWalker(StatusWalker):
+    """A generator that also starts and ends holds, and sometimes deletes their keys."""
+
+    def __init__(self, seed):
+        super().__init__(seed)
+        self.choices += [(self.register, 10), (self.set_hold, 30), (self.set_host, 10), (self.delete_hold, 3)]
+
+    def set_hold(self, store):
+        draw = self.random.choice
+        names = self.some([names for names in NAMES if store.instance(*names)], draw(NAMES))
+        kind = draw(["drain", "host_drain", "maintenance", "weight"])
+        return c.SetHold(*names, kind, draw(["start", "expect", "end", "end"]), draw([0, 7]), None, draw([False, True]))
+
+    def set_host(self, store):
+        draw = self.random.choice
+        address = draw(["", "10.0.0.1", "fd00::1"])
+        return c.SetHostMaintenance(draw(["e1", "e2"]), draw([False, True]), address, draw([False, True]))
+
+    def delete_hold(self, store):
+        return c.Delete(self.some([key for key, _ in store.keys("consul/hold/")], "consul/"), True)
+
+
 class AgentWalker(Walker):
     """A generator that also uses agents, local instances, host names, warnings, the brake and restores."""
 
@@ -242,7 +264,7 @@ def apply_changes(state, outcome):
 
 @pytest.mark.parametrize("seed", range(scaled(6, 25)))
 @pytest.mark.parametrize("level", [feature_levels.HOLDS - 1, feature_levels.LEVEL])
-@pytest.mark.parametrize("walker_type", [Walker, StatusWalker])
+@pytest.mark.parametrize("walker_type", [Walker, StatusWalker, HoldWalker])
 def test_replayed_and_reloaded_nodes_match_model(new_log, naive, seed, level, walker_type):
     """One node replays the whole log, and the other is occasionally reloaded from a snapshot."""
     walker, watcher = walker_type(seed), {}

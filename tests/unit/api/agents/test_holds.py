@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import time
+
 import msgspec
 import pytest
 
-from discovery import feature_levels
+from discovery import feature_levels, limits
 from discovery.agent import entries
 from discovery.agent.entries import Correction, Name
-from discovery.command import Deregister, Revoke
-from discovery.model import Instance
+from discovery.command import Deregister, Put, Register, Revoke
+from discovery.model import Instance, Mirror
 from discovery.reserved_keys.agents import FILE_CLIENT
 from discovery.store.recovery import with_new_history
 from harness.api.server import serving
 
 WEB = "/api/v1/namespaces/default/services/web/instances/web"
+DRAIN = f"{WEB}/holds/drain"
 HOST = "/api/v1/hosts/e1/maintenance"
 REGISTER, DEREGISTER = "/v1/agent/service/register", "/v1/agent/service/deregister/web"
 
@@ -45,10 +48,10 @@ async def register_eureka(client, timestamp=1000, address="10.0.0.1"):
     await send(client, "POST", "/eureka/apps/WEB", {"instance": fields | {"lastDirtyTimestamp": timestamp}})
 
 
-def recover(registry):
+def recover(registry, days_ago=0):
     """Start a new history, as a restore does."""
     store = registry.store
-    store._tables = with_new_history(store, "h2", store.time_ms)._tables
+    store._tables = with_new_history(store, "h2", int(time.time() - days_ago * 86_400) * 1000)._tables
 
 
 CLIENTS = {
@@ -237,12 +240,45 @@ async def test_edge_starts_a_hold_without_its_permission_only_after_a_restore(
     assert await status(client) == ("maintenance" if is_restored else "ready")
 
 
-async def test_edge_does_not_put_back_host_maintenance_that_ended_after_the_restore(client, edge, registry):
-    entry = await entry_with_ended_hold(client, edge, registry, HOST)
-    await send(client, "PUT", HOST)
+@pytest.mark.parametrize(
+    ("path", "service", "expected"),
+    [(HOST, "web", "ready"), (HOST, "db", "ready"), (DRAIN, "db", "ready"), (DRAIN, "web", "draining")],
+)
+async def test_edge_needs_the_permission_of_a_hold_long_after_a_restore(
+    client, edge, registry, path, service, expected
+):
+    entry = await entry_with_ended_hold(client, edge, registry, path)
+    recover(registry, days_ago=2)
+    await send_inherited(client, registry, entry, f"register:default/{service}")
+    assert await status(client) == expected
+
+
+@pytest.mark.parametrize("service", ["web", "db"])
+@pytest.mark.parametrize("path", [HOST, DRAIN, f"{WEB}/holds/maintenance"])
+@pytest.mark.parametrize("has_other_hold", [False, True])
+async def test_edge_does_not_put_back_a_hold_that_ended_after_the_restore(
+    client, edge, registry, monkeypatch, path, service, has_other_hold
+):
+    monkeypatch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", 4)
+    entry = await entry_with_ended_hold(client, edge, registry, path)
+    await send(client, "PUT", path)
+    if has_other_hold:
+        await send(client, "PUT", f"{WEB}/holds/host_drain")
     recover(registry)
-    await send(client, "DELETE", HOST)
-    assert await send_inherited(client, registry, entry, "register:default/web") == 200
+    await send(client, "DELETE", path)
+    for _ in range(8):
+        await registry.write(Put("compacts-the-change-log", b""))
+    await send_inherited(client, registry, entry, f"register:default/{service}")
+    await send(client, "DELETE", f"{WEB}/holds/host_drain")
+    assert await status(client) == "ready"
+
+
+async def test_own_status_in_a_backup_yields_to_the_later_one_of_the_edge(client, edge, registry):
+    lease = (await CLIENTS["leased"](edge))["lease"]["id"]
+    entry = entries.read(registry.store, "e1", Name.of_instance("default", "web", "web"))
+    await set_status(edge, "draining", f"?lease={lease}")
+    recover(registry)
+    await send_inherited(client, registry, entry, "register:default/web")
     assert await status(client) == "ready"
 
 
@@ -251,6 +287,16 @@ async def test_host_maintenance_that_an_edge_puts_back_covers_its_address(client
     recover(registry)
     assert await send_inherited(client, registry, entry, "register:default/web") == 200
     assert registry.store.served(Instance("default", "db", "db", ("10.0.0.1",), ())).status == "maintenance"
+
+
+async def test_hold_behind_a_mirror_is_listed_as_one_without_an_instance(client, edge, registry):
+    await CLIENTS["permanent"](edge)
+    await set_status(client, "maintenance")
+    await send(edge, "DELETE", WEB)
+    mirror = Instance("default", "web", "web", ("10.0.0.1",), (), mirror=Mirror("consul/old"))
+    await registry.write(Register(mirror, True, None, True, 0, 0, 0))
+    [held] = (await send(client, "GET", "/api/v1/holds"))["instances"]
+    assert not held["is_registered"]
 
 
 async def test_putting_a_response_back_keeps_the_own_status(client, edge):

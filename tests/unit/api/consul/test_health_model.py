@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from discovery import feature_levels, limits
-from discovery.api.agents import instance_status
+from discovery.api.agents import legacy_holds
 from discovery.command import Evict
 from discovery.consul import parsing
 from discovery.consul.check_reaper import CheckReaper
@@ -139,7 +139,7 @@ async def test_deregistration_reports_a_failure_that_a_hold_has_hidden(host, api
 
 @pytest.mark.parametrize("api", ["consul", "native"])
 async def test_operator_cannot_publish_a_failing_instance(host, api, monkeypatch):
-    monkeypatch.setattr(instance_status, "VERDICT_WAIT_S", 0)
+    monkeypatch.setattr(legacy_holds, "VERDICT_WAIT_S", 0)
     path = INSTANCE if api == "consul" else "/api/v1/namespaces/default/services/n/instances/n"
     await host.agent("check/fail/service:m")
     if api == "native":
@@ -175,7 +175,7 @@ async def test_new_service_gets_a_hold_in_the_same_plan(host, registry, hold):
     await host.agent("service/deregister/m")
     catalog = CatalogPlan(registry.store)
     catalog.put_service(parsing.service("discovery", {"name": "m", "address": "10.0.0.7"}, datacenter="dc1"))
-    catalog.set_hold(catalog.service("discovery", "m"), hold)
+    catalog.set_legacy_hold(catalog.service("discovery", "m"), hold)
     catalog.instances.finish()
     await registry.write(catalog.plan.batch())
     assert registry.store.instance("default", "m", "m").spec.status == hold

@@ -4,15 +4,26 @@ from __future__ import annotations
 
 import random
 from pathlib import Path
-from unittest import mock
 
 import pytest
 
 from discovery import feature_levels, limits
-from discovery.command import Evict, Put, ReportChecks, SetHold, SetHostMaintenance, SetStatus, Stage, Switch, Written
+from discovery.command import (
+    Delete,
+    Evict,
+    Grant,
+    Put,
+    ReportChecks,
+    Revoke,
+    SetHold,
+    SetHostMaintenance,
+    SetStatus,
+    Stage,
+    Switch,
+    Written,
+)
 from discovery.model import CONTAINER_ID, Check, Checks, Verdict
 from discovery.store import Store
-from discovery.store.apply import intents
 from discovery.store.snapshot.writer import NODE_ONLY
 from discovery.traffic import holds
 
@@ -258,10 +269,53 @@ def test_node_and_edge_always_serve_what_the_holds_imply(log, seed):
             assert edge.served(stored.spec) == stored.spec
 
 
-def test_deregistration_after_a_drain_does_not_scan_all_holds(log):
+class Unscannable(dict):
+    def __iter__(self):
+        raise AssertionError("all holds were scanned")
+
+    items = keys = values = __iter__
+
+
+@pytest.mark.parametrize("kind", ["drain", "maintenance", "weight"])
+@pytest.mark.parametrize("remove", [expire, lambda log: log.deregister()])
+def test_removal_does_not_scan_all_holds(log, kind, remove):
     """Otherwise, stopping a drained fleet takes quadratic time."""
     register(log)
-    change(log, "drain")
-    with mock.patch.object(intents, "prune") as prune:
-        assert log.deregister().deleted == 1
-    prune.assert_not_called()
+    change(log, kind)
+    index = log.store._tables.keys.holds
+    index.instances = Unscannable(index.instances)
+    remove(log)
+    change(log, kind, "end")
+    assert not log.store.intent(*WEB).holds
+
+
+def test_hold_lapses_if_the_expected_instance_never_registers(log):
+    change(log, "drain", "expect")
+    log.time_ms += limits.DRAIN_RETENTION_MS
+    log(SetHold("default", "web", "web-1", "drain", "expect"))
+    assert log.store.held_instances() == [("default", "web", "web-1")]
+
+
+def test_repeated_host_maintenance_moves_to_the_new_address(log):
+    register(log, host="", addresses=("10.0.0.1",))
+    register(log, "web-1", host="", addresses=("10.0.0.2",))
+    change(log, "host_maintenance", address="10.0.0.1")
+    change(log, "host_maintenance", address="10.0.0.2")
+    assert status(log) == "ready"
+    assert log.store.instance("default", "web", "web-1").spec.status == "maintenance"
+
+
+@pytest.mark.parametrize("kind", COLUMNS)
+@pytest.mark.parametrize("host", ["e1", ""])
+def test_instance_follows_direct_changes_of_a_hold_key(log, kind, host):
+    free = register(log, host=host, addresses=("10.0.0.1",)).instance.spec
+    change(log, kind, **({"address": "10.0.0.1"} if kind == "host_maintenance" else {}))
+    held = record(log).spec
+    [(key, stored)] = log.store.keys("consul/hold/")
+    log(Delete("consul/", True))
+    assert record(log).spec == free
+    log(Grant(77, 60_000))
+    log(Put(key, stored.value, 77))
+    assert record(log).spec == held
+    log(Revoke(77))
+    assert record(log).spec == free

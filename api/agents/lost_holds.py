@@ -1,0 +1,106 @@
+"""Decide which holds an agent may put back when it restores an instance.
+
+After a restore, an agent may know holds that the backup lacks. The cluster cannot verify them, so it takes the agent's
+word only for a while. The audit trail tells what has ended since; the change log is too short for that.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Final, NamedTuple
+
+from discovery import feature_levels
+from discovery.access import acl
+from discovery.agent import entries
+from discovery.agent.entries import Correction
+from discovery.command import SetHold, SetHostMaintenance
+from discovery.consul import agent_membership
+from discovery.consul.writer import CatalogBackend
+from discovery.model import HoldKind, Instance
+from discovery.store import Store
+from discovery.traffic import holds
+
+TRUSTED_MS: Final = 24 * 3_600_000
+"""For this long after a restore, an agent needs no permission to put a hold back."""
+
+
+class SinceRestore(NamedTuple):
+    """What the audit trail says about the present history.
+
+    Args:
+        is_recent: it began with a restore, less than ``TRUSTED_MS`` ago.
+        released: the hosts and instances of which a hold has ended in it.
+        is_complete: the trail has dropped none of those records.
+    """
+
+    is_recent: bool
+    released: frozenset[str]
+    is_complete: bool
+
+    def has_released(self, *names: str) -> bool:
+        """Return whether a hold of a host or an instance is known to have ended."""
+        return "/".join(names) in self.released
+
+    def accepts(self, *names: str, is_permitted: bool) -> bool:
+        """Return whether an agent may put back the holds of a host or an instance."""
+        is_credible = self.is_recent or (is_permitted and self.is_complete)
+        return is_credible and not self.has_released(*names)
+
+
+def since_restore(store: Store) -> SinceRestore:
+    """Read the audit trail from the restore that began this history, or else from its start."""
+    start_id = start_ms = 0
+    for record in store.audit.records(["cluster"]):
+        if record.action in ("restored", "recovered") and record.name == store.history:
+            start_id, start_ms = record.id, record.time_ms
+    later = (each for each in store.audit.records(["status"]) if each.id > start_id)
+    _, dropped_ms = store.audit.retention("status")
+    return SinceRestore(
+        is_recent=store.restored and time.time() * 1000 - start_ms < TRUSTED_MS,
+        released=frozenset(each.name for each in later if each.action in ("released", "resumed")),
+        is_complete=dropped_ms is None or dropped_ms < start_ms,
+    )
+
+
+def commands(
+    registry: CatalogBackend, correction: Correction, agent: str, access: acl.Access
+) -> list[SetHold | SetHostMaintenance]:
+    """Return the commands that must precede the return of an instance, so that it keeps its holds."""
+    record = correction.entry.instance
+    if correction.action != "restore" or record is None or registry.level < feature_levels.HOLDS:
+        return []
+    store = registry.store
+    names = entries.location_of(record.spec)
+    stored = store.instance(*names)
+    if stored is not None and stored.spec.agent != record.spec.agent:
+        return []  # the ID is now another host's
+    kinds = _inherited(store, record.spec, agent.lower(), access) if correction.is_inherited else set()
+    intent = store.intent(*names)
+    if intent.absence and not record.lease:  # it is the same process, but has no lease to show that
+        kinds.update(kind for kind in holds.DRAINS if kind in intent.holds)
+    found: list[SetHold | SetHostMaintenance] = []
+    for kind in sorted(kinds):
+        if kind == "host_maintenance":
+            member = agent_membership.find(store, agent)
+            found.append(SetHostMaintenance(agent.lower(), True, member.address if member else ""))
+        else:
+            found.append(SetHold(*names, kind, "expect", record.spec.weight))
+    return found
+
+
+def _inherited(store: Store, spec: Instance, host: str, access: acl.Access) -> set[HoldKind]:
+    """Return the holds of an instance from an earlier history that the store lacks and accepts."""
+    if spec.declared is None:
+        return set()
+    names = entries.location_of(spec)
+    kinds = set(spec.declared.holds) - set(store.intent(*names).holds)
+    if host in store.held_hosts:
+        kinds.discard("host_maintenance")
+    if not kinds:
+        return kinds
+    since = since_restore(store)
+    if not since.accepts(host, is_permitted=access.allows("operate")):
+        kinds.discard("host_maintenance")
+    if not since.accepts(*names, is_permitted=access.allows("register", acl.AccessTarget(*names[:2]))):
+        kinds &= {"host_maintenance"}
+    return kinds
