@@ -15,10 +15,13 @@ import pytest
 from harness.fleet import views
 from harness.fleet.model import NOTICE_S, TTL_S, Action, Kind
 from harness.fleet.plan import Fault, FaultKind, Operation, Plan, generate
+from harness.fleet.rollout_plan import generate_rollouts
+from harness.fleet.rollouts import roll_out
 from harness.fleet.runner import running_fleet
 from harness.waiting import eventually
 
 CUT_S = float(os.environ.get("FLEET_CUT_S", "600"))
+ROUNDS = int(os.environ.get("FLEET_ROUNDS", "3"))
 RETURN_S_MAX = 5.0
 KINDS = [FaultKind(name) for name in os.environ.get("FLEET_FAULTS", ",".join(FaultKind)).split(",")]
 
@@ -33,6 +36,8 @@ def run_seed(folder: Path, seed: int, plan: Plan) -> None:
     with running_fleet(folder, plan, f"seed {seed} (repeat it with FLEET_SEEDS={seed})") as fleet:
         for step in plan.rounds:
             fleet.play(step)
+        for rollout in generate_rollouts(seed):
+            roll_out(fleet, rollout)
         fleet.finish()
         assert fleet.watcher.answers
         assert fleet.ledger.claims
@@ -42,7 +47,7 @@ def run_seed(folder: Path, seed: int, plan: Plan) -> None:
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("seed", long_seeds())
 def test_hosts_agree_with_the_model_for_many_seeds(tmp_path: Path, seed: int) -> None:
-    run_seed(tmp_path, seed, generate(seed, rounds=3, kinds=KINDS))
+    run_seed(tmp_path, seed, generate(seed, rounds=ROUNDS, kinds=KINDS))
 
 
 @pytest.mark.long
@@ -59,9 +64,9 @@ def test_live_services_resolve_everywhere_soon_after_a_long_cut(
         fleet.inject(faults)
         fleet.await_failure(faults, began)
         fleet.perform(Operation(Action.DEREGISTER if e.kind is Kind.PLAIN else Action.STOP, e.id) for e in dying)
-        fleet.await_local_dns(faults)
+        fleet.await_own_views([fault.host for fault in faults])
         time.sleep(max(began + CUT_S - time.monotonic(), TTL_S + 3 * NOTICE_S))
-        fleet.await_local_dns(faults)
+        fleet.await_own_views([fault.host for fault in faults])
         returned = time.monotonic()
         fleet.heal(faults, began)
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from harness.cluster.nodes import HttpResponse
-from harness.fleet import freshness, symptoms, views
+from harness.fleet import callers, freshness, symptoms, views
 from harness.fleet.clients import Client, attempt
 from harness.fleet.faults import BALLAST, Ballast, Injector
 from harness.fleet.locks import Contender
@@ -110,7 +110,7 @@ class Fleet:
         if reverted:
             time.sleep(max(0.0, copied + COPY_AGE_S - time.monotonic()))
         self._move_leader_from(_hosts_with(step.faults, {FaultKind.SLOW, FaultKind.REVERT}))
-        pairs, observer = self._start_contests(step.contests), self._healthy(step.faults)[0]
+        pairs, observer = self._start_contests(step.contests), self.healthy(step.faults)[0]
         if step.brief_s:  # the faults may cost the quorum
             self._revoke(*leaked, observer)
         began = time.monotonic()
@@ -129,12 +129,12 @@ class Fleet:
             self.await_symptoms(step.faults)
         self.perform(step.late)
         if not step.brief_s:
-            self.await_local_dns(step.faults)
+            self.await_own_views(_hosts_with(step.faults, ISOLATING))
             self._await_rivals(pairs, step.faults)
         self.heal(step.faults, began)
         self.converge()
         self._end_contests(pairs)
-        self._wait("`discovery status` to be healthy", lambda: symptoms.problems(observer.status()))
+        self.wait("`discovery status` to be healthy", lambda: symptoms.problems(observer.status()))
 
     def finish(self) -> None:
         """Check that the agreement outlasts a TTL, that what has expired is gone, and that revoked tokens stay so."""
@@ -147,7 +147,7 @@ class Fleet:
 
     def converge(self, *, expired: bool = False) -> None:
         """Wait until every interface of every host equals the model."""
-        self._wait("the hosts to agree with the model", lambda: self._differences(expired=expired))
+        self.wait("the hosts to agree with the model", lambda: self._differences(expired=expired))
         with self._guard:
             self.model.settle(time.monotonic())
             self.watcher.cut = self.watcher.restarting = self.watcher.copied = ()
@@ -173,7 +173,7 @@ class Fleet:
         lagging = [f"{name} has not reached revision {revision} of history {history}" for name in behind]
         return lagging + views.differences(self.model, shown, leases, expired=expired)
 
-    def _wait(self, what: str, problems: Callable[[], Iterable[str]]) -> None:
+    def wait(self, what: str, problems: Callable[[], Iterable[str]]) -> None:
         """Wait until there are no ``problems``. Fail at once after a violation."""
         started, logged = time.monotonic(), 0
         while True:
@@ -212,7 +212,7 @@ class Fleet:
             if fault.kind in POWER_OFF:
                 self._stop_applications(fault.host)
         if _hosts_with(faults, {FaultKind.SLOW}):
-            self._ballast = Ballast(self._healthy(faults))
+            self._ballast = Ballast(self.healthy(faults))
 
     def _stop_applications(self, name: str) -> None:
         for entry in self.model.on(name):
@@ -235,17 +235,17 @@ class Fleet:
                 attempt(target, "POST", "/api/v1/cluster/leader", {"to": target.name}, token=target.operator_token)
             return [f"the leader is {leader}"] if not leader or leader in names else []
 
-        self._wait("another leader", still_leading)
+        self.wait("another leader", still_leading)
 
     def await_failure(self, faults: Sequence[Fault], began: float) -> None:
         """Wait until the cluster has noticed the faults, and the TTLs of the hosts' silent clients have passed."""
         failing = {fault.host: fault.kind for fault in faults if fault.kind in FAILING}
-        observers = self._healthy(faults)
+        observers = self.healthy(faults)
 
         def alive() -> list[str]:
             return sorted(set(failing).intersection(*map(views.live_agents, observers)))
 
-        self._wait("these agents to fail", alive)
+        self.wait("these agents to fail", alive)
         with self._guard:
             for name, kind in failing.items():
                 self.model.agent_failed(name, time.monotonic(), running=kind in OFFLINE)
@@ -263,12 +263,12 @@ class Fleet:
         edges = [self.site[name] for name in EDGES if all(fault.host != name for fault in faults)]
 
         def await_lag(name: str) -> None:
-            self._wait(f"{name} to act like a host without a leader", partial(symptoms.of_lag, self.site[name], edges))
+            self.wait(f"{name} to act like a host without a leader", partial(symptoms.of_lag, self.site[name], edges))
 
         with ThreadPoolExecutor() as pool:
             list(pool.map(await_lag, _hosts_with(faults, {FaultKind.SLOW})))
         missing = [fault for fault in faults if fault.kind is not FaultKind.LINK]
-        observer = self._healthy(faults)[0]
+        observer = self.healthy(faults)[0]
 
         def is_repaired(fault: Fault) -> bool:
             return fault.kind is FaultKind.REVERT and self.site[fault.host].request("GET", "/readyz").status == 200
@@ -281,23 +281,23 @@ class Fleet:
             missing[:] = [fault for fault in missing if not symptoms.is_reported_at(status, fault, self.site)]
             return [*map(str, missing), f"it reports {symptoms.problems(status)}"] if missing else []
 
-        self._wait("`discovery status` to report these faults", unreported)
+        self.wait("`discovery status` to report these faults", unreported)
         self.log("`discovery status` has reported the faults")
 
-    def await_local_dns(self, faults: Sequence[Fault]) -> None:
-        """Wait until each isolated host has answered its clients' reports, and its DNS follows its own checks."""
+    def await_own_views(self, isolated: Sequence[str]) -> None:
+        """Wait until each isolated host has answered its clients' reports, and its interfaces follow its checks."""
 
         def problems(name: str) -> Iterator[str]:
-            zones = views.resolve_all(self.hosts[name], self.services)
+            services = {entry.service for entry in self.model.on(name)}
+            offers = {service: callers.ask(self.hosts[name], service) for service in services}
             for entry in self.model.on(name):
                 recorded = entry.kind in CONSUL and entry.listed(expired=False) and not entry.adopted
                 if recorded and entry.pending in (Action.START, Action.FAIL, Action.DEREGISTER):
                     yield f"no answer to {entry.pending} {entry.id}"
                 elif (alive := entry.alive_on_cut_host) is not None:
-                    yield from views.compare(entry, f"in the DNS of {name}", alive, zones)
+                    yield from views.compare(entry, f"offered by {name}", alive, offers[entry.service])
 
-        isolated = _hosts_with(faults, ISOLATING)
-        self._wait("the cut hosts to follow their checks", lambda: [line for n in isolated for line in problems(n)])
+        self.wait("the cut hosts to follow their checks", lambda: [line for n in isolated for line in problems(n)])
         with self._guard:
             for name in isolated:
                 self.model.pin(name)
@@ -323,7 +323,7 @@ class Fleet:
             with self._guard:
                 self.model.agent_returned(name, time.monotonic() - began)
         if self._ballast:
-            self._insist(self._healthy(faults)[0], "DELETE", f"{BALLAST}?prefix=true")
+            self._insist(self.healthy(faults)[0], "DELETE", f"{BALLAST}?prefix=true")
         self._ballast = None
 
     def _end(self, fault: Fault) -> None:
@@ -335,7 +335,7 @@ class Fleet:
         self.perform(Operation(Action.START, entry) for entry in fault.restarted)
         self._injector.end(fault)
 
-    def _healthy(self, faults: Sequence[Fault]) -> list[Host]:
+    def healthy(self, faults: Sequence[Fault]) -> list[Host]:
         """Return the nodes without a fault, first those that have all their links."""
         names = [name for name in NODES if all(fault.host != name for fault in faults)]
         return [self.hosts[name] for name in sorted(names, key=lambda name: any(f.peer == name for f in faults))]
@@ -382,7 +382,7 @@ class Fleet:
             statuses = {host: host.request("GET", freshness.BEACON, token=secret).status for host in self.site}
             return [f"{host} answers {status}" for host, status in statuses.items() if status != expected]
 
-        self._wait(f"all hosts to answer {expected} to the token {name}", others)
+        self.wait(f"all hosts to answer {expected} to the token {name}", others)
 
     # Locks
 
@@ -395,7 +395,7 @@ class Fleet:
             contend(c.holder, f"locks/{'consul' if c.consul else 'native'}-{len(self._contenders)}", c.consul)
             for c in contests
         ]
-        self._wait("these locks to be acquired", lambda: [holder.key for holder in holders if not holder.acquired])
+        self.wait("these locks to be acquired", lambda: [holder.key for holder in holders if not holder.acquired])
         pairs = [(holder, contend(c.rival, holder.key, c.consul)) for holder, c in zip(holders, contests, strict=True)]
         for holder, rival in pairs:
             self.log(f"{holder.host} holds {holder.key}, and {rival.host} wants it")
@@ -405,7 +405,7 @@ class Fleet:
         failed = _hosts_with(faults, FAILING)
         peers = {fault.peer for fault in faults}  # a node cannot write if its broken link leads to the leader
         rivals = [rival for holder, rival in pairs if holder.host.name in failed and rival.host.name not in peers]
-        self._wait("these locks to change hands", lambda: [rival.key for rival in rivals if not rival.acquired])
+        self.wait("these locks to change hands", lambda: [rival.key for rival in rivals if not rival.acquired])
         self._check_locks(pairs)
 
     def _end_contests(self, pairs: Sequence[tuple[Contender, Contender]]) -> None:

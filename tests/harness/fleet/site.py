@@ -27,8 +27,10 @@ from harness.cluster.requirements import PROGRAM, require_root, require_tool
 from harness.cluster.setup_hosts import join_commands
 from harness.consul import host as consul_host
 from harness.fleet.plan import EDGES, NAMES, NODES
+from harness.fleet.rollout_plan import bridge_address
 from harness.waiting import eventually
 
+XDS_PORT: Final = 8502
 DISK_MEGABYTES: Final = 192
 APPLICATION_RULES: Final = ("register:default", "register:key:consul/kv/*", "register:key:locks/*")
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
@@ -93,7 +95,18 @@ class Host(consul_host.Host):
             if target.exists():
                 script = 'mount --bind "$1" "$2" && shift 2 && exec "$@"'
                 prefix += ["sh", "-c", script, "sh", str(source), str(target)]
-        self.agent.prefix = (*prefix, *self.clock.prefix)
+        self.agent.prefix = (*prefix, *self.clock.prefix, f"DISCOVERY_XDS={HOST}:{XDS_PORT}")
+
+    @property
+    def serves_xds(self) -> bool:
+        """Whether its agent has restarted. The one that ``init`` or ``join`` starts ignores ``DISCOVERY_XDS``."""
+        return not isinstance(self.agent.process, _Detached)
+
+    def add_bridge(self) -> None:
+        """Give it a container bridge. During an outage, its agent accepts only addresses of its own networks."""
+        ip = ("ip", "-n", self.network.names[self.number])
+        run(*ip, "link", "add", "docker0", "up", "type", "bridge")
+        run(*ip, "address", "add", f"{bridge_address(self.name, 1)}/24", "dev", "docker0")
 
     def request(self, method: str, path: str, body: object = None, **options: Any) -> HttpResponse:
         """Send an HTTP request to the host's agent. The options are ``token``, ``timeout_s`` and a ``connection``."""
@@ -146,6 +159,7 @@ class Site:
         self.hosts = [self._add(number, name) for number, name in enumerate(NAMES)]
         for host in self:
             host.isolate(host.name, self._etc)
+            host.add_bridge()
 
     def __getitem__(self, name: str) -> Host:
         return self.hosts[NAMES.index(name)]

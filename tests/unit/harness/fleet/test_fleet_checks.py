@@ -9,6 +9,7 @@ import pytest
 from harness.fleet.freshness import GRACE_S, Ledger, Revocation
 from harness.fleet.model import Action, Entry, Kind, Model
 from harness.fleet.plan import NODES, Fault, FaultKind, generate
+from harness.fleet.rollout_plan import ONE_PER_API, Change, generate_rollouts
 from harness.fleet.symptoms import is_reported
 from harness.fleet.views import View, Watcher, differences
 
@@ -48,6 +49,21 @@ def test_default_seeds_cover_every_fault_and_action():
     assert {fault.kind for step in rounds for fault in step.faults} == set(FaultKind)
     assert {operation.action for step in rounds for operation in [*step.early, *step.late]} == set(Action)
     assert {(step.restore, bool(step.brief_s)) for step in rounds} == {(a, b) for a in (0, 1) for b in (0, 1)}
+
+
+def test_seed_determines_the_rollouts():
+    assert generate_rollouts(7) == generate_rollouts(7) != generate_rollouts(8)
+
+
+@pytest.mark.parametrize("kind", ONE_PER_API)
+def test_every_seed_starts_replaces_and_stops_services_in_a_cut_and_without_a_quorum(kind):
+    for seed in range(30):
+        rollouts = generate_rollouts(seed)
+        assert {rollout.has_quorum for rollout in rollouts} == {False, True}
+        for rollout in rollouts:
+            for host in rollout.hosts:
+                changes = {each.changes[1] for each in rollout.providers if each.kind == kind and each.host == host}
+                assert changes == {Change.START, Change.REPLACE, Change.STOP}
 
 
 def test_plan_has_only_the_chosen_faults():
