@@ -409,7 +409,7 @@ class Edge:
                 await self._feed_client.synced.wait()
         has_certificate = bool(os.environ.get(client_tls.CERT_VARIABLE))
         link = Link(self._upstream, self._agent_loop, self._token, self._replica.caught_up, has_certificate)
-        await self._frontend.start(self._services, link=link)
+        await self._frontend.start(self._services, self._checks.allowlist, link=link)
         if self._feed_client.following:
             await self._agent_loop.wait_decided()
         await self._frontend.has_current_addresses.wait()
