@@ -6,7 +6,6 @@ deregistration by itself only for a recorded entry, and only from a client that 
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator
@@ -34,20 +33,13 @@ from discovery.api.http.body import read_body
 from discovery.api.http.server import connection_of
 from discovery.api.request.context import CLIENT, Call
 from discovery.api.request.router import Route
-from discovery.api.schema import codec, requests
+from discovery.api.schema import codec
 from discovery.consul.fields import ConsulError, object_field, string_field
-from discovery.errors import InvalidInput, NotApplied, NotFound, OutcomeUnknown, RegistryError, ServerError
+from discovery.errors import InvalidInput, NotApplied, NotFound, RegistryError, ServerError
 from discovery.reserved_keys import consul_names
 
 Handler = Callable[[Call], Awaitable[web.StreamResponse]]
 Wrapper = Callable[[Host, Handler, Call], Awaitable[web.StreamResponse]]
-
-SLOW_REMOVAL_S: Final = 0.1
-"""How long the host's DNS waits for the registry to remove a container. A cut takes seconds to notice."""
-_STATUS_IS_LOCAL: Final = (
-    "the cluster has not confirmed the status, but the callers on this host may already get it; "
-    "repeat the request until it succeeds"
-)
 
 
 def with_record(routes: Iterable[Route], node_routes: Iterable[Route], host: Host) -> Iterator[Route]:
@@ -219,11 +211,18 @@ async def _report(verb: str, host: Host, handler: Handler, call: Call) -> web.St
         return await handler(call)  # it reports the error
     if status != "critical":
         _require_waiting_client(host, call)
+
+    async def show_in_outage() -> None:
+        await host.outage.wait()
+        if _may_speak_for(host, call, name):
+            host.reporting(id, status, output, started_s)
+
     if not (host.must_queue(name) and _may_speak_for(host, call, name)):
         async with contextlib.nullcontext() if status == "passing" else host.saving(), host.requesting(name):
             if not host.record.is_settled and _may_speak_for(host, call, name):
                 host.reporting(id, status, output, started_s)
-            response = await handler(call)
+            with offline_writes.IfSlow(show_in_outage) if status == "critical" else contextlib.nullcontext():
+                response = await handler(call)
             if response.status < 300:
                 host.reported(id, status, output, request_token(call), started_s)
         if not ((response.status == 404 or response.status >= 500) and _may_speak_for(host, call, name)):
@@ -272,10 +271,23 @@ async def _deregister_service(host: Host, handler: Handler, call: Call) -> web.S
     name = Name("service", call.parameters["id"])
     if "mirror" in call.raw_query or not _is_local(call) or host.is_from_file(name):
         return await handler(call)
+    was_withdrawn = False
+
+    async def withdraw_in_outage() -> None:
+        nonlocal was_withdrawn
+        await host.outage.wait()
+        was_withdrawn = _may_speak_for(host, call, name)
+        if was_withdrawn:
+            await host.withdraw(name)
+
     if not (host.is_cut_off and (host.record.is_withdrawn(name) or _may_speak_for(host, call, name))):
         async with host.requesting(name):
-            response = await handler(call)
-        if not ((response.status == 404 or response.status >= 500) and _may_speak_for(host, call, name)):
+            with offline_writes.IfSlow(withdraw_in_outage):
+                response = await handler(call)
+        if response.status < 300:
+            host.declarations.note_own_removal(name)
+        has_failed = response.status == 404 or response.status >= 500
+        if not (has_failed and (was_withdrawn or _may_speak_for(host, call, name))):
             return response
 
     async def accept(request: ConsulRequest) -> web.StreamResponse:
@@ -304,15 +316,13 @@ def _is_local_writer(host: Host, call: Call, location: Location, lease: int) -> 
     return record is not None and lease != 0 and call.access.owns(record.spec)
 
 
-def _note_renewal(
-    host: Host, call: Call, location: Location, lease: int, *, is_active: bool = True, sent_s: float = math.inf
-) -> bool:
+def _note_renewal(host: Host, call: Call, location: Location, lease: int, *, sent_s: float = math.inf) -> bool:
     name = Name.of_instance(*location)
-    if is_active and name in host.declarations.items and _may_change_declared(host, call, name):
+    if name in host.declarations.items and _may_change_declared(host, call, name):
         host.declarations.renewing(name, lease, min(sent_s, host.clock()))
     if host.record.is_settled or not _is_local_writer(host, call, location, lease):
         return False
-    return host.renewing(name, lease, request_token(call), is_active=is_active, sent_s=sent_s)
+    return host.renewing(name, lease, request_token(call), sent_s=sent_s)
 
 
 async def _heartbeat(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
@@ -351,81 +361,15 @@ async def _heartbeats(host: Host, handler: Handler, call: Call) -> web.StreamRes
     try:
         return await handler(call)
     finally:
-        if not host.record.is_settled:
+        if not host.record.is_settled or host.declarations.items:
             with contextlib.suppress(InvalidInput):
                 for namespace, service, id, lease in instances.read_batch(call.store, call.body)[0]:
                     _note_renewal(host, call, (namespace, service, id), lease, sent_s=started_s)
 
 
-async def _set_status(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
-    """Set the status of an instance. Even if that fails, the host's DNS follows the instance's own client."""
-    location, lease = _location(call), call.lease_option()
-    if not (lease and _is_local(call)):
+async def _change_instance(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
+    async with host.requesting(Name.of_instance(*_location(call))):
         return await handler(call)
-    try:
-        status = requests.SET_STATUS.read(call.body)["status"]
-    except InvalidInput:
-        return await handler(call)  # it reports the error
-
-    started_s = host.clock()
-
-    def note_status() -> bool:
-        if not _note_renewal(host, call, location, lease, sent_s=started_s):
-            return False
-        host.set_status(Name.of_instance(*location), status, started_s)
-        return True
-
-    was_noted = note_status()
-    try:
-        response = await handler(call)
-    except ServerError as error:  # the agent may have noticed the cut only meanwhile
-        if note_status() or was_noted:
-            raise OutcomeUnknown(_STATUS_IS_LOCAL) from error
-        raise
-    if was_noted and response.status == NotApplied.status:  # an edge relays a node's error
-        raise OutcomeUnknown(_STATUS_IS_LOCAL)
-    return response
-
-
-async def _deregister_instance(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
-    """Deregister an instance. Even if that fails, its client has stopped renewing.
-
-    Only the instance's own client names the lease, so such a request also shows that the instance has stopped.
-    """
-    location, lease = _location(call), call.lease_option()
-    name = Name.of_instance(*location)
-    has_stopped = bool(lease) or call.option("reason") == "container_died"
-
-    def note_end() -> None:
-        if _note_renewal(host, call, location, lease, is_active=False) and has_stopped:
-            host.died(name, lease)
-
-    note_end()
-    with _hiding_container(host, call, location, lease):
-        async with host.requesting(name):
-            try:
-                return await handler(call)
-            except ServerError:  # the agent may have noticed the cut only meanwhile
-                note_end()
-                raise
-
-
-@contextlib.contextmanager
-def _hiding_container(host: Host, call: Call, location: Location, lease: int) -> Iterator[None]:
-    """Take a container out of the host's DNS if its deregistration in the block is slow or fails."""
-    name = Name.of_instance(*location)
-    is_local_container = lease and host.record.is_container(name) and _is_local_writer(host, call, location, lease)
-    if not (is_local_container and host.is_client_of(name, request_token(call))):
-        yield
-        return
-    timer = asyncio.get_running_loop().call_later(SLOW_REMOVAL_S, host.died, name, lease)
-    try:
-        yield
-    except ServerError:
-        host.died(name, lease)
-        raise
-    finally:
-        timer.cancel()
 
 
 _WRAPPERS: Final[dict[tuple[str, str], Wrapper]] = {
@@ -438,11 +382,11 @@ _WRAPPERS: Final[dict[tuple[str, str], Wrapper]] = {
     ("POST", "registrations"): _register_instances,
     ("PUT", "heartbeat"): _heartbeat,
     ("POST", "heartbeats"): _heartbeats,
-    ("PUT", "status"): _set_status,
-    ("DELETE", "instance"): _deregister_instance,
+    ("PUT", "status"): _change_instance,
+    ("DELETE", "instance"): _change_instance,
     ("POST", "eureka_app"): _register_instance,
     ("PUT", "eureka_instance"): _heartbeat,
-    ("DELETE", "eureka_instance"): _deregister_instance,
+    ("DELETE", "eureka_instance"): _change_instance,
 }
 _DECLARABLE: Final[dict[tuple[str, str], Callable[[Call], Awaitable[Name | None]] | None]] = {
     ("PUT", "consul_agent_service_register"): _service_in_body,

@@ -6,9 +6,11 @@ write. So each API parses, validates and authorizes as usual, and the agent sees
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterator
 from copy import copy
+from functools import partial
 from typing import Final, NamedTuple, NoReturn, cast
 
 from aiohttp import web
@@ -33,6 +35,8 @@ from discovery.store import Store
 
 Handler = Callable[[Call], Awaitable[web.StreamResponse]]
 
+SLOW_S: Final = 0.1
+"""How long the host's view waits for the registry to remove a container. An outage takes seconds to notice."""
 _QUEUED: Final = (
     "the cluster is out of reach; this agent shows the change to the callers on its host, and will try to deliver it; "
     "repeat the request to learn the outcome"
@@ -56,6 +60,16 @@ class _Declared(NamedTuple):
     before: Declaration
     declaration: Declaration
     is_removal: bool
+
+
+class _Attempt(NamedTuple):
+    """A client's request, when it began, and what it has declared so far."""
+
+    write: Write
+    host: Host
+    call: Call
+    sent_s: float
+    declared: list[_Declared]
 
 
 class _Rehearsal:
@@ -88,24 +102,63 @@ class _Rehearsal:
     visible = renew_lease = _stop
 
 
+class IfSlow:
+    """A context manager that runs an action beside its block, once that has taken :data:`SLOW_S`."""
+
+    __slots__ = ("_action", "_pending")
+
+    def __init__(self, action: Callable[[], Awaitable[None]]) -> None:
+        self._action = action
+
+    def __enter__(self) -> None:
+        self._pending: asyncio.TimerHandle | asyncio.Task[None]
+        self._pending = asyncio.get_running_loop().call_later(SLOW_S, self._start)
+
+    def __exit__(self, *_: object) -> None:
+        self._pending.cancel()
+
+    def _start(self) -> None:
+        self._pending = asyncio.create_task(self._run())
+
+    async def _run(self) -> None:
+        with contextlib.suppress(RegistryError):  # the block decides on the response
+            await self._action()
+
+
 async def declaring(write: Write, host: Host, handler: Handler, call: Call) -> web.StreamResponse:
     """Send a write to the cluster. While that is out of reach, also declare it."""
-    sent_s = host.clock()
-    is_rehearsed = bool(host.declarations.items) or host.is_cut_off
-    declared = await _declare(write, host, call, sent_s) if is_rehearsed else []
+    attempt = _Attempt(write, host, call, host.clock(), [])
+    declared = attempt.declared
+    if host.declarations.items or host.is_stale:
+        await _declare(attempt)
     if declared and host.is_cut_off and all(map(_is_from_tracker, declared)):
         return _queued(call)  # its next request, with the container's new address, waits for this one
 
     try:
-        response = await (_send_in_order(host, handler, call, declared) if declared else handler(call))
+        if declared:
+            response = await _send_in_order(host, handler, call, declared)
+        else:
+            with IfSlow(partial(_declare_while_waiting, attempt)):
+                response = await handler(call)
     except RegistryError as error:
-        if await _stays_queued(write, host, call, sent_s, declared, error.status):
+        if await _stays_queued(attempt, error.status):
             return _queued(call)
         raise
     is_plain_success = response.status < 300 and not declared
-    if not is_plain_success and await _stays_queued(write, host, call, sent_s, declared, response.status):
+    if not is_plain_success and await _stays_queued(attempt, response.status):
         return _queued(call)
     return response
+
+
+async def _declare_while_waiting(attempt: _Attempt) -> None:
+    """Declare a slow request as soon as the agent notices an outage. The requests wake in the order of arrival."""
+    call = attempt.call
+    if call.request.method == "DELETE":  # that of a container counts at once
+        await _declare(attempt)
+    await attempt.host.outage.wait()
+    is_reading_body = call.request.body_exists and not call.body
+    if not is_reading_body:
+        await _declare(attempt)
 
 
 def _is_from_tracker(declared: _Declared) -> bool:
@@ -122,13 +175,12 @@ async def _send_in_order(host: Host, handler: Handler, call: Call, declared: lis
         return await handler(call)
 
 
-async def _stays_queued(
-    write: Write, host: Host, call: Call, sent_s: float, declared: list[_Declared], status: int
-) -> bool:
+async def _stays_queued(attempt: _Attempt, status: int) -> bool:
     """Apply the cluster's response to the declarations of a request. Return whether they still await delivery."""
+    _, host, call, sent_s, declared = attempt
     if status >= 500:
-        if not declared and host.is_cut_off:  # the agent may have noticed the outage only meanwhile
-            declared = await _declare(write, host, call, sent_s)
+        if host.is_stale or call.request.method == "DELETE":  # it may have failed before it could count
+            await _declare(attempt)
         return bool(declared)
     if status == 404:  # the entry has expired, or is itself undelivered
         return any(not each.is_removal for each in declared)
@@ -146,10 +198,11 @@ def _queued(call: Call) -> web.StreamResponse:
     return call.app.problem(error)
 
 
-async def _declare(write: Write, host: Host, call: Call, sent_s: float) -> list[_Declared]:
-    """Rehearse a request, and record and save what it may declare."""
-    if not host.takes_declarations or (access := verified_access(host, call)) is None:
-        return []
+async def _declare(attempt: _Attempt) -> None:
+    """Rehearse a request that has declared nothing yet, and record and save what it may declare."""
+    write, host, call, sent_s, declared = attempt
+    if declared or (access := verified_access(host, call)) is None:
+        return
     service = None if write.service_of is None else await write.service_of(call)
     registry = _Rehearsal(call)
     rehearsed = copy(call)
@@ -159,19 +212,20 @@ async def _declare(write: Write, host: Host, call: Call, sent_s: float) -> list[
     with contextlib.suppress(RegistryError):  # the real attempt reports it
         await write.at_node(rehearsed)
 
-    declared = []
     has_left = connection_of(call.request).is_abandoned()  # such a client may have died, or written elsewhere since
-    for each in _effects(host, registry, service):
-        if (each.is_removal or not has_left) and _is_allowed(call, access, each):
-            is_recorded = host.declare(each.name, each.declaration, request_token(call), sent_s)
+    for each in _effects(host, call, registry, service):
+        declaration = each.declaration
+        if has_left and declaration.is_status:
+            declaration = replace(declaration, is_conditional=True)
+        if (each.is_removal or declaration.is_status or not has_left) and _is_allowed(call, access, each):
+            is_recorded = host.declare(each.name, declaration, request_token(call), sent_s)
             if is_recorded:
                 declared.append(each)
     if declared:
         await host.publish_declarations()
-    return declared
 
 
-def _effects(host: Host, rehearsal: _Rehearsal, service: Name | None) -> Iterator[_Declared]:
+def _effects(host: Host, call: Call, rehearsal: _Rehearsal, service: Name | None) -> Iterator[_Declared]:
     for command in rehearsal.commands:
         if isinstance(command, Batch) and service is not None:
             entry = commands.after_batch(rehearsal.store, command, host.record.agent, service)
@@ -182,6 +236,8 @@ def _effects(host: Host, rehearsal: _Rehearsal, service: Name | None) -> Iterato
             name = Name.of_instance(*commands.location_of(command))
             before = host.declaration(name)
             after = commands.after_command(before, command, rehearsal.store)
+            if after is not None and after.is_status:
+                after = replace(after, is_conditional=call.flag("keep_drain") or commands.is_tracked(after.entry))
             if after is not None:
                 yield _Declared(name, before, after, is_removal=isinstance(command, Deregister))
 

@@ -11,13 +11,13 @@ from msgspec.structs import replace
 
 from discovery import limits
 from discovery.agent import entries
-from discovery.agent.declarations import Declaration
+from discovery.agent.declarations import Declaration, has_same_checks
 from discovery.agent.entries import Entry, Name
 from discovery.command import Batch, Deregister, Register, SetStatus
-from discovery.model import Change, InstanceRecord, KeyRecord
+from discovery.model import Change, Instance, InstanceRecord, KeyRecord
 from discovery.reserved_keys.consul_records import CheckRecord
 from discovery.store import Store
-from discovery.traffic import holds
+from discovery.traffic import health, holds
 
 InstanceCommand = Register | Deregister | SetStatus
 
@@ -38,7 +38,7 @@ def is_tracked(entry: Entry | None) -> bool:
 def after_command(before: Declaration, command: InstanceCommand, store: Store) -> Declaration | None:
     """Return a native instance's declaration after a command, or ``None`` if only the cluster can decide on that."""
     if isinstance(command, SetStatus):
-        return _set_status(before, command)
+        return _set_status(before, command, store)
     committed = None if before.base is None or before.follows_removal else before.base.instance
     if command.if_revision not in (None, 0 if committed is None else committed.mod_revision):
         return None
@@ -56,23 +56,35 @@ def _register(
     if not command.ttl_given:
         ttl_ms = (settings and settings.spec.default_ttl_ms) or limits.LEASE_TTL_MS_DEFAULT
     is_external = settings is not None and settings.spec.type == "external"
-    if not ttl_ms or command.join or spec.checks is not None or is_external:
+    if command.join or is_external:  # only the cluster knows whether a shared lease is alive
         return None
 
     previous = committed if before.entry is None else before.entry.instance
     if previous is not None and not command.status_given:
         spec = replace(spec, status=holds.own(previous.spec).status)
-    if committed is not None and command.holder == committed.lease:
+    spec = _with_checked_status(spec, store)
+    if not ttl_ms:
+        record = InstanceRecord(spec, 0, before.revision, before.revision, 1)
+    elif committed is not None and command.holder and command.holder == committed.lease:
         record = replace(committed, spec=spec)
-    elif previous is not None and (before.base is None or previous.lease != before.base.lease):
+    elif previous is not None and previous.lease and (before.base is None or previous.lease != before.base.lease):
         record = replace(previous, spec=spec)  # a retry must not change the view
     else:
         record = InstanceRecord(spec, command.new_lease, store.revision, store.revision, 1)
 
-    entry = Entry(record, ttl_ms)
+    entry = Entry(record, ttl_ms or 0, probes_host=entries.probes_host(store, spec.host, spec))
     if entry.is_container and not is_tracked(entry):  # a hook would not say when the address is given away
         return None
-    return replace(before, entry=entry, is_conditional=command.if_revision is not None)
+    return replace(before, entry=entry, is_status=False, is_conditional=command.if_revision is not None)
+
+
+def _with_checked_status(spec: Instance, view: Store) -> Instance:
+    """Return an instance that is ready only if it has no checks, or the host has seen them pass."""
+    if spec.checks is None or health.hold_of(spec.status):
+        return spec
+    shown = view.instance(*entries.location_of(spec))
+    has_passed = shown is not None and has_same_checks(shown.spec, spec) and holds.own(shown.spec).status == "ready"
+    return replace(spec, status="ready" if has_passed else "not_ready")
 
 
 def _deregister(before: Declaration, command: Deregister) -> Declaration | None:
@@ -82,20 +94,27 @@ def _deregister(before: Declaration, command: Deregister) -> Declaration | None:
     ends_entry = entry is not None and command.holder in (0, entry.lease)
     if not (ends_base or ends_entry):
         return None
-    after = replace(before, entry=None) if ends_entry else before
+    after = replace(before, entry=None, is_status=False) if ends_entry else before
     is_about_successor = before.follows_removal and not command.holder
     if base is None or not ends_base or is_about_successor:
         return after
     return replace(after, removal=replace(command, holder=base.lease, if_revision=None), follows_removal=True)
 
 
-def _set_status(before: Declaration, command: SetStatus) -> Declaration | None:
-    """Change the status of a declared instance. The record follows that of a committed one."""
+def _set_status(before: Declaration, command: SetStatus, store: Store) -> Declaration | None:
+    """Change the status of an instance for its own client. A request without the lease is an operator's."""
+    if before.entry is None and not before.follows_removal:
+        before = replace(before, entry=before.base, is_status=True)
     entry = before.entry
-    if entry is None or entry.instance is None or command.holder != entry.lease or command.if_revision is not None:
+    if entry is None or entry.instance is None or not command.holder or command.holder != entry.lease:
         return None
-    record = replace(entry.instance, spec=replace(entry.instance.spec, status=command.status))
-    return replace(before, entry=replace(entry, instance=record))
+    if command.if_revision is not None:
+        return None
+    is_hold = health.hold_of(command.status) is not None
+    spec = replace(holds.own(entry.instance.spec), status=command.status, status_is_reported=is_hold)
+    if command.status == "ready":
+        spec = _with_checked_status(spec, store)
+    return replace(before, entry=replace(entry, instance=replace(entry.instance, spec=spec)))
 
 
 def after_batch(view: Store, batch: Batch, agent: str, name: Name) -> Entry | None:

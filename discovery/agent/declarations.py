@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from discovery.agent import entries
 from discovery.agent.entries import Correction, Entry, Location, Name
 from discovery.command import Deregister
+from discovery.model import Instance
 from discovery.reserved_keys import consul_records
 from discovery.reserved_keys.consul_records import EXPIRED, CheckRecord
 from discovery.store import Store
@@ -27,7 +28,7 @@ from discovery.traffic.health import CheckStatus
 SILENCE_S_MIN: Final = 15.0
 """A client's attempts can be this far apart whatever its TTL, because each waits for the cluster."""
 CLIENT_FIRST_S: Final = 7.0
-"""How long after contact returns a conditional registration is left to its client, whose retry it would make fail."""
+"""How long after contact returns a conditional request is left to its client, whose retry a delivery could fail."""
 
 
 class Declaration(msgspec.Struct, frozen=True):
@@ -38,10 +39,15 @@ class Declaration(msgspec.Struct, frozen=True):
         base: the entry that the registry had then.
         removal: the deregistration of ``base``, if that is a native instance.
         entry: what the registry should have in the end.
-        follows_removal: the host itself has removed ``base``, so that removal does not count against ``entry``.
+        follows_removal: a local client has deregistered ``base``.
+        removed_at: a revision just after the host's own removal of ``base``, which must not count against ``entry``.
+            It is ``None`` until the host sends that removal, and 0 until the store shows it.
+        is_status: ``entry`` is ``base`` with another status.
+        is_conditional: the client needs the cluster's own response, so it repeats the request.
         token: identifies the client's token, as the start of a voucher does. Empty if it is none of the cluster's.
         sent_s: when the last request began.
         alive_s: when the client last repeated its request or sent a heartbeat.
+        lapses_s: when a status that is left to its client stops counting, even if another outage has begun.
         reported_s: by check ID, when the client last reported a result.
     """
 
@@ -51,11 +57,22 @@ class Declaration(msgspec.Struct, frozen=True):
     removal: Deregister | None = None
     entry: Entry | None = None
     follows_removal: bool = False
+    removed_at: int | None = None
+    is_status: bool = False
     is_conditional: bool = False
     token: str = ""
     sent_s: float = 0.0
     alive_s: float = 0.0
+    lapses_s: float | None = None
     reported_s: dict[str, float] = {}
+
+    @property
+    def is_left_to_client(self) -> bool:
+        """Whether it is a status that must not replace a stored one.
+
+        Its client may since have given another agent the stored status again, which no revision would show.
+        """
+        return self.is_status and self.is_conditional
 
     def is_abandoned(self, now: float) -> bool:
         """Return whether the entry needs heartbeats, and its client has fallen silent."""
@@ -70,6 +87,8 @@ class Declaration(msgspec.Struct, frozen=True):
         if stored is None or store.revision < self.revision:
             return False
         if self.base is None or _registration(stored) != _registration(self.base):
+            return True
+        if self.is_status and _has_changed_back(self.base, stored):
             return True
         # A process that has stopped stays stopped, even if its last report arrives late.
         return self.removal is None and _reported(stored) != _reported(self.base)
@@ -101,7 +120,7 @@ class Declarations:
         """Continue after a restart. An entry is left to its client if it may have stopped or moved meanwhile."""
         for name, declaration in saved:
             entry = declaration.entry
-            if entry is not None and (was_absent or entry.is_container):
+            if entry is not None and (was_absent or entry.is_container or declaration.is_left_to_client):
                 entry = None
             self.put(name, replace(declaration, entry=entry, sent_s=now, alive_s=now, reported_s={}))
 
@@ -112,7 +131,8 @@ class Declarations:
             self.end(name)
             return
         self.items[name] = declaration
-        if old is None or (old.entry, old.removal) != (declaration.entry, declaration.removal):
+        lasting = (declaration.entry, declaration.removal, declaration.removed_at)
+        if old is None or (old.entry, old.removal, old.removed_at) != lasting:
             self.version += 1
 
     def end(self, name: Name) -> None:
@@ -124,6 +144,11 @@ class Declarations:
         """Forget the removal in a declaration, and keep the entry that follows it."""
         if name in self.items:
             self.put(name, replace(self.items[name], removal=None))
+
+    def note_own_removal(self, name: Name, revision: int = 0) -> None:
+        """Note that it is the host that removes the base of a declaration. See :attr:`Declaration.removed_at`."""
+        if name in self.items:
+            self.put(name, replace(self.items[name], removed_at=revision))
 
     def end_entry(self, name: Name) -> None:
         """Forget the entry in a declaration, and keep the removal that precedes it."""
@@ -171,7 +196,25 @@ class Declarations:
         if base is not None and any(old.id == id and old.definition == check.definition for old in base.checks):
             self.report(name, id, status, "", now)
 
+    def probed_instance(self, name: Name, result: CheckStatus) -> None:
+        """Note the result of a stored native instance's checks. It counts for a declared one with the same checks."""
+        declaration = self.items.get(name)
+        if declaration is None or declaration.base is None or declaration.entry is None:
+            return
+        stored, record = declaration.base.instance, declaration.entry.instance
+        if stored is not None and record is not None and has_same_checks(stored.spec, record.spec):
+            status, warning = health.state([result], hold=health.hold_of(record.spec.status))
+            record = replace(record, spec=replace(record.spec, status=status, warning=warning))
+            self.put(name, replace(declaration, entry=replace(declaration.entry, instance=record)))
+
     # Decisions
+
+    def drop_lapsed(self, now: float, *, was_absent: bool = False) -> None:
+        """End the statuses that their clients have had time to give to another agent."""
+        for name, declaration in list(self.items.items()):
+            has_lapsed = declaration.lapses_s is not None and now >= declaration.lapses_s
+            if declaration.is_left_to_client and (was_absent or has_lapsed):
+                self.end(name)
 
     def drop_overtaken(self, store: Store) -> None:
         """End the declarations that a later committed write has replaced."""
@@ -186,7 +229,9 @@ class Declarations:
             base, entry = declaration.base, declaration.entry
             if base is not None and base.location is not None:
                 found.setdefault(base.location, None)
-            if entry is not None and entry.location is not None and not declaration.is_abandoned(now):
+            # The heartbeats of a registered instance may go to another agent.
+            is_shown = declaration.is_status or not declaration.is_abandoned(now)
+            if entry is not None and entry.location is not None and is_shown:
                 found[entry.location] = _served(store, replace(entry, checks=declaration.checks(now)), node_checks)
         # Another host's Consul service may have got the same instance ID meanwhile.
         return {location: entry for location, entry in found.items() if not self._is_foreign(store, location)}
@@ -198,23 +243,64 @@ class Declarations:
     def corrections(self, store: Store, now: float, contact_s: float) -> Iterator[Correction]:
         """Yield the next step of each delivery. The store must have been current since ``contact_s``."""
         for name, declaration in list(self.items.items()):
-            stored = entries.read(store, self._agent, name)
-            revision = stored.instance.mod_revision if stored and stored.instance else 0
-            step = Correction("remove", name, store.history, stored.created if stored else 0, declared_on=revision)
-            if declaration.removal is not None:
-                yield replace(step, removal=declaration.removal)
-            elif declaration.is_abandoned(now):
-                self.end(name)
-            elif not declaration.is_conditional or now - contact_s >= CLIENT_FIRST_S:
-                yield replace(step, action="restore", entry=_to_deliver(declaration, store, now))
+            if declaration.is_abandoned(now):
+                self.end_entry(name)
+        for name in list(self.items):
+            if (step := self._next_step(name, store, now, contact_s)) is not None:
+                yield step
+
+    def _next_step(self, name: Name, store: Store, now: float, contact_s: float) -> Correction | None:
+        stored = entries.read(store, self._agent, name)
+        if stored is None and self.items[name].removed_at == 0:
+            self.note_own_removal(name, store.revision)
+        declaration = self.items[name]
+        revision = stored.instance.mod_revision if stored and stored.instance else 0
+        step = Correction("remove", name, store.history, stored.created if stored else 0, declared_on=revision)
+
+        # Removing a missing instance would hide from the cluster whether an operator has deregistered it.
+        removal = declaration.removal
+        if removal is not None and (stored is not None or declaration.entry is None):
+            return replace(step, removal=removal) if removal.holder else step
+        if declaration.is_left_to_client and stored is not None:
+            if declaration.lapses_s is None:
+                self.put(name, replace(declaration, lapses_s=max(contact_s, declaration.sent_s) + CLIENT_FIRST_S))
+            return None
+        if declaration.is_conditional and not declaration.is_status and now - contact_s < CLIENT_FIRST_S:
+            return None
+        return replace(step, action="restore", entry=_to_deliver(declaration, now))
 
 
-def _to_deliver(declaration: Declaration, store: Store, now: float) -> Entry:
+def for_earlier_nodes(delivery: Correction) -> Correction | None:
+    """Return a delivery as a plain correction, for feature levels below 14, or ``None`` if it needs none."""
+    if delivery.action == "remove" and not delivery.created:
+        return None
+    entry = delivery.entry
+    if entry.instance is not None and entry.instance.spec.status != "ready":  # they would turn a drain into ready
+        spec = replace(entry.instance.spec, status="not_ready", status_is_reported=False)
+        entry = replace(entry, instance=replace(entry.instance, spec=spec))
+    return replace(delivery, entry=entry, declared_on=msgspec.UNSET, removal=msgspec.UNSET)
+
+
+def has_same_checks(one: Instance, other: Instance) -> bool:
+    """Return whether two native instances have checks, and those probe the same targets in the same way."""
+    if one.checks is None or other.checks is None:
+        return False
+    return (one.checks.items, one.addresses, one.ports) == (other.checks.items, other.addresses, other.ports)
+
+
+def _has_changed_back(base: Entry, stored: Entry) -> bool:
+    """Return whether later writes have left an instance as it was."""
+    assert base.instance is not None
+    assert stored.instance is not None
+    return stored.instance.spec == base.instance.spec and stored.instance.version > base.instance.version
+
+
+def _to_deliver(declaration: Declaration, now: float) -> Entry:
     """Return the entry with a date. The cluster refuses it if somebody has deregistered that name since."""
     entry = declaration.entry
     assert entry is not None
     assert entry.instance is not None
-    created = store.revision + 1 if declaration.follows_removal else declaration.revision
+    created = declaration.removed_at or declaration.revision
     return replace(entry, instance=replace(entry.instance, create_revision=created), checks=declaration.checks(now))
 
 
@@ -227,7 +313,7 @@ def _served(store: Store, entry: Entry, node_checks: Sequence[CheckRecord]) -> E
         status, warning = consul_records.state_of(checks, draining=spec.status == "draining")
         spec = replace(spec, status=status, warning=warning, weight=service.warning if warning else service.passing)
     stored = store.instance(*entries.location_of(spec))
-    if stored is not None and entry.lease and stored.lease == entry.lease:
+    if stored is not None and entry.lease and stored.lease == entry.lease and not stored.spec.status_is_reported:
         # An edge cannot tell a hold from before feature level 14 from the status of the client.
         spec = replace(spec, status=health.hold_of(holds.own(stored.spec).status) or spec.status)
     return replace(entry, instance=replace(entry.instance, spec=store.served(spec)))

@@ -161,7 +161,7 @@ def read(store: Store, agent: str, name: Name) -> Entry | None:
         record = store.instance(namespace, service, id)
         if record is None:
             return None
-        return Entry(record, _own_ttl_ms(store, record.lease), probes_host=_probes_host(store, agent, record.spec))
+        return Entry(record, _own_ttl_ms(store, record.lease), probes_host=probes_host(store, agent, record.spec))
     for node in (agent, consul_names.CLUSTER_NODE):
         found = consul_records.service_by_id(store.key, consul_names.service_id_key(node, name.id))
         if found is not None and (
@@ -183,7 +183,7 @@ def _own_ttl_ms(store: Store, lease: int) -> int:
     return terms.ttl_ms if terms is not None and terms.implicit and store.lease_weight(lease) == 1 else 0
 
 
-def _probes_host(store: Store, agent: str, spec: Instance) -> bool:
+def probes_host(store: Store, agent: str, spec: Instance) -> bool:
     """Return whether a check of an instance probes the agent's host.
 
     The flag ``local`` is not enough: a node sets it only if no other node is allowed to probe the target.

@@ -26,14 +26,13 @@ from discovery.agent import entries
 from discovery.agent.client_tokens import ClientTokens, Credentials
 from discovery.agent.declarations import Declaration
 from discovery.agent.entries import Correction, Location, Name, Outcome
-from discovery.agent.record import HostRecord
+from discovery.agent.record import ABSENCE_S, HostRecord
 from discovery.agent.record_file import RecordFile
 from discovery.agent.view import HostView
 from discovery.checks.subjects import Key
-from discovery.command import Deregister
 from discovery.conditions import Condition, unsaved
 from discovery.errors import NotApplied, OutcomeUnknown, RegistryError
-from discovery.model import Group, Instance, InstanceRecord, Lease, Status
+from discovery.model import Group, Instance, InstanceRecord, Lease
 from discovery.raft.protocol.status import RaftStatus
 from discovery.registry.waiters import ChangeNotifier
 from discovery.reserved_keys import consul_records
@@ -126,6 +125,7 @@ class Host:
         is_edge: the agent is an edge, which cannot check the tokens of its clients while it is cut off.
         prove: starts a new probe of a check, and returns whether this agent runs it.
         is_duplicate: returns whether another agent has this one's name. The record is then that of another host.
+        outage: set while the agent is cut off.
         wake: makes the reconciler send the corrections that are due.
     """
 
@@ -152,6 +152,7 @@ class Host:
         self.prove: Callable[[Key], bool] = lambda key: False
         self.is_duplicate: Callable[[], bool] = lambda: False
         self.wake: Callable[[], None] = lambda: None
+        self.outage: Final = asyncio.Event()
         self.tokens: Final = ClientTokens(file.vouchers, lambda: state.store, own_token)
         self._requests: Final[dict[Name, int]] = {}
         self._corrections: Final[dict[Name, asyncio.Event]] = {}
@@ -197,9 +198,12 @@ class Host:
         """Note the result of an active check."""
         version = self.record.version
         self.record.probed(key, status, self.clock())
-        if self.declarations.items and not key[0]:
-            self.declarations.probed(entries.check_subject(key[2])[2], status, self.clock())
-        if self.record.version != version:
+        if self.declarations.items:
+            if key[0]:
+                self.declarations.probed_instance(Name.of_instance(*key), status)
+            else:
+                self.declarations.probed(entries.check_subject(key[2])[2], status, self.clock())
+        if self.record.version != version or self.declarations.version != self._declared_version:
             self._changed()
 
     def _now(self) -> float:
@@ -252,6 +256,7 @@ class Host:
         """End the declarations that have lost their basis, and note whether the rest must be saved."""
         declarations, store = self.declarations, self._state.store
         declarations.drop_overtaken(store)
+        declarations.drop_lapsed(self.clock())
         for name, declaration in list(declarations.items.items()):
             knows_token = store.revision >= declaration.revision  # not while the store is loading
             if knows_token and self.tokens.has_ended(declaration.token):
@@ -266,13 +271,14 @@ class Host:
     # Background tasks
 
     @property
-    def _is_stale(self) -> bool:
+    def is_stale(self) -> bool:
+        """Whether the store may be outdated, because the agent is cut off or its link is slow."""
         return self._state.staleness_ms() >= limits.STALE_AFTER_S * 1000
 
     @property
     def is_cut_off(self) -> bool:
         """Whether the agent cannot write to the registry."""
-        return self._is_stale and not self._is_lagging_edge
+        return self.is_stale and not self._is_lagging_edge
 
     @property
     def _is_lagging_edge(self) -> bool:
@@ -280,16 +286,20 @@ class Host:
 
         Its store is too old to base corrections on, but it still forwards the writes of its clients.
         """
-        return self.is_edge and self._is_stale and self._state.status().lagging
+        return self.is_edge and self.is_stale and self._state.status().lagging
 
     async def watch(self) -> None:
         """Notice cuts and pauses, and let TTL checks run out in the host's DNS, until canceled."""
         while True:
             self._notice_pause()
             record = self.record
-            if record.in_contact and self._is_stale:
+            if record.in_contact and self.is_stale:
                 record.lose_contact(self.clock())
                 self.wake()
+            if self.is_cut_off:
+                self.outage.set()
+            else:
+                self.outage.clear()
             if not record.is_settled or self._has_overrides:
                 self._refresh()
             if record.is_full and not self._warned_full:
@@ -312,6 +322,7 @@ class Host:
         if paused_s > PAUSE_S:
             self._resumed_s = now
             self.record.resume(now, paused_s)
+            self.declarations.drop_lapsed(now, was_absent=paused_s > ABSENCE_S)
             self._refresh()
             self.wake()
 
@@ -377,7 +388,7 @@ class Host:
     def may_regain_contact(self) -> bool:
         """Whether the record is out of contact, although the store is current again and shows the agent alive."""
         record = self.record
-        return not (record.in_contact or self._is_stale) and self.is_enabled and record.is_alive_in(self._state.store)
+        return not (record.in_contact or self.is_stale) and self.is_enabled and record.is_alive_in(self._state.store)
 
     def may_stay_alive(self) -> bool:
         """Return whether the agent may renew its own lease.
@@ -386,7 +397,7 @@ class Host:
         Renewals may still get through. Letting the lease expire is then the only way to take the service out of DNS.
         That does not help with an instance whose client sends heartbeats, because it depends on its own lease.
         """
-        if not (self._is_stale and self._has_overrides):
+        if not (self.is_stale and self._has_overrides):
             return True
         if self._is_lagging_edge and not self.record.owes_failures:
             return True  # the registry knows, although this copy does not show it yet
@@ -460,6 +471,8 @@ class Host:
         if name in self._requests or name in self._corrections or not self._still_wants(correction):
             yield False
             return
+        if correction.action == "remove" and correction.created and not self.is_stale:
+            self.declarations.note_own_removal(name)  # now, because the receipt may get lost
         done = self._corrections[name] = asyncio.Event()
         try:
             yield True
@@ -469,6 +482,10 @@ class Host:
 
     def corrected(self, correction: Correction, outcome: Outcome | None, sent_s: float) -> None:
         """Take note of the outcome of a correction. ``None`` means that it was refused."""
+        if correction.action == "remove" and outcome == "done":
+            # The removal of a missing instance has no revision of its own.
+            revision = 0 if correction.created else self._state.store.revision + 1
+            self.declarations.note_own_removal(correction.name, revision)
         if not correction.is_declared:
             self.record.corrected(self._state.store, correction, outcome, sent_s)
         elif outcome != "changed":
@@ -477,14 +494,16 @@ class Host:
 
     def _delivered(self, correction: Correction, outcome: Outcome | None, sent_s: float) -> None:
         name = correction.name
-        if isinstance(correction.removal, Deregister):
+        removal = self._planned[name].removal
+        if correction.action == "remove" and removal is not None:
             self.declarations.end_removal(name)
             if outcome == "done":
-                self.record.removed(name, correction.removal.holder)
+                self.record.removed(name, removal.holder)
             return
         if self._still_wants(correction):
-            self.declarations.end(name)
+            self.declarations.end_entry(name)
         if outcome == "done":
+            self.declarations.end_removal(name)
             self.record.registered(self._state.store, name, sent_s)
             if name in self._planned_tokens:
                 self._accept_token(name, self._planned_tokens[name])
@@ -493,7 +512,7 @@ class Host:
 
     @property
     def takes_declarations(self) -> bool:
-        """Whether the cluster can accept declarations from this agent."""
+        """Whether the cluster can accept any declaration from this agent, and not only a stop or a status."""
         # An edge that starts during a cut knows no level, but only such a cluster stores the network of its host.
         node = consul_records.find_node(self._state.store.key, self.record.agent)
         if node is None or self.is_duplicate():
@@ -506,24 +525,39 @@ class Host:
             return self.declarations.items[name]
         store = self._state.store
         base = entries.read(store, self.record.agent, name)
-        if base is None and name in self.record.items:  # the registry has lost it
+        is_ahead = self.record.is_ahead_of(store)
+        if name in self.record.items and (base is None or is_ahead):  # the registry has lost it, or is still loading
             base = self.record.items[name].entry
-        return Declaration(store.history, store.revision, base, follows_removal=self.record.is_withdrawn(name))
+        revision = self.record.revision if is_ahead else store.revision
+        return Declaration(store.history, revision, base, follows_removal=self.record.is_withdrawn(name))
 
     def declare(self, name: Name, declaration: Declaration, token: str, sent_s: float) -> bool:
         """Record a declaration, and return whether it counts. Then call :meth:`publish_declarations`."""
-        items = self.declarations.items
-        if name in items:
-            if sent_s < items[name].sent_s:
-                return False
-        elif not self.is_cut_off or len(items) >= limits.HOST_ENTRIES_MAX:
+        if not self._takes(name, declaration, sent_s):
             return False
-        subject = self.tokens.subject_of(token)
-        self.declarations.put(name, replace(declaration, token=subject, sent_s=sent_s, alive_s=self.clock()))
+        subject, now = self.tokens.subject_of(token), self.clock()
+        self.declarations.put(name, replace(declaration, token=subject, sent_s=sent_s, alive_s=now, lapses_s=None))
         self._declared_tokens[name] = token
-        if declaration.removal is not None and self.record.is_container(name):
-            self.record.died(name, declaration.removal.holder, sent_s)  # even if the cluster refuses the removal
+        if declaration.removal is not None:  # even if the cluster refuses it, the record must not restore the instance
+            self.record.renewing(name, declaration.removal.holder, None)
+            self.record.distrust(name, sent_s)
+        elif declaration.is_status:
+            self.record.renewing(name, 0, now, sent_s)
         return True
+
+    def _takes(self, name: Name, declaration: Declaration, sent_s: float) -> bool:
+        """Return whether a declaration may count. A stop or a status adds no address, so it has fewer conditions."""
+        items = self.declarations.items
+        is_stop = declaration.entry is None
+        adds_nothing = name in self.record.items and (is_stop or declaration.is_status)
+        if self.is_duplicate() or not (adds_nothing or self.takes_declarations):
+            return False
+        if name in items:
+            return sent_s >= items[name].sent_s
+        if not adds_nothing:
+            return self.is_cut_off and len(items) < limits.HOST_ENTRIES_MAX
+        # A container's address may be reused before the agent notices an outage.
+        return self.is_stale or (is_stop and self.record.is_container(name))
 
     async def publish_declarations(self) -> None:
         """Show the changed declarations, and save them."""
@@ -532,9 +566,13 @@ class Host:
 
     def answered(self, name: Name, sent_s: float, *, is_removal: bool, is_accepted: bool) -> None:
         """End what a request has declared, because the cluster has decided on that request itself."""
+        if is_removal and is_accepted:  # a later request may have declared a successor
+            self.declarations.note_own_removal(name, self._state.store.revision + 1)
         declaration = self.declarations.items.get(name)
         if declaration is None or declaration.sent_s != sent_s:
             return
+        if is_accepted and self._is_lagging_edge and (is_removal or declaration.is_status):
+            return  # the store does not show it yet
         if is_removal:
             if is_accepted and declaration.removal is not None:
                 self.record.removed(name, declaration.removal.holder)
@@ -604,7 +642,7 @@ class Host:
 
     def registered(self, name: Name, token: str, at_s: float) -> None:
         """Note a registration that the registry has acknowledged."""
-        self.record.registered(self._state.store, name, at_s, is_stale=self._is_stale)
+        self.record.registered(self._state.store, name, at_s, is_stale=self.is_stale)
         self._accept_token(name, token)
         self._changed()
 
@@ -629,8 +667,8 @@ class Host:
                 await self.save()
 
     def reporting(self, id: str, status: CheckStatus, output: str, at_s: float) -> None:
-        """Note a report that a lagging edge is about to forward, so that its DNS does not wait for the slow link."""
-        if self._is_lagging_edge:
+        """Note a report that is under way, so that the host's view does not wait for a slow or cut link."""
+        if self.is_stale:
             self.record.report(id, status, output, at_s, is_acknowledged=False)
             self._publish()
 
@@ -676,30 +714,16 @@ class Host:
         await self.save()
         self._require_saved(version)
 
-    def is_client_of(self, name: Name, token: str) -> bool:
-        """Return false if an entry is known to have been registered with another token."""
-        return name not in self.tokens or self.tokens.knows(name, token)
-
-    def renewing(self, name: Name, lease: int, token: str, *, is_active: bool = True, sent_s: float = math.inf) -> bool:
-        """Note that a client tries to renew a lease, or has stopped. Return whether its instance may be restored."""
-        if not self.is_client_of(name, token):
+    def renewing(self, name: Name, lease: int, token: str, *, sent_s: float = math.inf) -> bool:
+        """Note that a client tries to renew a lease. Return whether its instance may be restored."""
+        if name in self.tokens and not self.tokens.knows(name, token):
             return False
-        if not self.record.renewing(name, lease, self.clock() if is_active else None, sent_s):
+        if not self.record.renewing(name, lease, self.clock(), sent_s):
             return False
         self._accept_token(name, token)  # it gives no permission before a node has checked it
         if self._has_overrides:
             self._publish_soon()
         return True
-
-    def died(self, name: Name, lease: int) -> None:
-        """Take an instance that has stopped out of the host's DNS during an outage. Another may get its address."""
-        self.record.died(name, lease, self.clock())
-        self._publish()
-
-    def set_status(self, name: Name, status: Status, sent_s: float) -> None:
-        """Apply a status that the instance's own client tries to set to the host's DNS during an outage."""
-        self.record.set_status(name, status, sent_s)
-        self._publish()
 
     async def wait_restored(self, location: Location) -> bool:
         """Wait briefly for an instance to be restored, and return whether the store has it."""

@@ -18,6 +18,7 @@ from typing import Final, Protocol, TypeVar
 
 from msgspec.structs import replace
 
+from discovery.agent import declarations
 from discovery.agent.entries import Correction, Name, Outcome
 from discovery.agent.files import plan
 from discovery.agent.files.model import Definition, Directory
@@ -264,6 +265,10 @@ class Reconciler:
     async def _send_correction(self, correction: Correction) -> Outcome:
         """Try the credentials of an entry in turn. Raises the last refusal."""
         *others, last = self.host.credentials(correction)
+        if correction.is_declared and not self.host.takes_declarations:
+            if (plain := declarations.for_earlier_nodes(correction)) is None:
+                return "done"
+            correction = plain
         for token, voucher in others:
             with contextlib.suppress(Unauthorized, Forbidden):
                 return await self._transport.correct(replace(correction, voucher=voucher), token)

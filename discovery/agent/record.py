@@ -31,7 +31,7 @@ from discovery import limits
 from discovery.agent import entries
 from discovery.agent.entries import Correction, Entry, Location, Name, Outcome
 from discovery.checks.subjects import Key, consul_key
-from discovery.model import Change, Group, InstanceRecord, Status
+from discovery.model import Change, Group, InstanceRecord
 from discovery.reserved_keys import agents, consul_names, consul_records
 from discovery.reserved_keys.consul_records import EXPIRED, LIVENESS, UNPROVEN, CheckRecord
 from discovery.store import Store
@@ -46,7 +46,7 @@ SETTLE_S: Final = 15.0
 IN_FLIGHT_S: Final = 3.0
 """How long after contact returns a heartbeat that a client sent during the outage may still be under way."""
 REPORT_S: Final = 7.0
-"""How long after contact returns a client may need to repeat its status, which it may then send to any agent."""
+"""How long after contact returns a client may need to repeat a request, which it may then send to any agent."""
 DEREGISTERED: Final = ("deregistered", "drained")
 """The reasons for a removal that say nothing about whether the service still runs."""
 NATIVE: Final = ""
@@ -107,8 +107,7 @@ class Contents(msgspec.Struct):
     Args:
         history, revision: the last state of the store that the record has copied.
         joined: the revision at which the agent was added to that history. A removal and a return change it.
-        stopped: the instances in doubt that have stopped. A status is not saved: its client repeats it if it still
-            holds, and may otherwise have given another agent a newer one.
+        stopped: the distrusted containers. Versions up to 0.9 also listed the other instances that had stopped.
     """
 
     history: str = ""
@@ -124,20 +123,14 @@ class _Doubt(msgspec.Struct):
 
     Args:
         renewed_s: when the client last tried to renew the lease.
-        died_s: when the instance was reported to have stopped, unless its lease was renewed since.
-        is_presumed: nobody has reported that. The agent was stopped for long, but its host has not rebooted.
-        status, status_s: the last status that the instance's own client tried to set, and when that request began.
-        status_until_s: when that status stops counting, even if another cut has begun. Once there is contact, the
-            client can give another agent a newer one.
+        distrusted_s: since when a container may have lost its address, unless its lease was renewed since.
+        is_presumed: the only reason is that the agent was stopped for long. Its host has not rebooted.
         proved: by check ID, the revision of the stored result for which a new probe was last requested.
     """
 
     renewed_s: float = -math.inf
-    died_s: float | None = None
+    distrusted_s: float | None = None
     is_presumed: bool = False
-    status: Status = "ready"
-    status_s: float = -math.inf
-    status_until_s: float = math.inf
     proved: dict[str, int] = {}
 
 
@@ -178,14 +171,14 @@ class HostRecord:
             self._put(name, item)
         self.resume(now, absent_s)
         for name in saved.stopped:
-            self.died(name, 0, now)
+            self.distrust(name, now)
         for name in self.items:
             self._distrust_container(name, now)
 
     def _distrust_container(self, name: Name, now: float) -> None:
         """Count a container as stopped if it may have lost its address while the agent was not running."""
         if self._distrusts_containers and self.is_container(name) and not self._is_stopped_container(name):
-            self.died(name, 0, now)
+            self.distrust(name, now)
             self._doubts[name].is_presumed = not self._has_rebooted
 
     @property
@@ -201,7 +194,7 @@ class HostRecord:
             self._joined,
             [*self.items.items()],
             [*self._removed.items()],
-            stopped=[name for name, doubt in self._doubts.items() if doubt.died_s is not None],
+            stopped=[name for name, doubt in self._doubts.items() if doubt.distrusted_s is not None],
         )
 
     # Contact
@@ -240,7 +233,7 @@ class HostRecord:
         self._resumed_s, self._lost_s = now, -math.inf
         if absent_s > ABSENCE_S:
             self._was_absent = True
-            self._doubts.update({name: _Doubt(died_s=doubt.died_s) for name, doubt in self._doubts.items()})
+            self._doubts.update({name: _Doubt(distrusted_s=doubt.distrusted_s) for name, doubt in self._doubts.items()})
             for item in self.items.values():
                 _require_new_results(item, now)
             self.version += 1
@@ -271,8 +264,6 @@ class HostRecord:
         self._is_following, self._needs_scan, self._contact_s = True, False, now
         for name in known if is_complete else [*known, *entries.candidates(store, self.agent)]:
             self._compare(store, name, now)
-        for doubt in self._doubts.values():
-            doubt.status_until_s = min(doubt.status_until_s, now + REPORT_S)
         self._was_absent = self._distrusts_containers = False
         self.version += 1
         return True
@@ -293,6 +284,11 @@ class HostRecord:
         return {name: removal.undo for name, removal in self._removed.items() if removal.undo is not None}
 
     # Following the store
+
+    @property
+    def revision(self) -> int:
+        """The last revision that the record has copied."""
+        return self._revision
 
     def is_ahead_of(self, store: Store) -> bool:
         """Return whether the record is newer than the store, as after a crash until the store has caught up."""
@@ -483,26 +479,19 @@ class HostRecord:
         record = None if doubt is None else self.items[name].entry.instance
         if doubt is None or record is None or lease not in (0, record.lease):
             return False
-        if doubt.died_s is not None and sent_s <= doubt.died_s:
+        if doubt.distrusted_s is not None and sent_s <= doubt.distrusted_s:
             return False
-        self.version += doubt.died_s is not None
+        self.version += doubt.distrusted_s is not None
         doubt.is_presumed = False
-        doubt.renewed_s, doubt.died_s = -math.inf if at_s is None else max(doubt.renewed_s, at_s), None
+        doubt.renewed_s, doubt.distrusted_s = -math.inf if at_s is None else max(doubt.renewed_s, at_s), None
         return True
 
-    def died(self, name: Name, lease: int, now: float) -> None:
-        """Note that an instance or its container has exited. While that is in doubt, the host's DNS leaves it out."""
-        if self.is_container(name) and lease in (0, self.items[name].entry.lease):
-            self._doubt(name, now)  # its address may be reused before the agent notices a cut
-        if self.renewing(name, lease, None):
-            self._doubts[name].died_s = now
+    def distrust(self, name: Name, now: float) -> None:
+        """Leave a container out of the host's view until its lease is renewed. Another may have got its address."""
+        if self.is_container(name):
+            self._doubt(name, now)
+            self._doubts[name] = _Doubt(distrusted_s=now)
             self.version += 1
-
-    def set_status(self, name: Name, status: Status, sent_s: float) -> None:
-        """Note the status that the client of an instance in doubt tries to set, unless a later request has set one."""
-        if (doubt := self._doubts[name]).status_s <= sent_s:
-            doubt.status, doubt.status_s = status, sent_s
-            doubt.status_until_s = math.inf if self._contact_s is None else max(self._contact_s, sent_s) + REPORT_S
 
     def registered(self, store: Store, name: Name, at_s: float, *, is_stale: bool = False) -> None:
         """Note a registration that the registry has acknowledged. It replaces whatever the record has.
@@ -518,11 +507,13 @@ class HostRecord:
             self._compare(store, name, at_s)
         if is_stale and self.is_container(name):
             return  # the entry may still have the address from before a restart
-        if self.renewing(name, 0, at_s):
-            self.set_status(name, "ready", at_s)
+        self.renewing(name, 0, at_s)
 
     def withdraw(self, name: Name) -> None:
-        """Note a deregistration that the registry has not received."""
+        """Note a Consul deregistration that the agent has acknowledged in place of the registry.
+
+        That is a promise, so unlike a declaration it outlasts a restore and the client's token.
+        """
         if name in self.items:
             self._remove(name, pending=True)
 
@@ -581,7 +572,7 @@ class HostRecord:
 
     def _is_stopped_container(self, name: Name) -> bool:
         doubt = self._doubts.get(name)
-        return doubt is not None and doubt.died_s is not None and self.is_container(name)
+        return doubt is not None and doubt.distrusted_s is not None
 
     def is_withdrawn(self, name: Name) -> bool:
         """Return whether the registry still has an entry that the host has removed."""
@@ -641,10 +632,7 @@ class HostRecord:
             is_alive = stored is not None or self._is_alive(name, entry, now)
             wait_until_s = max(contact_s + IN_FLIGHT_S, self._resumed_s + entry.ttl_ms / 1000)
         if is_alive:
-            entry, doubt = replace(entry, checks=self._checks(item, now)), self._doubts.get(name, _Doubt())
-            if stored is None and entry.instance is not None and doubt.status != "ready" and now < doubt.status_until_s:
-                # If the client wanted a drain instead, it sets that again once the instance exists.
-                entry = replace(entry, instance=_with_status(entry.instance, "not_ready"))
+            entry = replace(entry, checks=self._checks(item, now))
             yield Correction("restore", name, self._history, stored.created if stored else 0, entry, item.is_inherited)
         elif now >= wait_until_s:
             self._remove(name, pending=False)
@@ -670,8 +658,8 @@ class HostRecord:
         doubt = self._doubts[name]
         if doubt.is_presumed:  # its client may have moved to another agent meanwhile
             return now < self._contact_s + REPORT_S
-        if doubt.died_s is not None and entry.is_container:  # its removal may still be under way
-            clear_s = max(clear_s, doubt.died_s)
+        if doubt.distrusted_s is not None:  # its removal may still be under way
+            clear_s = max(clear_s, doubt.distrusted_s)
         return doubt.renewed_s < clear_s and now < clear_s + entry.ttl_ms / 1000
 
     def _reports(self, name: Name, item: Item, now: float) -> tuple[CheckRecord, ...]:
@@ -700,7 +688,7 @@ class HostRecord:
         agrees = all(_ttl_s(item.entry, id) for id in differing)
         if is_overdue or (agrees and (own is None or record is None or own.spec.status == record.spec.status)):
             doubt = self._doubts.pop(name)
-            if doubt.died_s is not None:  # stopped instances are saved
+            if doubt.distrusted_s is not None:  # that is saved
                 self.version += 1
 
     def corrected(self, store: Store, correction: Correction, outcome: Outcome | None, sent_s: float) -> None:
@@ -770,10 +758,7 @@ class HostRecord:
         return checks
 
     def overrides(self, store: Store, now: float) -> dict[Location, InstanceRecord | None]:
-        """Return the instances that the host's DNS serves instead of the store's. ``None`` hides an instance.
-
-        A client cannot make an instance ready here that the store shows otherwise: an operator may have set that.
-        """
+        """Return the instances that the host's DNS serves instead of the store's. ``None`` hides an instance."""
         found: dict[Location, InstanceRecord | None] = {}
         is_unscanned = store.history != self._history  # a restore may have brought removed entries back
         is_ahead = self.is_ahead_of(store)
@@ -787,10 +772,8 @@ class HostRecord:
             own = self._own_instance(item, node_checks, now)
             if own is not None:
                 location = entries.location_of(own.spec)
-                if doubt.died_s is not None:
+                if doubt.distrusted_s is not None:
                     found[location] = None
-                elif doubt.status != "ready" and now < doubt.status_until_s:
-                    found[location] = _with_status(own, doubt.status)
                 elif self._is_alive(name, item.entry, now) or (is_ahead and store.instance(*location)):
                     found[location] = own
         return found
@@ -831,11 +814,6 @@ def _require_new_results(item: Item, now: float) -> None:
     """Count the checks of an entry as critical until they pass again."""
     unproven = Result("critical", UNPROVEN, "host", now)
     item.results |= {id: unproven for id, result in item.results.items() if result.status != "critical"}
-
-
-def _with_status(record: InstanceRecord, status: Status) -> InstanceRecord:
-    """Return an instance with another status, unless it is draining or in maintenance."""
-    return replace(record, spec=replace(record.spec, status=health.hold_of(record.spec.status) or status))
 
 
 def _is_renewed_by_client(entry: Entry) -> bool:

@@ -12,7 +12,7 @@ import math
 import os
 import secrets
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final, Literal
 
@@ -21,6 +21,7 @@ import msgspec
 from discovery.agent.declarations import Declaration, Declarations
 from discovery.agent.entries import Name
 from discovery.agent.record import ABSENCE_S, Contents, HostRecord
+from discovery.command import Deregister
 from discovery.system import atomic_file
 
 log: Final = logging.getLogger(__name__)
@@ -38,6 +39,16 @@ class _Saved(msgspec.Struct):
     contents: Contents
     vouchers: list[tuple[Name, str]] = []
     declarations: list[tuple[Name, Declaration]] = []
+
+
+def _earlier_stops(contents: Contents) -> Iterator[tuple[Name, Declaration]]:
+    """Yield a declaration for each process that a version up to 0.9 has saved as stopped."""
+    stopped = set(contents.stopped)
+    for name, item in contents.items:
+        entry = item.entry
+        if name in stopped and entry.location is not None and not entry.is_container:
+            removal = Deregister(*entry.location, holder=entry.lease)
+            yield name, Declaration(contents.history, contents.revision, entry, removal, follows_removal=True)
 
 
 def boot_id() -> str:
@@ -76,7 +87,8 @@ class RecordFile:
                 self._warn_of_new_id(saved)
                 contents = Contents()
             else:
-                self.declarations.load(saved.declarations, now, was_absent=absent_s > ABSENCE_S)
+                declared = [*_earlier_stops(contents), *saved.declarations]
+                self.declarations.load(declared, now, was_absent=absent_s > ABSENCE_S)
             record = HostRecord(self._agent, saved.id, self._boot, contents, now, absent_s)
             self.vouchers = dict(saved.vouchers)
         except (OSError, ValueError, msgspec.MsgspecError) as error:

@@ -312,6 +312,7 @@ class RegistrationState(Renewal):
         """Remove the instance from DNS, but keep it registered while it finishes its requests."""
         self._status = self._reported_status = DRAINING
         self._draining = True
+        yield from self._withdraw_attempt()
         status = yield from self._send_best_effort("PUT", "/status", b'{"status":"draining"}')
         if not 0 < status < 500:
             self._reported_status = None  # the next step reports it again
@@ -326,10 +327,7 @@ class RegistrationState(Renewal):
             detail: a description to record with the event.
             planned: whether somebody asked the instance to stop; by default, the reason decides.
         """
-        if self.lease is None and self._attempt_key:
-            # A cut-off agent may show the last attempt on its host. The condition spares what the registry has.
-            with contextlib.suppress(Unreachable):
-                yield self._request("DELETE", "?if_revision=0", timeout_s=LEAVE_TIMEOUT_S)
+        yield from self._withdraw_attempt()
         for query in removals.queries(reason, detail, planned):
             status = yield from self._send_best_effort("DELETE", with_query("", query))
             if status != 400:
@@ -338,6 +336,13 @@ class RegistrationState(Renewal):
         if gone:
             self.lease = None
         return gone
+
+    def _withdraw_attempt(self) -> Operation[None]:
+        """Take back a registration that a cut-off agent may have queued. The condition spares what the registry has."""
+        if self.lease is None and self._attempt_key:
+            self._attempt_key = ""
+            with contextlib.suppress(Unreachable):
+                yield self._request("DELETE", "?if_revision=0", timeout_s=LEAVE_TIMEOUT_S)
 
     def _send_best_effort(self, method: str, suffix: str, body: bytes | None = None) -> Operation[int]:
         """Send a request once and return its status, or 0 if no server responded.

@@ -30,6 +30,17 @@ def instance(service: str) -> str:
     return f"namespaces/default/services/{service}/instances/{service}"
 
 
+@contextlib.contextmanager
+def registered_run(command: list[str], log: Path) -> Iterator[subprocess.Popen[bytes]]:
+    """Start ``discovery run``, and wait for its lease. An edge's DNS can have the instance before the response."""
+    with log.open("w") as output, subprocess.Popen(command, stderr=output, start_new_session=True) as run:
+        try:
+            eventually(lambda: "registered as" in log.read_text(), 60, "the lease")
+            yield run
+        finally:
+            os.killpg(run.pid, signal.SIGKILL)
+
+
 def is_listed(node: Node, service: str, **options: object) -> bool:
     return node.request("GET", instance(service), **options).status == 200
 
@@ -258,8 +269,7 @@ def test_run_leaves_the_dns_of_a_cut_edge_when_its_drain_begins(tmp_path: Path) 
         link = stack.enter_context(contextlib.closing(Link(node.http_port)))
         edge = stack.enter_context(running_edge(tmp_path / "edges", [link.url]))
         command = [PROGRAM, "run", "web", "--server", edge.url, "--drain", "120", "--", "sleep", "600"]
-        run = stack.enter_context(subprocess.Popen(command, start_new_session=True))
-        stack.callback(os.killpg, run.pid, signal.SIGKILL)
+        run = stack.enter_context(registered_run(command, tmp_path / "run.log"))
         eventually(lambda: resolves(edge, "web"), 60, "the registration")
 
         link.cut()
@@ -282,8 +292,7 @@ def test_dns_of_a_cut_edge_follows_the_check_of_discovery_run(tmp_path: Path) ->
         server = stack.enter_context(socket.create_server(address))
         options = ["--server", edge.url, "--address", HOST, "--check-tcp", str(address[1]), "--check-interval", "1"]
         command = [PROGRAM, "run", "web", *options, "--", "sleep", "600"]
-        run = stack.enter_context(subprocess.Popen(command, start_new_session=True))
-        stack.callback(os.killpg, run.pid, signal.SIGKILL)
+        stack.enter_context(registered_run(command, tmp_path / "run.log"))
         eventually(lambda: resolves(edge, "web"), 60, "the registration")
         link.cut()
         eventually(lambda: edge.request("GET", "/readyz").status == 503, what="the edge to notice the cut")

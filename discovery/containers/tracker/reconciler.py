@@ -413,7 +413,7 @@ class Reconciler:
                 await self._renew(list(self._renewals.items())[:HEARTBEAT_BATCH_MAX])
 
     async def _restore_hold(self, key: Key, current: Registered) -> None:
-        """Report a paused or stopping container again if an operator has made it ready, as `maintenance off` does."""
+        """Report a paused or stopping container again if an operator has made it ready, as below feature level 14."""
         with contextlib.suppress(*REGISTRY_ERRORS):  # the next heartbeat tries again
             async with self._request_slots:
                 response = await self._client.send("GET", instance_path(key))

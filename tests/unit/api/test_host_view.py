@@ -12,17 +12,18 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from discovery import feature_levels
+from discovery import feature_levels, limits
 from discovery.agent import host as host_module
 from discovery.agent.record_file import RecordFile
 from discovery.checks.allowlist import Allowlist
 from discovery.client import AsyncClient, async_http
-from discovery.command import Deregister, DropToken, PutToken, Register, SetHostMaintenance
+from discovery.command import Deregister, DropToken, PutToken, Register, SetHostMaintenance, SetStatus
 from discovery.containers.model.desired import Claim
 from discovery.containers.tracker.plan import DIED, Cause
 from discovery.containers.tracker.reconciler import Reconciler
 from discovery.containers.tracker.tasks import BackgroundTasks
 from discovery.containers.tracker.telemetry import Telemetry
+from discovery.errors import NotApplied
 from discovery.registry.agent_directory import AgentDirectory
 from discovery.retry import server_list
 from discovery.security import tokens
@@ -488,7 +489,208 @@ async def test_status_that_changes_nothing_on_the_host_gets_503(agent: Agent) ->
     await expect(agent.client, OWN)
 
 
+@pytest.mark.parametrize("has_expired", [False, True])
+@pytest.mark.parametrize(("before", "after"), [("ready", "draining"), ("ready", "not_ready"), ("draining", "ready")])
+async def test_declared_status_is_delivered(agent: Agent, before: str, after: str, has_expired: bool) -> None:
+    lease = await start(agent, NATIVE)
+    await agent.put(f"{WEB}/status?lease={lease}", {"status": before})
+    agent.cut()
+
+    assert await agent.put(f"{WEB}/status?lease={lease}", {"status": after}) == 504
+    assert agent.overrides == {"web": after}
+
+    if has_expired:
+        await agent.expire(int(lease, 16))
+    agent.heal()
+    await agent.run_for(4)
+    assert agent.status("web") == after
+    assert await agent.put(f"{WEB}/heartbeat?lease={lease}") == 200
+
+
+async def test_declared_status_yields_to_later_ones_that_cancel_out(agent: Agent) -> None:
+    lease = await start(agent, NATIVE)
+    agent.cut()
+    await agent.put(f"{WEB}/status?lease={lease}", {"status": "not_ready"})
+
+    for status in ("not_ready", "ready"):
+        agent.registry.apply(SetStatus("default", "web", "web", status, int(lease, 16)))
+
+    await heal(agent, OWN)
+
+
+@pytest.mark.parametrize("api", STARTS)
+@pytest.mark.parametrize(("reason", "addresses"), [("deregistered", []), ("check_failed", [OWN])])
+async def test_declared_restart_yields_only_to_a_deregistration(
+    agent: Agent, api: str, reason: Any, addresses: list[str]
+) -> None:
+    await agent.client.request(*STARTS[api])
+    agent.cut()
+    await agent.client.request(*STOPS[api])
+    await agent.client.request(*STARTS[api])
+
+    agent.registry.apply(Deregister("default", "web", "web", reason=reason))
+
+    await heal(agent, *addresses)
+
+
+@pytest.mark.parametrize("api", STARTS)
+async def test_declared_restart_survives_a_lost_receipt(agent: Agent, api: str, monkeypatch: Any) -> None:
+    await agent.client.request(*STARTS[api])
+    agent.cut()
+    await agent.client.request(*STOPS[api])
+    await agent.client.request(*STARTS[api])
+    send = agent.reconciler._send_correction
+
+    async def lose_receipt(correction: Any) -> None:
+        await send(correction)
+        raise NotApplied("the link is down again")
+
+    agent.heal()
+    with monkeypatch.context() as patch:
+        patch.setattr(agent.reconciler, "_send_correction", lose_receipt)
+        with pytest.raises(NotApplied):
+            await agent.run_for(1)
+
+    await heal(agent, OWN)
+
+
+@pytest.mark.parametrize("body", [NATIVE, CONTAINER], ids=["process", "container"])
+async def test_deregistration_that_gets_503_has_no_effect(agent: Agent, body: Any) -> None:
+    lease = await start(agent, body)
+    agent.cut()
+
+    response = await agent.client.request("DELETE", f"{WEB}?lease={lease}&if_revision=999")
+
+    assert response.status == 503
+    await expect(agent.client, body["address"])
+
+
+async def test_stop_counts_although_no_more_starts_do(agent: Agent, monkeypatch: Any) -> None:
+    lease = await start(agent, NATIVE)
+    monkeypatch.setattr(limits, "HOST_ENTRIES_MAX", 1)
+    agent.cut()
+    assert await agent.put(f"{WEB}2", NATIVE) == 504
+    assert await agent.put(f"{WEB}3", NATIVE) == 503
+
+    assert (await agent.client.request("DELETE", f"{WEB}?lease={lease}")).status == 504
+
+
+@pytest.mark.parametrize(
+    ("earlier", "write", "shown"),
+    [
+        *((None, STARTS[api], "ready") for api in STARTS),
+        *((STARTS[api], STOPS[api], None) for api in STARTS),
+        (STARTS["consul"], ("PUT", "/v1/agent/check/fail/service:web"), "not_ready"),
+    ],
+)
+async def test_waiting_write_counts_once_the_outage_is_noticed(
+    agent: Agent, monkeypatch: Any, earlier: Any, write: Any, shown: str | None
+) -> None:
+    if earlier:
+        await agent.client.request(*earlier)
+    waiting, timed_out = asyncio.Event(), asyncio.Event()
+
+    async def hang(*arguments: Any, **options: Any) -> None:
+        waiting.set()
+        await timed_out.wait()
+        raise NotApplied("no leader")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(agent.registry, "write", hang)
+        request = asyncio.create_task(agent.client.request(*write))
+        await waiting.wait()
+        agent.cut()
+        watcher = asyncio.create_task(agent.host.watch())
+        try:
+            await until(lambda: agent.overrides == {"web": shown}, 5)
+        finally:
+            timed_out.set()
+            watcher.cancel()
+            response = await request
+
+    assert response.status != 503
+    await heal(agent, *([OWN] if shown == "ready" else []))
+
+
+CHECKED = {"address": OWN, "port": 80, "checks": [{"type": "tcp"}]}
+
+
+async def test_declared_instance_with_new_checks_waits_for_them(agent: Agent) -> None:
+    agent.cut()
+
+    assert await agent.put(WEB, CHECKED) == 504
+
+    assert agent.overrides == {"web": "not_ready"}
+    await heal(agent)
+    assert agent.status("web") == "not_ready"
+
+
+async def test_declared_restart_follows_the_checks_that_still_run(agent: Agent) -> None:
+    await agent.put(WEB, CHECKED)
+    agent.cut()
+    await agent.client.request("DELETE", WEB)
+    await agent.put(WEB, CHECKED)
+
+    agent.host.probed(("default", "web", "web"), "passing")
+    await expect(agent.client, OWN)
+
+    agent.host.probed(("default", "web", "web"), "critical")
+    await expect(agent.client)
+
+
+async def test_declared_removal_needs_no_lease(agent: Agent) -> None:
+    await agent.put(WEB, CHECKED)
+    agent.cut()
+
+    await agent.client.request("DELETE", WEB)
+
+    await heal(agent)
+    assert agent.status("web") is None
+
+
+async def test_stop_in_the_record_of_an_earlier_version_is_delivered(agent: Agent, tmp_path: Path) -> None:
+    await start(agent, NATIVE)
+    await agent.host.save()
+    saved = json.loads((tmp_path / "host.json").read_bytes())
+    del saved["declarations"]
+    saved["contents"]["stopped"] = [["instance", "default/web/web"]]
+    (tmp_path / "host.json").write_text(json.dumps(saved))
+
+    upgraded = Agent(agent.registry, tmp_path)
+    assert upgraded.overrides == {"web": None}
+
+    await upgraded.run_for(2)
+    assert upgraded.status("web") is None
+
+
 # Clients and nodes that do not know views
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body", "shown", "stored"),
+    [("DELETE", "", None, None, None), ("PUT", "/status", {"status": "draining"}, "draining", "not_ready")],
+)
+async def test_stop_is_delivered_in_the_form_that_earlier_nodes_know(
+    agent: Agent, monkeypatch: Any, method: str, path: str, body: Any, shown: Any, stored: Any
+) -> None:
+    lease = await start(agent, NATIVE)
+    agent.registry.level = feature_levels.DECLARATIONS - 1
+    correct = agent.reconciler._transport.correct
+
+    async def correct_at_earlier_node(correction: Any, token: str) -> Any:
+        assert not correction.is_declared
+        assert not correction.removal
+        return await correct(correction, token)
+
+    monkeypatch.setattr(agent.reconciler._transport, "correct", correct_at_earlier_node)
+    agent.cut()
+
+    assert await agent.put(f"{WEB}2", NATIVE) == 503
+    assert (await agent.client.request(method, f"{WEB}{path}?lease={lease}", body)).status == 504
+
+    assert agent.overrides == {"web": shown}
+    await heal(agent)
+    assert agent.status("web") == stored
 
 
 async def test_client_that_learns_members_reads_the_view_under_the_clusters_history(agent: Agent) -> None:

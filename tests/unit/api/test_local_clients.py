@@ -336,7 +336,10 @@ async def test_heartbeat_from_before_its_death_does_not_revive_a_container(agent
     agent.now += 1
     await agent.client.request("DELETE", f"{DB}?lease={lease:016x}&reason=container_died")
 
-    assert not agent.host.renewing(name, lease, "", sent_s=agent.now - 1)
+    agent.host.declarations.renewing(name, lease, agent.now - 1)
+    agent.host.renewing(name, lease, "", sent_s=agent.now - 1)
+    await asyncio.sleep(0)
+
     assert agent.overrides == {"db": None}
 
 
@@ -406,7 +409,7 @@ async def test_status_from_a_cut_does_not_outlast_a_restart(agent: Agent, tmp_pa
     """Its client may have told another agent meanwhile that it is ready, and would not say so again."""
     lease = f"{await register_lease(agent):016x}"
     agent.cut()
-    await agent.put(f"{DB}/status?lease={lease}", {"status": "not_ready"})
+    await agent.put(f"{DB}/status?keep_drain=true&lease={lease}", {"status": "not_ready"})
     await agent.host.save()
 
     restarted = Agent(agent.registry, tmp_path)
@@ -417,7 +420,7 @@ async def test_status_from_a_cut_does_not_outlast_a_restart(agent: Agent, tmp_pa
 async def test_status_from_a_cut_does_not_outlast_a_long_pause(agent: Agent) -> None:
     lease = f"{await register_lease(agent):016x}"
     agent.cut()
-    await agent.put(f"{DB}/status?lease={lease}", {"status": "not_ready"})
+    await agent.put(f"{DB}/status?keep_drain=true&lease={lease}", {"status": "not_ready"})
 
     agent.now += 60
 
@@ -429,7 +432,7 @@ async def test_status_from_a_cut_ends_soon_if_its_client_has_moved_to_another_ag
     assert await agent.put(DB, {"address": "10.0.0.1", "ttl": 60}) == 201
     lease = f"{agent.registry.store.instance('default', 'db', 'db').lease:016x}"
     agent.cut()
-    await agent.put(f"{DB}/status?lease={lease}", {"status": "not_ready"})
+    await agent.put(f"{DB}/status?keep_drain=true&lease={lease}", {"status": "not_ready"})
 
     agent.heal()
     await agent.run_for(5)
@@ -444,7 +447,7 @@ async def test_status_from_a_cut_does_not_return_in_the_next_cut(agent: Agent, c
     assert await agent.put(DB, {"address": "10.0.0.1", "ttl": 60}) == 201
     lease = agent.registry.store.instance("default", "db", "db").lease
     agent.cut()
-    await agent.put(f"{DB}/status?lease={lease:016x}", {"status": "not_ready"})
+    await agent.put(f"{DB}/status?keep_drain=true&lease={lease:016x}", {"status": "not_ready"})
     agent.heal()
     await agent.run_for(contact_s)
 
@@ -461,12 +464,12 @@ async def test_status_from_a_cut_does_not_return_in_the_next_cut(agent: Agent, c
 async def test_status_that_is_repeated_in_the_next_cut_lasts_for_that_cut(agent: Agent) -> None:
     lease = f"{await register_lease(agent):016x}"
     agent.cut()
-    await agent.put(f"{DB}/status?lease={lease}", {"status": "not_ready"})
+    await agent.put(f"{DB}/status?keep_drain=true&lease={lease}", {"status": "not_ready"})
     agent.heal()
     await agent.run_for(2)
 
     agent.cut()
-    await agent.put(f"{DB}/status?lease={lease}", {"status": "not_ready"})
+    await agent.put(f"{DB}/status?keep_drain=true&lease={lease}", {"status": "not_ready"})
     await agent.run_for(30)
 
     assert agent.overrides == {"db": "not_ready"}
@@ -604,8 +607,10 @@ async def test_dead_container_is_hidden_before_the_agent_notices_a_cut(agent: Ag
 
     await agent.client.request("DELETE", f"{DB}?lease={lease + 1:016x}")
     assert agent.overrides == {}
-    await agent.client.request("DELETE", f"{DB}?lease={lease:016x}")
-    await agent.run_for(5)
+    assert (await agent.client.request("DELETE", f"{DB}?lease={lease:016x}")).status == 504
+    for _ in range(5):
+        with pytest.raises(NotApplied):
+            await agent.run_for(1)
     assert agent.overrides == {"db": None}
 
 

@@ -287,6 +287,16 @@ def test_instance_that_recovers_without_a_leader_says_so_and_sends_heartbeats(fa
     assert client.bodies[-2] == b'{"status": "ready"}'
 
 
+def test_drain_withdraws_a_registration_that_an_agent_may_have_queued() -> None:
+    client = FakeClient(None)
+    state = registration(client)
+    state.step()
+
+    state.run(state.start_drain())
+
+    assert client.requests[-1] == ("DELETE", "?if_revision=0")
+
+
 def test_registration_lost_while_draining_is_not_restored() -> None:
     client = FakeClient(CREATED, RENEWED, GONE)
     state = registration(client)
