@@ -314,7 +314,7 @@ def test_hosts_are_listed_by_a_node_that_knows_no_holds(page: Any, node: Host) -
     page.route("**/api/v1/holds", lambda route: route.fulfill(status=404, body=unknown_route))
     page.expected_errors.append("status of 404")
     sign_in(page, node.url, node.token, "/hosts")
-    page.locator("tr", has_text="before-holds").wait_for()
+    page.locator("#hosts .host[data-key=before-holds]").wait_for()
     assert page.locator("#holds").is_hidden()
 
 
