@@ -119,10 +119,9 @@ class Hosts:
             self._changed()
 
     def set_undelivered(self, have_undelivered: bool) -> None:
-        """Say whether this daemon's host serves instances that the others must not get."""
-        if have_undelivered != self.have_undelivered:
-            self.have_undelivered = have_undelivered
-            self._changed()
+        """Note a change of the instances that only this daemon's host may get, and say whether any are left."""
+        self.have_undelivered = have_undelivered
+        self._changed()
 
     def put(self, name: str, host: Host | None) -> None:
         """Add or replace a registered agent, or remove it if ``host`` is ``None``."""

@@ -19,7 +19,7 @@ from discovery.dns.server.responder import Responder
 from discovery.dns.transport.mmsg import SLOT_BYTES, Slots
 from discovery.dns.zone.audience import Audience, audience_of
 from discovery.dns.zone.catalog import Catalog, Zone
-from discovery.dns.zone.networks import AudienceViews, NetworkCatalog
+from discovery.dns.zone.networks import AudienceViews, CommittedCatalog, NetworkCatalog
 from discovery.dns.zone.settings import DnsSettings
 
 _V4_BYTES: Final = 4
@@ -71,9 +71,10 @@ class NetworkResponder(Responder):
         zone = self._zone
         if zone is not None and zone.hosts.version != self._hosts_version:
             # An audience holds all that its responses depend on, so only the clients must be classified again.
+            # The exception is the undelivered instances, which change in place.
             self._hosts_version = zone.hosts.version
             self._tags.clear()
-            if self._uses_tags != self._needs_tags():
+            if self._uses_tags != self._needs_tags() or zone.hosts.have_undelivered:
                 self.install(zone)
         if self._uses_tags and (self._views.is_full or len(self._by_tag) > limits.DNS_AUDIENCES_MAX):
             self.install(zone)
@@ -84,10 +85,11 @@ class NetworkResponder(Responder):
         assert zone is not None
         if len(self._tags) >= limits.DNS_ASKERS_MAX:  # the number of client addresses to remember
             self._tags.clear()
-        audience = audience_of(client, zone.networks.match(client), zone.hosts)
+        audience = audience_of(client, zone.networks.match(client), zone.hosts, zone.undelivered)
         if audience not in self._by_audience:
             tag = self._by_audience[audience] = len(self._by_tag).to_bytes(_TAG_BYTES)
-            self._by_tag[tag] = zone if audience == Audience() else NetworkCatalog(zone, audience, self._views)
+            catalog_class = NetworkCatalog if audience.hidden is None else CommittedCatalog
+            self._by_tag[tag] = zone if audience == Audience() else catalog_class(zone, audience, self._views)
         tag = self._tags[key] = self._by_audience[audience]
         return tag
 

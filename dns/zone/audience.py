@@ -8,8 +8,9 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from discovery.dns.protocol import name
+from discovery.dns.zone.undelivered import Undelivered
 from discovery.model import Instance
-from discovery.traffic.hosts import UNDELIVERED, Hosts, seen_from
+from discovery.traffic.hosts import Hosts, seen_from
 from discovery.traffic.reach import Viewpoint
 from discovery.traffic.selection import Position
 
@@ -21,35 +22,36 @@ class Audience(NamedTuple):
         network: the name of the clients' network, or ``None`` if they are on no known one.
         viewpoint: that of their host, or ``None`` if they get the registered addresses.
         position: where a policy places them, or ``None`` for the position of this agent.
-        only_committed: they are on another host, and this one serves instances that the cluster lacks.
+        hidden: the instances of which they get the committed version, because they are on another host.
     """
 
     network: str | None = None
     viewpoint: Viewpoint | None = None
     position: Position | None = None
-    only_committed: bool = False
+    hidden: Undelivered | None = None
 
     def sees(self, spec: Instance) -> Instance | None:
         """Like :func:`discovery.traffic.hosts.seen_from`. The instance keeps its name, even if an address gave it."""
-        if self.only_committed and UNDELIVERED in spec.meta:
-            return None
+        if self.hidden is not None and self.hidden.has((spec.namespace, spec.service, spec.id)):
+            return self.hidden.seen_from(self.viewpoint, spec)
         seen = seen_from(self.viewpoint, spec)
         if seen is None or seen is spec:
             return seen
         return replace(seen, hostname=name.hostname(spec))
 
 
-def audience_of(client: bytes, network: str | None, hosts: Hosts) -> Audience:
+def audience_of(client: bytes, network: str | None, hosts: Hosts, undelivered: Undelivered | None = None) -> Audience:
     """Return the audience of a client, given its packed IP address, which may be empty, and its network."""
     host_matters = hosts.have_containers or hosts.have_undelivered
     host = hosts.of_caller(_address_text(client)) if client and host_matters else None
-    only_committed = hosts.have_undelivered and (host is None or host is not hosts.own)
+    is_elsewhere = host is None or host is not hosts.own
+    hidden = undelivered if hosts.have_undelivered and is_elsewhere else None
     if host is None or not hosts.have_containers:
-        return Audience(network, only_committed=only_committed)
+        return Audience(network, hidden=hidden)
     # Containers have a second name server, and musl takes whichever answer comes first. So both must agree.
     is_second_server = host is not hosts.own and host.network.tracks_containers
     position = Position(host.name, host.locality) if is_second_server else None
-    return Audience(network, hosts.viewpoint(host), position, only_committed)
+    return Audience(network, hosts.viewpoint(host), position, hidden)
 
 
 def _address_text(client: bytes) -> str:

@@ -11,9 +11,8 @@ import struct
 import weakref
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence, Set
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence, Set
 from functools import cached_property
-from ipaddress import ip_address
 from itertools import chain, count, filterfalse, groupby
 from operator import attrgetter
 from typing import Final, Protocol
@@ -28,11 +27,12 @@ from discovery.dns.zone.aliases import Aliases, AliasTable, top_label
 from discovery.dns.zone.budget import IndexBudget
 from discovery.dns.zone.instance import Addresses, address_rdata, rdata
 from discovery.dns.zone.mirrors import Mirrors, MirrorTable, SiteView, may_fail_over, without_unused_origin
-from discovery.dns.zone.ptr_index import PtrIndex, relative_name
+from discovery.dns.zone.ptr_index import PtrIndex
 from discovery.dns.zone.reverse import Prefix, PtrNames
 from discovery.dns.zone.rotation import RoundRobin
 from discovery.dns.zone.service import ServiceType, ServiceView, is_published, publishes_not_ready
 from discovery.dns.zone.settings import DnsSettings
+from discovery.dns.zone.undelivered import Undelivered
 from discovery.feed import consul_keys
 from discovery.feed.frames import InstanceKey
 from discovery.model import Instance, Service
@@ -40,7 +40,7 @@ from discovery.naming import name_text, sites, static_records
 from discovery.naming.static_records import StaticRecords
 from discovery.naming.zones import CONSUL_ZONE, Zones, ancestors, forward_zones, is_reverse, is_within
 from discovery.reserved_keys import consul_names, sync_keys
-from discovery.traffic.hosts import UNDELIVERED, Hosts
+from discovery.traffic.hosts import Hosts
 from discovery.traffic.networks import Networks
 from discovery.traffic.selection import Position
 
@@ -310,8 +310,8 @@ class Zone:
         self.aliases: Final = AliasTable(origin.zones, origin.static_labels)
         self.budget: Final = IndexBudget(index_bytes_max)
         self.mirrors: Final = MirrorTable(self.budget)
-        self._undelivered: Final[dict[InstanceKey, Instance]] = {}
         self.overridden: Final[dict[tuple[str, str], dict[str, Instance | None]]] = {}
+        self.undelivered: Final = Undelivered(self.overridden)
         self.unsettled: Final[set[tuple[str, str]]] = set()
         self._with_failover: set[ServiceView] = set()
         self._names: dict[bytes, dict[bytes, ServiceView]] = {}  # the services that exist in DNS
@@ -348,9 +348,17 @@ class Zone:
         rotation = self._types.get(namespace, {}).get(key)
         return rotation.select(count_max) if rotation is not None else ()
 
-    def ptr_names(self, address: bytes) -> PtrNames | None:
+    def ptr_names(self, address: bytes, without: Container[str] = ()) -> PtrNames | None:
         """Return the PTR targets of an address."""
-        return self._ptr_index.names(address)
+        return self._ptr_index.names(address, without)
+
+    def addresses_below(self, prefix: Prefix) -> Iterator[bytes]:
+        """Iterate over the addresses within ``prefix`` that have a PTR record."""
+        return self._ptr_index.addresses_below(prefix)
+
+    def services(self, namespace: bytes) -> Iterable[ServiceView]:
+        """Return the services of a namespace whose name exists."""
+        return self._names.get(namespace, {}).values()
 
     def has_address_below(self, prefix: Prefix) -> bool:
         """Return whether any address within ``prefix`` has a PTR record."""
@@ -487,6 +495,8 @@ class Zone:
             is_local = not sites.is_mirror(namespace)
             view = self._view(namespace, service) if is_local else self._site_view(namespace, service)[2]
             stored[instance_id] = view.instance(instance_id)
+        if self.undelivered.note(key, spec):
+            self._report_undelivered()
         self._serve_or_withdraw(key, spec)
 
     def end_override(self, key: InstanceKey) -> None:
@@ -494,27 +504,16 @@ class Zone:
         service, instance_id = key[:2], key[2]
         stored = self.overridden.get(service, {})
         if instance_id in stored:
+            if self.undelivered.note(key, None):
+                self._report_undelivered()
             self._serve_or_withdraw(key, stored.pop(instance_id))
             if not stored:
                 del self.overridden[service]
 
-    def is_undelivered(self, view: ServiceView) -> bool:
-        """Return whether the registry lacks all published instances of a service. Raises ``IndexIncomplete``."""
-        stored = self.overridden.get(view.key, {})
-        added = {id for id, spec in stored.items() if spec is None and (*view.key, id) in self._undelivered}
-        return bool(added) and view.published.keys() <= added
-
-    def committed_ptr_names(self, address: bytes) -> PtrNames | None:
-        """Return the PTR targets of an address, without the instances that only this host knows."""
-        text = str(ip_address(address))
-        undelivered = {relative_name(spec) for spec in self._undelivered.values() if text in spec.addresses}
-        return self._ptr_index.names(address, without=undelivered)
+    def _report_undelivered(self) -> None:
+        self.hosts.set_undelivered(bool(self.undelivered.by_service))
 
     def _serve_or_withdraw(self, key: InstanceKey, spec: Instance | None) -> None:
-        self._undelivered.pop(key, None)
-        if spec is not None and UNDELIVERED in spec.meta:
-            self._undelivered[key] = spec
-        self.hosts.set_undelivered(bool(self._undelivered))
         if spec is None:
             self._withdraw(*key)
         else:
@@ -526,6 +525,8 @@ class Zone:
         """Record a change behind an override. Return the previous version if the registry published that."""
         stored = self.overridden[namespace, service]
         old, stored[instance_id] = stored[instance_id], spec
+        if self.undelivered.has((namespace, service, instance_id)):
+            self._report_undelivered()
         is_local = not sites.is_mirror(namespace)
         return old if old and is_local and is_published(old, self._view(namespace, service).settings) else None
 

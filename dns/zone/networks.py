@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from ipaddress import ip_address
 from typing import Final
 
 from discovery import limits
 from discovery.dns.zone.audience import Audience
-from discovery.dns.zone.catalog import InstanceFilter, Origin, Zone, views_by_site
+from discovery.dns.zone.catalog import InstanceFilter, Origin, Zone, has_failover_instances, views_by_site
+from discovery.dns.zone.ptr_index import relative_name
 from discovery.dns.zone.reverse import Prefix, PtrNames
-from discovery.dns.zone.service import ServiceType, ServiceView
+from discovery.dns.zone.service import ServiceType, ServiceView, is_published
 
 _VIEW_INSTANCES: Final = 2  # a view without instances takes about as much memory as this many
 
@@ -44,7 +46,7 @@ class NetworkCatalog:
     """A :class:`discovery.dns.zone.catalog.Catalog` that shows the zone to one audience.
 
     Only instances and their addresses are filtered. A withheld instance still has its PTR record and gives its service
-    a name, unless it is undelivered. All other data comes directly from the zone. A lookup of a large service can
+    a name. All other data comes directly from the zone. A lookup of a large service can
     raise :class:`discovery.dns.zone.build.IndexIncomplete`.
     """
 
@@ -58,7 +60,7 @@ class NetworkCatalog:
 
     def _seen(self, view: ServiceView) -> ServiceView:
         is_pseudo_service = not view.namespace
-        sees_all = self._audience.viewpoint is None and not self._audience.only_committed
+        sees_all = self._audience.viewpoint is None and self._audience.hidden is None
         if sees_all or is_pseudo_service:
             return view.for_network(self._audience.network)
         return self._views.get(view, self._audience)
@@ -71,13 +73,7 @@ class NetworkCatalog:
     def find(self, namespace: bytes, service: bytes) -> ServiceView | None:
         """Return the service if its name exists in DNS."""
         view = self._zone.find(namespace, service)
-        if view is None:
-            return None
-        seen = self._seen(view)
-        may_lack_name = self._audience.only_committed and not seen.exists() and not view.failover
-        if may_lack_name and self._zone.is_undelivered(view):
-            return None
-        return seen
+        return None if view is None else self._seen(view)
 
     def find_mirror(self, namespace: bytes, service: bytes, site: str) -> ServiceView | None:
         """Return a service at another site if it has a ready instance there."""
@@ -103,10 +99,74 @@ class NetworkCatalog:
 
     def ptr_names(self, address: bytes) -> PtrNames | None:
         """Return the PTR targets of an address."""
-        if self._audience.only_committed:
-            return self._zone.committed_ptr_names(address)
         return self._zone.ptr_names(address)
 
     def has_address_below(self, prefix: Prefix) -> bool:
         """Return whether any address within ``prefix`` has a PTR record."""
         return self._zone.has_address_below(prefix)
+
+
+class CommittedCatalog(NetworkCatalog):
+    """The catalog of an audience on another host, in which undelivered instances create no name."""
+
+    def _committed(self, view: ServiceView) -> ServiceView:
+        """Return the committed instances of a service, including those that are withheld from this audience."""
+        return self._views.get(view, Audience(hidden=self._zone.undelivered))
+
+    def _changed_services(self, namespace: bytes) -> list[ServiceView]:
+        names = [name for parent, name in self._zone.undelivered.by_service if parent.encode() == namespace]
+        views = [self._zone.find(namespace, name.encode()) for name in names]
+        return [view for view in views if view is not None]
+
+    def _has_name(self, view: ServiceView) -> bool:
+        undelivered = self._zone.undelivered
+        if view.key not in undelivered.by_service:
+            return True
+        stored = map(undelivered.stored, undelivered.by_service[view.key].values())
+        if any(spec is not None and is_published(spec, view.settings) for spec in stored):
+            return True
+        return self._committed(view).exists() or has_failover_instances(self._zone, view)
+
+    def find(self, namespace: bytes, service: bytes) -> ServiceView | None:
+        """Return the service if its name exists in DNS."""
+        view = self._zone.find(namespace, service)
+        return self._seen(view) if view is not None and self._has_name(view) else None
+
+    def has_namespace(self, namespace: bytes) -> bool:
+        """Return whether any name exists below ``<namespace>.svc``."""
+        return any(map(self._has_name, self._zone.services(namespace)))
+
+    def types(self, namespace: bytes) -> Iterable[ServiceType]:
+        """Return the DNS-SD service types in a namespace."""
+        types = set(self._zone.types(namespace))
+        doubtful: set[ServiceType] = set()
+        for view in self._changed_services(namespace):
+            doubtful |= view.types() ^ self._committed(view).types()
+        confirmed = {key for key in doubtful if self.services_of_type(namespace, key, 1)}
+        return sorted((types - doubtful) | confirmed)
+
+    def services_of_type(self, namespace: bytes, key: ServiceType, count_max: int) -> Sequence[ServiceView]:
+        """Return up to ``count_max`` services that offer a type."""
+        changed = self._changed_services(namespace)
+        served = self._zone.services_of_type(namespace, key, count_max + len(changed))
+        lacking = {view for view in changed if key not in self._committed(view).types()}
+        offering = [view for view in dict.fromkeys([*served, *changed]) if view not in lacking]
+        return [self._seen(view) for view in offering[:count_max]]
+
+    def ptr_names(self, address: bytes) -> PtrNames | None:
+        """Return the PTR targets of an address."""
+        undelivered, text = self._zone.undelivered, str(ip_address(address))
+        specs = [spec for by_id in undelivered.by_service.values() for spec in by_id.values() if text in spec.addresses]
+        names = self._zone.ptr_names(address, without=set(map(relative_name, specs))) or PtrNames()
+        for spec in specs:
+            view = self._zone.find(spec.namespace.encode(), spec.service.encode())
+            committed = undelivered.seen_from(None, spec)
+            if view is None or committed is None or len(names) >= limits.DNS_PTR_NAMES_MAX:
+                continue
+            if text in committed.addresses and is_published(committed, view.settings):
+                names.add(relative_name(committed).encode(), committed.dns_ttl)
+        return names or None
+
+    def has_address_below(self, prefix: Prefix) -> bool:
+        """Return whether any address within ``prefix`` has a PTR record."""
+        return any(map(self.ptr_names, self._zone.addresses_below(prefix)))

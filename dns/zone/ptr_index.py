@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Iterator
 from typing import Final
 
 from discovery import limits
@@ -94,14 +94,18 @@ class PtrIndex:
 
     def has_address_below(self, prefix: Prefix) -> bool:
         """Return whether any address within ``prefix`` has a PTR record."""
-        is_complete = prefix.bits == prefix.address_bits
-        if prefix.address_bits == 128:
-            digits = f"{prefix.value << 128 - prefix.bits:032x}"[: prefix.bits // 4]
-            return self._targets.first(f":{digits}") is not None
-        if not prefix.bits:
-            return any(self._targets.first(digit) is not None for digit in "0123456789")
-        octets = ".".join(map(str, prefix.value.to_bytes(prefix.bits // 8, "big")))
-        return self._targets.first(octets + (" " if is_complete else ".")) is not None
+        return next(self.addresses_below(prefix), None) is not None
+
+    def addresses_below(self, prefix: Prefix) -> Iterator[bytes]:
+        """Iterate over the addresses within ``prefix`` that have a PTR record."""
+        for head in _line_prefixes(prefix):
+            start = ""
+            while (rest := self._targets.first(head, start)) is not None:
+                key = (head + rest).partition(" ")[0]
+                yield bytes.fromhex(key[1:]) if key.startswith(":") else bytes(map(int, key.split(".")))
+                if prefix.bits == prefix.address_bits:
+                    return
+                start = key.removeprefix(head) + "!"  # follows all lines of this address
 
     def replace_instance(self, old: Instance | None, new: Instance | None) -> None:
         """Replace the records of a published instance. ``None`` stands for one that is absent or not published."""
@@ -149,6 +153,17 @@ class PtrIndex:
             change(self._targets, f"{key} {text}")
             if ttl is not None:
                 change(self._ttls, f"{key} {ttl:0{_TTL_DIGITS}} {text}")
+
+
+def _line_prefixes(prefix: Prefix) -> list[str]:
+    """Return the texts with which the lines of the addresses within ``prefix`` start."""
+    if prefix.address_bits == 128:
+        digits = f"{prefix.value << 128 - prefix.bits:032x}"[: prefix.bits // 4]
+        return [f":{digits}"]
+    if not prefix.bits:
+        return list("0123456789")
+    octets = ".".join(map(str, prefix.value.to_bytes(prefix.bits // 8, "big")))
+    return [octets + (" " if prefix.bits == prefix.address_bits else ".")]
 
 
 def relative_name(spec: Instance) -> str:

@@ -1,0 +1,62 @@
+"""The instances that this host serves to its own callers in a version that the cluster lacks. No I/O."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from discovery.dns.protocol import name
+from discovery.feed.frames import InstanceKey
+from discovery.model import Instance
+from discovery.traffic.hosts import UNDELIVERED, seen_from
+from discovery.traffic.reach import Viewpoint
+
+
+class Undelivered:
+    """The undelivered instances of a zone, and the versions that other hosts get in their place.
+
+    Args:
+        overridden: the zone's attribute of that name, which has the committed versions.
+
+    Attributes:
+        by_service: the undelivered versions, by service and ID.
+    """
+
+    def __init__(self, overridden: dict[tuple[str, str], dict[str, Instance | None]]) -> None:
+        self.by_service: Final[dict[tuple[str, str], dict[str, Instance]]] = {}
+        self._overridden: Final = overridden
+
+    def has(self, key: InstanceKey) -> bool:
+        """Return whether the zone serves an undelivered version of an instance."""
+        return key[2] in self.by_service.get(key[:2], ())
+
+    def note(self, key: InstanceKey, override: Instance | None) -> bool:
+        """Note the override of an instance, or its end. Return whether the undelivered instances have changed."""
+        service, id = key[:2], key[2]
+        by_id = self.by_service.setdefault(service, {})
+        before = by_id.pop(id, None)
+        if override is not None and UNDELIVERED in override.meta:
+            by_id[id] = override
+        if not by_id:
+            del self.by_service[service]
+        return by_id.get(id) != before
+
+    def stored(self, spec: Instance) -> Instance | None:
+        """Return the committed version of an undelivered instance."""
+        return self._overridden.get((spec.namespace, spec.service), {}).get(spec.id)
+
+    def seen_from(self, viewpoint: Viewpoint | None, spec: Instance) -> Instance | None:
+        """Return the committed version of an undelivered instance, without the addresses that it has left."""
+        stored = self.stored(spec)
+        if stored is None:
+            return None
+        committed = seen_from(viewpoint, stored)
+        current = seen_from(viewpoint, spec)
+        if committed is None or current is None:
+            return None
+        addresses = tuple(address for address in committed.addresses if address in current.addresses)
+        if committed.addresses and not addresses:
+            return None
+        status = current.status if committed.status == "ready" else committed.status
+        return replace(committed, addresses=addresses, status=status, hostname=name.hostname(stored))
