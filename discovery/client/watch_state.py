@@ -3,6 +3,9 @@
 A watch does not report that its node has lost the leader, but the headers of a new watch do. A cache therefore
 resumes a quiet watch every few seconds. That also detects a server that hangs. It also resumes a busy watch in
 order to return to a preferred server.
+
+While no server has a leader, the agent of the client's host still knows what starts and stops there. The cache then
+*listens* to that agent instead of pausing between its rounds of attempts.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from discovery.client.operations import SERVER_TIMEOUT_S, KeyValue, Operations
 from discovery.client.protocol import Operation, Response, Sleep, Stream, Unreachable
 from discovery.client.watch_cursor import Group, WatchCursor
 from discovery.retry import server_list
-from discovery.retry.backoff import retry_delay_s
+from discovery.retry.backoff import RETRY_S_MAX, retry_delay_s
 
 QUIET_S: Final = 10.0
 
@@ -59,8 +62,9 @@ class WatchState(abc.ABC):
         self._opened_at = self._opened_late_at = -math.inf
         self._opening_since = math.inf  # the start of the attempt that has no stream yet
         self._revision = 0  # of the published state
-        self._has_view = False  # that state is a host's view of itself
-        self._streams_view = False
+        self._view_agent: str | None = None  # whose view of its host that state is, if any
+        self._stream_view_agent: str | None = None
+        self._listens = False
         self._synced = False  # the current stream has caught up
         self._restart()
 
@@ -104,7 +108,7 @@ class WatchState(abc.ABC):
             if error is None:
                 failures = 0
             else:
-                failures += 1
+                failures = 1 if self._listens and self._synced else failures + 1
                 self.connected, self.error, self.failed_at = False, error, self._operations.clock()
                 if isinstance(error, errors.RequestRejected) and not self.loaded:
                     self._on_loaded()
@@ -113,9 +117,10 @@ class WatchState(abc.ABC):
     def _watch(self) -> Operation[errors.DiscoveryError | None]:
         """Read one stream. Return the error if it did not bring the cache up to date."""
         self._synced, self._opening_since = False, self._operations.clock()
+        quiet_s = QUIET_S if self._node_is_current else min(QUIET_S, RETRY_S_MAX)
         try:
             response: Response = yield Stream(
-                self._cursor.path, self._on_headers, self._on_line, SERVER_TIMEOUT_S, QUIET_S, self._request_headers
+                self._cursor.path, self._on_headers, self._on_line, SERVER_TIMEOUT_S, quiet_s, self._request_headers
             )
         except Unreachable as error:
             return errors.Unavailable(str(error))
@@ -134,24 +139,36 @@ class WatchState(abc.ABC):
         return errors.Unavailable(str(rejection))
 
     def _on_headers(self, headers: Mapping[str, str]) -> bool:
+        was_stale = not self._node_is_current
         self._node_staleness_s = server_list.staleness_s(headers)
         self._opened_at = self._operations.clock()
         if self._is_opening_late:
             self._opened_late_at = self._opened_at
         self._opening_since = math.inf
         self._cursor.start(headers.get("x-registry-history"))
-        self._streams_view = "x-registry-view" in headers
+        node = headers.get("x-registry-node", "")
+        edition = headers.get("x-registry-view")  # only the agent of this host sends it
+        has_view = edition not in (None, "0")
+        self._stream_view_agent = node if has_view else None
+        self._listens = False
         if self._node_is_current or not self.loaded:  # an old state is better than none
             return True
-        # A cut-off agent still knows what starts and stops on its host.
         revision = headers.get("x-registry-revision", "")
         is_as_recent = revision.isdecimal() and int(revision) >= self._revision
-        return is_as_recent and (self._streams_view or self._has_view)
+        is_own_agent = has_view or (edition is not None and self._view_agent in (None, node))
+        if not (is_as_recent and is_own_agent):
+            return False
+        servers = self._operations.servers
+        working = [url for url in servers.regular if not servers.has_failed(url)]  # includes this one
+        self._listens = was_stale and len(working) <= 1
+        return self._listens or has_view or self._view_agent is not None
 
     def _on_line(self, line: bytes) -> bool:
         cursor = self._cursor
+        stays = self._listens and not self._synced  # a later change means that the agent has a leader again
         try:
-            return cursor.feed(line) and cursor is self._cursor and not (self._synced and self._should_resume())
+            continues = cursor.feed(line) and cursor is self._cursor
+            return continues and (stays or not (self._synced and self._should_resume()))
         except (ValueError, LookupError, TypeError, AttributeError):  # the cursor may have passed a change
             self._synced = False
             self._restart()
@@ -164,7 +181,7 @@ class WatchState(abc.ABC):
     def _confirm(self) -> None:
         """Note that the published state is that of the server."""
         self._revision = self._cursor.since or 0
-        self._has_view = self._streams_view
+        self._view_agent = self._stream_view_agent
         self._confirmed_at = max(self._confirmed_at, self._operations.clock() - self._node_staleness_s)
         if self._node_is_current:
             self.connected, self.error = True, None

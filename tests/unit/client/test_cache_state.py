@@ -121,3 +121,28 @@ def test_settings_from_a_server_without_callers_are_loaded_again_from_one_with_t
     cache.serve(settings(allow_from=["a/b"]), SYNCED, headers=current)
     assert ("since=1" in cache.stream.path, cache.state.current.settings.allow_from) == (True, ("a/b",))
     assert cache.state.connected
+
+
+def stale(node: str, view: str | None = None) -> dict[str, str]:
+    """Return the headers of a server that has no leader."""
+    headers = {"x-registry-node": node, "x-registry-revision": "1", "x-registry-staleness-ms": "60000"}
+    return headers if view is None else headers | {"x-registry-view": view}
+
+
+def test_only_its_own_agent_or_a_current_server_ends_the_view_of_a_cache() -> None:
+    cache = Cache()
+    cache.serve(SYNCED, headers=stale("own", view="7"))
+
+    assert not cache.stream.on_headers(stale("other"))
+    assert cache.stream.on_headers(stale("own", view="0"))
+    assert cache.stream.on_headers({"x-registry-node": "other"})
+
+
+def test_cache_without_a_current_server_listens_to_its_own_agent() -> None:
+    cache = Cache()
+    cache.serve(SYNCED, headers=stale("own", view="0"))
+
+    assert cache.stream.on_headers(stale("own", view="0"))
+    assert cache.stream.on_line(json.dumps(SYNCED).encode() + b"\n")
+    assert not cache.state.connected
+    assert not cache.stream.on_line(json.dumps(settings()).encode() + b"\n")  # the agent has a leader again
