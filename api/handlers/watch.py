@@ -13,7 +13,7 @@ from discovery.api.handlers import kv, service_sites
 from discovery.api.http.chunked import aborting_on_error
 from discovery.api.http.server import connection_of
 from discovery.api.request import blocking, local_reads, member_news, quorum
-from discovery.api.request.context import LEVEL, REVISION, Call
+from discovery.api.request.context import LEVEL, REVISION, VIEW, Call
 from discovery.api.schema import codec, requests
 from discovery.api.watch.encoding import Format
 from discovery.errors import Compacted, Unavailable
@@ -71,6 +71,8 @@ async def stream_changes(
     ):
         if call.edition:
             watcher.own_store = lambda: call.store
+        if since is not None and local_reads.takes_corrections(call):
+            watcher.view = call.app.view
         response = call.app.stream(headers[hdrs.CONTENT_TYPE], {**_headers(call, topic), **headers, **news})
         response.force_close()
         writer = await response.prepare(request)
@@ -88,8 +90,13 @@ def _on_new_viewpoint(call: Call, end: Callable[[], object]) -> AbstractContextM
 
 def _headers(call: Call, topic: Topic) -> dict[str, str]:
     store = call.store
+    call.topics = (topic,)
+    view: dict[str, str] = {}
+    if call.asks_for_viewpoint and local_reads.follows_view(call):
+        view[VIEW] = str(call.edition)  # even 0, which tells a cache that this is its own agent
     return {
         **call.read_headers(index_of(store, topic)),
+        **view,
         **call.position_headers(),
         **call.viewpoint_headers(),
         REVISION: str(store.revision),
@@ -136,6 +143,8 @@ def _check_resumable(call: Call, since: int | None) -> None:
         raise Compacted(
             f"revision {since} was compacted and the log starts after {store.floor}; watch again without since"
         )
+    if since is not None and since <= call.app.view.forgotten_revision and local_reads.takes_corrections(call):
+        raise Compacted(f"the view of this host has changed too much after revision {since}; watch again without since")
 
 
 def _check_history(call: Call) -> None:

@@ -102,17 +102,16 @@ async def wait(call: Call, topic: Topic, key: Key | None) -> bool:
     wait_s = limits.WAIT_S_DEFAULT if text is None else codec.duration_ms("wait", text) / 1000
     if not 0 <= wait_s <= limits.WAIT_S_MAX:
         codec.reject("wait", f"must be at most {limits.WAIT_S_MAX:.0f} s", text)
-    edition, index = editions.split(index)
+    call.topics = (topic,)
     started = asyncio.get_running_loop().time()
-    if edition == call.edition and index > call.store.revision:
+    if index > call.store.revision:
         await wait_for_revision(call, index, min(wait_s, limits.AHEAD_S_MAX))
-    if edition != call.edition:
-        return False
     left_s = started + wait_s - asyncio.get_running_loop().time()
+    if call.edition:
+        left_s = editions.wait_s(index, call.view_index, left_s)
+        return await _wait_for_change(call, topic, call.store.revision, left_s)
     if index_of(call.store, topic) > index:
         return False
-    if edition:  # the view may hide a later change, which must not end every wait at once
-        index = call.store.revision
     return await _wait_for_change(call, topic, index, left_s, key)
 
 

@@ -53,6 +53,7 @@ from discovery.registry.agent_directory import AgentDirectory
 from discovery.registry.metrics import NodeStats
 from discovery.registry.readiness import Problem
 from discovery.registry.token_index import TokenIndex
+from discovery.registry.topics import Topic
 from discovery.registry.waiters import ChangeNotifier
 from discovery.reserved_keys import consul_names
 from discovery.reserved_keys.agents import AgentInfo, Caller, is_loopback, read_settings
@@ -67,7 +68,7 @@ STALENESS: Final = istr("X-Registry-Staleness-Ms")
 INDEX: Final = istr("X-Registry-Index")
 HISTORY: Final = istr("X-Registry-History")
 VIEW: Final = istr("X-Registry-View")
-"""In a response, the edition of the host's view that it shows. A request with ``off`` reads the store instead."""
+"""In a response, the edition of the host's view that it shows. In a request, ``off`` or ``on``."""
 VISIBLE: Final = istr("X-Registry-Visible")
 MISSING: Final = istr("X-Registry-Missing")
 POSITION: Final = istr("X-Registry-Position")
@@ -320,6 +321,7 @@ class Call:
         "request",
         "route",
         "strong",
+        "topics",
         "with_etag",
     )  # fmt: skip
 
@@ -333,6 +335,7 @@ class Call:
         self.body = b""
         self.route = ""
         self.edition = 0  # that of the host's view, if the request reads it
+        self.topics: tuple[Topic, ...] = ()  # what it reads, for the index in the view
         self.strong = False
         self.with_etag = False
         self.per_agent = False  # whether the response depends on this agent's position or the client's viewpoint
@@ -348,10 +351,19 @@ class Call:
         return self.app.view.store if self.edition else self.registry.store
 
     @property
+    def view_index(self) -> int:
+        """The index of what the request reads in the host's view."""
+        store = self.registry.store
+        committed = max(map(self.registry.waiting.index, self.topics), default=store.revision)
+        return editions.index(self.edition, committed, store.revision)
+
+    @property
     def history(self) -> str:
-        """The ID under which a watch can continue this read. No change leads from one edition to the next."""
+        """The ID under which a watch can continue this read. It names the edition, unless the client declines."""
         history = self.registry.store.history
-        return f"{history}.{self.registry.node_id}.{self.edition}" if self.edition else history
+        if not self.edition or self.request.headers.get(VIEW) == "on":
+            return history
+        return f"{history}.{self.registry.node_id}.{self.edition}"
 
     @property
     def caller(self) -> Caller:
@@ -499,7 +511,7 @@ class Call:
             INDEX: str(index),
         }
         if self.edition:
-            headers[INDEX] = str(editions.join(self.edition, index))
+            headers[INDEX] = str(self.view_index)
             if self.route == "watch" or not self.learns_members:
                 headers[HISTORY] = self.history
             headers[VIEW] = str(self.edition)

@@ -1,26 +1,36 @@
-"""Put the edition of a host's view (:mod:`discovery.agent.view`) into the index of a blocking query. No I/O.
+"""Choose the index of a response that shows a host's view (:mod:`discovery.agent.view`). No I/O.
 
-Clients ignore a response whose index is the one that they know, but the view changes without a revision. Its indexes
-therefore lie far above all revisions, and have the edition in their upper bits. Any server answers an index of another
-edition at once, so a client misses nothing when the view changes or ends, or when it turns to another server.
+Clients ignore a response whose index is the one that they know, but the view changes without a revision. It cannot use
+a future revision, because servers would wait for it, and a client that keeps the highest index would miss later
+changes. So each edition borrows a past revision, if possible from before the last change of the requested data. Any
+server of any release answers that at once, so a client misses nothing when the view ends or it turns to another server.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from discovery.agent.view import EDITIONS
+OUTDATED_WAIT_S: Final = 0.5
+"""The wait for another index than the view's. Without it, a client that keeps the highest index would spin."""
 
-_FIRST: Final = 2**52  # JavaScript's numbers are exact up to twice as much
-_REVISIONS: Final = 2**40
-
-
-def join(edition: int, index: int) -> int:
-    """Return the index that a client gets."""
-    return _FIRST + edition * _REVISIONS + index if edition else index
+_FIRST: Final = 2  # clients start with 0 or 1
+_CHOICES_MIN: Final = 8
 
 
-def split(index: int) -> tuple[int, int]:
-    """Return the edition and the store's index in one that a client has sent."""
-    edition, revision = divmod(index - _FIRST, _REVISIONS)
-    return (edition, revision) if 0 < edition <= EDITIONS else (0, index)
+def index(edition: int, committed: int, revision: int) -> int:
+    """Return the index of an edition, given the store's index of the same data and the store's revision."""
+    earlier = range(_FIRST, committed)
+    later = range(max(_FIRST, committed + 1), revision + 1)
+    choices = earlier if len(earlier) >= _CHOICES_MIN else max(earlier, later, key=len)
+    if not choices:
+        return max(1, committed)
+    # The cycle's length is a power of two, so that it rarely changes. Each edition and revision is then one step.
+    cycle = 1 << (len(choices).bit_length() - 1)
+    return choices[(edition + revision) % cycle]
+
+
+def wait_s(known: int, current: int, requested_s: float) -> float:
+    """Return how long a query with the index ``known`` waits for a change, if the view's index is ``current``."""
+    if known == current:
+        return requested_s
+    return 0.0 if known < _FIRST else min(requested_s, OUTDATED_WAIT_S)

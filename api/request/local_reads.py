@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from ipaddress import ip_address
 from typing import Final
 
 from aiohttp import hdrs
@@ -49,7 +50,7 @@ def edition_for(call: Call) -> int:
     services = _services(call)
     if not services:
         return view.edition
-    return max(view.editions.get(service, 0) for service in services)
+    return sum(view.editions.get(service, 0) for service in services)
 
 
 def follows_view(call: Call) -> bool:
@@ -63,7 +64,24 @@ def follows_view(call: Call) -> bool:
         return False
     if call.route == "watch" and _reads_change_log(call):
         return False
+    if call.route == "resolve" and _resolves_for_another_host(call):
+        return False
     return CLIENT not in request.headers and call.caller.is_local
+
+
+def takes_corrections(call: Call) -> bool:
+    """Return whether a resumed watch gets the view as changes, because its history does not say what it has seen."""
+    names_edition = "history" in call.query and call.request.headers.get(VIEW) != "on"
+    return call.app.view.was_used and not names_edition and follows_view(call)
+
+
+def _resolves_for_another_host(call: Call) -> bool:
+    try:
+        client = ip_address(call.request.query.get("client", ""))
+    except ValueError:  # the client is the caller, or the handler rejects it
+        return False
+    hosts = call.app.agents.hosts
+    return hosts.own is None or hosts.of_caller(str(client)) is not hosts.own
 
 
 def _is_strong(call: Call) -> bool:
@@ -78,12 +96,12 @@ def _reads_change_log(call: Call) -> bool:
     """
     if "key_prefix" in call.query:
         return True
-    if call.asks_for_viewpoint:
+    if call.asks_for_viewpoint or call.request.headers.get(VIEW) == "on":
         return False
     if call.learns_members:  # a sync, or a client from before views
         return True
     resumes = "since" in call.query or hdrs.LAST_EVENT_ID in call.request.headers
-    continues_store = call.option("history") in (None, call.registry.store.history)
+    continues_store = call.option("history") == call.registry.store.history
     return resumes and continues_store
 
 

@@ -37,6 +37,8 @@ class ReadPipeline:
         """Return the response to a read. Raises the errors of the handler and of :func:`.blocking.wait`."""
         key = _key(call, endpoint) if "index" in call.query and is_shareable(call.request) else None
         call.per_agent = endpoint.per_agent
+        if call.edition and endpoint.topic is not None:
+            call.topics = (endpoint.topic(call),)
         try:
             waited = bool(call.query) and await self._wait_until_fresh(call, endpoint, key)
             if endpoint.etag and (not_modified := self._not_modified(call, endpoint)) is not None:

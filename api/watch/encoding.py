@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
+from discovery.agent.view import VIEW_REASON
 from discovery.api.schema import codec, views
 from discovery.checks.redaction import public_value
 from discovery.model import Change, Group, Instance, InstanceRecord, KeyRecord, Lease, ServiceRecord, lease_text
@@ -106,7 +107,7 @@ class ChangeEncoder:
         self._add_record(fields, change.record)
         if consul and isinstance(change.record, InstanceRecord):
             fields["instance"].consul = self._consul(change.record.spec) or msgspec.UNSET
-        if change.record is None:
+        if change.record is None or change.reason == VIEW_REASON:
             fields["reason"] = change.reason
         if more:
             fields["more"] = True

@@ -13,11 +13,12 @@ import logging
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
+from discovery.agent.view import HostView
 from discovery.api.http import read_budget
 from discovery.api.http.server import Connection
 from discovery.api.watch.encoding import CHUNK_BYTES, Chunk
 from discovery.api.watch.group import WatchGroup
-from discovery.model import Group
+from discovery.model import Change, Group
 from discovery.registry.topics import index_of
 from discovery.store import Store
 
@@ -41,6 +42,7 @@ class Watcher:
         revision: all changes up to this one have been written.
         position: the number of the group's next chunk to write.
         own_store: returns the source of the initial state, if that is the host's view.
+        view: the view of the host, if a resumed watch gets it as changes.
         end_reason: why the watch ended, or an empty string.
     """
 
@@ -59,6 +61,7 @@ class Watcher:
         "own_store",
         "position",
         "revision",
+        "view",
     )
 
     def __init__(
@@ -74,6 +77,7 @@ class Watcher:
         self._slow = False
         self.group: Final = group
         self.own_store: Callable[[], Store] | None = None
+        self.view: HostView | None = None
         self.position = 0
         self.revision = 0 if since is None else since
         self.end_reason = ""
@@ -83,6 +87,11 @@ class Watcher:
         """Write changes until the client disconnects or the watch is terminated."""
         if self._since is None:
             await self._send_state()
+        elif self.view is not None:
+            # This comes first, because a client that resumes after a later revision would not get it again.
+            await self._send_corrections(self.view.reverted_since(self._since))
+            await self._catch_up()
+            await self._send_corrections(self.view.changes())
         await self._catch_up()
         self._send_synced()
         while not self.end_reason:
@@ -232,6 +241,12 @@ class Watcher:
             await self._write_all(self._manager.encode(watch_group.topic, groups, watch_group.format))
         if not self.end_reason:
             self.revision = groups[-1].revision
+
+    async def _send_corrections(self, changes: list[Change]) -> None:
+        """Send changes of the host's view under the revision that the client has."""
+        if not self.end_reason:
+            corrections = Group(revision=self.revision, serial=0, time_ms=0, changes=tuple(changes))
+            await self._write_all(self._manager.encode(self.group.topic, [corrections], self.group.format))
 
     def _compacted(self) -> None:
         detail = f"changes after revision {self.revision} were compacted; read the state again"

@@ -23,8 +23,11 @@ from discovery.reserved_keys import consul_names, consul_records
 from discovery.reserved_keys.consul_records import CheckRecord
 from discovery.store import Store
 
-EDITIONS: Final = 4095
-"""The editions start again after this many, because they must fit into an index."""
+FORMER_MAX: Final = 4096
+"""The number of instances of which the view remembers that they differed from the store."""
+
+VIEW_REASON: Final = "view"
+"""The reason of a change that only the view has made."""
 
 Service = tuple[str, str]
 
@@ -56,6 +59,7 @@ class HostView:
         edition: that of the whole view.
         editions: that of each service that differs from the store.
         was_used: it has differed from the store since this process started.
+        forgotten_revision: :meth:`reverted_since` is incomplete up to this revision.
         listeners: called after each new edition.
     """
 
@@ -63,6 +67,8 @@ class HostView:
         self.edition = 0
         self.editions: dict[Service, int] = {}
         self.was_used = False
+        self.forgotten_revision = -1
+        self._former: Final[dict[Location, int]] = {}  # the revision at which each difference ended, oldest first
         self.listeners: Final[list[Callable[[], None]]] = []
         self._source: Final = source
         self._count = int(time.time() * 1000)  # so that a restart is unlikely to repeat an edition
@@ -120,13 +126,14 @@ class HostView:
 
     def _start_edition(self, differences: dict[Service, dict[str, _Difference]], node_changes: list[Change]) -> None:
         self._count += 1
-        edition = self._count % EDITIONS + 1
-        editions = dict.fromkeys(differences, edition)
-        for service, by_id in differences.items():
-            if by_id == self._differences.get(service) and node_changes == self._node_changes:
-                editions[service] = self.editions[service]
+        editions = dict.fromkeys(differences, self._count)
+        for service in differences.keys() & self.editions.keys():
+            editions[service] = self.editions[service]
+            if differences[service] != self._differences[service] or node_changes != self._node_changes:
+                editions[service] += 1  # a longer step could lead to the same index
+        self._remember_ended(differences)
 
-        self.edition = edition if differences else 0
+        self.edition = self._count if differences else 0
         self.editions = editions
         self.was_used = True
         self._differences = differences
@@ -136,6 +143,29 @@ class HostView:
         for notify in self.listeners:
             notify()
 
+    def _remember_ended(self, differences: dict[Service, dict[str, _Difference]]) -> None:
+        current = set(_locations(differences))
+        for location in current:
+            self._former.pop(location, None)
+        for location in _locations(self._differences):
+            if location not in current:
+                self._former[location] = self._source.store.revision
+        while len(self._former) > FORMER_MAX:
+            self.forgotten_revision = self._former.pop(next(iter(self._former)))
+
+    def changes(self) -> list[Change]:
+        """Return the changes of instances that lead from the store to the view."""
+        return [_change_to(self.store, location) for location in _locations(self._differences)]
+
+    def reverted_since(self, revision: int) -> list[Change]:
+        """Return the changes that take back what the view has shown at ``revision`` or later, and no longer shows.
+
+        They omit an instance that was stored after ``revision``, because the change log has it.
+        """
+        store = self._source.store
+        changes = [_change_to(store, location) for location, ended in self._former.items() if ended >= revision]
+        return [change for change in changes if change.record is None or change.record.mod_revision <= revision]
+
     def applied(self, group: Group) -> None:
         """Make the next :meth:`show` compare its entries again."""
         self._shown = None
@@ -144,6 +174,15 @@ class HostView:
         """Let go of a store that was replaced."""
         self._shown = None
         self._layered = None
+
+
+def _locations(differences: dict[Service, dict[str, _Difference]]) -> list[Location]:
+    return [(*service, id) for service, by_id in differences.items() for id in by_id]
+
+
+def _change_to(store: Store, location: Location) -> Change:
+    record = store.instance(*location)
+    return Change("delete" if record is None else "put", "instance", *location, record, VIEW_REASON)
 
 
 def _difference(store: Store, location: Location, entry: Entry | None) -> _Difference | None:

@@ -16,6 +16,7 @@ from discovery.retry.backoff import retry_delay_s
 
 READ_TIMEOUT_S: Final = 40.0  # a node sends a progress message every 15 s
 RETRY_S_MAX: Final = 5.0
+_WITH_VIEW: Final = {"X-Registry-View": "on"}
 
 
 class WatchRejected(Exception):
@@ -43,6 +44,7 @@ class Watch:
         on_group: receives each complete group as pairs of raw line and parsed object. Messages of the kinds ``synced``
             and ``progress`` are included.
         sleep: waits for a number of seconds.
+        follows_view: also deliver the changes that only the client's host knows. Each new stream repeats them.
     """
 
     def __init__(
@@ -52,7 +54,10 @@ class Watch:
         since: int | None,
         on_group: GroupHandler,
         sleep: Callable[[float], object] = time.sleep,
+        *,
+        follows_view: bool = False,
     ) -> None:
+        self._headers = _WITH_VIEW if follows_view else COMMITTED
         self._cursor = WatchCursor(query, since, self._deliver)
         self._client = client
         self._on_group = on_group
@@ -88,7 +93,7 @@ class Watch:
         self._received = False
         try:
             with self._client as client:
-                response = client.send("GET", self._cursor.path, headers=COMMITTED, read_body=self._read_stream)
+                response = client.send("GET", self._cursor.path, headers=self._headers, read_body=self._read_stream)
         except _HandlerError as wrapper:
             raise wrapper.error from None
         if response.status in FAILOVER_STATUSES:

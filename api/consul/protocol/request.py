@@ -201,24 +201,32 @@ class ConsulRequest:
 
     async def wait(self, *watched: Topic, consistent: bool = False) -> None:
         """Block until a watched topic exceeds ``?index=``, if that is given, and then :meth:`admit` the read."""
+        self.call.topics = watched
         if _WAIT_PARAMETERS.isdisjoint(self._values):
             await self.admit(consistent=consistent)
             return
-        edition, index = editions.split(self.known_index)
+        index = self.known_index
         wait_s = self._wait_s()
         if self.flag("consistent") and self.present("stale"):
             reject("Cannot specify ?stale with ?consistent, conflicting semantics.")
         consistent = self.needs_leader() or consistent
         woken = False
         async with self._quorum():
-            if index and edition == self.call.edition:
-                key = self._coalescing_key() if is_shareable(self.call.request) and not consistent else None
-                if await catch_up(self.call, index, wait_s) and edition == self.call.edition:
-                    woken = await wait_for_change(self.call, watched, index, wait_s, key)
+            if index:
+                if await catch_up(self.call, index, wait_s):
+                    woken = await self._wait_after(index, wait_s, consistent)
                 self.call.app.recheck_token(self.call)
             if consistent or self.needs_leader():  # the copy may have aged during the wait
                 await self.call.registry.barrier()
         await self.admit(woken=woken and not consistent)
+
+    async def _wait_after(self, index: int, wait_s: float, consistent: bool) -> bool:
+        call = self.call
+        if call.edition:
+            wait_s = editions.wait_s(index, call.view_index, wait_s)
+            index = call.store.revision
+        key = self._coalescing_key() if is_shareable(call.request) and not consistent else None
+        return await wait_for_change(call, call.topics, index, wait_s, key)
 
     def needs_leader(self) -> bool:
         """Return whether the request has ``?consistent`` or ``?leader``, or the state is older than ``?max_stale=``."""
@@ -362,7 +370,7 @@ class ConsulRequest:
         """Return the headers with which Consul describes the state that it has read."""
         has_leader, staleness_ms = self._contact()
         if self.call.edition:
-            index = editions.join(self.call.edition, index)
+            index = self.call.view_index
         return {
             INDEX_HEADER: str(index),
             "X-Consul-Knownleader": "true" if has_leader else "false",

@@ -16,6 +16,7 @@ from discovery.cli.services import kv_space
 from discovery.client.http import Client
 from discovery.client.servers import to_list
 from discovery.client.watch import Watch, WatchRejected
+from discovery.client.watch_cursor import Group, GroupHandler
 
 
 @click.command(
@@ -48,6 +49,8 @@ def watch(
     Watches SERVICE, a namespace, all instances or a key prefix until it is interrupted. If a server fails, the watch
     resumes on another without missing a change. If the changes it needs have been compacted, it exits with 1; start it
     again without --since.
+
+    During an outage, a watch without --since also shows the changes that only this host knows.
     """
     if key_prefix is not None and (service or namespace):
         raise click.UsageError("--key-prefix cannot be combined with SERVICE or --namespace")
@@ -64,13 +67,39 @@ def watch(
         show([(f"{json.dumps(change)}\n".encode(), change) for change in changes])
 
     client = Client(to_list(servers, learns=True), options.credentials(), token_file=token_file)
-    stream = Watch(client, query, since, show_consul if consul else show)
+    if since is None and key_prefix is None:
+        stream = Watch(client, query, since, _without_repeats(show), follows_view=True)
+    else:
+        stream = Watch(client, query, since, show_consul if consul else show)
     try:
         stream.run()
     except WatchRejected as rejection:
         output.require_success(rejection.response)
     except KeyboardInterrupt:
         return
+
+
+def _without_repeats(show: GroupHandler) -> GroupHandler:
+    """Return a handler that omits the changes of the host's view that ``show`` already has."""
+    digests: dict[str, int] = {}
+
+    def is_news(change: Mapping[str, Any]) -> bool:
+        if change.get("resource") != "instance":
+            return True
+        name = _name(change)
+        before = digests.pop(name, None)
+        if change["kind"] == "put":
+            digests[name] = hash(repr(change["instance"]))
+        return change.get("reason") != "view" or digests.get(name) != before
+
+    def handle(group: Group) -> None:
+        news = [(line, change) for line, change in group if is_news(change)]
+        if news and news[-1][1].get("more"):  # it now ends the group
+            last = {field: value for field, value in news[-1][1].items() if field != "more"}
+            news[-1] = (f"{json.dumps(last)}\n".encode(), last)
+        show(news)
+
+    return handle
 
 
 def _print_json(group: Sequence[tuple[bytes, Mapping[str, Any]]]) -> None:
