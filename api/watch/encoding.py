@@ -13,13 +13,13 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.agent.view import VIEW_REASON
 from discovery.api.schema import codec, views
 from discovery.checks.redaction import public_value
 from discovery.model import Change, Group, Instance, InstanceRecord, KeyRecord, Lease, ServiceRecord, lease_text
 from discovery.naming import sites
 from discovery.registry.topics import Topic
 from discovery.reserved_keys.sync_keys import stale_site
+from discovery.store.layered import VIEW_REASON
 from discovery.store.tables.agent_records import hides_own_records, is_own_record
 
 CHUNK_BYTES: Final = 32 * 1024

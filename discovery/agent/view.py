@@ -22,12 +22,10 @@ from discovery.registry.waiters import ChangeNotifier
 from discovery.reserved_keys import consul_names, consul_records
 from discovery.reserved_keys.consul_records import CheckRecord
 from discovery.store import Store
+from discovery.store.layered import VIEW_REASON
 
 FORMER_MAX: Final = 4096
 """The number of instances of which the view remembers that they differed from the store."""
-
-VIEW_REASON: Final = "view"
-"""The reason of a change that only the view has made."""
 
 Service = tuple[str, str]
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from copy import copy
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -16,6 +17,9 @@ from discovery.store.tables.catalog import Catalog
 from discovery.store.tables.changelog import ChangeLog
 from discovery.store.tables.leases import LeaseRecord
 from discovery.store.tables.state import Tables
+
+VIEW_REASON: Final = "view"
+"""The reason that a watch gives for a change that is not replicated."""
 
 
 def layered(original: Tables, changes: Sequence[Change], ttls_ms: Mapping[int, int]) -> Tables:

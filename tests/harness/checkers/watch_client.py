@@ -87,9 +87,10 @@ class WatchClient(threading.Thread):
     def _watch_once(self, since: int | None) -> bool:
         """Watch on one connection. Return whether the next one must start from the current state."""
         query = self._query if since is None else {**self._query, "since": str(since)}
+        committed = "X-Registry-View: off\r\n"
         accept = "Accept: text/event-stream\r\n" if self._sse else ""
         with self._connect() as sock:
-            sock.sendall(f"GET /api/v1/watch?{urlencode(query)} HTTP/1.0\r\n{accept}\r\n".encode())
+            sock.sendall(f"GET /api/v1/watch?{urlencode(query)} HTTP/1.0\r\n{committed}{accept}\r\n".encode())
             chunks = self._receive(sock, time.monotonic() + TIMEOUT_S)
             head = b""
             while b"\r\n\r\n" not in head:
