@@ -76,7 +76,7 @@ class Declaration(msgspec.Struct, frozen=True):
 
     def is_abandoned(self, now: float) -> bool:
         """Return whether the entry needs heartbeats, and its client has fallen silent."""
-        if self.entry is None or not self.entry.ttl_ms:
+        if self.entry is None or not self.entry.is_renewed_by_client:
             return False
         return now - self.alive_s > max(self.entry.ttl_ms / 1000, SILENCE_S_MIN)
 

@@ -86,6 +86,11 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         spec = self.instance.spec
         return spec.checks is None and any(key == CONTAINER_ID for key, _ in spec.meta)
 
+    @property
+    def is_renewed_by_client(self) -> bool:
+        """Whether it depends on its client's heartbeats. The agent renews an instance that has checks."""
+        return self.service is None and self.instance is not None and self.instance.spec.checks is None
+
     def is_on(self, agent: str) -> bool:
         """Return whether an agent may remove this entry and report its checks.
 

@@ -244,13 +244,7 @@ class Host:
         for location in declared.keys() & own.keys():
             for_dns[location] = _marked(for_dns[location], store.instance(*location))
         self._override(for_dns)
-        if own and self._may_have_earlier_nodes:  # they would take the view's index for a revision, and wait for it
-            own = {}
         self.view.show(own, node_checks)
-
-    @property
-    def _may_have_earlier_nodes(self) -> bool:
-        return 0 < self._state.level < feature_levels.DECLARATIONS and not self.takes_declarations
 
     def _review_declarations(self) -> None:
         """End the declarations that have lost their basis, and note whether the rest must be saved."""
@@ -643,6 +637,9 @@ class Host:
     def registered(self, name: Name, token: str, at_s: float) -> None:
         """Note a registration that the registry has acknowledged."""
         self.record.registered(self._state.store, name, at_s, is_stale=self.is_stale)
+        declaration = self.declarations.items.get(name)
+        if declaration is not None and declaration.is_status and declaration.sent_s <= at_s:
+            self.declarations.end(name)  # no revision shows a registration that repeats the stored one
         self._accept_token(name, token)
         self._changed()
 

@@ -564,7 +564,7 @@ class HostRecord:
     def has_own_heartbeats(self, location: Location) -> bool:
         """Return whether only its client's heartbeats keep an instance alive."""
         name = self._index.get(location)
-        return name is not None and _is_renewed_by_client(self.items[name].entry)
+        return name is not None and self.items[name].entry.is_renewed_by_client
 
     def is_container(self, name: Name) -> bool:
         """Return whether the record has an entry, and that is a container."""
@@ -639,7 +639,7 @@ class HostRecord:
 
     def _is_alive(self, name: Name, entry: Entry, now: float) -> bool:
         """Return false if only a client's heartbeats keep an entry alive, and none has come within the TTL."""
-        if not _is_renewed_by_client(entry):
+        if not entry.is_renewed_by_client:
             return True
         if self._is_stopped_container(name):
             return False
@@ -653,7 +653,7 @@ class HostRecord:
         if self._contact_s is None:
             return False
         clear_s = self._contact_s + IN_FLIGHT_S
-        if not _is_renewed_by_client(entry):
+        if not entry.is_renewed_by_client:
             return NATIVE in self.items[name].results and now < clear_s
         doubt = self._doubts[name]
         if doubt.is_presumed:  # its client may have moved to another agent meanwhile
@@ -814,10 +814,6 @@ def _require_new_results(item: Item, now: float) -> None:
     """Count the checks of an entry as critical until they pass again."""
     unproven = Result("critical", UNPROVEN, "host", now)
     item.results |= {id: unproven for id, result in item.results.items() if result.status != "critical"}
-
-
-def _is_renewed_by_client(entry: Entry) -> bool:
-    return entry.service is None and entry.instance is not None and entry.instance.spec.checks is None
 
 
 def _index_keys(entry: Entry) -> list[Location | str | int]:

@@ -615,10 +615,12 @@ async def test_waiting_write_counts_once_the_outage_is_noticed(
 CHECKED = {"address": OWN, "port": 80, "checks": [{"type": "tcp"}]}
 
 
-async def test_declared_instance_with_new_checks_waits_for_them(agent: Agent) -> None:
+@pytest.mark.parametrize("ttl", [None, 30])
+async def test_declared_instance_with_new_checks_waits_for_them(agent: Agent, ttl: int | None) -> None:
     agent.cut()
 
-    assert await agent.put(WEB, CHECKED) == 504
+    assert await agent.put(WEB, CHECKED | {"ttl": ttl}) == 504
+    await agent.run_for(40)
 
     assert agent.overrides == {"web": "not_ready"}
     await heal(agent)
@@ -733,3 +735,16 @@ async def test_index_stays_a_revision_while_an_earlier_node_may_get_it(agent: Ag
     response = await agent.client.request("GET", INSTANCES)
     assert int(response.headers["X-Registry-Index"]) <= agent.registry.store.revision
     assert agent.overrides == {"web": "not_ready"}
+    await expect(agent.client)
+
+
+async def test_registration_at_an_earlier_node_ends_a_declared_status(agent: Agent) -> None:
+    lease = await start(agent, NATIVE)
+    agent.registry.level = feature_levels.DECLARATIONS - 1
+    agent.cut()
+    await agent.put(f"{WEB}/status?lease={lease}", {"status": "not_ready"})
+
+    agent.heal()
+    assert await agent.put(f"{WEB}?lease={lease}", NATIVE | {"status": "ready"}) == 200
+
+    await heal(agent, OWN)
