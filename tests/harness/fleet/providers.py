@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from harness.cluster.nodes import HOST
 from harness.fleet.clients import BEAT_S, BEAT_TIMEOUT_S, REQUEST_TIMEOUT_S, _consul_service, _native_instance, attempt
 from harness.fleet.model import BEATING, CONSUL, LISTENING, TTL_S, Entry, Kind
-from harness.fleet.rollout_plan import EUREKA, REFUSED, Change, Provider
+from harness.fleet.rollout_plan import EUREKA, Change, Provider
 from harness.fleet.site import Host
 from harness.waiting import eventually
 
@@ -104,7 +104,7 @@ class Process:
     def _statuses_during_outage(self, write: _Write) -> tuple[int, ...]:
         if self._provider.kind in CONSUL:
             return (500,) if write.body else (200, 500)
-        if self._provider.kind in REFUSED:
+        if self._provider.kind is Kind.PERMANENT:
             return 503, 504
         return (504,)  # a 503 would promise that nothing is delivered
 

@@ -18,10 +18,8 @@ from harness.fleet.plan import EDGES, NAMES, NODES, Fault, FaultKind
 WAVES: Final = (1, 2)
 """The groups of simultaneous changes during an outage. Wave 0 starts the services before it."""
 EUREKA: Final = "eureka"
-REFUSED: Final = (Kind.PROBED, Kind.LEASED, Kind.PERMANENT)
-"""An agent does not queue the registration of these, so their clients must repeat it."""
 ONE_PER_API: Final = (Kind.HEARTBEAT, Kind.TTL, EUREKA)
-_OTHER_KINDS: Final = (Kind.PLAIN, Kind.TCP, Kind.REAPED, Kind.REPORTED, *REFUSED)
+_OTHER_KINDS: Final = (Kind.PLAIN, Kind.TCP, Kind.REAPED, Kind.REPORTED, Kind.PROBED, Kind.LEASED, Kind.PERMANENT)
 
 
 class Change(enum.StrEnum):
@@ -125,7 +123,7 @@ def _providers(rng: random.Random, prefix: str, host: str) -> Iterator[Provider]
         addresses = list(_addresses(changes, free))
         # A registration ends a loss of its service, and would hide a stop that counts as one.
         service = f"{prefix}-running" if addresses[-1] else f"{prefix}-stopped"
-        must_repeat = kind is Kind.PERMANENT or (kind in REFUSED and bool(addresses[-1]))
+        must_repeat = kind is Kind.PERMANENT  # its agent queues nothing for it
         repeats = must_repeat or rng.random() < 0.3
         yield Provider(f"{prefix}-{kind}-{number}", kind, host, service, 6000 + number, changes, addresses, repeats)
 
