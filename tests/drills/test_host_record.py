@@ -263,6 +263,25 @@ def test_crash_does_not_undo_what_an_agent_has_acknowledged(tmp_path: Path, role
 
 
 @pytest.mark.long
+def test_cut_edge_delivers_a_new_service_with_an_active_check(tmp_path: Path, port: socket.socket) -> None:
+    with contextlib.ExitStack() as stack:
+        node = stack.enter_context(running_node(tmp_path / "nodes"))
+        link = stack.enter_context(contextlib.closing(Link(node.http_port)))
+        edge = stack.enter_context(running_edge(tmp_path / "edges", [link.url]))
+        check = {"TCP": f"{HOST}:{port.getsockname()[1]}", "Interval": "1s", "Status": "passing"}
+        assert edge.request("PUT", REGISTER, {"Name": "db"}).status == 200  # shows the edge that no token is needed
+        link.cut()
+        eventually(lambda: edge.request("GET", "/readyz").status == 503, what="the edge to notice the cut")
+
+        assert edge.request("PUT", REGISTER, {"Name": "web", "Check": check}, timeout_s=60).status == 500
+
+        eventually(lambda: resolves(edge, "web"), what="the edge's DNS")
+        link.disconnect()
+        link.heal()
+        eventually(lambda: resolves(node, "web"), 60, "the delivery")
+
+
+@pytest.mark.long
 def test_run_leaves_the_dns_of_a_cut_edge_when_its_drain_begins(tmp_path: Path) -> None:
     with contextlib.ExitStack() as stack:
         node = stack.enter_context(running_node(tmp_path / "nodes"))
