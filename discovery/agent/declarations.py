@@ -17,8 +17,11 @@ from msgspec.structs import replace
 
 from discovery.agent import entries
 from discovery.agent.entries import Correction, Entry, Location, Name
+from discovery.checks.results import ConsulCheck
+from discovery.checks.subjects import Declared, Key, consul_key
 from discovery.command import Deregister
-from discovery.model import Instance
+from discovery.consul import check_definition
+from discovery.model import Instance, InstanceRecord
 from discovery.reserved_keys import consul_records
 from discovery.reserved_keys.consul_records import EXPIRED, CheckRecord
 from discovery.store import Store
@@ -187,25 +190,32 @@ class Declarations:
         entry = replace(declaration.entry, checks=checks)
         self.put(name, replace(declaration, entry=entry, reported_s=declaration.reported_s | {id: now}))
 
-    def probed(self, id: str, status: CheckStatus, now: float) -> None:
-        """Note the result of a stored active check. It counts for a declared one with the same definition."""
-        if (found := self.find_check(id)) is None:
-            return
-        name, check = found
-        base = self.items[name].base
-        if base is not None and any(old.id == id and old.definition == check.definition for old in base.checks):
-            self.report(name, id, status, "", now)
+    def active_checks(self) -> Declared:
+        """Return what the agent must probe for the declared entries."""
+        found: dict[Key, InstanceRecord | ConsulCheck] = {}
+        for entry in filter(None, (declaration.entry for declaration in self.items.values())):
+            if entry.instance is not None and entry.instance.spec.checks is not None:
+                found[entries.location_of(entry.instance.spec)] = entry.instance
+            for check in filter(None, map(check_definition.runnable, entry.checks)):
+                found[consul_key(check.key)] = check
+        return found
 
-    def probed_instance(self, name: Name, result: CheckStatus) -> None:
-        """Note the result of a stored native instance's checks. It counts for a declared one with the same checks."""
+    def probed(self, key: Key, result: CheckStatus, now: float) -> None:
+        """Note a result for one of the :meth:`active_checks`."""
+        if key[0]:
+            self._probed_instance(Name.of_instance(*key), result)
+        elif (found := self.find_check(entries.check_subject(key[2])[2])) is not None:
+            name, check = found
+            self.report(name, check.id, result, "", now)
+
+    def _probed_instance(self, name: Name, result: CheckStatus) -> None:
         declaration = self.items.get(name)
-        if declaration is None or declaration.base is None or declaration.entry is None:
+        if declaration is None or declaration.entry is None or declaration.entry.instance is None:
             return
-        stored, record = declaration.base.instance, declaration.entry.instance
-        if stored is not None and record is not None and has_same_checks(stored.spec, record.spec):
-            status, warning = health.state([result], hold=health.hold_of(record.spec.status))
-            record = replace(record, spec=replace(record.spec, status=status, warning=warning))
-            self.put(name, replace(declaration, entry=replace(declaration.entry, instance=record)))
+        record = declaration.entry.instance
+        status, warning = health.state([result], hold=health.hold_of(record.spec.status))
+        record = replace(record, spec=replace(record.spec, status=status, warning=warning))
+        self.put(name, replace(declaration, entry=replace(declaration.entry, instance=record)))
 
     # Decisions
 
@@ -286,6 +296,19 @@ def has_same_checks(one: Instance, other: Instance) -> bool:
     if one.checks is None or other.checks is None:
         return False
     return (one.checks.items, one.addresses, one.ports) == (other.checks.items, other.addresses, other.ports)
+
+
+def shared_results(declared: Entry, stored: Entry) -> Iterator[tuple[Key, CheckStatus]]:
+    """Yield the results of a declared entry's active checks, as far as a stored entry has the same checks."""
+    assert declared.instance is not None
+    assert stored.instance is not None
+    spec = declared.instance.spec
+    if has_same_checks(spec, stored.instance.spec) and not health.hold_of(spec.status):
+        yield entries.location_of(spec), health.as_check(spec.status, spec.warning)
+    definitions = {check.id: check.definition for check in stored.checks}
+    for check in declared.checks:
+        if check.agent and check.definition == definitions.get(check.id):
+            yield consul_key(consul_records.key_of(check)), check.status
 
 
 def _has_changed_back(base: Entry, stored: Entry) -> bool:

@@ -24,12 +24,12 @@ from msgspec.structs import replace
 from discovery import feature_levels, limits
 from discovery.agent import entries
 from discovery.agent.client_tokens import ClientTokens, Credentials
-from discovery.agent.declarations import Declaration
+from discovery.agent.declarations import Declaration, shared_results
 from discovery.agent.entries import Correction, Location, Name, Outcome
 from discovery.agent.record import ABSENCE_S, HostRecord
 from discovery.agent.record_file import RecordFile
 from discovery.agent.view import HostView
-from discovery.checks.subjects import Key
+from discovery.checks.subjects import Declared, Key
 from discovery.conditions import Condition, unsaved
 from discovery.errors import NotApplied, OutcomeUnknown, RegistryError
 from discovery.model import Group, Instance, InstanceRecord, Lease
@@ -124,6 +124,7 @@ class Host:
         tokens: the tokens of the entries.
         is_edge: the agent is an edge, which cannot check the tokens of its clients while it is cut off.
         prove: starts a new probe of a check, and returns whether this agent runs it.
+        run_checks: sets the declared checks that the agent runs.
         is_duplicate: returns whether another agent has this one's name. The record is then that of another host.
         outage: set while the agent is cut off.
         wake: makes the reconciler send the corrections that are due.
@@ -149,6 +150,8 @@ class Host:
         self._declared_tokens: dict[Name, str] = {}
         self._planned: dict[Name, Declaration] = {}  # the declarations from which the due corrections were made
         self._planned_tokens: dict[Name, str] = {}
+        self._published: dict[Name, Declaration] = {}
+        self.run_checks: Callable[[Declared], None] = lambda declared: None
         self.prove: Callable[[Key], bool] = lambda key: False
         self.is_duplicate: Callable[[], bool] = lambda: False
         self.wake: Callable[[], None] = lambda: None
@@ -198,12 +201,13 @@ class Host:
         """Note the result of an active check."""
         version = self.record.version
         self.record.probed(key, status, self.clock())
-        if self.declarations.items:
-            if key[0]:
-                self.declarations.probed_instance(Name.of_instance(*key), status)
-            else:
-                self.declarations.probed(entries.check_subject(key[2])[2], status, self.clock())
-        if self.record.version != version or self.declarations.version != self._declared_version:
+        if self.record.version != version:
+            self._changed()
+
+    def probed_declared(self, key: Key, status: CheckStatus) -> None:
+        """Note the result of a declared active check."""
+        self.declarations.probed(key, status, self.clock())
+        if self.declarations.version != self._declared_version:
             self._changed()
 
     def _now(self) -> float:
@@ -232,8 +236,10 @@ class Host:
         """Give the DNS workers and the view what the host knows better than the store."""
         self._is_publishing = False
         store, now = self._state.store, self.clock()
-        own = self.record.own_entries(store, now) | dict.fromkeys(self._hidden)
         self._review_declarations()
+        self._hand_over_results(now)
+        self.run_checks(self.declarations.active_checks())
+        own = self.record.own_entries(store, now) | dict.fromkeys(self._hidden)
         node_checks = self.record.own_node_checks(store, now) if own or self.declarations.items else []
         declared = self.declarations.own_entries(store, node_checks, now)
         own |= declared
@@ -245,6 +251,19 @@ class Host:
             for_dns[location] = _marked(for_dns[location], store.instance(*location))
         self._override(for_dns)
         self.view.show(own, node_checks)
+
+    def _hand_over_results(self, now: float) -> None:
+        """Give the record the check results of the declarations that have ended.
+
+        The registry starts a new check as critical, which would otherwise interrupt the service on its own host.
+        """
+        for name, declaration in self._published.items():
+            item = self.record.items.get(name)
+            if name in self.declarations.items or item is None or declaration.entry is None:
+                continue
+            for key, status in shared_results(declaration.entry, item.entry):
+                self.record.adopt_result(name, key, status, now)
+        self._published = self.declarations.items.copy()
 
     def _review_declarations(self) -> None:
         """End the declarations that have lost their basis, and note whether the rest must be saved."""
@@ -317,8 +336,17 @@ class Host:
             self._resumed_s = now
             self.record.resume(now, paused_s)
             self.declarations.drop_lapsed(now, was_absent=paused_s > ABSENCE_S)
+            if paused_s > ABSENCE_S:
+                self._restart_declared_checks(now)
             self._refresh()
             self.wake()
+
+    def _restart_declared_checks(self, now: float) -> None:
+        """Count the declared active checks as critical until they pass again."""
+        for key in self.declarations.active_checks():
+            self.declarations.probed(key, "critical", now)
+        self._published = {}
+        self.run_checks({})
 
     async def save_regularly(self) -> None:
         """Save the record until canceled. If it is unchanged, touch its file to show that the agent still runs.

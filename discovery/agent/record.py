@@ -465,6 +465,11 @@ class HostRecord:
             self.version += results[id].status != status
             results[id] = Result(status, "", "host", now)
 
+    def adopt_result(self, name: Name, key: Key, status: CheckStatus, now: float) -> None:
+        """Take over a result from before an entry was stored. The view shows it until a new probe has decided."""
+        self._doubt(name, now)
+        self.probed(key, status, now)
+
     def renewing(self, name: Name, lease: int, at_s: float | None, sent_s: float = math.inf) -> bool:
         """Note that a client tries to renew the lease of an instance, which shows that the client is alive.
 

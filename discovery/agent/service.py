@@ -36,6 +36,9 @@ class LocalServices:
         self.host = host
         self._reload_config = reload_config
         host.prove, checks.on_result = checks.prove, host.probed
+        host.run_checks = checks.declare
+        checks.on_declared_result = host.probed_declared
+        checks.view = lambda: host.view.store
 
     def start(self, tasks: BackgroundTasks) -> None:
         """Start the background tasks."""

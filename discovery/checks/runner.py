@@ -22,7 +22,7 @@ from discovery.checks.live_nodes import LiveEdges, LiveNodes
 from discovery.checks.results import ConsulCheck, Outcome, Report, Status
 from discovery.checks.scheduler import Probe, Scheduler
 from discovery.checks.scripts import Scripts
-from discovery.checks.subjects import CheckedConsul, CheckedInstance, Key, consul_key
+from discovery.checks.subjects import CheckedConsul, CheckedInstance, Declared, Key, consul_key
 from discovery.errors import RegistryError
 from discovery.feed.frames import Sample
 from discovery.lease.leadership import BackgroundTasks
@@ -113,6 +113,8 @@ class Runner:
 
     Attributes:
         on_result: called after each probe of this agent's own checks, with the status of its subject.
+        on_declared_result: the same for the subjects of :meth:`declare`.
+        view: returns the store with the host's declarations, which a declared alias check follows.
     """
 
     def __init__(
@@ -145,6 +147,9 @@ class Runner:
         self._results = {(kind, result): 0 for kind in (*CHECK_TYPES, "script") for result in (PASSED, FAILED)}
         self._needs_reload = True
         self.on_result: Callable[[Key, Status], None] = lambda key, status: None
+        self.on_declared_result: Callable[[Key, Status], None] = lambda key, status: None
+        self.view: Callable[[], Store] = lambda: state.store
+        self._declared: Declared = {}
         state.waiting.catalog_listeners.append(self)
 
     async def start(self) -> None:
@@ -186,6 +191,20 @@ class Runner:
         """Probe a subject soon, and let that decide its status. Return whether this agent runs its checks."""
         self._wake.set()
         return not self._needs_reload and self._scheduler.prove(key, self._clock())
+
+    def declare(self, declared: Declared) -> None:
+        """Also run these checks, in place of those from the previous call."""
+        if declared != self._declared:
+            self._declared = declared
+            self._load_declared()
+
+    def _load_declared(self) -> None:
+        bound = {
+            key: self.scripts.bind(record) if isinstance(record, ConsulCheck) else record
+            for key, record in self._declared.items()
+        }
+        self._scheduler.declare(bound, self._clock())
+        self._wake.set()
 
     # Change notifications
 
@@ -236,6 +255,7 @@ class Runner:
         for subject in list(self._scheduler.subjects.values()):
             if isinstance(subject, CheckedConsul) and subject.record.script_id:
                 self._load_consul(subject.record.key)
+        self._load_declared()
 
     def _ttl_ms(self, record: InstanceRecord) -> int:
         """Return the TTL of the instance's own lease, or 0 for a separately granted lease, which its holder renews."""
@@ -249,6 +269,7 @@ class Runner:
         """
         self._needs_reload = False
         self._scheduler.clear()
+        self._load_declared()
         if self._live_nodes is not None:
             self._live_edges.load(self._state.store)
         await self._reassign()
@@ -315,15 +336,19 @@ class Runner:
 
     async def _run_probe(self, probe: Probe) -> None:
         kind = probe.kind
+        declared_as = probe.subject.declared_as
+        store = self.view() if declared_as and kind == "alias" else self._state.store
         try:
-            outcome = await self._evaluator.run(probe, self._state.store)
+            outcome = await self._evaluator.run(probe, store)
         except Exception:
             log.exception("internal error in a %s check, counting it as failed; please report this", kind)
             outcome = Outcome("critical", "internal error")
         if outcome is not None:
             self._results[kind, FAILED if outcome.status == "critical" else PASSED] += 1
         status = self._scheduler.record_result(probe, outcome, self._clock())
-        if status is not None and probe.subject.home == self._state.node_id:
+        if status is not None and declared_as is not None:
+            self.on_declared_result(declared_as, status)
+        elif status is not None and probe.subject.home == self._state.node_id:
             self.on_result(probe.subject.key, status)
         if self._scheduler.has_results:
             self._results_ready.set()

@@ -18,7 +18,15 @@ from discovery import limits
 from discovery.checks.assignment import assigned_node, first_probe_s, next_probe_s
 from discovery.checks.concurrency import ProbeLimiter
 from discovery.checks.results import OUTPUT_CHARS_MAX, ConsulCheck, ConsulResult, Outcome, Renewal, Report, Status
-from discovery.checks.subjects import CheckedConsul, CheckedInstance, Key, Subject, consul_key
+from discovery.checks.subjects import (
+    NEW_CHECK_PROBE_S_MAX,
+    CheckedConsul,
+    CheckedInstance,
+    Declared,
+    Key,
+    Subject,
+    consul_key,
+)
 from discovery.model import Check, InstanceRecord, Verdict
 from discovery.traffic.health import hold_of
 
@@ -69,6 +77,7 @@ class Scheduler:
         self._sequence: Final = count()
         self._pending: dict[Key, Verdict | ConsulResult] = {}
         self._renewing: dict[Key, CheckedInstance] = {}
+        self._declared: dict[Key, Subject] = {}
         self.subjects: dict[Key, Subject] = {}
         self.assigned: dict[Key, Subject] = {}
 
@@ -105,6 +114,21 @@ class Scheduler:
             old.unsettled = False
             self._evaluate(old, now)
 
+    def declare(self, declared: Declared, now: float) -> None:
+        """Replace the declared subjects. Each runs beside its stored version, whose results the cluster still needs."""
+        for key, subject in list(self._declared.items()):
+            if not _is_same_subject(subject.record, declared.get(key)):
+                self.drop(self._declared.pop(key).key)
+        for key, record in declared.items():
+            if key in self._declared:
+                continue
+            subject = CheckedConsul(record) if isinstance(record, ConsulCheck) else CheckedInstance(record, 0)
+            subject.key = (f"declared/{key[0]}", key[1], key[2])  # no namespace has a slash
+            subject.declared_as = key
+            subject.pinned = True
+            self._declared[key] = subject
+            self._add(subject, now)
+
     def _add(self, subject: Subject, now: float) -> None:
         self.drop(subject.key)
         self.subjects[subject.key] = subject
@@ -121,6 +145,7 @@ class Scheduler:
         """Forget all subjects after the store was replaced."""
         for key in list(self.subjects):
             self.drop(key)
+        self._declared.clear()
         self._queue.clear()
         self._limiter.prune()
 
@@ -167,6 +192,8 @@ class Scheduler:
     def _assign(self, subject: Subject, now: float, *, proving: bool = False) -> None:
         self.assigned[subject.key] = subject
         delay_s = subject.start(proving=proving)
+        if subject.declared_as is not None:
+            delay_s = NEW_CHECK_PROBE_S_MAX
         for position, check in enumerate(subject.checks):
             self._schedule(subject, position, first_probe_s(now, min(check.interval_ms / 1000, delay_s), subject.hash))
 
@@ -249,7 +276,8 @@ class Scheduler:
         if outcome is None:
             return None
         subject.observe(probe.position, outcome, now)
-        self._evaluate(subject, now)
+        if subject.declared_as is None:
+            self._evaluate(subject, now)
         return subject.status
 
     def _evaluate(self, subject: Subject, now: float) -> None:
@@ -305,6 +333,12 @@ def _is_current(entry: QueueEntry) -> bool:
 def _probe(entry: QueueEntry) -> Probe:
     _, _, subject, generation, position = entry
     return Probe(subject, generation, position, subject.checks[position], subject.host(position))
+
+
+def _is_same_subject(old: InstanceRecord | ConsulCheck, new: InstanceRecord | ConsulCheck | None) -> bool:
+    if isinstance(old, ConsulCheck):
+        return isinstance(new, ConsulCheck) and _same_definition(old, new)
+    return isinstance(new, InstanceRecord) and _same_checks(old, new) and old.spec.ports == new.spec.ports
 
 
 def _same_checks(old: InstanceRecord, new: InstanceRecord) -> bool:

@@ -6,6 +6,7 @@ that neither a restart nor a takeover changes it, unless the subject has to *pro
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final
 
 import msgspec
@@ -19,6 +20,8 @@ from discovery.traffic.health import worst
 
 Key = tuple[str, str, str]
 """The namespace, service and ID of an instance, or two empty strings and the key of a Consul check."""
+Declared = Mapping[Key, InstanceRecord | ConsulCheck]
+"""The subjects that an agent's host has declared during an outage. The store lacks them, or has other versions."""
 PASSED: Final = "all checks passed"
 RENEWALS_PER_TTL: Final = 3
 OUTPUT_INTERVAL_S: Final = 60.0
@@ -69,6 +72,7 @@ class _Subject:
         owner: the namespace and service whose share of the probe slots it uses.
         home: the agent that took the registration.
         pinned: no other agent takes it over.
+        declared_as: its key in :data:`Declared`, if it is from there. Its results are then never submitted.
         hash: its :func:`~discovery.checks.assignment.instance_hash`.
         generation: incremented to invalidate its queued and running probes.
         health: the state of each check; empty on agents that do not run them.
@@ -77,7 +81,8 @@ class _Subject:
     """
 
     __slots__ = (
-        "checks", "failing_since_s", "generation", "hash", "health", "home", "key", "owner", "pinned", "unsettled",
+        "checks", "declared_as", "failing_since_s", "generation", "hash", "health", "home", "key", "owner", "pinned",
+        "unsettled",
     )  # fmt: skip
 
     def __init__(self, key: Key, owner: tuple[str, str], home: str, checks: tuple[Check, ...]) -> None:
@@ -86,6 +91,7 @@ class _Subject:
         self.home = home
         self.checks = checks
         self.pinned = False
+        self.declared_as: Key | None = None
         self.hash = instance_hash(*key)
         self.generation = 0
         self.health: list[Health] = []

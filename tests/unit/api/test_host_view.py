@@ -15,9 +15,14 @@ from msgspec.structs import replace
 from discovery import feature_levels, limits
 from discovery.agent import host as host_module
 from discovery.agent.record_file import RecordFile
+from discovery.agent.service import LocalServices
+from discovery.api.agents import check_results
 from discovery.checks.allowlist import Allowlist
+from discovery.checks.runner import Backend, Runner
 from discovery.client import AsyncClient, async_http
 from discovery.command import Deregister, DropToken, PutToken, Register, SetHostMaintenance, SetStatus
+from discovery.config.schema import Config
+from discovery.consul.active_checks import StoredChecks
 from discovery.containers.model.desired import Claim
 from discovery.containers.tracker.plan import DIED, Cause
 from discovery.containers.tracker.reconciler import Reconciler
@@ -48,7 +53,8 @@ async def agent(registry: Any, agent_scope: None, tmp_path: Path, monkeypatch: A
     monkeypatch.setattr(host_module, "DELIVERY_WAIT_S", 0)
     agent = Agent(registry, tmp_path)
     AgentDirectory.of(registry).set_own(hosts.Host("n1", OWN, hosts.HostNetwork(bridges=("172.17.0.0/16",))))
-    async with serving(registry, agent=agent.info, allowed=Allowlist(["10.0.0.0/8"]), host=agent.host) as agent.client:
+    allowed = Allowlist(["10.0.0.0/8", "127.0.0.1/32"])
+    async with serving(registry, agent=agent.info, allowed=allowed, host=agent.host) as agent.client:
         await agent.register()
         await agent.run_for(3)
         yield agent
@@ -627,17 +633,88 @@ async def test_declared_instance_with_new_checks_waits_for_them(agent: Agent, tt
     assert agent.status("web") == "not_ready"
 
 
-async def test_declared_restart_follows_the_checks_that_still_run(agent: Agent) -> None:
-    await agent.put(WEB, CHECKED)
+@pytest.fixture
+async def listener(agent: Agent) -> AsyncIterator[Any]:
+    """Run the agent's checks, and yield a server for them to probe."""
+    backend = Backend(lambda: OWN, StoredChecks(), lambda report: check_results.apply(agent.registry, report, "n1"))
+    runner = Runner(agent.registry, backend, Allowlist(), lambda name, error: pytest.fail(f"{name}: {error!r}"))
+    LocalServices(Config(), agent.host, agent.reconciler._transport, runner, lambda: asyncio.sleep(0))
+    await runner.start()
+    async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0) as server:
+        yield server
+    await runner.stop()
+
+
+def probed_at(api: str, server: Any, interval_s: int = 60) -> tuple[str, dict[str, Any]]:
+    """Return the path and body that register ``web`` with a check of a server."""
+    address, port = server.sockets[0].getsockname()
+    if api == "native":
+        check = {"type": "tcp", "interval": interval_s, "timeout": 1, "failure_threshold": 1}
+        return WEB, {"address": address, "port": port, "checks": [check]}
+    check = {"TCP": f"{address}:{port}", "Interval": f"{interval_s}s"}
+    return REGISTER, {"Name": "web", "Address": address, "Port": port, "Check": check}
+
+
+@pytest.mark.parametrize("api", ["native", "consul"])
+@pytest.mark.parametrize("case", ["starts", "moves", "client retries"])
+async def test_declared_check_runs_and_counts_through_delivery(
+    agent: Agent, listener: Any, api: str, case: str
+) -> None:
+    if case == "moves":
+        async with await asyncio.start_server(print, "127.0.0.1", 0) as former:
+            request = probed_at(api, former)
+        assert await agent.put(*request) < 300
     agent.cut()
-    await agent.client.request("DELETE", WEB)
-    await agent.put(WEB, CHECKED)
 
-    agent.host.probed(("default", "web", "web"), "passing")
-    await expect(agent.client, OWN)
+    assert await agent.put(*probed_at(api, listener)) in (500, 504)
 
-    agent.host.probed(("default", "web", "web"), "critical")
-    await expect(agent.client)
+    await until(lambda: agent.overrides == {"web": "ready"}, 5)
+    await expect(agent.client, "127.0.0.1")
+    await expect(agent.client.remote("10.0.0.9"))
+
+    view, shown = agent.host.view, set()
+    view.listeners.append(lambda: shown.add(view.store.instance("default", "web", "web").spec.status))
+    agent.heal()
+    if case == "client retries":
+        assert await agent.put(*probed_at(api, listener)) < 300
+    await agent.run_for(2)
+    await until(lambda: agent.status("web") == "ready", 5)
+    await heal(agent, "127.0.0.1")
+    assert shown == {"ready"}
+
+
+@pytest.mark.parametrize("api", ["native", "consul"])
+async def test_declared_check_that_fails_takes_its_service_out(agent: Agent, listener: Any, api: str) -> None:
+    agent.cut()
+    await agent.put(*probed_at(api, listener, interval_s=1))
+    await until(lambda: agent.overrides == {"web": "ready"}, 5)
+
+    listener.close()
+
+    await until(lambda: agent.overrides == {"web": "not_ready"}, 5)
+    await heal(agent)
+
+
+@pytest.mark.parametrize("api", ["native", "consul"])
+async def test_check_outside_the_allowlist_is_not_declared(agent: Agent, listener: Any, api: str) -> None:
+    agent.cut()
+
+    async with serving(agent.registry, agent=agent.info, allowed=Allowlist([]), host=agent.host) as client:
+        assert (await client.request("PUT", *probed_at(api, listener))).status == 400
+
+    assert agent.host.declarations.items == {}
+
+
+async def test_declared_check_must_pass_again_after_a_long_pause(agent: Agent, listener: Any) -> None:
+    agent.cut()
+    await agent.put(*probed_at("consul", listener))
+    await until(lambda: agent.overrides == {"web": "ready"}, 5)
+
+    agent.now += 60
+
+    assert agent.host.was_paused
+    assert agent.overrides == {"web": "not_ready"}
+    await until(lambda: agent.overrides == {"web": "ready"}, 5)
 
 
 async def test_declared_removal_needs_no_lease(agent: Agent) -> None:
