@@ -30,7 +30,6 @@ from discovery.api.request.context import CLIENT, Call, ServedRegistry
 from discovery.api.request.token_access import access_of
 from discovery.command import Batch, Command, Deregister, Register, SetStatus
 from discovery.errors import NotApplied, Queued, RegistryError
-from discovery.reserved_keys.agents import is_loopback
 from discovery.store import Store
 
 Handler = Callable[[Call], Awaitable[web.StreamResponse]]
@@ -217,7 +216,7 @@ async def _declare(attempt: _Attempt) -> None:
         declaration = each.declaration
         if has_left and declaration.is_status:
             declaration = replace(declaration, is_conditional=True)
-        if (each.is_removal or declaration.is_status or not has_left) and _is_allowed(call, access, each):
+        if (each.is_removal or declaration.is_status or not has_left) and _is_allowed(host, call, access, each):
             is_recorded = host.declare(each.name, declaration, request_token(call), sent_s)
             if is_recorded:
                 declared.append(each)
@@ -265,20 +264,10 @@ def may_change(access: Access, entry: Entry) -> bool:
     return access.allows("register", AccessTarget(spec.namespace, spec.service)) or access.owns(spec)
 
 
-def _is_allowed(call: Call, access: Access, declared: _Declared) -> bool:
+def _is_allowed(host: Host, call: Call, access: Access, declared: _Declared) -> bool:
     """Return whether a declaration names only this host's instances and addresses, within the client's rules."""
     base, entry = declared.before.base, declared.declaration.entry
     for each in filter(None, (base, declared.before.entry, entry)):
         if each.is_from_file or not each.belongs_to(call.app.agent.name) or not may_change(access, each):
             return False
-    if entry is None or entry.instance is None:
-        return True
-    accepted = base.instance.spec.addresses if base and base.instance else ()
-    return all(address in accepted or _is_own_address(call, address) for address in entry.instance.spec.addresses)
-
-
-def _is_own_address(call: Call, address: str) -> bool:
-    hosts = call.app.agents.hosts
-    if address == call.app.agent.address or is_loopback(address):
-        return True
-    return hosts.own is not None and hosts.of_caller(address) is hosts.own
+    return host.has_addresses(declared.declaration, call.app.agent.address)

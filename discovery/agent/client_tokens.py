@@ -14,7 +14,7 @@ import time
 from collections.abc import Awaitable, Callable, Container, Mapping
 from typing import Final, NamedTuple
 
-from discovery.access import token_lifecycle
+from discovery.access import acl, token_lifecycle
 from discovery.agent.entries import Name
 from discovery.errors import ClientError, Forbidden
 from discovery.model import Token
@@ -152,6 +152,18 @@ class ClientTokens:
         if self._own_token is not None and _is_local(token):
             token = self._own_token()
         return self._valid(token)
+
+    def access_of_file(self, token: str) -> acl.Access:
+        """Return what the cluster would allow a service file with this token, as far as this host can tell."""
+        if not self._store().token_table:
+            return acl.FULL
+        if not token:
+            if self._own_token is None:
+                return acl.FULL
+            token = self._own_token()
+        secret = self._valid(token)
+        rules = () if secret is None else secret.rules
+        return acl.Access([rule for rule in map(acl.parse_rule, rules) if rule is not None])
 
     def subject_of(self, token: str) -> str:
         """Return what identifies a token of the cluster without granting anything; empty for any other."""

@@ -77,6 +77,11 @@ class Declaration(msgspec.Struct, frozen=True):
         """
         return self.is_status and self.is_conditional
 
+    @property
+    def is_from_file(self) -> bool:
+        """Whether it only shows a service file, from which the reconciler registers the service."""
+        return self.entry is not None and self.entry.is_from_file
+
     def is_abandoned(self, now: float) -> bool:
         """Return whether the entry needs heartbeats, and its client has fallen silent."""
         if self.entry is None or not self.entry.is_renewed_by_client:
@@ -122,6 +127,8 @@ class Declarations:
     def load(self, saved: Iterable[tuple[Name, Declaration]], now: float, *, was_absent: bool) -> None:
         """Continue after a restart. An entry is left to its client if it may have stopped or moved meanwhile."""
         for name, declaration in saved:
+            if declaration.is_from_file:  # the file may have changed
+                continue
             entry = declaration.entry
             if entry is not None and (was_absent or entry.is_container or declaration.is_left_to_client):
                 entry = None
@@ -255,7 +262,9 @@ class Declarations:
         for name, declaration in list(self.items.items()):
             if declaration.is_abandoned(now):
                 self.end_entry(name)
-        for name in list(self.items):
+        for name, declaration in list(self.items.items()):
+            if declaration.is_from_file:
+                continue
             if (step := self._next_step(name, store, now, contact_s)) is not None:
                 yield step
 
@@ -342,12 +351,21 @@ def _served(store: Store, entry: Entry, node_checks: Sequence[CheckRecord]) -> E
     return replace(entry, instance=replace(entry.instance, spec=store.served(spec)))
 
 
+def is_same_service(one: Entry, other: Entry) -> bool:
+    """Return whether two Consul services have the same definition."""
+    return _definition(one) == _definition(other)
+
+
 def _registration(entry: Entry) -> object:
     """Return the parts of an entry that only a client's write changes, and no failure, check result or hold."""
+    return entry.created, entry.lease, _definition(entry)
+
+
+def _definition(entry: Entry) -> object:
     assert entry.instance is not None
     spec = entry.instance.spec
     checks = {check.id: check.definition for check in entry.checks if not consul_records.is_operator_check(check)}
-    return entry.created, entry.lease, spec.addresses, spec.ports, spec.tags, spec.meta, entry.service, checks
+    return spec.addresses, spec.ports, spec.tags, spec.meta, entry.service, checks
 
 
 def _reported(entry: Entry) -> object:

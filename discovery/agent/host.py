@@ -15,7 +15,7 @@ import contextlib
 import logging
 import math
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Iterator, Mapping
 from functools import partial
 from typing import Final, Protocol
 
@@ -24,8 +24,8 @@ from msgspec.structs import replace
 from discovery import feature_levels, limits
 from discovery.agent import entries
 from discovery.agent.client_tokens import ClientTokens, Credentials
-from discovery.agent.declarations import Declaration, shared_results
-from discovery.agent.entries import Correction, Location, Name, Outcome
+from discovery.agent.declarations import Declaration, is_same_service, shared_results
+from discovery.agent.entries import Correction, Entry, Location, Name, Outcome
 from discovery.agent.record import ABSENCE_S, HostRecord
 from discovery.agent.record_file import RecordFile
 from discovery.agent.view import HostView
@@ -34,9 +34,10 @@ from discovery.conditions import Condition, unsaved
 from discovery.errors import NotApplied, OutcomeUnknown, RegistryError
 from discovery.model import Group, Instance, InstanceRecord, Lease
 from discovery.raft.protocol.status import RaftStatus
+from discovery.registry.agent_directory import AgentDirectory
 from discovery.registry.waiters import ChangeNotifier
 from discovery.reserved_keys import consul_records
-from discovery.reserved_keys.agents import AgentInfo
+from discovery.reserved_keys.agents import AgentInfo, is_loopback
 from discovery.store import Store
 from discovery.traffic.health import CheckStatus
 from discovery.traffic.hosts import UNDELIVERED
@@ -263,6 +264,10 @@ class Host:
                 continue
             for key, status in shared_results(declaration.entry, item.entry):
                 self.record.adopt_result(name, key, status, now)
+            if declaration.is_from_file:  # unlike a delivery, its registration has no reports
+                for check in declaration.checks(now):
+                    if (at_s := declaration.reported_s.get(check.id)) is not None:
+                        self.record.adopt_report(name, check, at_s, now)
         self._published = self.declarations.items.copy()
 
     def _review_declarations(self) -> None:
@@ -437,6 +442,22 @@ class Host:
             self._hidden = locations
             self._publish()
 
+    def declare_file(self, name: Name, entry: Entry, token: str, agent_address: str) -> bool:
+        """Declare a service from a file, and return whether it counts. Then call :meth:`end_file_declarations`."""
+        declaration = replace(self.declaration(name), entry=entry)
+        if declaration.base is not None and is_same_service(declaration.base, entry):
+            return False
+        is_own = entry.belongs_to(self.record.agent) and self.has_addresses(declaration, agent_address)
+        return is_own and self.declare(name, declaration, token, self.clock())
+
+    def end_file_declarations(self, keep: Container[Name]) -> None:
+        """End the other declarations from files, and show the result."""
+        for name, declaration in list(self.declarations.items.items()):
+            if declaration.is_from_file and name not in keep:
+                self.declarations.end(name)
+        if self.declarations.version != self._declared_version:
+            self._publish_soon()
+
     def regain_contact(self, caught_up_s: float) -> None:
         """Compare the record with the store, which has all writes from before ``caught_up_s``.
 
@@ -552,6 +573,18 @@ class Host:
             base = self.record.items[name].entry
         revision = self.record.revision if is_ahead else store.revision
         return Declaration(store.history, revision, base, follows_removal=self.record.is_withdrawn(name))
+
+    def has_addresses(self, declaration: Declaration, agent_address: str) -> bool:
+        """Return whether each address that a declaration adds is on this host."""
+        base, entry = declaration.base, declaration.entry
+        if entry is None or entry.instance is None:
+            return True
+        accepted = base.instance.spec.addresses if base and base.instance else ()
+        added = set(entry.instance.spec.addresses) - {agent_address, *accepted}
+        hosts = AgentDirectory.of(self._state).hosts
+        return all(
+            is_loopback(each) or (hosts.own is not None and hosts.of_caller(each) is hosts.own) for each in added
+        )
 
     def declare(self, name: Name, declaration: Declaration, token: str, sent_s: float) -> bool:
         """Record a declaration, and return whether it counts. Then call :meth:`publish_declarations`."""

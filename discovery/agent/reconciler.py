@@ -19,10 +19,11 @@ from typing import Final, Protocol, TypeVar
 from msgspec.structs import replace
 
 from discovery.agent import declarations
-from discovery.agent.entries import Correction, Name, Outcome
-from discovery.agent.files import plan
+from discovery.agent.entries import Correction, Entry, Name, Outcome
+from discovery.agent.files import plan, registration
 from discovery.agent.files.model import Definition, Directory
 from discovery.agent.host import Host
+from discovery.checks.allowlist import Allowlist
 from discovery.checks.scripts import Scripts
 from discovery.conditions import Condition
 from discovery.consul.fields import ConsulError
@@ -30,6 +31,7 @@ from discovery.errors import (
     ClientError,
     ConfigError,
     Forbidden,
+    NotApplied,
     OutcomeUnknown,
     Overloaded,
     RegistryError,
@@ -64,6 +66,9 @@ class Transport(Protocol):
     def store(self) -> Store:
         """The local state."""
 
+    def describe(self) -> AgentInfo:
+        """Return this agent, also during an outage."""
+
     def agent(self) -> AgentInfo:
         """Return this agent. Raises NotApplied until it can register services."""
 
@@ -86,15 +91,23 @@ class Reconciler:
     Args:
         load: reads the directory, given whether the reload is automatic; called in a thread. ``None`` without one.
         scripts: receives the commands of script checks.
+        allowlist: admits the checks that the files declare during an outage.
     """
 
     def __init__(
-        self, load: Callable[[bool], Directory] | None, host: Host, transport: Transport, scripts: Scripts
+        self,
+        load: Callable[[bool], Directory] | None,
+        host: Host,
+        transport: Transport,
+        scripts: Scripts,
+        allowlist: Allowlist,
     ) -> None:
         self._load = load
         self.host = host
         self._transport = transport
         self._scripts = scripts
+        self._allowlist = allowlist
+        self._declared_from: Directory | None = None  # the reading that the view shows during an outage
         self._directory: Directory | None = None
         self._view: plan.View | None = None
         self._unsent: set[Name] = set()  # the definitions that the registry has not accepted in their current form
@@ -206,15 +219,17 @@ class Reconciler:
     async def reconcile(self, now: float) -> None:
         """Make one pass: register and remove whatever is due. Raises RegistryError during an outage.
 
-        Until a pass succeeds, the host's DNS leaves out the services that the files have removed or moved.
+        Until a pass succeeds, the host's view shows the files in place of the registry.
         """
         try:
             await self._send_due(now)
         except RegistryError:
             if self._directory is not None:
-                recorded = ((name, item.entry) for name, item in self.host.record.items.items())
-                self.host.hide(plan.outdated(recorded, self._directory, self._tokens))
+                await self._declare_files(self._directory)
+                self._hide_outdated(self._directory)
             raise
+        self._declared_from = None
+        self.host.end_file_declarations(keep=())
         self.host.hide(set())
 
     async def _send_due(self, now: float) -> None:
@@ -276,7 +291,52 @@ class Reconciler:
 
     # The files
 
+    async def _declare_files(self, directory: Directory) -> None:
+        """Declare the services that differ from the registry's, once for each reading of the files."""
+        host = self.host
+        if directory is self._declared_from:
+            return
+        is_loaded = not host.record.is_ahead_of(self._transport.store)
+        may_declare = host.is_cut_off and host.takes_declarations and is_loaded
+        before = {item.name: item for item in (self._declared_from or Directory()).definitions}
+        declared = set()
+        for definition in directory.definitions:
+            name = definition.name
+            if name in host.declarations.items and definition == before.get(name):
+                declared.add(name)
+            elif may_declare and name.kind == "service":
+                entry = self._rehearse(directory, definition)
+                if entry and host.declare_file(name, entry, definition.token, self._transport.describe().address):
+                    declared.add(name)
+                await asyncio.sleep(0)
+        host.end_file_declarations(keep=declared)
+        if may_declare:
+            self._declared_from = directory
+
+    def _rehearse(self, directory: Directory, definition: Definition) -> Entry | None:
+        """Return the entry for a service, or ``None`` if it must wait for the cluster."""
+        store, agent = self.host.view.store, self._transport.describe()
+        view = plan.View.of(store, agent)
+        if definition.lacks_token or plan.why_held(store, view, directory, definition.service_id):
+            return None
+        if plan.conflict(store, view, definition) or plan.released(store, view, [definition]):
+            return None
+        access = self.host.tokens.access_of_file(definition.token)
+        try:
+            return registration.rehearse(store, definition, agent, self._allowlist, access)
+        except (ConsulError, RegistryError):
+            return None  # the first pass after the outage reports it
+
+    def _hide_outdated(self, directory: Directory) -> None:
+        host = self.host
+        undeclared = host.record.items.keys() - host.declarations.items.keys()
+        recorded = ((name, host.record.items[name].entry) for name in undeclared)
+        host.hide(plan.outdated(recorded, directory, self._tokens))
+
     async def _apply_files(self, directory: Directory, now: float) -> None:
+        has_work = self._view is None or self._unsent or self._obsolete or now >= self._scan_at_s
+        if has_work and self.host.is_cut_off:  # waiting for a timeout would delay the next reading of the files
+            raise NotApplied("the cluster is out of reach")
         transport, definitions = self._transport, directory.definitions
         view = plan.View.of(transport.store, transport.agent())
         if view != self._view or now >= self._scan_at_s:

@@ -470,6 +470,11 @@ class HostRecord:
         self._doubt(name, now)
         self.probed(key, status, now)
 
+    def adopt_report(self, name: Name, check: CheckRecord, at_s: float, now: float) -> None:
+        """Take over the report for a TTL check from before its entry was stored, in order to deliver it."""
+        self._doubt(name, now)
+        self.report(check.id, check.status, check.output, at_s, is_acknowledged=False)
+
     def renewing(self, name: Name, lease: int, at_s: float | None, sent_s: float = math.inf) -> bool:
         """Note that a client tries to renew the lease of an instance, which shows that the client is alive.
 

@@ -32,7 +32,7 @@ class LocalServices:
         self._source = Source(config)
         self._has_files = bool(config.services_dir)
         load = self._source.load if self._has_files or self._source.was_used else None
-        self.reconciler = Reconciler(load, host, transport, checks.scripts)
+        self.reconciler = Reconciler(load, host, transport, checks.scripts, checks.allowlist)
         self.host = host
         self._reload_config = reload_config
         host.prove, checks.on_result = checks.prove, host.probed

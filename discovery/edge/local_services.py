@@ -65,6 +65,10 @@ class EdgeTransport:
         """The edge's copy of the state."""
         return self._replica.store
 
+    def describe(self) -> AgentInfo:
+        """Return this agent, also during an outage."""
+        return self._describe()
+
     def agent(self) -> AgentInfo:
         """Return this agent. Raises NotApplied unless it is registered."""
         if not self._registration.registered:

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from msgspec.structs import replace
-
 from discovery import feature_levels
 from discovery.access import acl
 from discovery.agent.entries import Correction, Name, Outcome
+from discovery.agent.files import registration
 from discovery.agent.files.model import Definition
 from discovery.agent.files.plan import View
 from discovery.api import auth
@@ -24,10 +23,9 @@ from discovery.consul.planner import CatalogPlan
 from discovery.consul.scope import AgentScope
 from discovery.consul.writer import CatalogWriter
 from discovery.errors import Forbidden, NotApplied, Unauthorized
-from discovery.node.frontend import LOOPBACK
 from discovery.registry.service import Registry
 from discovery.registry.token_index import token_of_voucher
-from discovery.reserved_keys.agents import AgentInfo, Caller
+from discovery.reserved_keys.agents import AgentInfo
 from discovery.reserved_keys.consul_records import CheckRecord
 from discovery.store import Store
 from discovery.system import shared_range
@@ -45,7 +43,7 @@ class NodeTransport:
     ) -> None:
         self._registry = registry
         self._agent = agent
-        self._caller = Caller(agent.name, agent.address, LOOPBACK, "host", from_file=True)
+        self._caller = registration.caller_of(agent)
         self._allowlist = allowlist
         self._authorizer = authorizer
 
@@ -53,6 +51,10 @@ class NodeTransport:
     def store(self) -> Store:
         """The node's state."""
         return self._registry.store
+
+    def describe(self) -> AgentInfo:
+        """Return this agent, also during an outage."""
+        return self._agent
 
     def agent(self) -> AgentInfo:
         """Return this agent. Raises NotApplied until the cluster has agents."""
@@ -71,9 +73,7 @@ class NodeTransport:
         datacenter, service_id = self._agent.datacenter, definition.service_id
 
         def service(catalog: CatalogPlan, scope: AgentScope) -> None:
-            parsed = parsing.service(scope.node, definition.body, datacenter=datacenter)
-            registration = replace(parsed, checks=tuple(map(self._admit, parsed.checks)))
-            scope.register(catalog, registration, replace_checks=False)
+            registration.register_service(definition, self._agent, self._allowlist, catalog, scope)
 
         def check(catalog: CatalogPlan, scope: AgentScope) -> None:
             node = scope.find_service(catalog.plan, service_id, "disrupt") if service_id else scope.node

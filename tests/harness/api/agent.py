@@ -26,7 +26,9 @@ class Agent:
         self.overrides: dict[str, str | None] = {}
         self.host = Host(RecordFile(folder, "n1", boot), registry, self._override, clock=lambda: self.now)
         self.info = self.host.identify(AgentInfo("n1", "10.0.0.1"))
-        self.reconciler = Reconciler(None, self.host, NodeTransport(registry, self.info, Allowlist(), None), Scripts())
+        self.reconciler = Reconciler(
+            None, self.host, NodeTransport(registry, self.info, Allowlist(), None), Scripts(), Allowlist()
+        )
         self.client: Any = None
 
     def _override(self, overrides: Any) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import re
 from collections.abc import AsyncIterator
@@ -20,7 +21,7 @@ from discovery.api.agents import check_results
 from discovery.checks.allowlist import Allowlist
 from discovery.checks.runner import Backend, Runner
 from discovery.client import AsyncClient, async_http
-from discovery.command import Deregister, DropToken, PutToken, Register, SetHostMaintenance, SetStatus
+from discovery.command import Deregister, DropToken, PutToken, Register, SetHold, SetHostMaintenance, SetStatus
 from discovery.config.schema import Config
 from discovery.consul.active_checks import StoredChecks
 from discovery.containers.model.desired import Claim
@@ -28,7 +29,7 @@ from discovery.containers.tracker.plan import DIED, Cause
 from discovery.containers.tracker.reconciler import Reconciler
 from discovery.containers.tracker.tasks import BackgroundTasks
 from discovery.containers.tracker.telemetry import Telemetry
-from discovery.errors import NotApplied
+from discovery.errors import NotApplied, OutcomeUnknown
 from discovery.registry.agent_directory import AgentDirectory
 from discovery.retry import server_list
 from discovery.security import tokens
@@ -634,11 +635,14 @@ async def test_declared_instance_with_new_checks_waits_for_them(agent: Agent, tt
 
 
 @pytest.fixture
-async def listener(agent: Agent) -> AsyncIterator[Any]:
-    """Run the agent's checks, and yield a server for them to probe."""
+async def listener(agent: Agent, tmp_path: Path) -> AsyncIterator[Any]:
+    """Run the agent's checks and service files, and yield a server to probe."""
     backend = Backend(lambda: OWN, StoredChecks(), lambda report: check_results.apply(agent.registry, report, "n1"))
     runner = Runner(agent.registry, backend, Allowlist(), lambda name, error: pytest.fail(f"{name}: {error!r}"))
-    LocalServices(Config(), agent.host, agent.reconciler._transport, runner, lambda: asyncio.sleep(0))
+    (tmp_path / "files").mkdir()
+    config = Config(data_dir=str(tmp_path), services_dir=str(tmp_path / "files"))
+    services = LocalServices(config, agent.host, agent.reconciler._transport, runner, lambda: asyncio.sleep(0))
+    agent.reconciler = services.reconciler
     await runner.start()
     async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0) as server:
         yield server
@@ -715,6 +719,117 @@ async def test_declared_check_must_pass_again_after_a_long_pause(agent: Agent, l
     assert agent.host.was_paused
     assert agent.overrides == {"web": "not_ready"}
     await until(lambda: agent.overrides == {"web": "ready"}, 5)
+
+
+@pytest.fixture
+def define(agent: Agent, listener: Any, tmp_path: Path) -> Any:
+    """Return a function that makes the agent read a file with these services."""
+
+    async def define(*services: Any) -> None:
+        (tmp_path / "files" / "web.json").write_text(json.dumps({"services": services}))
+        agent.reconciler.reload()
+        await agent.reconciler._read_if_due()
+        with contextlib.suppress(NotApplied):
+            await agent.run_for(1)
+
+    return define
+
+
+@pytest.mark.parametrize("was_stored", [False, True])
+async def test_service_file_counts_during_an_outage(agent: Agent, define: Any, was_stored: bool) -> None:
+    if was_stored:
+        await define(CONSUL)
+    agent.cut()
+
+    for address in ("172.17.0.2", OWN, "172.17.0.3"):
+        await define(CONSUL | {"Address": address})
+        await expect(agent.client, address)
+    await define()
+    await expect(agent.client)
+    await define(CONSUL | {"Address": "172.17.0.4"})
+    await expect(agent.client, "172.17.0.4")
+
+    await expect(agent.client.remote("10.0.0.9"), *([OWN] if was_stored else []))
+    await heal(agent, "172.17.0.4")
+    await define()
+    await expect(agent.client)
+
+
+async def test_check_in_a_service_file_runs_during_an_outage(agent: Agent, define: Any, listener: Any) -> None:
+    agent.cut()
+    await define(probed_at("consul", listener)[1])
+    await until(lambda: agent.overrides == {"web": "ready"}, 5)
+
+    agent.heal()
+    await agent.run_for(1)
+
+    await expect(agent.client, "127.0.0.1")
+
+
+async def test_report_for_a_declared_service_file_is_delivered(agent: Agent, define: Any) -> None:
+    agent.cut()
+    await define(CONSUL | {"Check": {"TTL": "1h"}})
+    await expect(agent.client)
+
+    assert await agent.put("/v1/agent/check/pass/service:web") == 200
+
+    await expect(agent.client, OWN)
+    await heal(agent, OWN)
+
+
+@pytest.mark.parametrize("change", [{}, {"Address": "10.0.0.2"}, {"Port": 81, "Token": "unknown"}])
+async def test_unchanged_or_refused_service_file_is_not_declared(agent: Agent, define: Any, change: Any) -> None:
+    agent.registry.apply(PutToken(tokens.generate("app", ("register:default/web",))[1]))
+    await define(CONSUL)
+    agent.cut()
+
+    await define(CONSUL | change)
+
+    assert agent.host.declarations.items == {}
+
+
+@pytest.mark.parametrize("api", STARTS)
+@pytest.mark.parametrize("is_overruled", [False, True])
+async def test_restart_after_a_lost_response(agent: Agent, api: str, is_overruled: bool, monkeypatch: Any) -> None:
+    await agent.client.request(*STARTS[api])
+    sent = []
+
+    async def lose_response(command: Any, **options: Any) -> None:
+        sent.append(command)
+        agent.cut()
+        raise OutcomeUnknown("the link is down")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(agent.registry, "write", lose_response)
+        await agent.client.request(*STOPS[api])
+    await agent.client.request(*STARTS[api])
+
+    agent.registry.apply(sent[0])
+
+    if is_overruled:
+        agent.registry.apply(Deregister("default", "web", "web"))
+        await heal(agent)
+    else:
+        await heal(agent, OWN)
+
+
+@pytest.mark.parametrize(("api", "names_lease"), [*((api, False) for api in STARTS), ("native", True)])
+async def test_drain_of_a_lost_instance_ends_with_its_process(agent: Agent, api: str, names_lease: bool) -> None:
+    await agent.client.request(*STARTS[api])
+    lease = agent.registry.store.instance("default", "web", "web").lease
+    agent.registry.apply(SetHold("default", "web", "web", "drain", "start"))
+    agent.cut()
+    await agent.client.request(*STOPS[api])
+    if names_lease:
+        await agent.put(f"{WEB}?lease={lease:016x}", NATIVE)
+    else:
+        await agent.client.request(*STARTS[api])
+
+    agent.registry.apply(Deregister("default", "web", "web", reason="check_failed"))
+    agent.heal()
+    await agent.run_for(4)
+
+    assert agent.status("web") == ("draining" if names_lease else "ready")
 
 
 async def test_declared_removal_needs_no_lease(agent: Agent) -> None:

@@ -58,7 +58,7 @@ class Agent:
             self.served |= {r.spec.service for r in self.registry.store.all_instances() if r.spec.status == "ready"}
 
         self.transport.register = watched
-        self.reconciler = Reconciler(files.load, host, self.transport, self.scripts)
+        self.reconciler = Reconciler(files.load, host, self.transport, self.scripts, Allowlist())
         return await self.reload()
 
     def write(self, **files):
