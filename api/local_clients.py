@@ -100,6 +100,7 @@ async def _note_deregistration(
         names, status = named(call), 500
     except ConsulError:
         return await handler(call)  # it reports the error
+    was_in_contact = not host.is_stale
     try:
         response = await handler(call)
         status = response.status
@@ -111,6 +112,12 @@ async def _note_deregistration(
         if status < 300 or status == 404 or status >= 500:
             for name in names:
                 host.record.deregistered(name)
+                if was_in_contact and _is_outcome_unknown(status):
+                    host.removal_unanswered(name)
+
+
+def _is_outcome_unknown(status: int) -> bool:
+    return status >= 500 and status != 503
 
 
 def _named_in_path(call: Call) -> set[Name]:
@@ -272,6 +279,7 @@ async def _deregister_service(host: Host, handler: Handler, call: Call) -> web.S
     if "mirror" in call.raw_query or not _is_local(call) or host.is_from_file(name):
         return await handler(call)
     was_withdrawn = False
+    was_in_contact = not host.is_stale
 
     async def withdraw_in_outage() -> None:
         nonlocal was_withdrawn
@@ -286,6 +294,8 @@ async def _deregister_service(host: Host, handler: Handler, call: Call) -> web.S
                 response = await handler(call)
         if response.status < 300:
             host.declarations.note_own_removal(name)
+        elif was_in_contact and _is_outcome_unknown(response.status):
+            host.removal_unanswered(name)
         has_failed = response.status == 404 or response.status >= 500
         if not (has_failed and (was_withdrawn or _may_speak_for(host, call, name))):
             return response

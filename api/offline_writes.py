@@ -230,7 +230,8 @@ def _effects(host: Host, call: Call, rehearsal: _Rehearsal, service: Name | None
             entry = commands.after_batch(rehearsal.store, command, host.record.agent, service)
             before = host.declaration(service)
             if entry is not None or before.entry is not None:  # the record takes the removal of a committed service
-                yield _Declared(service, before, replace(before, entry=entry), is_removal=entry is None)
+                changed = replace(before, entry=entry, is_new_process=before.follows_removal)
+                yield _Declared(service, before, changed, is_removal=entry is None)
         elif isinstance(command, Register | Deregister | SetStatus):
             name = Name.of_instance(*commands.location_of(command))
             before = host.declaration(name)

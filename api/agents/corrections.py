@@ -162,7 +162,8 @@ def _is_current(correction: Correction, history: str, stored: Entry | None, agen
 def _departure(store: Store, correction: Correction, spec: Instance) -> Cause | None:
     """Return how an instance left the registry. A declared one is new, so its predecessors do not count."""
     if correction.is_declared:
-        return store.departure_since(spec, correction.entry.created)
+        # The host's own request found the instance, and the agent alive. Any other removal is somebody else's.
+        return store.departure_since(spec, correction.entry.created, only_unseen=bool(correction.may_follow_removal))
     return store.departure(spec, correction.entry.created)
 
 
@@ -222,7 +223,10 @@ async def _correct_instance(
         await _write_all(registry, commands, actor)
         if old is not None and store.instance(*entries.location_of(old.spec)) != old:
             return "changed"  # by these commands, so the next attempt finds the holds in place
-    await registry.write(_registration(record, correction.entry.ttl_ms, hold, old), actor=actor)
+    registration = _registration(record, correction.entry.ttl_ms, hold, old)
+    if correction.is_new_process:
+        registration = replace(registration, holder=0)
+    await registry.write(registration, actor=actor)
     return "done"
 
 
@@ -371,6 +375,8 @@ BODY: Final = Body(
         "is_inherited": Field(ANYTHING, "Whether that entry is from an earlier history"),
         "declared_on": Field(ANYTHING, "For a client's queued write, the revision of the stored instance, or 0"),
         "removal": Field(ANYTHING, "A client's queued deregistration"),
+        "is_new_process": Field(ANYTHING, "Whether a queued registration is from another process than the lost one"),
+        "may_follow_removal": Field(ANYTHING, "Whether the client's deregistration before it got no response"),
         "voucher": Field(TEXT, "Stands for the token that registered the entry"),
     }
 )

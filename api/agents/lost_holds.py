@@ -76,7 +76,8 @@ def commands(
         return []  # the ID is now another host's
     kinds = _inherited(store, record.spec, agent.lower(), access) if correction.is_inherited else set()
     intent = store.intent(*names)
-    if intent.absence and not record.lease:  # it is the same process, but has no lease to show that
+    is_same_process = not correction.is_new_process
+    if intent.absence and is_same_process and not record.lease:  # it has no lease to show that
         kinds.update(kind for kind in holds.DRAINS if kind in intent.holds)
     found: list[SetHold | SetHostMaintenance] = []
     for kind in sorted(kinds):

@@ -75,7 +75,10 @@ def _register(
     entry = Entry(record, ttl_ms or 0, probes_host=entries.probes_host(store, spec.host, spec))
     if entry.is_container and not is_tracked(entry):  # a hook would not say when the address is given away
         return None
-    return replace(before, entry=entry, is_status=False, is_conditional=command.if_revision is not None)
+    can_name_lease = bool(ttl_ms) and not holds.process_of(spec)  # a Eureka client cannot
+    is_new_process = not command.holder and (before.follows_removal or can_name_lease)
+    is_conditional = command.if_revision is not None
+    return replace(before, entry=entry, is_status=False, is_conditional=is_conditional, is_new_process=is_new_process)
 
 
 def _with_checked_status(spec: Instance, view: Store) -> Instance:

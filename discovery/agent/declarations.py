@@ -45,6 +45,7 @@ class Declaration(msgspec.Struct, frozen=True):
         follows_removal: a local client has deregistered ``base``.
         removed_at: a revision just after the host's own removal of ``base``, which must not count against ``entry``.
             It is ``None`` until the host sends that removal, and 0 until the store shows it.
+        is_new_process, may_follow_removal: as in :class:`.entries.Correction`.
         is_status: ``entry`` is ``base`` with another status.
         is_conditional: the client needs the cluster's own response, so it repeats the request.
         token: identifies the client's token, as the start of a voucher does. Empty if it is none of the cluster's.
@@ -61,6 +62,8 @@ class Declaration(msgspec.Struct, frozen=True):
     entry: Entry | None = None
     follows_removal: bool = False
     removed_at: int | None = None
+    is_new_process: bool = False
+    may_follow_removal: bool = False
     is_status: bool = False
     is_conditional: bool = False
     token: str = ""
@@ -141,8 +144,8 @@ class Declarations:
             self.end(name)
             return
         self.items[name] = declaration
-        lasting = (declaration.entry, declaration.removal, declaration.removed_at)
-        if old is None or (old.entry, old.removal, old.removed_at) != lasting:
+        lasting = (declaration.entry, declaration.removal, declaration.removed_at, declaration.may_follow_removal)
+        if old is None or (old.entry, old.removal, old.removed_at, old.may_follow_removal) != lasting:
             self.version += 1
 
     def end(self, name: Name) -> None:
@@ -286,6 +289,9 @@ class Declarations:
             return None
         if declaration.is_conditional and not declaration.is_status and now - contact_s < CLIENT_FIRST_S:
             return None
+        if stored is None:
+            is_unconfirmed = declaration.may_follow_removal and declaration.removed_at is None
+            step = replace(step, is_new_process=declaration.is_new_process, may_follow_removal=is_unconfirmed)
         return replace(step, action="restore", entry=_to_deliver(declaration, now))
 
 
@@ -297,7 +303,7 @@ def for_earlier_nodes(delivery: Correction) -> Correction | None:
     if entry.instance is not None and entry.instance.spec.status != "ready":  # they would turn a drain into ready
         spec = replace(entry.instance.spec, status="not_ready", status_is_reported=False)
         entry = replace(entry, instance=replace(entry.instance, spec=spec))
-    return replace(delivery, entry=entry, declared_on=msgspec.UNSET, removal=msgspec.UNSET)
+    return Correction(delivery.action, delivery.name, delivery.history, delivery.created, entry)
 
 
 def has_same_checks(one: Instance, other: Instance) -> bool:

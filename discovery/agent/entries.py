@@ -132,7 +132,11 @@ class Correction(msgspec.Struct, frozen=True):
         is_inherited: ``entry`` is from before a restore, so the registry has no record of why it lacks the entry.
         voucher: stands for the token that registered ``entry`` (:mod:`discovery.api.agents.vouchers`).
         declared_on: it delivers a declaration, provided that the stored instance has this revision; 0 if there is none.
-        removal: the client's own deregistration. Nodes accept these two fields from feature level 14.
+        removal: the client's own deregistration.
+        is_new_process: ``entry`` is not the process that the registry has lost, so the drains of that one end.
+        may_follow_removal: the host may have removed the entry without learning of it.
+
+    Nodes accept the last four fields from feature level 14.
     """
 
     action: Literal["restore", "remove", "report"]
@@ -144,6 +148,8 @@ class Correction(msgspec.Struct, frozen=True):
     voucher: str = ""
     declared_on: int | msgspec.UnsetType = msgspec.UNSET
     removal: Deregister | msgspec.UnsetType = msgspec.UNSET
+    is_new_process: bool | msgspec.UnsetType = msgspec.UNSET
+    may_follow_removal: bool | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def is_declared(self) -> bool:

@@ -151,6 +151,7 @@ class Host:
         self._declared_tokens: dict[Name, str] = {}
         self._planned: dict[Name, Declaration] = {}  # the declarations from which the due corrections were made
         self._planned_tokens: dict[Name, str] = {}
+        self._unanswered: set[Name] = set()  # see `removal_unanswered`
         self._published: dict[Name, Declaration] = {}
         self.run_checks: Callable[[Declared], None] = lambda declared: None
         self.prove: Callable[[Key], bool] = lambda key: False
@@ -465,6 +466,7 @@ class Host:
         """
         self._notice_pause()
         if self._resumed_s <= caught_up_s and self.record.regain_contact(self._state.store, self.clock()):
+            self._unanswered.clear()
             self._refresh()
 
     def corrections(self) -> list[Correction]:
@@ -590,6 +592,8 @@ class Host:
         """Record a declaration, and return whether it counts. Then call :meth:`publish_declarations`."""
         if not self._takes(name, declaration, sent_s):
             return False
+        if name in self._unanswered and declaration.follows_removal:
+            declaration = replace(declaration, may_follow_removal=True)
         subject, now = self.tokens.subject_of(token), self.clock()
         self.declarations.put(name, replace(declaration, token=subject, sent_s=sent_s, alive_s=now, lapses_s=None))
         self._declared_tokens[name] = token
@@ -618,6 +622,14 @@ class Host:
         """Show the changed declarations, and save them."""
         async with self.saving():
             self._publish()
+
+    def removal_unanswered(self, name: Name) -> None:
+        """Note a deregistration that was sent before the agent noticed an outage, and may have been committed."""
+        declaration = self.declarations.items.get(name)
+        if declaration is not None and declaration.follows_removal:
+            self.declarations.put(name, replace(declaration, may_follow_removal=True))
+        if len(self._unanswered) < limits.HOST_ENTRIES_MAX:
+            self._unanswered.add(name)  # for a declaration that is still to come
 
     def answered(self, name: Name, sent_s: float, *, is_removal: bool, is_accepted: bool) -> None:
         """End what a request has declared, because the cluster has decided on that request itself."""
@@ -697,6 +709,7 @@ class Host:
 
     def registered(self, name: Name, token: str, at_s: float) -> None:
         """Note a registration that the registry has acknowledged."""
+        self._unanswered.discard(name)
         self.record.registered(self._state.store, name, at_s, is_stale=self.is_stale)
         declaration = self.declarations.items.get(name)
         if declaration is not None and declaration.is_status and declaration.sent_s <= at_s:

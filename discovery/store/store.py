@@ -285,9 +285,9 @@ class Store:
         table = self._tables.catalog
         return [record for names in sorted(table.local.get(agent, ())) if (record := table.instance(*names))]
 
-    def departure_since(self, spec: Instance, revision: int) -> Cause | None:
+    def departure_since(self, spec: Instance, revision: int, *, only_unseen: bool = False) -> Cause | None:
         """Return how an instance departed after a revision. Edges do not have this."""
-        return self._tables.departures.cause(spec, revision, revision)
+        return self._tables.departures.cause(spec, revision, revision, only_unseen=only_unseen)
 
     def departure(self, spec: Instance, created: int = 0) -> Cause | None:
         """Return how a removed instance departed, unless it was ``created`` later. Edges do not have this."""

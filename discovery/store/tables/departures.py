@@ -67,15 +67,18 @@ class Departures:
         self._seen.pop(key, None)
         self._unseen.pop(key, None)
 
-    def cause(self, spec: Instance, created: int, base: int) -> Cause | None:
+    def cause(self, spec: Instance, created: int, base: int, *, only_unseen: bool = False) -> Cause | None:
         """Return how an instance departed, or ``None`` if it was in service and nobody asked for its removal.
 
         Args:
             created: the revision at which the instance was created. A departure from a backup can be older than that.
             base: the first revision after the last restore.
+            only_unseen: ignore a departure unless it is :attr:`Departure.unseen`.
         """
         for key in _keys(spec):
-            departure = self._seen.get(key) or self._unseen.get(key)
+            departure = self._unseen.get(key)
+            if not only_unseen:
+                departure = self._seen.get(key) or departure
             if departure is not None and not 0 < departure.revision < min(created, base):
                 return departure.cause
         return None

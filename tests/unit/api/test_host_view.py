@@ -654,7 +654,7 @@ def probed_at(api: str, server: Any, interval_s: int = 60) -> tuple[str, dict[st
     address, port = server.sockets[0].getsockname()
     if api == "native":
         check = {"type": "tcp", "interval": interval_s, "timeout": 1, "failure_threshold": 1}
-        return WEB, {"address": address, "port": port, "checks": [check]}
+        return WEB, {"address": address, "port": port, "status": "not_ready", "checks": [check]}
     check = {"TCP": f"{address}:{port}", "Interval": f"{interval_s}s"}
     return REGISTER, {"Name": "web", "Address": address, "Port": port, "Check": check}
 
