@@ -17,7 +17,7 @@ from discovery.command import Batch, Deregister, Register, SetStatus
 from discovery.model import Change, Instance, InstanceRecord, KeyRecord
 from discovery.reserved_keys.consul_records import CheckRecord
 from discovery.store import Store
-from discovery.traffic import health, holds
+from discovery.traffic import health, holds, removals
 
 InstanceCommand = Register | Deregister | SetStatus
 
@@ -101,6 +101,9 @@ def _deregister(before: Declaration, command: Deregister) -> Declaration | None:
     is_about_successor = before.follows_removal and not command.holder
     if base is None or not ends_base or is_about_successor:
         return after
+    earlier = before.removal
+    if earlier is not None and removals.is_planned(earlier.reason, earlier.detail, earlier.planned):
+        return after  # a restarted tracker repeats the removal without knowing its cause
     return replace(after, removal=replace(command, holder=base.lease, if_revision=None), follows_removal=True)
 
 

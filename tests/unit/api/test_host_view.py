@@ -303,11 +303,12 @@ async def test_declared_service_follows_its_ttl_check(agent: Agent) -> None:
     await expect(agent.client)
 
 
-@pytest.mark.parametrize(("planned", "losses"), [("true", 0), ("false", 1)])
-async def test_declared_clean_stop_is_no_loss(agent: Agent, tmp_path: Path, planned: str, losses: int) -> None:
+@pytest.mark.parametrize(("reports", "losses"), [("true", 0), ("false", 1), ("false true", 0), ("true false", 0)])
+async def test_declared_clean_stop_is_no_loss(agent: Agent, tmp_path: Path, reports: str, losses: int) -> None:
     lease = await start(agent, NATIVE)
     agent.cut()
-    await agent.client.request("DELETE", f"{WEB}?lease={lease}&planned={planned}")
+    for planned in reports.split():
+        await agent.client.request("DELETE", f"{WEB}?lease={lease}&planned={planned}")
     await agent.expire(int(lease, 16))
 
     restarted = Agent(agent.registry, tmp_path)
