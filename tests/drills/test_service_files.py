@@ -226,6 +226,10 @@ def test_cut_off_edge_stops_serving_what_its_files_have_removed_or_moved(tmp_pat
         link.cut()
         define(kept="10.0.0.1", moved="10.0.0.4")
         eventually(lambda: served() == ["10.0.0.1"], 40, what="the changed files during the cut")
+        own = {"name": "moved", "address": "127.0.0.1", "port": edge.http_port}
+        write(files / "a.json", service=own | {"check": {"tcp": f"127.0.0.1:{edge.http_port}", "interval": "1s"}})
+        eventually(lambda: served() == ["127.0.0.1"], 40, what="a checked service of this host during the cut")
+        define(kept="10.0.0.1", moved="10.0.0.4")
         link.heal()
         link.disconnect()
         eventually(lambda: served() == ["10.0.0.1", "10.0.0.4"], 40, what="the new address")

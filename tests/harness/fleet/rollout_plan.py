@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from harness.fleet.model import LISTENING, Kind
+from harness.fleet.model import Kind
 from harness.fleet.plan import EDGES, NAMES, NODES, Fault, FaultKind
 
 WAVES: Final = (1, 2)
@@ -54,8 +54,6 @@ class Provider:
         """Return the address that its own host offers after a wave of the outage, or an empty string."""
         if self.kind is Kind.PERMANENT:  # it belongs to the registry, so its agent cannot even remove it
             return self.addresses[0]
-        if self.kind in LISTENING:  # a new active check runs only after the outage
-            return ""
         return self.addresses[wave]
 
 
