@@ -175,7 +175,8 @@ class AsyncClient:
     async def _send(self, token: str, request: Request | Stream, expect_json: bool) -> protocol.Response:
         reasons = []
         failure = Unreachable
-        for url in self._servers.attempts():
+        route = request.route if isinstance(request, Request) else ServerList.attempts
+        for url in route(self._servers):
             try:
                 response = await self._exchange(token, url, request)
                 if expect_json and response.ok and response.body and not isinstance(_decode(response).value, dict):

@@ -25,7 +25,7 @@ from discovery.client import forks
 from discovery.client.login import Login
 from discovery.client.protocol import API as API
 from discovery.client.protocol import ENCODING_ERRORS as ENCODING_ERRORS
-from discovery.client.protocol import Request, Sleep, content_type, drive, new_idempotency_key
+from discovery.client.protocol import Request, Route, Sleep, content_type, drive, new_idempotency_key
 from discovery.client.protocol import Response as Response
 from discovery.client.protocol import Unreachable as Unreachable
 from discovery.client.protocol import path as path
@@ -220,6 +220,7 @@ class Client:
         timeout_s: float | None = None,
         failover_on: frozenset[int] = FAILOVER_STATUSES,
         read_body: BodyReader = http.client.HTTPResponse.read,
+        route: Route = ServerList.attempts,
     ) -> Response:
         """Send a request to the first server that can serve it. If none can, return the last error response.
 
@@ -235,7 +236,7 @@ class Client:
 
         def perform(step: Request | Sleep | str) -> Response | None:
             if isinstance(step, str):
-                return self._send(step, method, path, body, headers, limit_s, failover_on, read_body)
+                return self._send(step, method, path, body, headers, limit_s, failover_on, read_body, route)
             if isinstance(step, Request):
                 return self._send("", step.method, step.path, step.body, None, step.timeout_s or limit_s)
             if self._aborted:
@@ -247,11 +248,12 @@ class Client:
             return drive(self.token.authorize(limit_s), perform)
         if self.token_file is not None:
             self.token = client_tls.read_token(self.token_file, self.token)
-        return self._send(self.token, method, path, body, headers, limit_s, failover_on, read_body)
+        return self._send(self.token, method, path, body, headers, limit_s, failover_on, read_body, route)
 
     def _send(
         self, token: str, method: str, path: str, body: Body, headers: Mapping[str, str] | None, timeout_s: float,
         failover_on: frozenset[int] = FAILOVER_STATUSES, read_body: BodyReader = http.client.HTTPResponse.read,
+        route: Route = ServerList.attempts,
     ) -> Response:  # fmt: skip
         request_headers = {**self.server_list.request_headers(), **(headers or {})}
         if body is not None:
@@ -261,7 +263,7 @@ class Client:
         last_error: Response | None = None
         reasons = []
         arguments = (method, path, body, request_headers, timeout_s, read_body)
-        for url in [self.only] if self.only else self.server_list.attempts():
+        for url in [self.only] if self.only else route(self.server_list):
             connection = self._connection(url, url)
             try:
                 response = connection.request(*arguments)

@@ -9,10 +9,13 @@ from __future__ import annotations
 import contextlib
 import json
 import uuid
-from collections.abc import Awaitable, Callable, Generator, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar, cast
 from urllib.parse import quote, urlencode
+
+from discovery.retry.server_list import ServerList
 
 COMMITTED: Final = {"X-Registry-View": "off"}
 """The headers of a read that must not show what only the server's own host knows."""
@@ -25,6 +28,8 @@ _CLIENT_NAME: Final = uuid.uuid4().hex[:12]
 T = TypeVar("T")
 Step = TypeVar("Step")
 Clock: TypeAlias = Callable[[], float]
+Route: TypeAlias = Callable[[ServerList], Iterable[str]]
+"""Chooses the servers that a request tries, in order."""
 
 
 def new_idempotency_key() -> str:
@@ -64,6 +69,7 @@ class Request:
     body: bytes | None = None
     headers: Mapping[str, str] = field(default_factory=dict)
     timeout_s: float | None = None
+    route: Route = ServerList.attempts
 
 
 @dataclass(frozen=True)
@@ -125,6 +131,34 @@ async def drive_async(operation: Generator[Step, Any, T], perform: Callable[[Ste
                     step = operation.send(response)
         except StopIteration as end:
             return cast(T, end.value)
+
+
+def failing_over_until(is_late: Callable[[], bool], operation: Operation[T]) -> Operation[T | None]:
+    """Run an operation, but abandon it and return ``None`` if a server fails once ``is_late`` holds."""
+    is_abandoned = False
+
+    def shortened(route: Route, servers: ServerList) -> Iterator[str]:
+        nonlocal is_abandoned
+        for url in route(servers):
+            yield url
+            if is_late():
+                is_abandoned = True
+                return
+
+    resume: Callable[[], Request | Stream | Sleep] = partial(next, operation)
+    with contextlib.closing(operation):
+        while not is_abandoned:
+            try:
+                step = resume()
+            except StopIteration as end:
+                return cast(T, end.value)
+            if isinstance(step, Request):
+                step = replace(step, route=partial(shortened, step.route))
+            try:
+                resume = partial(operation.send, (yield step))
+            except Unreachable as error:
+                resume = partial(operation.throw, error)
+    return None
 
 
 def path(*segments: str) -> str:

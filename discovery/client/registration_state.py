@@ -13,6 +13,7 @@ import contextlib
 import json
 import math
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Final, Literal, TypeAlias
 
 from discovery import limits
@@ -27,10 +28,12 @@ from discovery.client.protocol import (
     Response,
     Sleep,
     Unreachable,
+    failing_over_until,
     new_idempotency_key,
     with_query,
 )
 from discovery.client.renewal import ChosenAddresses, Renewal
+from discovery.retry.server_list import ServerList
 from discovery.traffic import removals
 from discovery.traffic.health import WAS_FAILING
 
@@ -140,8 +143,7 @@ class RegistrationState(Renewal):
             # No event shows a failure that was not reported, as during an operator's drain.
             is_failure_hidden = self._status == "not_ready" and self._reported_status != "not_ready"
             if drain_s is not None:
-                yield from self.start_drain()
-                yield from self._advance_until(lambda: self._skip_drain, clock, clock() + drain_s)
+                yield from self._drain(clock, drain_s)
             if self._failure:
                 yield from self.remove(detail=f"{removals.COMMAND_FAILED}: {self._failure}", planned=False)
             else:
@@ -149,10 +151,24 @@ class RegistrationState(Renewal):
         finally:
             self.phase = "closed"
 
+    def _drain(self, clock: Clock, drain_s: float) -> Operation[None]:
+        """Drain the instance. If no server confirms that, the attempts count toward ``drain_s``."""
+        deadline = clock() + drain_s
+        yield from self.start_drain(lambda: self._skip_drain or clock() >= deadline)
+        is_unconfirmed = self._status == DRAINING and self._reported_status is None
+        if not is_unconfirmed:
+            deadline = clock() + drain_s
+        yield from self._advance_until(lambda: self._skip_drain, clock, deadline)
+
     def _advance_until(self, done: Callable[[], bool], clock: Clock, deadline: float) -> Operation[None]:
-        while (now := clock()) < deadline and not done():
-            due = now + (yield from self.advance())
-            yield Sleep(min(due, deadline) - clock())
+        def is_over() -> bool:
+            return done() or clock() >= deadline
+
+        while not is_over():
+            started = clock()
+            # In an outage, trying every server takes longer than a stopping process has.
+            delay_s = yield from failing_over_until(is_over, self.advance())
+            yield Sleep(min(started + (delay_s or 0.0), deadline) - clock())
 
     def advance(self) -> Operation[float]:
         """Register, report a new status, or send a heartbeat.
@@ -262,6 +278,11 @@ class RegistrationState(Renewal):
         """Return a request that names the lease, so that it cannot affect a successor's registration."""
         return Request(method, with_lease(self.path + suffix, self.lease), body, timeout_s=timeout_s)
 
+    def _leave_request(self, method: str, suffix: str, body: bytes | None = None) -> Request:
+        """Return a request that goes to this host's agent first, which acts on it even while it is cut off."""
+        request = self._request(method, suffix, body, timeout_s=LEAVE_TIMEOUT_S)
+        return replace(request, route=ServerList.local_first)
+
     def _on_register_response(self, response: Response) -> float:
         if response.status < 500:
             self._attempt_key = ""
@@ -308,13 +329,14 @@ class RegistrationState(Renewal):
             self._log(text)
         self._last_message = text
 
-    def start_drain(self) -> Operation[None]:
+    def start_drain(self, is_late: Callable[[], bool] = lambda: False) -> Operation[None]:
         """Remove the instance from DNS, but keep it registered while it finishes its requests."""
         self._status = self._reported_status = DRAINING
         self._draining = True
         yield from self._withdraw_attempt()
-        status = yield from self._send_best_effort("PUT", "/status", b'{"status":"draining"}')
-        if not 0 < status < 500:
+        report = self._send_best_effort("PUT", "/status", b'{"status":"draining"}')
+        status = yield from failing_over_until(is_late, report)
+        if not status or status >= 500:
             self._reported_status = None  # the next step reports it again
 
     def remove(self, reason: str = "", detail: str = "", planned: bool | None = None) -> Operation[bool]:
@@ -342,7 +364,7 @@ class RegistrationState(Renewal):
         if self.lease is None and self._attempt_key:
             self._attempt_key = ""
             with contextlib.suppress(Unreachable):
-                yield self._request("DELETE", "?if_revision=0", timeout_s=LEAVE_TIMEOUT_S)
+                yield self._leave_request("DELETE", "?if_revision=0")
 
     def _send_best_effort(self, method: str, suffix: str, body: bytes | None = None) -> Operation[int]:
         """Send a request once and return its status, or 0 if no server responded.
@@ -352,7 +374,7 @@ class RegistrationState(Renewal):
         if self.lease is None:
             return GONE_STATUSES[0]
         try:
-            response: Response = yield self._request(method, suffix, body, timeout_s=LEAVE_TIMEOUT_S)
+            response: Response = yield self._leave_request(method, suffix, body)
         except Unreachable as error:
             self._log_once(f"{error}\nthe registration remains until its lease expires")
             return 0

@@ -16,7 +16,7 @@ from discovery.client.protocol import drive as drive
 def perform(client: Client, wakeup: threading.Event, step: Request | Stream | Sleep) -> Response | None:
     """Perform a request, or a pause that ``wakeup`` ends early."""
     if isinstance(step, Request):
-        return client.send(step.method, step.path, step.body, step.headers, timeout_s=step.timeout_s)
+        return client.send(step.method, step.path, step.body, step.headers, timeout_s=step.timeout_s, route=step.route)
     assert isinstance(step, Sleep)
     if wakeup.wait(max(0.0, step.seconds)):
         wakeup.clear()  # the operation reads its state after this, so no wake-up is lost

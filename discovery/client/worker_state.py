@@ -131,7 +131,7 @@ class WorkerState(RegistrationState):
         self.lease = (self.workers.read().lease or self.lease) if is_last else None
         return is_last
 
-    def start_drain(self) -> Operation[None]:
+    def start_drain(self, is_late: Callable[[], bool] = lambda: False) -> Operation[None]:
         """Drain the instance if this is the last worker. One that starts meanwhile ends that drain.
 
         If the whole server is stopping, the other workers wait too, so that they all serve the remaining calls.
@@ -141,7 +141,7 @@ class WorkerState(RegistrationState):
             self._status = self._reported_status  # nothing more is reported
             if not (yield from self._is_drained_by_operator()):  # a successor must not end that drain
                 self.workers.write(Record(self.lease, DRAINING))
-                yield from super().start_drain()
+                yield from super().start_drain(is_late)
             self.workers.admit()
             return
         if self.workers.is_signaled():

@@ -203,6 +203,16 @@ class ServerList:
         preferred = self.claim_return(urls[0]) if self._failures and self._has_working_server() else ""
         return list(dict.fromkeys([preferred, *urls])) if preferred else urls
 
+    @property
+    def local(self) -> str:
+        """The first configured server if it is on loopback, as the agent of this host is. Otherwise it is empty."""
+        return next(filter(_is_local, self.configured[:1]), "")
+
+    def local_first(self) -> list[str]:
+        """Return :meth:`order`, preceded by :attr:`local` even if that has failed."""
+        local = self.local
+        return sorted(self.order(), key=lambda url: url != local)
+
     def _ranked(self, urls: Sequence[str]) -> list[str]:
         failures = self._failures
         return [url for url in urls if url not in failures] + [url for url in failures if url in urls]

@@ -28,7 +28,7 @@ class FakeClient:
         self.timeouts: list[float | None] = []
 
     def send(self, method: str, path: str, body: bytes | None = None, headers: Any = None, *,
-             timeout_s: float | None = None) -> Response:  # fmt: skip
+             timeout_s: float | None = None, route: Any = None) -> Response:  # fmt: skip
         self.requests.append((method, path.removeprefix(PATH)))
         self.bodies.append(body)
         self.timeouts.append(timeout_s)
