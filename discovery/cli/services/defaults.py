@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 
 from discovery import limits, validation
 from discovery.cli.common import output
-from discovery.client.http import API, Body, Client, Response, Unreachable, with_query
+from discovery.client.http import API, CONNECT_TIMEOUT_S, Body, Client, Response, Unreachable, with_query
 from discovery.client.service_names import Service
 from discovery.system.host import has_address, route_source
 
@@ -120,6 +120,18 @@ class RegisteringClient(Client):
         with contextlib.suppress(ValueError, LookupError, TypeError):
             self.address = response.json()["addresses"][0]
         return response
+
+    def find_address(self, path: str) -> str:
+        """Return :attr:`address`, or else the one with which a cut-off agent has queued the instance. Thread-safe."""
+        agent = self.server_list.local
+        if self.address or not self.server_list.has_failed(agent):
+            return self.address
+        with contextlib.suppress(Unreachable, ValueError, LookupError, TypeError):
+            with Client([agent], self.token, CONNECT_TIMEOUT_S, self.token_file) as reader:
+                address = str(reader.get(path).json()["addresses"][0])
+            if has_address(address):  # another host may have the same instance ID
+                return address
+        return ""
 
     def _own_address(self, server: str) -> str | None:
         """Return the address that reaches ``server``. For a server on loopback, prefer the one that it advertises."""

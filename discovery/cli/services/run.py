@@ -137,9 +137,12 @@ def run(
     client = RegisteringClient(to_list(servers, learns=True), options.credentials(_log), token_file=token_file)
     sidecar: Sidecar | None = None
     checked = {**fields, "addresses": []} if mesh else fields
-    checks = _parse_checks(
-        http_checks, tcp_checks, checked, lambda port: sidecar.command_host(port) if sidecar else client.address
-    )
+    path = target.path("instances", name)
+
+    def checked_address(port: int) -> str:
+        return sidecar.command_host(port) if sidecar else client.find_address(path)
+
+    checks = _parse_checks(http_checks, tcp_checks, checked, checked_address)
     for warning in run_manager.stop_warnings(drain_s + (grace_s or 0)):
         _log(f"warning: {warning}")
     notifier = Notifier()
@@ -158,9 +161,7 @@ def run(
         option = "--upstream" if upstreams else "--mesh-dir" if mesh_dir else "--mesh-signal"
         raise click.UsageError(f"{option} works only in the mesh: add --mesh")
     child = _start_command(command, sidecar, notifier)
-    registration = Registration(
-        lambda: client, target.path("instances", name), instance.registration_body(**fields), ttl, _log
-    )
+    registration = Registration(lambda: client, path, instance.registration_body(**fields), ttl, _log)
     keep_alive = KeepAlive(registration, drain_s)
 
     def set_ready(is_ready: bool) -> None:

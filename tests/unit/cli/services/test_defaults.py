@@ -29,3 +29,17 @@ def test_invalid_address_is_not_replaced(server) -> None:
     with defaults.RegisteringClient([server.url]) as client:
         assert client.write("PUT", "/instance", {"address": "x y"}).status == 400
     assert len(server.requests) == 1
+
+
+def test_address_of_a_queued_registration_comes_from_the_agent(server) -> None:
+    server.respond_with((504, {}), (200, {"addresses": ["127.0.0.1"]}))
+    with defaults.RegisteringClient([server.url]) as client:
+        client.write("PUT", "/instance", {})
+        assert client.find_address("/instance") == "127.0.0.1"
+
+
+def test_address_of_another_host_with_the_same_id_is_not_used(server) -> None:
+    server.respond_with((504, {}), (200, {"addresses": ["192.0.2.77"]}))
+    with defaults.RegisteringClient([server.url]) as client:
+        client.write("PUT", "/instance", {})
+        assert client.find_address("/instance") == ""
