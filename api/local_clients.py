@@ -286,7 +286,7 @@ async def _deregister_service(host: Host, handler: Handler, call: Call) -> web.S
         await host.outage.wait()
         was_withdrawn = _may_speak_for(host, call, name)
         if was_withdrawn:
-            await host.withdraw(name)
+            await host.withdraw(name, request_token(call))
 
     if not (host.is_cut_off and (host.record.is_withdrawn(name) or _may_speak_for(host, call, name))):
         async with host.requesting(name):
@@ -301,7 +301,7 @@ async def _deregister_service(host: Host, handler: Handler, call: Call) -> web.S
             return response
 
     async def accept(request: ConsulRequest) -> web.StreamResponse:
-        await host.withdraw(name)
+        await host.withdraw(name, request_token(call))
         return request.respond_empty()
 
     return await with_plain_errors(accept)(call)

@@ -92,6 +92,8 @@ async def apply(
     try:
         if correction.name.kind == "instance":
             return await _correct_instance(registry, correction, agent, access, actor)
+        if isinstance(correction.removal, Deregister):
+            return await _take_back_loss(registry, correction.history, correction.removal, access, actor)
         rights = access if _needs_permission(correction) else acl.FULL
         if commands := lost_holds.commands(registry, correction, agent.agent, access):
             trial = CatalogPlan(registry.store, rights, level=registry.level)
@@ -290,6 +292,19 @@ def _registration(record: InstanceRecord, ttl_ms: int, hold: Hold | None, old: I
 
 
 # Consul services and checks
+
+
+async def _take_back_loss(
+    registry: CatalogBackend, history: str, removal: Deregister, access: acl.Access, actor: str
+) -> Outcome:
+    """Record that the client of a reaped service had deregistered it. This never removes an instance."""
+    if history != registry.store.history:
+        return "changed"
+    _authorize_missing(removal, access)
+    location = removal.namespace, removal.service, removal.id
+    if registry.store.instance(*location) is None:  # otherwise another host's service has replaced it
+        await registry.write(Deregister(*location, if_revision=0, planned=True), actor=actor)
+    return "done"
 
 
 def _plan(catalog: CatalogPlan, correction: Correction, agent: Caller) -> Outcome:

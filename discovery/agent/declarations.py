@@ -40,7 +40,7 @@ class Declaration(msgspec.Struct, frozen=True):
     Args:
         history, revision: the state of the store when they were made.
         base: the entry that the registry had then.
-        removal: the deregistration of ``base``, if that is a native instance.
+        removal: the deregistration of ``base``, if that is a native instance, or a service that the cluster may reap.
         entry: what the registry should have in the end.
         follows_removal: a local client has deregistered ``base``.
         removed_at: a revision just after the host's own removal of ``base``, which must not count against ``entry``.
@@ -282,7 +282,8 @@ class Declarations:
         # Removing a missing instance would hide from the cluster whether an operator has deregistered it.
         removal = declaration.removal
         if removal is not None and (stored is not None or declaration.entry is None):
-            return replace(step, removal=removal) if removal.holder else step
+            was_reaped = name.kind == "service" and stored is None
+            return replace(step, removal=removal) if removal.holder or was_reaped else step
         if declaration.is_left_to_client and stored is not None:
             if declaration.lapses_s is None:
                 self.put(name, replace(declaration, lapses_s=max(contact_s, declaration.sent_s) + CLIENT_FIRST_S))

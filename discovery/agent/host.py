@@ -30,6 +30,7 @@ from discovery.agent.record import ABSENCE_S, HostRecord
 from discovery.agent.record_file import RecordFile
 from discovery.agent.view import HostView
 from discovery.checks.subjects import Declared, Key
+from discovery.command import Deregister
 from discovery.conditions import Condition, unsaved
 from discovery.errors import NotApplied, OutcomeUnknown, RegistryError
 from discovery.model import Group, Instance, InstanceRecord, Lease
@@ -531,6 +532,8 @@ class Host:
             # The removal of a missing instance has no revision of its own.
             revision = 0 if correction.created else self._state.store.revision + 1
             self.declarations.note_own_removal(correction.name, revision)
+            if correction.name.kind == "service":  # no loss is left to take back
+                self.declarations.end_removal(correction.name)
         if not correction.is_declared:
             self.record.corrected(self._state.store, correction, outcome, sent_s)
         elif outcome != "changed":
@@ -633,6 +636,8 @@ class Host:
 
     def answered(self, name: Name, sent_s: float, *, is_removal: bool, is_accepted: bool) -> None:
         """End what a request has declared, because the cluster has decided on that request itself."""
+        if is_removal and name.kind == "service" and self.record.is_withdrawn(name):
+            return  # the agent has responded in place of the cluster
         if is_removal and is_accepted:  # a later request may have declared a successor
             self.declarations.note_own_removal(name, self._state.store.revision + 1)
         declaration = self.declarations.items.get(name)
@@ -776,14 +781,27 @@ class Host:
                 async with asyncio.timeout(RENEWAL_WAIT_S):
                     await self._state.renew_lease(lease)
 
-    async def withdraw(self, name: Name) -> None:
+    async def withdraw(self, name: Name, token: str) -> None:
         """Accept a deregistration in place of the registry. Raises OutcomeUnknown if it cannot be saved."""
+        self._declare_planned_stop(name, token)
         self.record.withdraw(name)
         version = self.record.version
         self._publish()
         self.wake()
         await self.save()
         self._require_saved(version)
+
+    def _declare_planned_stop(self, name: Name, token: str) -> None:
+        """Declare the removal of a Consul service that the cluster may reap first, and would then count as lost."""
+        if name not in self.record.items or not self.takes_declarations:
+            return
+        entry = self.record.items[name].entry
+        if entry.location is None or not any(check.deregister_after_ms for check in entry.checks):
+            return
+        removal = Deregister(*entry.location, planned=True)
+        declaration = replace(self.declaration(name), removal=removal, follows_removal=True)
+        self.declarations.put(name, replace(declaration, token=self.tokens.subject_of(token)))
+        self._declared_tokens[name] = token
 
     def renewing(self, name: Name, lease: int, token: str, *, sent_s: float = math.inf) -> bool:
         """Note that a client tries to renew a lease. Return whether its instance may be restored."""

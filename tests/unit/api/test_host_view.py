@@ -24,6 +24,7 @@ from discovery.client import AsyncClient, async_http
 from discovery.command import Deregister, DropToken, PutToken, Register, SetHold, SetHostMaintenance, SetStatus
 from discovery.config.schema import Config
 from discovery.consul.active_checks import StoredChecks
+from discovery.consul.writer import CatalogWriter
 from discovery.containers.model.desired import Claim
 from discovery.containers.tracker.plan import DIED, Cause
 from discovery.containers.tracker.reconciler import Reconciler
@@ -316,6 +317,28 @@ async def test_declared_clean_stop_is_no_loss(agent: Agent, tmp_path: Path, repo
     await restarted.run_for(3)
 
     assert sum(loss.count for _, loss in agent.registry.store.services_with_losses() if loss) == losses
+
+
+@pytest.mark.parametrize("is_reaped", [False, True])
+@pytest.mark.parametrize("steps", ["stop", "stop start", "start stop", "stop start stop", "stop start stop start"])
+async def test_clean_stop_is_no_loss_if_the_cluster_reaps_the_service(
+    agent: Agent, steps: str, is_reaped: bool
+) -> None:
+    body = CONSUL | {"Check": {"TTL": "1h", "Status": "passing", "DeregisterCriticalServiceAfter": "1m"}}
+    requests = {"start": ("PUT", REGISTER, body), "stop": STOPS["consul"]}
+    await agent.put(REGISTER, body)
+    service = agent.host.record.items["service", "web"].entry.service
+    agent.cut()
+    for step in steps.split():
+        await agent.client.request(*requests[step])
+
+    if is_reaped:
+        agent.registry.failure = None
+        await CatalogWriter(agent.registry, "").run(lambda catalog: catalog.remove_service(service, "check_failed"))
+
+    running = [OWN] if steps.endswith("start") else []
+    await heal(agent, *running)
+    assert not any(loss for _, loss in agent.registry.store.services_with_losses())
 
 
 async def test_declared_instance_ends_when_its_client_falls_silent(agent: Agent) -> None:
