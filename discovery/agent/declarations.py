@@ -252,7 +252,9 @@ class Declarations:
             # The heartbeats of a registered instance may go to another agent.
             is_shown = declaration.is_status or not declaration.is_abandoned(now)
             if entry is not None and entry.location is not None and is_shown:
-                found[entry.location] = _served(store, replace(entry, checks=declaration.checks(now)), node_checks)
+                entry = replace(entry, checks=declaration.checks(now))
+                is_restart = declaration.follows_removal and declaration.is_new_process
+                found[entry.location] = _served(store, entry, node_checks, is_restart=is_restart)
         # Another host's Consul service may have got the same instance ID meanwhile.
         return {location: entry for location, entry in found.items() if not self._is_foreign(store, location)}
 
@@ -343,7 +345,7 @@ def _to_deliver(declaration: Declaration, now: float) -> Entry:
     return replace(entry, instance=replace(entry.instance, create_revision=created), checks=declaration.checks(now))
 
 
-def _served(store: Store, entry: Entry, node_checks: Sequence[CheckRecord]) -> Entry:
+def _served(store: Store, entry: Entry, node_checks: Sequence[CheckRecord], *, is_restart: bool) -> Entry:
     """Return an entry with the status that its checks and an operator's holds give it."""
     assert entry.instance is not None
     spec = holds.own(entry.instance.spec)
@@ -355,7 +357,11 @@ def _served(store: Store, entry: Entry, node_checks: Sequence[CheckRecord]) -> E
     if stored is not None and entry.lease and stored.lease == entry.lease and not stored.spec.status_is_reported:
         # An edge cannot tell a hold from before feature level 14 from the status of the client.
         spec = replace(spec, status=health.hold_of(holds.own(stored.spec).status) or spec.status)
-    return replace(entry, instance=replace(entry.instance, spec=store.served(spec)))
+    spec = store.served(spec)
+    if is_restart and spec.declared is not None:  # the drains have ended with the previous process
+        intent = holds.Intent(spec.declared.holds, spec.weight)
+        spec = holds.served(spec, intent.without(*holds.DRAINS))
+    return replace(entry, instance=replace(entry.instance, spec=spec))
 
 
 def is_same_service(one: Entry, other: Entry) -> bool:

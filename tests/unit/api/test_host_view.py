@@ -856,6 +856,20 @@ async def test_drain_of_a_lost_instance_ends_with_its_process(agent: Agent, api:
     assert agent.status("web") == ("draining" if names_lease else "ready")
 
 
+@pytest.mark.parametrize("api", STARTS)
+@pytest.mark.parametrize(("hold", "offered_addresses"), [("drain", [OWN]), ("host_drain", [OWN]), ("maintenance", [])])
+async def test_restart_ends_only_a_drain_in_the_view(agent: Agent, api: str, hold: str, offered_addresses: Any) -> None:
+    await agent.client.request(*STARTS[api])
+    agent.registry.apply(SetHold("default", "web", "web", hold, "start"))
+    agent.cut()
+
+    await agent.client.request(*STOPS[api])
+    await agent.client.request(*STARTS[api])
+
+    await expect(agent.client, *offered_addresses)
+    await heal(agent, *offered_addresses)
+
+
 async def test_declared_removal_needs_no_lease(agent: Agent) -> None:
     await agent.put(WEB, CHECKED)
     agent.cut()
