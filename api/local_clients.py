@@ -228,7 +228,7 @@ async def _report(verb: str, host: Host, handler: Handler, call: Call) -> web.St
         async with contextlib.nullcontext() if status == "passing" else host.saving(), host.requesting(name):
             if not host.record.is_settled and _may_speak_for(host, call, name):
                 host.reporting(id, status, output, started_s)
-            with offline_writes.IfSlow(show_in_outage) if status == "critical" else contextlib.nullcontext():
+            with offline_writes.IfSlow(show_in_outage):
                 response = await handler(call)
             if response.status < 300:
                 host.reported(id, status, output, request_token(call), started_s)

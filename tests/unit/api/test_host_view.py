@@ -612,6 +612,7 @@ async def test_stop_counts_although_no_more_starts_do(agent: Agent, monkeypatch:
         *((None, STARTS[api], "ready") for api in STARTS),
         *((STARTS[api], STOPS[api], None) for api in STARTS),
         (STARTS["consul"], ("PUT", "/v1/agent/check/fail/service:web"), "not_ready"),
+        (("PUT", REGISTER, CONSUL | {"Check": {"TTL": "1h"}}), ("PUT", "/v1/agent/check/pass/service:web"), "ready"),
     ],
 )
 async def test_waiting_write_counts_once_the_outage_is_noticed(
