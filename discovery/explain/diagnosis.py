@@ -147,7 +147,7 @@ def _verdict(facts: Facts, resolves: bool | None, findings: list[Finding]) -> st
         if resolves is None:
             outcome = f"Cannot tell whether {facts.target.name} resolves."
         reasons = [*findings[:1], *(finding for finding in findings[1:] if finding.code in ("edge_token", "stale"))]
-        return " ".join([outcome, *(finding.message for finding in reasons)])
+        return _sentences(outcome, *(finding.message for finding in reasons))
     if facts.target.kind == "outside" and facts.host and facts.host.name:
         return f"{name} resolves to {brief(facts.host.name.addresses)}, outside the cluster's zones."
     if facts.position is not None and facts.selection is not None:
@@ -162,7 +162,13 @@ def _verdict(facts: Facts, resolves: bool | None, findings: list[Finding]) -> st
     if any(code.startswith("resolver_") for code in codes):
         verdict += " in the cluster, but not with this host's resolver"
     failing = (finding.message for finding in findings if finding.code in ("probe_failed", "edge_token"))
-    return " ".join([verdict if verdict.endswith(".") else f"{verdict}.", *failing])
+    return _sentences(verdict if verdict.endswith(".") else f"{verdict}.", *failing)
+
+
+def _sentences(*texts: str) -> str:
+    """Join texts. One that ends with the output of a check has no period of its own."""
+    *leading, last = texts
+    return " ".join([*(f"{text.removesuffix('.')}." for text in leading), last])
 
 
 def _similar(facts: Facts) -> list[str]:
@@ -214,7 +220,8 @@ def _about_server(facts: Facts) -> Iterator[Finding]:
             "stale",
             f"{facts.server} has no contact with a leader, or lags behind it. "
             f"Its data may be {facts.staleness_ms / 1000:.0f} s old.",
-            "Run discovery status. Until it is current, registrations there may fail and dead instances stay in DNS.",
+            "Run discovery status. Until it is current, its host's changes reach no other host, "
+            "and the dead instances of other hosts stay in its DNS.",
         )
 
 

@@ -167,7 +167,8 @@ def _change(
     held = _fetch_holds(client)
     if kind == "weight" and not held:
         output.fail("this command needs 0.10.0 or later on all servers", hint="register the instance with the weight")
-    is_whole_host = selection["host"] and selection["service"] is None and not targets.has_namespace_flag()
+    is_one_namespace = targets.has_namespace_flag() and selection["namespace"] != ""
+    is_whole_host = selection["host"] and selection["service"] is None and not is_one_namespace
     if kind == "maintenance" and is_whole_host and held:
         _change_host(client, held, resume, visible, as_json, selection)
         return

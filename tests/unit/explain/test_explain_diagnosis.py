@@ -344,3 +344,8 @@ def test_crash_loop_is_reported_while_the_name_resolves():
     assert finding.code == "crash_loop"
     assert "8 times" in finding.message
     assert "exit 1" in finding.message
+
+
+def test_verdict_separates_its_reasons_with_periods():
+    facts = facts_of(instance(status="not_ready"), cluster={"leader": None})
+    assert "not_ready. " in diagnose(facts).verdict
