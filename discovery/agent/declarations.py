@@ -51,6 +51,7 @@ class Declaration(msgspec.Struct, frozen=True):
         token: identifies the client's token, as the start of a voucher does. Empty if it is none of the cluster's.
         sent_s: when the last request began.
         alive_s: when the client last repeated its request or sent a heartbeat.
+        is_silent: the client has abandoned the entry since then. Unlike the times, this outlasts a restart.
         lapses_s: when a status that is left to its client stops counting, even if another outage has begun.
         reported_s: by check ID, when the client last reported a result.
     """
@@ -69,6 +70,7 @@ class Declaration(msgspec.Struct, frozen=True):
     token: str = ""
     sent_s: float = 0.0
     alive_s: float = 0.0
+    is_silent: bool = False
     lapses_s: float | None = None
     reported_s: dict[str, float] = {}
 
@@ -85,11 +87,16 @@ class Declaration(msgspec.Struct, frozen=True):
         """Whether it only shows a service file, from which the reconciler registers the service."""
         return self.entry is not None and self.entry.is_from_file
 
+    @property
+    def lasting_fields(self) -> object:
+        """The fields whose change must be saved."""
+        return self.entry, self.removal, self.removed_at, self.may_follow_removal, self.is_silent
+
     def is_abandoned(self, now: float) -> bool:
         """Return whether the entry needs heartbeats, and its client has fallen silent."""
         if self.entry is None or not self.entry.is_renewed_by_client:
             return False
-        return now - self.alive_s > max(self.entry.ttl_ms / 1000, SILENCE_S_MIN)
+        return self.is_silent or now - self.alive_s > max(self.entry.ttl_ms / 1000, SILENCE_S_MIN)
 
     def is_overtaken(self, store: Store, stored: Entry | None) -> bool:
         """Return whether the cluster has since committed another registration of this name, or restored a backup."""
@@ -144,8 +151,7 @@ class Declarations:
             self.end(name)
             return
         self.items[name] = declaration
-        lasting = (declaration.entry, declaration.removal, declaration.removed_at, declaration.may_follow_removal)
-        if old is None or (old.entry, old.removal, old.removed_at, old.may_follow_removal) != lasting:
+        if old is None or old.lasting_fields != declaration.lasting_fields:
             self.version += 1
 
     def end(self, name: Name) -> None:
@@ -177,7 +183,7 @@ class Declarations:
             return
         if declaration.entry is not None:
             if lease in (0, declaration.entry.lease):
-                self.put(name, replace(declaration, alive_s=max(sent_s, declaration.alive_s)))
+                self.put(name, replace(declaration, alive_s=max(sent_s, declaration.alive_s), is_silent=False))
         elif lease and declaration.base is not None and lease == declaration.base.lease:
             self.end(name)
 
@@ -228,6 +234,13 @@ class Declarations:
         self.put(name, replace(declaration, entry=replace(declaration.entry, instance=record)))
 
     # Decisions
+
+    def note_expiries(self, now: float) -> None:
+        """Record what has run out, because a restart starts all timers again."""
+        for name, declaration in list(self.items.items()):
+            if declaration.entry is not None:
+                entry = replace(declaration.entry, checks=declaration.checks(now))
+                self.put(name, replace(declaration, entry=entry, is_silent=declaration.is_abandoned(now)))
 
     def drop_lapsed(self, now: float, *, was_absent: bool = False) -> None:
         """End the statuses that their clients have had time to give to another agent."""

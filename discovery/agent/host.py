@@ -277,6 +277,7 @@ class Host:
         declarations, store = self.declarations, self._state.store
         declarations.drop_overtaken(store)
         declarations.drop_lapsed(self.clock())
+        declarations.note_expiries(self.clock())
         for name, declaration in list(declarations.items.items()):
             knows_token = store.revision >= declaration.revision  # not while the store is loading
             if knows_token and self.tokens.has_ended(declaration.token):
@@ -598,7 +599,8 @@ class Host:
         if name in self._unanswered and declaration.follows_removal:
             declaration = replace(declaration, may_follow_removal=True)
         subject, now = self.tokens.subject_of(token), self.clock()
-        self.declarations.put(name, replace(declaration, token=subject, sent_s=sent_s, alive_s=now, lapses_s=None))
+        renewed = replace(declaration, sent_s=sent_s, alive_s=now, is_silent=False, lapses_s=None)
+        self.declarations.put(name, replace(renewed, token=subject))
         self._declared_tokens[name] = token
         if declaration.removal is not None:  # even if the cluster refuses it, the record must not restore the instance
             self.record.renewing(name, declaration.removal.holder, None)

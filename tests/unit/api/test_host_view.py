@@ -341,6 +341,23 @@ async def test_clean_stop_is_no_loss_if_the_cluster_reaps_the_service(
     assert not any(loss for _, loss in agent.registry.store.services_with_losses())
 
 
+@pytest.mark.parametrize(("silent_s", "is_served"), [(20, True), (31, False)])
+@pytest.mark.parametrize(
+    ("path", "body"), [(WEB, NATIVE), (REGISTER, CONSUL | {"Check": {"TTL": "30s", "Status": "passing"}})]
+)
+async def test_restart_does_not_revive_a_declared_instance(
+    agent: Agent, tmp_path: Path, path: str, body: Any, silent_s: int, is_served: bool
+) -> None:
+    agent.cut()
+    await agent.put(path, body)
+    await agent.run_for(silent_s)
+    await agent.host.save()
+
+    restarted = Agent(agent.registry, tmp_path)
+
+    assert (restarted.overrides.get("web") == "ready") == is_served
+
+
 async def test_declared_instance_ends_when_its_client_falls_silent(agent: Agent) -> None:
     agent.cut()
     await agent.put(WEB, NATIVE)
