@@ -53,6 +53,7 @@ def test_hosts_agree_with_the_model_in_many_seeds(first):
     assert "FAILED" not in run_command("--seeds", f"{first}..{first + CHUNK - 1}")
 
 
+@pytest.mark.long
 def test_seed_reproduces_the_run():
     assert run_round(Kind.REAPED, FaultKind.CUT) == run_round(Kind.REAPED, FaultKind.CUT)
 

@@ -30,6 +30,7 @@ def test_log_time_stays_bounded_during_clock_jumps_and_elections(seed):
     assert run.invariants.log_time.checks > 50
 
 
+@pytest.mark.long
 def test_runs_exercise_every_checked_behavior():
     reports = [simulate(seed) for seed in range(1, 9)]
     # A subscriber falls behind the change log only if one node is down for long while the others keep committing.
@@ -90,6 +91,7 @@ def kinds_of(seed: int) -> list[str]:
     return [fault.kind for fault in Simulation(seed, Plan(nodes=1, chaos_s=CHAOS_S)).injector.faults]
 
 
+@pytest.mark.long
 def test_failing_seed_prints_minimal_faults_and_replay_command(capsys, monkeypatch):
     def broken(self, fault):
         original(self, fault)

@@ -24,6 +24,7 @@ def test_cluster_grows_from_one_to_three(seed):
     assert main(["--seeds", str(seed), "--nodes", "1"]) == 0
 
 
+@pytest.mark.long
 def test_runs_exercise_every_kind_of_change():
     runs = [simulate(seed, Plan(chaos_s=14.0)) for seed in range(1, scaled(3, 6))]
     done = " ".join(" ".join(steps) for _, steps, _ in runs)

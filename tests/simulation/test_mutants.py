@@ -127,6 +127,7 @@ def test_mutant_overrides_only_existing_methods(mutant):
     assert [name for name in methods if not hasattr(mutant.__base__, name)] == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", CAUGHT_BY_RANDOM_FAULTS)
 def test_random_faults_catch_mutant(name):
     kind, first_seed, message, plan = CAUGHT_BY_RANDOM_FAULTS[name]

@@ -41,6 +41,7 @@ def test_transfers_do_not_keep_dead_leases_alive():
     assert sum(run.invariants.lease_expiry.carried for run in runs) > 12 * len(runs)
 
 
+@pytest.mark.long
 def test_dropping_the_remaining_ttls_is_caught():
     caught = mutants.first_caught(
         mutants.mutant_simulation(registry=mutants.DropsRemainingTtls), range(SEED_WITH_DEAD_LEASE, 20), TRANSFERS
