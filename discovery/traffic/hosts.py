@@ -285,6 +285,11 @@ def seen_from(viewpoint: Viewpoint | None, spec: Instance) -> Instance | None:
         return spec
     if not addresses:
         return None
+    return with_addresses(spec, addresses)
+
+
+def with_addresses(spec: Instance, addresses: tuple[str, ...]) -> Instance:
+    """Return an instance for a caller that gets these addresses. Each keeps its network."""
     network_of = dict(zip(spec.addresses, spec.networks, strict=False))
     networks = tuple(map(network_of.get, addresses))
     # Checks refer to the registered addresses by their position.

@@ -156,7 +156,7 @@ class CommittedCatalog(NetworkCatalog):
     def ptr_names(self, address: bytes) -> PtrNames | None:
         """Return the PTR targets of an address."""
         undelivered, text = self._zone.undelivered, str(ip_address(address))
-        specs = [spec for by_id in undelivered.by_service.values() for spec in by_id.values() if text in spec.addresses]
+        specs = undelivered.by_address.get(text, {}).values()
         names = self._zone.ptr_names(address, without=set(map(relative_name, specs))) or PtrNames()
         for spec in specs:
             view = self._zone.find(spec.namespace.encode(), spec.service.encode())

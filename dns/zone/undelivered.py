@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from discovery.dns.protocol import name
 from discovery.feed.frames import InstanceKey
 from discovery.model import Instance
-from discovery.traffic.hosts import UNDELIVERED, seen_from
+from discovery.traffic.hosts import UNDELIVERED, seen_from, with_addresses
 from discovery.traffic.reach import Viewpoint
 
 
@@ -21,10 +21,12 @@ class Undelivered:
 
     Attributes:
         by_service: the undelivered versions, by service and ID.
+        by_address: the same, by each of their addresses.
     """
 
     def __init__(self, overridden: dict[tuple[str, str], dict[str, Instance | None]]) -> None:
         self.by_service: Final[dict[tuple[str, str], dict[str, Instance]]] = {}
+        self.by_address: Final[dict[str, dict[InstanceKey, Instance]]] = {}
         self._overridden: Final = overridden
 
     def has(self, key: InstanceKey) -> bool:
@@ -36,8 +38,14 @@ class Undelivered:
         service, id = key[:2], key[2]
         by_id = self.by_service.setdefault(service, {})
         before = by_id.pop(id, None)
+        for address in set(before.addresses if before else ()):
+            del self.by_address[address][key]
+            if not self.by_address[address]:
+                del self.by_address[address]
         if override is not None and UNDELIVERED in override.meta:
             by_id[id] = override
+            for address in override.addresses:
+                self.by_address.setdefault(address, {})[key] = override
         if not by_id:
             del self.by_service[service]
         return by_id.get(id) != before
@@ -59,4 +67,4 @@ class Undelivered:
         if committed.addresses and not addresses:
             return None
         status = current.status if committed.status == "ready" else committed.status
-        return replace(committed, addresses=addresses, status=status, hostname=name.hostname(stored))
+        return replace(with_addresses(committed, addresses), status=status, hostname=name.hostname(stored))

@@ -87,3 +87,15 @@ def test_container_that_moved_on_its_bridge_keeps_its_published_address():
 
     assert worker.addresses(H2) == ["10.0.0.1"]
     assert worker.addresses(LOCAL) == ["172.17.0.3"]
+
+
+def test_remaining_address_stays_on_its_network():
+    spec = replace(instance("web", "a", "10.0.0.1"), addresses=("10.0.0.1", "10.1.0.1"), networks=(None, "back"))
+    moved = replace(spec, addresses=("10.0.0.7", "10.1.0.1"))
+    worker = Worker(spec)
+    declare(worker, moved)
+
+    seen = worker.zone.undelivered.seen_from(None, moved)
+
+    assert seen.addresses == ("10.1.0.1",)
+    assert seen.networks == ("back",)
