@@ -226,6 +226,8 @@ async def _correct_instance(
         if old is not None and store.instance(*entries.location_of(old.spec)) != old:
             return "changed"  # by these commands, so the next attempt finds the holds in place
     registration = _registration(record, correction.entry.ttl_ms, hold, old)
+    if correction.is_declared and record.spec.status == "not_ready":  # the stored status may be for another target
+        registration = replace(registration, instance=replace(registration.instance, status="not_ready"))
     if correction.is_new_process:
         registration = replace(registration, holder=0)
     await registry.write(registration, actor=actor)
@@ -358,7 +360,10 @@ def _restore_service(
         if not consul_records.is_operator_check(check)
     )
     address, port = "" if service.inherits_address else spec.addresses[0], spec.ports[0].port if spec.ports else 0
-    catalog.put_service(ServiceRegistration(service, address, port, checks, agent), replace_checks=True)
+    registration = ServiceRegistration(service, address, port, checks, agent)
+    # The stored results may be for the targets that a declared service has left.
+    is_failing = correction.is_declared and any(check.agent and check.status == "critical" for check in entry.checks)
+    catalog.put_service(registration, keep_status=not is_failing, replace_checks=True)
     for check in stored.checks if stored else ():  # its client may have ended a maintenance that the backup has
         is_ended = check.kind == MAINTENANCE and all(own.id != check.id for own in checks)
         is_known = correction.is_declared or check.create <= catalog.plan.store.base

@@ -89,8 +89,8 @@ class Declaration(msgspec.Struct, frozen=True):
 
     @property
     def lasting_fields(self) -> object:
-        """The fields whose change must be saved."""
-        return self.entry, self.removal, self.removed_at, self.may_follow_removal, self.is_silent
+        """The fields whose change must be shown and saved: all but the times."""
+        return replace(self, sent_s=0.0, alive_s=0.0, lapses_s=None, reported_s={})
 
     def is_abandoned(self, now: float) -> bool:
         """Return whether the entry needs heartbeats, and its client has fallen silent."""
@@ -133,6 +133,7 @@ class Declarations:
         self._agent: Final = agent
         self.items: Final[dict[Name, Declaration]] = {}
         self.version = 0
+        self._probes: dict[Name, tuple[Entry, Declared]] = {}  # parsing all checks for each change would be slow
 
     def load(self, saved: Iterable[tuple[Name, Declaration]], now: float, *, was_absent: bool) -> None:
         """Continue after a restart. An entry is left to its client if it may have stopped or moved meanwhile."""
@@ -209,11 +210,15 @@ class Declarations:
     def active_checks(self) -> Declared:
         """Return what the agent must probe for the declared entries."""
         found: dict[Key, InstanceRecord | ConsulCheck] = {}
-        for entry in filter(None, (declaration.entry for declaration in self.items.values())):
-            if entry.instance is not None and entry.instance.spec.checks is not None:
-                found[entries.location_of(entry.instance.spec)] = entry.instance
-            for check in filter(None, map(check_definition.runnable, entry.checks)):
-                found[consul_key(check.key)] = check
+        known, self._probes = self._probes, {}
+        for name, declaration in self.items.items():
+            if (entry := declaration.entry) is None:
+                continue
+            parsed, probes = known.get(name, (None, {}))
+            if parsed is not entry:
+                probes = _active_checks(entry)
+            self._probes[name] = (entry, probes)
+            found.update(probes)
         return found
 
     def probed(self, key: Key, result: CheckStatus, now: float) -> None:
@@ -238,9 +243,13 @@ class Declarations:
     def note_expiries(self, now: float) -> None:
         """Record what has run out, because a restart starts all timers again."""
         for name, declaration in list(self.items.items()):
-            if declaration.entry is not None:
-                entry = replace(declaration.entry, checks=declaration.checks(now))
-                self.put(name, replace(declaration, entry=entry, is_silent=declaration.is_abandoned(now)))
+            if declaration.entry is None:
+                continue
+            checks = declaration.checks(now)
+            is_silent = declaration.is_abandoned(now)
+            if checks != declaration.entry.checks or is_silent != declaration.is_silent:
+                entry = replace(declaration.entry, checks=checks)
+                self.put(name, replace(declaration, entry=entry, is_silent=is_silent))
 
     def drop_lapsed(self, now: float, *, was_absent: bool = False) -> None:
         """End the statuses that their clients have had time to give to another agent."""
@@ -340,6 +349,12 @@ def shared_results(declared: Entry, stored: Entry) -> Iterator[tuple[Key, CheckS
     for check in declared.checks:
         if check.agent and check.definition == definitions.get(check.id):
             yield consul_key(consul_records.key_of(check)), check.status
+
+
+def _active_checks(entry: Entry) -> Declared:
+    if entry.instance is not None and entry.instance.spec.checks is not None:
+        return {entries.location_of(entry.instance.spec): entry.instance}
+    return {consul_key(check.key): check for check in filter(None, map(check_definition.runnable, entry.checks))}
 
 
 def _has_changed_back(base: Entry, stored: Entry) -> bool:

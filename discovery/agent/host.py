@@ -80,7 +80,9 @@ _uptime_s: Final = partial(time.clock_gettime, time.CLOCK_BOOTTIME)  # unlike th
 
 
 def _in_dns(spec: Instance) -> object:
-    return spec.addresses, spec.ports, spec.hostname, spec.tags, spec.meta, spec.status, spec.priority, spec.weight
+    records = spec.addresses, spec.ports, spec.hostname, spec.meta, spec.priority, spec.weight, spec.dns_ttl
+    selectors = spec.status, spec.tags, spec.networks, spec.locality
+    return records, selectors
 
 
 def _marked(declared: InstanceRecord | None, stored: InstanceRecord | None) -> InstanceRecord | None:
@@ -625,6 +627,8 @@ class Host:
 
     async def publish_declarations(self) -> None:
         """Show the changed declarations, and save them."""
+        if self.declarations.version == self._declared_version:
+            return  # every client repeats its request, and publishing visits all declarations
         async with self.saving():
             self._publish()
 

@@ -751,6 +751,88 @@ async def test_check_outside_the_allowlist_is_not_declared(agent: Agent, listene
     assert agent.host.declarations.items == {}
 
 
+@pytest.mark.parametrize("api", ["native", "consul"])
+async def test_failing_move_does_not_inherit_the_stored_status(agent: Agent, api: str) -> None:
+    def at(port: int) -> tuple[str, dict[str, Any]]:
+        if api == "native":
+            return WEB, CHECKED | {"port": port, "status": "ready"}
+        check = {"TCP": f"{OWN}:{port}", "Interval": "1m", "Status": "passing"}
+        return REGISTER, CONSUL | {"Port": port, "Check": check}
+
+    await agent.put(*at(80))
+    assert agent.status("web") == "ready"
+    agent.cut()
+    await agent.put(*at(81))
+    (key,) = agent.host.declarations.active_checks()
+
+    agent.host.probed_declared(key, "critical")
+
+    await heal(agent)
+    assert agent.status("web") == "not_ready"
+
+
+@pytest.mark.parametrize("api", ["native", "consul"])
+@pytest.mark.parametrize(("target", "is_declared"), [(OWN, True), ("10.0.0.2", False)])
+async def test_declared_check_obeys_check_targets(agent: Agent, api: str, target: str, is_declared: bool) -> None:
+    assert await agent.put("/api/v1/settings", {"check_targets": "instance"}) == 200
+    text, token = tokens.generate("app", ("register:default/web",))
+    agent.registry.apply(PutToken(token))
+    requests = {
+        "native": (WEB, NATIVE | {"checks": [{"type": "http", "target": target}]}),
+        "consul": (REGISTER, CONSUL | {"Check": {"HTTP": f"http://{target}/", "Interval": "1m"}}),
+    }
+    agent.cut()
+
+    allowed = Allowlist(["10.0.0.0/8"])
+    async with serving(agent.registry, "read", agent=agent.info, allowed=allowed, host=agent.host) as client:
+        await client.request("PUT", *requests[api], headers={"Authorization": f"Bearer {text}"})
+
+    assert bool(agent.host.declarations.active_checks()) == is_declared
+
+
+async def test_script_check_of_a_client_is_never_run(agent: Agent) -> None:
+    agent.cut()
+
+    await agent.put(REGISTER, CONSUL | {"Check": {"Args": ["true"], "Interval": "1s", "Status": "passing"}})
+
+    assert agent.host.declarations.active_checks() == {}
+    await expect(agent.client)
+
+
+async def test_declared_alias_check_follows_a_declared_service(agent: Agent, listener: Any) -> None:
+    agent.cut()
+    await agent.put(REGISTER, CONSUL | {"Name": "db"})
+
+    await agent.put(REGISTER, CONSUL | {"Check": {"AliasService": "db"}})
+
+    await until(lambda: agent.overrides["web"] == "ready", 5)
+
+
+@pytest.mark.parametrize("change", [{"dns_ttl": 300}, {"locality": "eu/b"}, {"addresses": [OWN]}])
+async def test_dns_learns_that_a_change_is_undelivered(agent: Agent, change: Any, monkeypatch: Any) -> None:
+    body = {"addresses": [{"address": OWN, "network": "back"}], "ttl": 30}
+    await start(agent, body)
+    for_dns: dict[Any, Any] = {}
+    monkeypatch.setattr(agent.host, "_override", for_dns.update)
+    agent.cut()
+
+    assert await agent.put(WEB, body | change) == 504
+
+    assert hosts.UNDELIVERED in for_dns["default", "web", "web"].spec.meta
+
+
+async def test_repeated_request_does_not_rebuild_the_view(agent: Agent, monkeypatch: Any) -> None:
+    agent.cut()
+    await agent.put(REGISTER, CONSUL)
+    rebuilds: list[Any] = []
+    monkeypatch.setattr(agent.host, "_override", rebuilds.append)
+
+    assert await agent.put(REGISTER, CONSUL) == 500
+    assert await agent.put("/v1/agent/check/pass/service:web") == 200
+
+    assert rebuilds == []
+
+
 async def test_declared_check_must_pass_again_after_a_long_pause(agent: Agent, listener: Any) -> None:
     agent.cut()
     await agent.put(*probed_at("consul", listener))
@@ -806,6 +888,16 @@ async def test_check_in_a_service_file_runs_during_an_outage(agent: Agent, defin
     await agent.run_for(1)
 
     await expect(agent.client, "127.0.0.1")
+
+
+async def test_declared_script_check_needs_scripts_enabled(agent: Agent, define: Any, tmp_path: Path) -> None:
+    check = {"Args": ["touch", str(tmp_path / "ran")], "Interval": "1s", "Status": "passing"}
+    agent.cut()
+
+    await define(CONSUL | {"Check": check})
+
+    await until(lambda: agent.overrides == {"web": "not_ready"}, 5)
+    assert not (tmp_path / "ran").exists()
 
 
 async def test_report_for_a_declared_service_file_is_delivered(agent: Agent, define: Any) -> None:
