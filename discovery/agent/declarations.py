@@ -274,9 +274,9 @@ class Declarations:
             # The heartbeats of a registered instance may go to another agent.
             is_shown = declaration.is_status or not declaration.is_abandoned(now)
             if entry is not None and entry.location is not None and is_shown:
-                entry = replace(entry, checks=declaration.checks(now))
+                checked = replace(entry, checks=declaration.checks(now))
                 is_restart = declaration.follows_removal and declaration.is_new_process
-                found[entry.location] = _served(store, entry, node_checks, is_restart=is_restart)
+                found[entry.location] = _served(store, checked, node_checks, is_restart=is_restart)
         # Another host's Consul service may have got the same instance ID meanwhile.
         return {location: entry for location, entry in found.items() if not self._is_foreign(store, location)}
 
