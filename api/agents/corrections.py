@@ -228,7 +228,7 @@ async def _correct_instance(
     registration = _registration(record, correction.entry.ttl_ms, hold, old)
     if correction.is_declared and record.spec.status == "not_ready":  # the stored status may be for another target
         registration = replace(registration, instance=replace(registration.instance, status="not_ready"))
-    if correction.is_new_process:
+    if lost_holds.is_new_process(store, correction):
         registration = replace(registration, holder=0)
     await registry.write(registration, actor=actor)
     return "done"

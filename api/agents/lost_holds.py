@@ -17,6 +17,7 @@ from discovery.command import SetHold, SetHostMaintenance
 from discovery.consul import agent_membership
 from discovery.consul.writer import CatalogBackend
 from discovery.model import HoldKind, Instance
+from discovery.reserved_keys import consul_names
 from discovery.store import Store
 from discovery.traffic import holds
 
@@ -76,7 +77,7 @@ def commands(
         return []  # the ID is now another host's
     kinds = _inherited(store, record.spec, agent.lower(), access) if correction.is_inherited else set()
     intent = store.intent(*names)
-    is_same_process = not correction.is_new_process
+    is_same_process = not is_new_process(store, correction)
     if intent.absence and is_same_process and not record.lease:  # it has no lease to show that
         kinds.update(kind for kind in holds.DRAINS if kind in intent.holds)
     found: list[SetHold | SetHostMaintenance] = []
@@ -87,6 +88,21 @@ def commands(
         else:
             found.append(SetHold(*names, kind, "expect", record.spec.weight))
     return found
+
+
+def is_new_process(store: Store, correction: Correction) -> bool:
+    """Return whether an entry is the successor of the absent instance to which the store's drains belong."""
+    if correction.is_new_process:
+        return True
+    record = correction.entry.instance
+    if not correction.is_inherited or record is None:
+        return False
+    names = entries.location_of(record.spec)
+    key = store.key(consul_names.key(consul_names.HOLDS, *names))
+    if key is None or store.intent(*names).absence is None:
+        return False
+    # The backup lacks this registration. Had the same process returned, it would show the holds.
+    return record.create_revision > key.create_revision and record.spec.declared is None
 
 
 def _inherited(store: Store, spec: Instance, host: str, access: acl.Access) -> set[HoldKind]:

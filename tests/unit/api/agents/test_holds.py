@@ -205,6 +205,25 @@ async def test_agent_restores_an_instance_with_the_holds_that_apply(client, edge
     assert await status(client) == "ready"
 
 
+@pytest.mark.parametrize("kind", ["leased", "consul"])
+@pytest.mark.parametrize(("is_successor", "expected"), [(False, "draining"), (True, "ready")])
+async def test_drain_in_a_backup_does_not_pass_to_a_successor(client, edge, registry, kind, is_successor, expected):
+    await CLIENTS[kind](edge)
+    name = Name("service", "web") if kind == "consul" else Name.of_instance("default", "web", "web")
+    entry = entries.read(registry.store, "e1", name)
+    await send(client, "PUT", DRAIN)
+    await registry.write(Deregister("default", "web", "web", reason="check_failed"))
+    if is_successor:
+        later = msgspec.structs.replace(entry.instance, create_revision=registry.store.revision + 1)
+        entry = msgspec.structs.replace(entry, instance=later)
+    recover(registry)
+
+    correction = Correction("restore", name, registry.store.history, 0, entry, is_inherited=True)
+    await send(client.via("e1", FILE_CLIENT), "POST", "/api/v1/agents/e1/corrections", msgspec.json.encode(correction))
+
+    assert await status(client) == expected
+
+
 async def entry_with_ended_hold(client, edge, registry, path):
     """Return the edge's entry of an instance, with a hold that the registry no longer has."""
     await CLIENTS["leased"](edge)
