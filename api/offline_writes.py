@@ -183,8 +183,9 @@ async def _stays_queued(attempt: _Attempt, status: int) -> bool:
         return bool(declared)
     if status == 404:  # the entry has expired, or is itself undelivered
         return any(not each.is_removal for each in declared)
+    names_lease = "lease" in call.request.query
     for each in declared:
-        host.answered(each.name, sent_s, is_removal=each.is_removal, is_accepted=status < 300)
+        host.answered(each.name, sent_s, is_removal=each.is_removal, is_accepted=status < 300, names_lease=names_lease)
     if declared:
         await host.save()
     return False

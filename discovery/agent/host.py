@@ -640,7 +640,7 @@ class Host:
         if len(self._unanswered) < limits.HOST_ENTRIES_MAX:
             self._unanswered.add(name)  # for a declaration that is still to come
 
-    def answered(self, name: Name, sent_s: float, *, is_removal: bool, is_accepted: bool) -> None:
+    def answered(self, name: Name, sent_s: float, *, is_removal: bool, is_accepted: bool, names_lease: bool) -> None:
         """End what a request has declared, because the cluster has decided on that request itself."""
         if is_removal and name.kind == "service" and self.record.is_withdrawn(name):
             return  # the agent has responded in place of the cluster
@@ -654,7 +654,10 @@ class Host:
         if is_removal:
             if is_accepted and declaration.removal is not None:
                 self.record.removed(name, declaration.removal.holder)
-            self.declarations.end_removal(name)
+            # If the instance has expired, only a removal with its lease takes back the loss.
+            must_deliver = is_accepted and name.kind == "instance" and not names_lease
+            if not must_deliver:
+                self.declarations.end_removal(name)
         elif is_accepted:
             self.declarations.end(name)
         else:

@@ -319,6 +319,20 @@ async def test_declared_clean_stop_is_no_loss(agent: Agent, tmp_path: Path, repo
     assert sum(loss.count for _, loss in agent.registry.store.services_with_losses() if loss) == losses
 
 
+@pytest.mark.parametrize("api", ["native", "eureka"])
+async def test_clean_stop_is_no_loss_if_its_client_repeats_it_before_the_delivery(agent: Agent, api: str) -> None:
+    await agent.client.request(*STARTS[api])
+    agent.cut()
+    await agent.client.request(*STOPS[api])
+    await agent.expire(agent.registry.store.instance("default", "web", "web").lease)
+
+    agent.heal()
+    await agent.client.request(*STOPS[api])
+
+    await heal(agent)
+    assert not any(loss for _, loss in agent.registry.store.services_with_losses())
+
+
 @pytest.mark.parametrize("is_reaped", [False, True])
 @pytest.mark.parametrize("steps", ["stop", "stop start", "start stop", "stop start stop", "stop start stop start"])
 async def test_clean_stop_is_no_loss_if_the_cluster_reaps_the_service(
