@@ -125,12 +125,15 @@ class _Doubt(msgspec.Struct):
         renewed_s: when the client last tried to renew the lease.
         distrusted_s: since when a container may have lost its address, unless its lease was renewed since.
         is_presumed: the only reason is that the agent was stopped for long. Its host has not rebooted.
+        is_late: the client returned only after contact did. The cluster decides whether its instance is served
+            again, because an operator may have deregistered it.
         proved: by check ID, the revision of the stored result for which a new probe was last requested.
     """
 
     renewed_s: float = -math.inf
     distrusted_s: float | None = None
     is_presumed: bool = False
+    is_late: bool = False
     proved: dict[str, int] = {}
 
 
@@ -491,6 +494,8 @@ class HostRecord:
             return False
         if doubt.distrusted_s is not None and sent_s <= doubt.distrusted_s:
             return False
+        was_served = at_s is not None and self._is_served(name, at_s)
+        doubt.is_late = self.in_contact and not was_served
         self.version += doubt.distrusted_s is not None
         doubt.is_presumed = False
         doubt.renewed_s, doubt.distrusted_s = -math.inf if at_s is None else max(doubt.renewed_s, at_s), None
@@ -784,9 +789,13 @@ class HostRecord:
                 location = entries.location_of(own.spec)
                 if doubt.distrusted_s is not None:
                     found[location] = None
-                elif self._is_alive(name, item.entry, now) or (is_ahead and store.instance(*location)):
+                elif self._is_served(name, now) or (is_ahead and store.instance(*location)):
                     found[location] = own
         return found
+
+    def _is_served(self, name: Name, now: float) -> bool:
+        """Return whether the host serves an entry in doubt even if the store lacks it."""
+        return self._is_alive(name, self.items[name].entry, now) and not self._doubts[name].is_late
 
     def _has_remnant(self, store: Store, name: Name, removal: Removal) -> bool:
         stored = entries.read(store, self.agent, name)

@@ -289,6 +289,21 @@ async def test_restore_does_not_interrupt_a_live_lease_in_the_dns_of_its_host(ag
     assert agent.status("db") == "ready"
 
 
+async def test_late_heartbeat_puts_nothing_into_dns_before_the_cluster_has_agreed(agent: Agent) -> None:
+    lease = await register_lease(agent)
+    agent.cut()
+    await agent.run_for(11)
+    await agent.expire(lease)
+    agent.heal()
+    await agent.run_for(1)
+
+    assert agent.host.renewing(Name.of_instance("default", "db", "db"), lease, "")
+
+    assert agent.host.record.overrides(agent.registry.store, agent.now) == {}
+    await agent.run_for(2)
+    assert agent.status("db") == "ready"
+
+
 @pytest.mark.parametrize("content", [b"", b"{", b'{"format": 2}', b"\xff"])
 async def test_unreadable_record_removes_nothing(agent: Agent, tmp_path: Path, content: bytes) -> None:
     await agent.put(REGISTER, WEB)
