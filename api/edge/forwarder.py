@@ -66,6 +66,7 @@ TOKENS: Final = frozenset({
     "consul_acl_logout",
 })  # fmt: skip
 _AGENT_SCOPED: Final = ("consul_agent_service", "consul_agent_check", "consul_agent_maintenance")
+_REGISTRATIONS: Final = frozenset({("PUT", "instance"), ("POST", "registrations"), ("POST", "eureka_app")})
 _CREDENTIALS: Final = (hdrs.AUTHORIZATION.lower(), ANONYMOUS.lower())
 _NOT_RELAYED: Final = frozenset(
     {"connection", "content-length", "date", "keep-alive", "server", "transfer-encoding", "x-registry-node",
@@ -239,10 +240,18 @@ class Forwarder:
     def _retry_s(self) -> float:
         return RETRY_S if self._registry.staleness_ms() < OUTAGE_MS else 0.0
 
+    def _waits_for_agent(self, route: Route, call: Call) -> bool:
+        """Return whether a request waits for the edge to register. During an outage, most fail fast instead."""
+        if self._registry.status().level < feature_levels.AGENTS:
+            return False
+        # The outage may just have ended. A node would then register the instance as that of a remote client.
+        is_registration = (call.request.method, route.name) in _REGISTRATIONS
+        return is_registration or self._retry_s() > 0
+
     async def _is_agent(self, route: Route, call: Call) -> bool:
         """Return whether this edge is an agent. Raises Forbidden or NotApplied if it must be one."""
         registration = self._link.registration
-        if not registration.registered and self._registry.status().level >= feature_levels.AGENTS and self._retry_s():
+        if not registration.registered and self._waits_for_agent(route, call):
             for _ in range(round(REGISTRATION_WAIT_S / POLL_S)):
                 if registration.registered or registration.refusal:
                     break

@@ -124,6 +124,26 @@ async def test_every_write_is_forwarded_with_its_target(edge: Any) -> None:
                     assert endpoint.permission in ("open", "read") or route.name.startswith("consul_agent_")
 
 
+@pytest.mark.parametrize(
+    ("method", "path"), [("PUT", f"{INSTANCES}/a"), ("POST", "/api/v1/registrations"), ("POST", "/eureka/apps/WEB")]
+)
+async def test_registration_at_the_end_of_an_outage_waits_for_the_agent(edge, monkeypatch, method, path) -> None:
+    class Returning:
+        is_contested, refusal, polls = False, "", 0
+
+        @property
+        def registered(self) -> bool:
+            self.polls += 1
+            return self.polls > 5
+
+    instance = {"app": "WEB", "hostName": "a", "ipAddr": "10.0.0.4", "dataCenterInfo": {"name": "MyOwn"}}
+    monkeypatch.setattr(forwarder, "OUTAGE_MS", 0)
+    async with scripted_node(OK) as node, edge(url(node), registration=Returning()) as client:
+        await client.request(method, path, {"instance": instance})
+
+    assert "X-Registry-Agent: e1" in node.heads[-1]
+
+
 async def test_credentials_conditions_and_query_are_preserved_and_other_headers_dropped(edge: Any) -> None:
     passed = {"Authorization": "Bearer a.b", "X-Consul-Token": "c.d", "Idempotency-Key": "k", "If-None-Match": "*"}
     async with scripted_node(OK) as node, edge(url(node), token="edge.secret") as client:
