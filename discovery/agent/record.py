@@ -42,7 +42,7 @@ from discovery.traffic.health import CheckStatus
 ABSENCE_S: Final = agents.TTL_MS / 1000 - agents.HEARTBEAT_S
 """After a longer pause or stop, the agent's lease may have expired, so its earlier check results no longer count."""
 SETTLE_S: Final = 15.0
-"""How long after contact returns the host's DNS may prefer the host's check results to those of the registry."""
+"""How long after contact or an entry returns the host's DNS may prefer its own check results to the registry's."""
 IN_FLIGHT_S: Final = 3.0
 """How long after contact returns a heartbeat that a client sent during the outage may still be under way."""
 REPORT_S: Final = 7.0
@@ -127,6 +127,7 @@ class _Doubt(msgspec.Struct):
         is_presumed: the only reason is that the agent was stopped for long. Its host has not rebooted.
         is_late: the client returned only after contact did. The cluster decides whether its instance is served
             again, because an operator may have deregistered it.
+        stored_s: when the registry got the entry from the host. That can be long after contact, as on a full disk.
         proved: by check ID, the revision of the stored result for which a new probe was last requested.
     """
 
@@ -134,6 +135,7 @@ class _Doubt(msgspec.Struct):
     distrusted_s: float | None = None
     is_presumed: bool = False
     is_late: bool = False
+    stored_s: float = -math.inf
     proved: dict[str, int] = {}
 
 
@@ -471,6 +473,7 @@ class HostRecord:
     def adopt_result(self, name: Name, key: Key, status: CheckStatus, now: float) -> None:
         """Take over a result from before an entry was stored. The view shows it until a new probe has decided."""
         self._doubt(name, now)
+        self._doubts[name].stored_s = now
         self.probed(key, status, now)
 
     def adopt_report(self, name: Name, check: CheckRecord, at_s: float, now: float) -> None:
@@ -695,7 +698,8 @@ class HostRecord:
         """End the doubt about an entry once the store agrees with its checks, or has had enough time to."""
         stored = {id: result for id, (result, _) in _stored_results(item.entry, self.agent).items()}
         differing = [id for id, result in stored.items() if result.status != self._result(item, id, now).status]
-        is_overdue = self._contact_s is not None and now - self._contact_s >= SETTLE_S
+        stored_s = self._doubts[name].stored_s
+        is_overdue = self._contact_s is not None and now - max(self._contact_s, stored_s) >= SETTLE_S
         for id in differing:
             if is_overdue or _ttl_s(item.entry, id):  # no report is due, so a TTL check takes the stored result
                 item.results[id] = replace(stored[id], at_s=now)
@@ -733,6 +737,8 @@ class HostRecord:
                     item.results[check.id] = Result(check.status, check.output, source, result.at_s)
             if correction.action == "restore" and (stored := entries.read(store, self.agent, name)):
                 self._mirror(name, stored, sent_s)
+                if name in self._doubts:
+                    self._doubts[name].stored_s = sent_s
             self.version += 1
 
     def request_probes(self, prove: Callable[[Key], bool]) -> None:

@@ -289,6 +289,23 @@ async def test_restore_does_not_interrupt_a_live_lease_in_the_dns_of_its_host(ag
     assert agent.status("db") == "ready"
 
 
+async def test_instance_that_is_restored_late_stays_in_the_dns_of_its_host(agent: Agent, monkeypatch: Any) -> None:
+    backup = (await agent.client.request("GET", "/api/v1/snapshot")).body
+    await agent.put(DB, {"address": "10.0.0.1", "ttl": 60, "checks": [{"type": "tcp", "port": 80}]})
+    await report_check(agent, "ready")
+    await agent.put("/api/v1/snapshot?force=true", backup)
+    agent.host.replaced()
+    with monkeypatch.context() as full_disk:
+        full_disk.setattr(agent.host.record, "still_wants", lambda *_: False)
+        await agent.run_for(30)
+    assert agent.status("db") is None
+
+    await agent.run_for(3)
+
+    assert agent.status("db") == "not_ready"
+    assert agent.overrides == {"db": "ready"}
+
+
 async def test_late_heartbeat_puts_nothing_into_dns_before_the_cluster_has_agreed(agent: Agent) -> None:
     lease = await register_lease(agent)
     agent.cut()
