@@ -119,6 +119,35 @@ class SetHostMaintenance(msgspec.Struct, frozen=True, array_like=True, tag="set_
     is_unready: bool = False  # as in SetHold
 
 
+class MarkHost(msgspec.Struct, frozen=True, array_like=True, tag="mark_host"):
+    """Command with which a node makes the instances on an agent's host suspect, or ends that.
+
+    Args:
+        revision: that of the proposer's store. No mark is set if the agent has registered or lost a mark since.
+    """
+
+    host: str
+    is_suspect: bool
+    revision: int = 0
+
+
+class PortState(msgspec.Struct, frozen=True, array_like=True):
+    """What a host has seen of an instance's port. It is ignored unless the instance is at ``revision``."""
+
+    namespace: str
+    service: str
+    id: str
+    revision: int
+    is_closed: bool
+
+
+class MarkPorts(msgspec.Struct, frozen=True, array_like=True, tag="mark_ports"):
+    """Command with which the agent ``host`` reports the ports of its own instances that have closed or reopened."""
+
+    host: str
+    ports: tuple[PortState, ...]
+
+
 class ReportChecks(msgspec.Struct, frozen=True, array_like=True, tag="judge"):
     """Command that applies one node's health check results (``verdicts``) to many instances at once."""
 
@@ -450,7 +479,7 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, tag="batch"):
 
 
 _InstanceCommand = Register | Deregister | SetStatus | ReportChecks | Relocate | SetHold | SetHostMaintenance
-_CatalogCommand = _InstanceCommand | Guarded | Batch | SetService | DeleteService | Dismiss
+_CatalogCommand = _InstanceCommand | Guarded | Batch | SetService | DeleteService | Dismiss | MarkHost | MarkPorts
 _LeaseCommand = Grant | Revoke | Evict | Unbrake | Checkpoint
 _TokenCommand = PutToken | ReplaceToken | DropToken
 _OtherCommand = Put | Delete | Txn | StartHistory | Stage | Switch | Unstage | _TokenCommand
@@ -475,6 +504,8 @@ SINCE: Final[dict[type, int]] = {
     Dismiss: feature_levels.LOSSES,
     SetHold: feature_levels.HOLDS,
     SetHostMaintenance: feature_levels.HOLDS,
+    MarkHost: feature_levels.MARKS,
+    MarkPorts: feature_levels.MARKS,
 }
 """The feature level that each command type requires. Types not listed require the base level."""
 

@@ -97,6 +97,8 @@ CRASHES: Final = 14
 """A removal says whether it was planned. The state counts repeated crashes, and a replacement can precede a loss."""
 HOLDS: Final = 14
 """Drains, maintenance and weights that operators set are records of their own, for an instance or a host."""
+MARKS: Final = 14
+"""An instance is suspect while its host acknowledges no packet or its port is closed."""
 LEVEL: Final = 14
 """The highest level that this version supports."""
 

@@ -24,6 +24,7 @@ from discovery import limits
 Protocol = Literal["tcp", "udp", "sctp"]
 Status = Literal["ready", "not_ready", "draining", "maintenance"]
 HoldKind = Literal["drain", "host_drain", "maintenance", "host_maintenance", "weight"]
+Mark = Literal["host", "port"]
 ServiceType = Literal["headless", "virtual", "external"]
 CheckType = Literal["http", "tcp", "grpc", "https", "alias"]
 OnFailure = Literal["not_ready", "deregister"]
@@ -193,6 +194,7 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
         declared: set while it has a hold. ``status`` and ``weight`` are always those that are served. Level 14.
         status_is_reported: its client has set ``draining`` or ``maintenance`` after registering, so only that client
             can end it. Level 14.
+        marks: why it is suspect, in sorted order (:mod:`discovery.traffic.marks`). No client can set them. Level 14.
     """
 
     namespace: str
@@ -221,6 +223,12 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
     follows_host: bool = False
     declared: Declared | None = None
     status_is_reported: bool = False
+    marks: tuple[Mark, ...] = ()
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether it gets no traffic while other instances can take it."""
+        return bool(self.marks)
 
     @property
     def agent(self) -> str:
@@ -521,7 +529,7 @@ def canonical_record(record: InstanceRecord) -> Any:
     else may encode the record itself, because decoders ignore trailing fields that they do not know.
     """
     spec = record.spec
-    if spec.declared or spec.status_is_reported:
+    if spec.declared or spec.status_is_reported or spec.marks:
         return record
     if spec.follows_host:
         fields = astuple(spec)[:_FOLLOWING_INSTANCE_FIELDS]

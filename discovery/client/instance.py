@@ -101,6 +101,11 @@ class Instance:
         return self.host
 
     @property
+    def is_suspect(self) -> bool:
+        """Whether it has a mark."""
+        return False
+
+    @property
     def address(self) -> str:
         """The first address: an IP address or a host name."""
         return self.addresses[0] if self.addresses else ""

@@ -153,22 +153,28 @@ class ClusterSettings(msgspec.Struct, frozen=True):
         consul_zone: whether DNS serves ``.consul`` where ``dns.consul_zone`` is not configured.
         edge_keys: whether edges get the keys of users (:mod:`.edge_keys`). It needs feature level 12.
         check_targets: what a check may probe unless an operator registered it. It needs feature level 12.
+        suspects: whether silent hosts and closed ports are marked. It needs feature level 14.
     """
 
     consul_ids: Literal["agent", "cluster"] = "cluster"
     consul_zone: bool = False
     edge_keys: bool = True
     check_targets: Literal["any", "instance"] = "any"
+    suspects: bool = True
 
     @property
     def has_guards(self) -> bool:
         """Whether a setting of feature level 12 differs from its default."""
-        return self != ClusterSettings(self.consul_ids, self.consul_zone)
+        return self != ClusterSettings(self.consul_ids, self.consul_zone, suspects=self.suspects)
 
     def encode(self) -> bytes:
-        """Return the value of :data:`SETTINGS_KEY`, without the settings of feature level 12 unless they are in use."""
-        basic = {"consul_ids": self.consul_ids, "consul_zone": self.consul_zone}
-        return msgspec.json.encode(self if self.has_guards else basic)
+        """Return the value of :data:`SETTINGS_KEY`, without the settings of later levels unless they are in use."""
+        fields = msgspec.structs.asdict(self)
+        if not self.has_guards:
+            del fields["edge_keys"], fields["check_targets"]
+        if self.suspects:
+            del fields["suspects"]
+        return msgspec.json.encode(fields)
 
 
 NEW_CLUSTER: Final = ClusterSettings("agent", consul_zone=True)

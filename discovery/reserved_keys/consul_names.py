@@ -51,6 +51,7 @@ QUERIES: Final = "consul/query/"  # prepared queries
 QUERY_GUARD: Final = "consul/query-count"  # a single key, rewritten with every prepared query to detect conflicts
 ISSUERS: Final = "consul/issuer/"  # the trusted issuers of JWTs; the value of a removed one is empty
 HOLDS: Final = "consul/hold/"  # HOST or NAMESPACE/SERVICE/ID: what operators want for it
+SUSPECTS: Final = "consul/suspect/"  # AGENT: the Unix ms at which its host was marked
 SETTINGS: Final = "consul/settings"  # a single key with the cluster settings
 
 

@@ -72,6 +72,8 @@ def _unshared(original: Catalog, services: set[tuple[str, str]]) -> Catalog:
     catalog = copy(original)
     catalog.tombstones = {}
     catalog.local = {agent: names.copy() for agent, names in original.local.items()}
+    catalog.hosted = {agent: names.copy() for agent, names in original.hosted.items()}
+    catalog.suspects = original.suspects.copy()
     catalog.mirrored_nodes = {node: specs.copy() for node, specs in original.mirrored_nodes.items()}
     catalog.namespaces = original.namespaces.copy()
     for namespace in {namespace for namespace, _ in services}:

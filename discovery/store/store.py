@@ -25,7 +25,19 @@ from discovery.model import Change, Event, Group, Instance, InstanceRecord, KeyR
 from discovery.naming.sites import is_mirror
 from discovery.naming.zones import AliasIndex
 from discovery.store import replica
-from discovery.store.apply import audit, catalog, check_results, holds, intents, kv, leases, quotas, restore, tokens
+from discovery.store.apply import (
+    audit,
+    catalog,
+    check_results,
+    holds,
+    intents,
+    kv,
+    leases,
+    marks,
+    quotas,
+    restore,
+    tokens,
+)
 from discovery.store.apply import batch as batches
 from discovery.store.apply.context import ApplyContext
 from discovery.store.layered import layered
@@ -63,6 +75,8 @@ _HANDLERS: Final[dict[type, Callable[[ApplyContext, Any], Result]]] = {
     commands.SetStatus: catalog.set_status,
     commands.SetHold: holds.set_hold,
     commands.SetHostMaintenance: holds.set_host_maintenance,
+    commands.MarkHost: marks.mark_host,
+    commands.MarkPorts: marks.mark_ports,
     commands.ReportChecks: check_results.report_checks,
     commands.Relocate: catalog.relocate,
     commands.SetService: catalog.set_service,
@@ -284,6 +298,29 @@ class Store:
         """Return the instances that fail with an agent, sorted by namespace, service and ID."""
         table = self._tables.catalog
         return [record for names in sorted(table.local.get(agent, ())) if (record := table.instance(*names))]
+
+    def host_instances(self, host: str) -> list[InstanceRecord]:
+        """Return the instances that an agent's marks apply to, sorted by namespace, service and ID."""
+        return self._tables.catalog.on_host(host)
+
+    def host_instance_count(self, host: str) -> int:
+        """Return the number of :meth:`host_instances` in O(1)."""
+        return len(self._tables.catalog.hosted.get(host, ()))
+
+    @property
+    def suspect_hosts(self) -> Mapping[str, int]:
+        """A live view of the marked hosts, each with the Unix ms at which it was marked."""
+        return self._tables.keys.suspect_hosts
+
+    @property
+    def suspects(self) -> Collection[tuple[str, str, str]]:
+        """A live view of the namespace, service and ID of each instance that has a mark."""
+        return self._tables.catalog.suspects
+
+    def min_healthy_ppm(self, namespace: str, service: str) -> int:
+        """Return the ``min_healthy`` of a service, or else the cluster's default, or 0."""
+        policy = policy_of(self._tables.catalog, (namespace, service), feature_levels.LEVEL)
+        return 0 if policy is None else policy.min_healthy_ppm
 
     def departure_since(self, spec: Instance, revision: int, *, only_unseen: bool = False) -> Cause | None:
         """Return how an instance departed after a revision. Edges do not have this."""

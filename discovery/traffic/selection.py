@@ -7,6 +7,9 @@ the published instances that have the tags and the port that the client requeste
 2. ``use_priority`` keeps those with the lowest priority value.
 3. ``split`` divides them into one *group* per tag. The other groups take over the share of an empty one.
 4. ``prefer`` narrows each group to the nearest tier that has ``prefer_min`` instances.
+5. Each group hides its *suspect* instances (:mod:`.marks`), also without a policy. It hides all or none: none if they
+   are more than half of it, or if fewer than ``min_healthy`` would remain. A tier that cannot do without its suspects
+   widens to the next one that can. Suspects still count in the rules before, so they promote no standby and no site.
 
 If the local service has no candidate, ``failover`` names the sites whose mirrored instances take their place
 (:func:`failover_site`). The rules above then apply to the candidates of that one site.
@@ -33,7 +36,8 @@ from discovery.naming import sites
 Tier = Literal["host", "zone", "region"]
 TIERS: Final[tuple[Tier, ...]] = ("host", "zone", "region")
 """The tiers from the nearest to the farthest."""
-RuleName = Literal["split", "priority", "locality", "weight", "failover"]
+RuleName = Literal["split", "priority", "locality", "suspect", "weight", "failover"]
+_PPM: Final = 1_000_000
 
 
 class Rules(Protocol):
@@ -60,6 +64,17 @@ class Rules(Protocol):
         """Tags and their shares, which add up to ``limits.SPLIT_TOTAL``."""
 
 
+class _NoRules(NamedTuple):
+    prefer: Sequence[str] = ()
+    prefer_min: int = 1
+    use_priority: bool = False
+    use_weight: bool = False
+    split: Sequence[tuple[str, int]] = ()
+
+
+_NO_RULES: Final = _NoRules()
+
+
 class Candidate(Protocol):
     """The fields of an instance that the rules read."""
 
@@ -79,6 +94,14 @@ class Candidate(Protocol):
     def locality(self) -> str:
         """``REGION/ZONE``, ``REGION`` or an empty string."""
 
+    @property
+    def weight(self) -> int:
+        """Its weight within a group."""
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether it has a mark."""
+
 
 C = TypeVar("C", bound=Candidate)
 
@@ -97,11 +120,16 @@ class Profile(NamedTuple):
         tags: its tags that have a share above 0, in the order of the split.
         priority: its priority, or 0 if the policy does not use priorities.
         distance: the index of the first preferred tier that contains it, or the number of tiers if none does.
+        has_weight: its weight is above 0, so it can take the traffic of a suspect instance.
+        rank: its priority under any policy. SRV clients and Envoy use only the lowest value in what they get.
     """
 
     tags: tuple[str, ...]
     priority: int
     distance: int
+    is_suspect: bool = False
+    has_weight: bool = True
+    rank: int = 0
 
 
 class Group(NamedTuple):
@@ -114,6 +142,7 @@ class Group(NamedTuple):
         profiles: the profiles of its instances.
         size: the number of its instances.
         fallbacks: the other profiles with its tag, in the order in which they take over. Each set is one step.
+        hidden: the suspect profiles that it leaves out. They are also the last fallback before the standbys.
     """
 
     tag: str
@@ -122,6 +151,7 @@ class Group(NamedTuple):
     profiles: frozenset[Profile]
     size: int
     fallbacks: tuple[frozenset[Profile], ...]
+    hidden: frozenset[Profile] = frozenset()
 
 
 class Step(NamedTuple):
@@ -152,10 +182,13 @@ class Selection(NamedTuple, Generic[C]):
 
 def profile(instance: Candidate, rules: Rules | None, position: Position) -> Profile:
     """Return the profile of an instance."""
+    has_weight = instance.weight > 0
     if rules is None:
-        return Profile((), 0, 0)
+        return Profile((), 0, 0, instance.is_suspect, has_weight, instance.priority)
     tags = tuple([tag for tag, share in rules.split if share and tag in instance.tags])
-    return Profile(tags, instance.priority if rules.use_priority else 0, distance(instance, rules.prefer, position))
+    priority = instance.priority if rules.use_priority else 0
+    tier = distance(instance, rules.prefer, position)
+    return Profile(tags, priority, tier, instance.is_suspect, has_weight, instance.priority)
 
 
 def distance(instance: Candidate | Position, tiers: Sequence[str], position: Position) -> int:
@@ -205,26 +238,28 @@ def failover_step(site: str, *, stale: bool) -> Step:
     return Step("failover", f"No local instance is ready, so the client gets those of the site {site}.{note}")
 
 
-def select(candidates: Iterable[C], rules: Rules | None, position: Position) -> Selection[C]:
+def select(candidates: Iterable[C], rules: Rules | None, position: Position, min_healthy_ppm: int = 0) -> Selection[C]:
     """Apply a policy. Without one, all candidates form one group. Each group keeps the order of the candidates."""
     profiled = [(profile(instance, rules, position), instance) for instance in candidates]
-    decision = decide(Counter([key for key, _ in profiled]), rules, position)
+    decision = decide(Counter([key for key, _ in profiled]), rules, position, min_healthy_ppm)
     members = (tuple([instance for key, instance in profiled if key in group.profiles]) for group in decision.groups)
     return Selection(decision, tuple(members))
 
 
-def decide(counts: Mapping[Profile, int], rules: Rules | None, position: Position) -> Decision:
+def decide(
+    counts: Mapping[Profile, int], rules: Rules | None, position: Position, min_healthy_ppm: int = 0
+) -> Decision:
     """Apply a policy, given the number of candidates of each profile."""
     counts = {key: count for key, count in counts.items() if count}
     if not counts:
         return Decision((), ())
     if rules is None:
-        return Decision((Group("", limits.SPLIT_TOTAL, "", frozenset(counts), sum(counts.values()), ()),), ())
+        rules = _NO_RULES
     eligible = {key: count for key, count in counts.items() if key.tags} or counts
     priority = min(key.priority for key in eligible)
     shares = [(tag, share) for tag, share in rules.split if _has_tag(eligible, tag, priority)]
     groups = tuple(
-        _group(tag, share, {key: count for key, count in eligible.items() if not tag or tag in key.tags}, rules)
+        _group(tag, share, _with_tag(eligible, tag), rules, min_healthy_ppm)
         for tag, share in shares or [("", limits.SPLIT_TOTAL)]
     )
     steps = []
@@ -234,6 +269,7 @@ def decide(counts: Mapping[Profile, int], rules: Rules | None, position: Positio
         steps.append(_split_step(rules, groups, eligible))
     if rules.prefer:
         steps += [_locality_step(rules, group, position) for group in groups]
+    steps += filter(None, [_suspect_step(group, counts, min_healthy_ppm) for group in groups])
     if rules.use_weight:
         steps.append(Step("weight", "The first address of a DNS answer follows the weights of the instances."))
     return Decision(groups, tuple(steps))
@@ -243,22 +279,78 @@ def _has_tag(profiles: Iterable[Profile], tag: str, priority: int) -> bool:
     return any(key.priority == priority and tag in key.tags for key in profiles)
 
 
-def _group(tag: str, weight: int, counts: Mapping[Profile, int], rules: Rules) -> Group:
+def _with_tag(counts: Mapping[Profile, int], tag: str) -> dict[Profile, int]:
+    return {key: count for key, count in counts.items() if not tag or tag in key.tags}
+
+
+def _group(tag: str, weight: int, counts: Mapping[Profile, int], rules: Rules, min_healthy_ppm: int) -> Group:
     """Return the group of the best priority and the nearest sufficient tier. A tier includes the nearer ones."""
+    best = min(key.priority for key in counts)
+    names = [*rules.prefer, ""]
+    tiers = [
+        {key: count for key, count in counts.items() if key.priority == best and key.distance <= distance}
+        for distance in range(len(names))
+    ]
+    distance, hides = _choose_tier(tiers, rules.prefer_min, min_healthy_ppm)
+    hidden = frozenset(key for key in tiers[distance] if hides and key.is_suspect)
+    chosen = frozenset(tiers[distance]) - hidden
+
     ranks: dict[tuple[int, int], list[Profile]] = {}
-    for key in sorted(counts, key=lambda key: (key.priority, key.distance)):
-        ranks.setdefault((key.priority, key.distance), []).append(key)
-    best = next(iter(ranks))[0]
-    chosen: list[Profile] = []
-    size, tier = 0, ""
-    for distance, name in enumerate([*rules.prefer, ""]):
-        added = ranks.pop((best, distance), [])
-        chosen += added
-        size += sum(counts[key] for key in added)
-        if size >= rules.prefer_min:
-            tier = name
-            break
-    return Group(tag, weight, tier, frozenset(chosen), size, tuple(map(frozenset, ranks.values())))
+    for key in counts.keys() - chosen:
+        ranks.setdefault((key.priority, len(names) if key in hidden else key.distance), []).append(key)
+    fallbacks = tuple(frozenset(ranks[rank]) for rank in sorted(ranks))
+    return Group(tag, weight, names[distance], chosen, sum(counts[key] for key in chosen), fallbacks, hidden)
+
+
+def _choose_tier(tiers: Sequence[Mapping[Profile, int]], prefer_min: int, min_healthy_ppm: int) -> tuple[int, bool]:
+    """Return the index of the tier to select, and whether it hides its suspects."""
+    sizes = [sum(tier.values()) for tier in tiers]
+    sufficient = [index for index, size in enumerate(sizes) if size >= prefer_min] or [len(tiers) - 1]
+    if not _suspects(tiers[sufficient[0]]):
+        return sufficient[0], False
+    hiding = [index for index in sufficient if not _obstacle(tiers[index], min_healthy_ppm)]
+    if not hiding:
+        return sufficient[0], False
+    still_sufficient = (index for index in hiding if sizes[index] - _suspects(tiers[index]) >= prefer_min)
+    return next(still_sufficient, hiding[-1]), True
+
+
+def _suspects(counts: Mapping[Profile, int]) -> int:
+    return sum(count for key, count in counts.items() if key.is_suspect)
+
+
+def _is_mostly_suspect(counts: Mapping[Profile, int]) -> bool:
+    return 2 * _suspects(counts) > sum(counts.values())
+
+
+def _obstacle(counts: Mapping[Profile, int], min_healthy_ppm: int) -> str:
+    """Return why a group cannot hide its suspects, or an empty string if it can."""
+    size = sum(counts.values())
+    suspects = _suspects(counts)
+    if _is_mostly_suspect(counts):
+        return "that is more than half"
+    if (size - suspects) * _PPM < min_healthy_ppm * size:
+        return "fewer than min_healthy would remain"
+    best = min(key.rank for key in counts)
+    preferred = {key: count for key, count in counts.items() if key.rank == best}
+    if _is_mostly_suspect(preferred):
+        return "too many of the others are standbys"
+    if _is_mostly_suspect({key: count for key, count in preferred.items() if key.has_weight}):
+        return "too many of the others have weight 0"
+    return ""
+
+
+def _suspect_step(group: Group, counts: Mapping[Profile, int], min_healthy_ppm: int) -> Step | None:
+    tier = {key: counts[key] for key in group.profiles | group.hidden}
+    suspects = _suspects(tier)
+    if not suspects:
+        return None
+    scope = f" with the tag {group.tag}" if group.tag else ""
+    verb = "is" if suspects == 1 else "are"
+    finding = f"{suspects} of {_instances(sum(tier.values()))}{scope} {verb} suspect"
+    if group.hidden:
+        return Step("suspect", f"{finding} and left out.")
+    return Step("suspect", f"{finding}. None is left out, because {_obstacle(tier, min_healthy_ppm)}.")
 
 
 def _priority_step(counts: Mapping[Profile, int], priority: int) -> Step:
@@ -289,6 +381,8 @@ def _locality_step(rules: Rules, group: Group, position: Position) -> Step:
     scope = f"its {group.tier} {places[group.tier]}" if group.tier else "any locality"
     detail = f"{subject} gets {_instances(group.size)} in {scope}."
     shortage = "no ready instance" if rules.prefer_min == 1 else f"fewer than {rules.prefer_min} ready instances"
+    if group.hidden:
+        shortage = "too few ready instances that are not suspect"
     for tier in tried:
         detail += f" Its {tier} {places[tier]} has {shortage}." if places[tier] else f" Its agent has no {tier}."
     return Step("locality", detail)

@@ -3,18 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from discovery.traffic import selection
-from discovery.traffic.selection import Decision, Group, Position, Profile, RuleName, Rules
-
-
-class Weighted(selection.Candidate, Protocol):
-    """A candidate with its weight."""
-
-    @property
-    def weight(self) -> int:
-        """Its weight within a group."""
+from discovery.traffic.selection import Candidate, Decision, Group, Position, Profile, RuleName, Rules
 
 
 class Outcome(NamedTuple):
@@ -34,7 +26,7 @@ class Outcome(NamedTuple):
 
 
 def outcomes(
-    instances: Iterable[Weighted],
+    instances: Iterable[Candidate],
     decision: Decision,
     weights: Mapping[Profile, int],
     rules: Rules | None,
@@ -47,7 +39,7 @@ def outcomes(
 
 
 def _outcome(
-    instance: Weighted, groups: Sequence[Group], weight_totals: Sequence[int], rules: Rules | None, position: Position
+    instance: Candidate, groups: Sequence[Group], weight_totals: Sequence[int], rules: Rules | None, position: Position
 ) -> Outcome:
     """Return the outcome for a candidate. A group with a weight total of 0 divides its share equally."""
     key = selection.profile(instance, rules, position)
@@ -70,6 +62,8 @@ def _exclusion(key: Profile, groups: Sequence[Group], position: Position) -> tup
     priority = next(iter(groups[0].profiles)).priority
     if key.priority != priority:
         return "priority", f"is a standby: its priority is {key.priority}, and instances with {priority} are ready"
+    if any(key in group.hidden for group in groups):
+        return "suspect", "is suspect, and other instances can take its traffic"
     tier = next(group.tier for group in groups if not group.tag or group.tag in key.tags)
     place = {"host": position.agent, "zone": position.locality, "region": selection.region(position.locality)}[tier]
     return "locality", f"is outside the client's {tier} {place}, which has enough ready instances"

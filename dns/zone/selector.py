@@ -167,7 +167,7 @@ class _Ladders:
 
     @staticmethod
     def _name(key: _CellKey) -> _CellKey:
-        return replace(key, priority=0, profile=Profile(key.profile.tags, 0, key.profile.distance))
+        return replace(key, priority=0, profile=key.profile._replace(priority=0, rank=0))
 
     def add(self, key: _CellKey) -> None:
         """Add the key of a new cell."""

@@ -40,16 +40,20 @@ from discovery.model import (
 )
 from discovery.naming import sites
 from discovery.reserved_keys import consul_names
-from discovery.reserved_keys.agents import liveness_key
+from discovery.reserved_keys.agents import liveness_key, stored_settings
 from discovery.store.apply import audit, intents
+from discovery.store.tables.agent_records import liveness_agent
 from discovery.store.tables.brakes import dependent_instances
 from discovery.store.tables.catalog import settings_size
 from discovery.store.tables.keyspace import key_scope
 from discovery.store.tables.leases import sorted_attachments
 from discovery.store.tables.ledger import LEASES, owner_of
 from discovery.store.tables.state import Tables
-from discovery.traffic import health, holds, removals
+from discovery.traffic import health, holds, marks, removals
 from discovery.validation import summary
+
+_WRITES_THAT_UNMARK: Final = (consul_names.SETTINGS, f"{consul_names.ALIVE}/")
+_REMOVALS_THAT_UNMARK: Final = (consul_names.NODES, consul_names.SUSPECTS)
 
 
 class ApplyContext:
@@ -82,6 +86,7 @@ class ApplyContext:
         "_published_brakes",
         "_touches_dns",
         "_touches_mirrors",
+        "_unmarking_keys",
         "by_operator",
         "effects",
         "level",
@@ -106,6 +111,7 @@ class ApplyContext:
         self.wall_ms: Final = wall_ms if wall_ms and level >= feature_levels.AUDIT else time_ms
         self.by_operator = False
         self._hold_keys: list[str] = []  # those that this command has written or removed
+        self._unmarking_keys: list[str] = []
         self._deleted_keys: dict[str, list[str]] = {}  # by reason
         self._actor = actor[: limits.ACTOR_CHARS_MAX]
         self.owner: Final = owner_of(self._actor, tables.tokens) if level >= feature_levels.QUOTAS else ""
@@ -329,6 +335,51 @@ class ApplyContext:
         self._changes.append(Change("delete", "service", namespace, service, "", None, "deleted"))
         self._touches_dns = True
 
+    # Marks
+
+    def put_marks(self, record: InstanceRecord, spec: Instance) -> None:
+        """Store ``spec``, which differs from the record at most in its marks.
+
+        The instance gets a new revision, for its watchers. It keeps its version, and has no event. Brakes, losses,
+        departures and quotas are not affected.
+        """
+        if spec.marks == record.spec.marks:
+            return
+        record = msgspec.structs.replace(record, spec=spec, mod_revision=self.revision)
+        self._catalog.put_instance(record)
+        if record.lease:
+            self._leases.attach(record.lease, spec)
+        self._changes.append(Change("put", "instance", spec.namespace, spec.service, spec.id, record))
+        self._touch_dns(spec)
+
+    def unmark_host(self, host: str) -> None:
+        """End the mark of a host, if it has one."""
+        if consul_names.SUSPECTS + host in self.tables.keys.records:
+            self.remove_key(consul_names.SUSPECTS + host, "deleted")
+        if self._catalog.suspects:
+            for record in self._catalog.on_host(host):
+                self.put_marks(record, marks.with_mark(record.spec, "host", is_set=False))
+
+    def _end_marks(self) -> None:
+        """End the marks of the agents that have registered or were removed, or all marks if they were turned off."""
+        keys = self.tables.keys
+        for key in self._unmarking_keys.copy():
+            if key.startswith(consul_names.NODES):  # no agent is left to report an open port
+                host = key.removeprefix(consul_names.NODES)
+                self._unmark(self._catalog.on_host(host), [host])
+            elif key.startswith(consul_names.SUSPECTS):
+                self.unmark_host(key.removeprefix(consul_names.SUSPECTS))
+            elif host := liveness_agent(key):
+                self.unmark_host(host)
+            elif key == consul_names.SETTINGS and not stored_settings(keys.records.get).suspects:
+                self._unmark(self._catalog.marked(), list(keys.suspect_hosts))
+
+    def _unmark(self, records: list[InstanceRecord], hosts: list[str]) -> None:
+        for record in records:
+            self.put_marks(record, marks.unmarked(record.spec))
+        for host in sorted(hosts):
+            self.unmark_host(host)
+
     # Keys
 
     def put_key(self, key: str, value: bytes, lease: int) -> None:
@@ -343,6 +394,8 @@ class ApplyContext:
         self.tables.keys.put(key, record)
         if key.startswith(consul_names.HOLDS):
             self._hold_keys.append(key)
+        elif key.startswith(_WRITES_THAT_UNMARK):
+            self._unmarking_keys.append(key)
         if not audit.is_client_key(key):
             if entry := audit.internal_key(key, old, value):
                 self.audit(*entry)
@@ -368,6 +421,8 @@ class ApplyContext:
         self.tables.keys.remove(key, self.revision)
         if key.startswith(consul_names.HOLDS):
             self._hold_keys.append(key)
+        elif key.startswith(_REMOVALS_THAT_UNMARK):
+            self._unmarking_keys.append(key)
         self._changes.append(Change("delete", "key", "", "", key, None, reason))
 
     # Leases
@@ -492,6 +547,8 @@ class ApplyContext:
         if self._hold_keys and self.level >= feature_levels.HOLDS:
             intents.prune(self, self.time_ms)
             self._follow_hold_keys()
+        if self._unmarking_keys and self.level >= feature_levels.MARKS:
+            self._end_marks()
         for reason, keys in self._deleted_keys.items():
             for entry in audit.deleted_keys(keys, reason):
                 self.audit(*entry)

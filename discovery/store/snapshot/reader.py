@@ -195,8 +195,8 @@ class Loader:
             state.ready += spec.status == "ready"
             catalog.instances += 1
             catalog.bytes += instance_size(spec)
-            if spec.local:
-                catalog.index_local(spec)
+            if spec.host or spec.node or spec.local or spec.marks:
+                catalog.index_agent(spec)
             if spec.mirror is not None:
                 catalog.index_mirrored(spec)
             if record.lease:

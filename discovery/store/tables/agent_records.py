@@ -14,11 +14,11 @@ import msgspec
 
 from discovery.model import KeyRecord
 from discovery.reserved_keys.agents import LIVENESS_CHECK, SETTINGS_KEY
-from discovery.reserved_keys.consul_names import ALIVE, ALL, CHECK_IDS, NODE_CHECKS, NODES, OUTPUTS
+from discovery.reserved_keys.consul_names import ALIVE, ALL, CHECK_IDS, NODE_CHECKS, NODES, OUTPUTS, SUSPECTS
 from discovery.store.tables.leases import LeaseRecord
 
 _CHECK_PREFIXES: Final = (NODE_CHECKS, f"{ALIVE}/", CHECK_IDS, f"{OUTPUTS}/")
-PREFIXES: Final = (SETTINGS_KEY, NODES, *_CHECK_PREFIXES)
+PREFIXES: Final = (SETTINGS_KEY, NODES, SUSPECTS, *_CHECK_PREFIXES)
 """Disjoint prefixes that cover all of these keys, among others."""
 _LIVENESS_KEY: Final = re.compile(rf"{ALIVE}/([^/]+)/{LIVENESS_CHECK}")
 
@@ -54,17 +54,22 @@ def lease_agent(lease: LeaseRecord) -> str:
     """Return the name of the agent whose liveness key is the lease's only attachment, or an empty string."""
     attached = lease.attached
     key = next(iter(attached)) if isinstance(attached, dict) and len(attached) == 1 else attached
-    match = _LIVENESS_KEY.fullmatch(key) if isinstance(key, str) else None
+    return liveness_agent(key) if isinstance(key, str) else ""
+
+
+def liveness_agent(key: str) -> str:
+    """Return the name of the agent whose liveness key this is, or an empty string."""
+    match = _LIVENESS_KEY.fullmatch(key)
     return match[1] if match else ""
 
 
 def is_own_record(key: str, value: bytes) -> bool:
-    """Return whether a key holds the cluster settings, or the node or liveness check of an agent."""
+    """Return whether a key holds the cluster settings, or the node, liveness check or mark of an agent."""
     if key.startswith(NODES):
         return bool(_read(value).role)
     if key.endswith(f"/{LIVENESS_CHECK}") and key.startswith(_CHECK_PREFIXES):
         return not key.startswith(NODE_CHECKS) or _read(value).kind == "serf"
-    return key == SETTINGS_KEY
+    return key == SETTINGS_KEY or key.startswith(SUSPECTS)
 
 
 def is_own_key(key: str, records: Mapping[str, KeyRecord]) -> bool:

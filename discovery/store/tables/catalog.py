@@ -16,6 +16,7 @@ from discovery.model import Change, Instance, InstanceRecord, Mirror, Service, S
 from discovery.naming import sites
 from discovery.naming.zones import AliasIndex
 from discovery.reserved_keys import consul_names
+from discovery.traffic.marks import host_of
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -89,20 +90,24 @@ class Catalog:
 
     Attributes:
         local: for each agent, the namespace, service and ID of the instances that fail with it.
+        hosted: the same for the instances that its marks apply to.
+        suspects: the same for all instances that have a mark.
         aliases: the service of each alias. It is derived from the settings, so snapshots do not contain it.
         mirrors: for each namespace that is mirrored, its mirror namespaces by site, in sorted order.
         mirrored_nodes: for each node in the source of a sync, its instances in Consul's namespace by service and ID.
     """
 
     __slots__ = (
-        "aliases", "bytes", "changed", "instances", "local", "mirrored_nodes", "mirrors", "namespaces", "services",
-        "tombstones",
+        "aliases", "bytes", "changed", "hosted", "instances", "local", "mirrored_nodes", "mirrors", "namespaces",
+        "services", "suspects", "tombstones",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self.namespaces: dict[str, NamespaceState] = {}
         self.tombstones: dict[tuple[str, ...], int] = {}
         self.local: dict[str, set[tuple[str, str, str]]] = {}
+        self.hosted: dict[str, set[tuple[str, str, str]]] = {}
+        self.suspects: set[tuple[str, str, str]] = set()
         self.aliases = AliasIndex()
         self.mirrors: dict[str, dict[str, NamespaceState]] = {}
         self.mirrored_nodes: dict[str, dict[tuple[str, str], Instance]] = {}
@@ -153,10 +158,9 @@ class Catalog:
             state.ready -= 1
         if spec.status == "ready":
             state.ready += 1
-        if old is not None and old.spec.local:
-            self._unindex_local(old.spec)
-        if spec.local:
-            self.index_local(spec)
+        if old is not None:
+            self._unindex_agent(old.spec)
+        self.index_agent(spec)
         if old is not None and old.spec.mirror is not None:
             self._unindex_mirrored(old.spec)
         if spec.mirror is not None:
@@ -171,8 +175,7 @@ class Catalog:
         spec = record.spec
         state = self._touch(spec.namespace, spec.service, revision)
         del state.instances[spec.id]
-        if spec.local:
-            self._unindex_local(spec)
+        self._unindex_agent(spec)
         if spec.mirror is not None:
             self._unindex_mirrored(spec)
         state.order = None
@@ -188,15 +191,32 @@ class Catalog:
         self.bytes -= size
         return size
 
-    def index_local(self, spec: Instance) -> None:
-        """Record that an instance fails with its agent."""
-        self.local.setdefault(spec.node, set()).add((spec.namespace, spec.service, spec.id))
+    def index_agent(self, spec: Instance) -> None:
+        """Add an instance to ``local``, ``hosted`` and ``suspects``, where it belongs."""
+        names = (spec.namespace, spec.service, spec.id)
+        if spec.local:
+            self.local.setdefault(spec.node, set()).add(names)
+        if host := host_of(spec):
+            self.hosted.setdefault(host, set()).add(names)
+        if spec.marks:
+            self.suspects.add(names)
 
-    def _unindex_local(self, spec: Instance) -> None:
-        names = self.local[spec.node]
-        names.remove((spec.namespace, spec.service, spec.id))
-        if not names:
-            del self.local[spec.node]
+    def _unindex_agent(self, spec: Instance) -> None:
+        names = (spec.namespace, spec.service, spec.id)
+        if spec.local:
+            _remove(self.local, spec.node, names)
+        if host := host_of(spec):
+            _remove(self.hosted, host, names)
+        if spec.marks:
+            self.suspects.remove(names)
+
+    def on_host(self, host: str) -> list[InstanceRecord]:
+        """Return the instances that an agent's marks apply to, sorted by namespace, service and ID."""
+        return [record for names in sorted(self.hosted.get(host, ())) if (record := self.instance(*names))]
+
+    def marked(self) -> list[InstanceRecord]:
+        """Return the suspect instances, sorted by namespace, service and ID."""
+        return [record for names in sorted(self.suspects) if (record := self.instance(*names))]
 
     def index_mirrored(self, spec: Instance) -> None:
         """Record the node of a mirrored instance, if it has one."""
@@ -334,6 +354,12 @@ class Catalog:
             if change.kind == "delete" and change.resource != "key":
                 for key in _tombstone_keys(change):
                     self.tombstones[key] = revision
+
+
+def _remove(by_agent: dict[str, set[tuple[str, str, str]]], agent: str, names: tuple[str, str, str]) -> None:
+    by_agent[agent].remove(names)
+    if not by_agent[agent]:
+        del by_agent[agent]
 
 
 def mirrored_node(spec: Instance) -> str:

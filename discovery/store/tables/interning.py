@@ -135,7 +135,7 @@ class Interner:
     def instance(
         self, spec: Instance, namespace: str, service: str, errors: list[FieldError], level: int = feature_levels.LEVEL
     ) -> Instance:
-        """Return ``spec`` with interned fields, and append the validation errors of its lists to ``errors``.
+        """Return ``spec`` with interned fields and without marks, and append the errors of its lists to ``errors``.
 
         ``namespace`` and ``service`` equal those in ``spec``, but are the string objects that the catalog holds.
         """
@@ -223,6 +223,7 @@ class LoadInterner:
             spec.follows_host,
             spec.declared,
             spec.status_is_reported,
+            spec.marks,
         )
 
     def _mirror(self, origin: Mirror) -> Mirror:

@@ -14,7 +14,8 @@ from discovery.store.tables.holds import Holds
 from discovery.store.tables.ledger import CONSUL_RECORDS, KEYS, Scope
 from discovery.store.tables.sorted_index import SortedIndex
 
-_INDEXED: Final = (sync_keys.SITE_ROOT, consul_names.HOLDS)
+_INDEXED: Final = (sync_keys.SITE_ROOT, consul_names.HOLDS, consul_names.SUSPECTS)
+_UNIX_MS_DIGITS_MAX: Final = 14
 
 
 def key_scope(key: str) -> Scope:
@@ -29,6 +30,7 @@ class Keyspace:
 
     Attributes:
         holds: the operators' intents, decoded from their keys.
+        suspect_hosts: the Unix ms at which each marked host was marked.
         stale_sites: the sites whose stale key exists.
         stale_changed: the revision of the last change to such a key. It is exact only above the compaction floor.
     """
@@ -44,6 +46,7 @@ class Keyspace:
         "records",
         "stale_changed",
         "stale_sites",
+        "suspect_hosts",
         "tombstones",
     )
 
@@ -51,6 +54,7 @@ class Keyspace:
         self.records: dict[str, KeyRecord] = {}
         self.tombstones: dict[str, int] = {}
         self.holds = Holds()
+        self.suspect_hosts: dict[str, int] = {}
         self.bytes = 0
         self.consul_records = 0  # included in the totals
         self.consul_bytes = 0
@@ -92,8 +96,18 @@ class Keyspace:
     def _track(self, key: str, value: bytes, revision: int) -> None:
         if key.startswith(consul_names.HOLDS):
             self.holds.track(key, value)
+        elif key.startswith(consul_names.SUSPECTS):
+            self._track_suspect(key, value)
         else:
             self._track_stale(key, revision)
+
+    def _track_suspect(self, key: str, value: bytes) -> None:
+        host = key.removeprefix(consul_names.SUSPECTS)
+        if key in self.records:
+            is_time = value.isdigit() and len(value) <= _UNIX_MS_DIGITS_MAX  # an operator can write anything
+            self.suspect_hosts[host] = int(value) if is_time else 0
+        else:
+            del self.suspect_hosts[host]
 
     def _track_stale(self, key: str, revision: int) -> None:
         if site := sync_keys.stale_site(key):
