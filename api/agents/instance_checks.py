@@ -52,13 +52,18 @@ class ConsulNames(msgspec.Struct):
 
 
 class InstanceResults(msgspec.Struct):
-    """The checks that count for an instance. ``braked`` is true if only ``min_healthy`` keeps its expired lease."""
+    """The checks that count for an instance.
+
+    ``braked`` is true if only ``min_healthy`` keeps its expired lease. ``undelivered`` is present if the caller's host
+    serves the instance at an address or port that the cluster has not committed.
+    """
 
     id: str
     status: str
     consul: ConsulNames | None
     braked: bool
     checks: list[CheckResult]
+    undelivered: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class CheckResults(msgspec.Struct):
@@ -101,6 +106,13 @@ def _size(item: InstanceResults) -> int:
     return sum(_CHECK_BYTES + len(check.name) + len(check.output) + len(check.notes) for check in item.checks)
 
 
+def _is_undelivered(call: Call, spec: Instance) -> bool:
+    if not call.edition:
+        return False
+    committed = call.registry.store.instance(spec.namespace, spec.service, spec.id)
+    return committed is None or committed.spec.addresses != spec.addresses or committed.spec.ports != spec.ports
+
+
 def _results(call: Call, selection: _Selection) -> Iterator[InstanceResults | None]:
     """Yield the selected instances, and ``None`` wherever the caller may pause."""
     store, owner = call.store, (selection.namespace, selection.service)
@@ -113,7 +125,9 @@ def _results(call: Call, selection: _Selection) -> Iterator[InstanceResults | No
             consul, checks = _consul_results(reader, record.spec)
             checks += _native_results(call, record, changes.get(id))
             braked = record.lease in store.braked_leases() or reader.is_braked(record.spec)
-            yield InstanceResults(id, record.spec.status, consul, braked, checks)
+            yield InstanceResults(
+                id, record.spec.status, consul, braked, checks, _is_undelivered(call, record.spec) or msgspec.UNSET
+            )
             yield None
         elif number % SCAN_STEP == 0:
             yield None

@@ -57,6 +57,7 @@ class AgentView(msgspec.Struct):
         ca: a digest of the CAs in its host's CA file, ``unwritable``, or empty if it does not update that file.
         conditions: what does not work on its host. The list is empty for an agent that has failed.
         in_maintenance: an operator has put its host into maintenance.
+        suspect: its host does not respond, so its instances get no traffic while others can take it.
         network: that of its host; null before release 0.10.0. Fields that are empty or false are omitted.
     """
 
@@ -77,6 +78,7 @@ class AgentView(msgspec.Struct):
     conditions: list[Condition]
     network: HostNetwork | None
     in_maintenance: bool
+    suspect: bool
 
 
 class Agents(msgspec.Struct):
@@ -136,6 +138,7 @@ def _view(call: Call, agent: NodeRecord, lag: Lag, members: list[NodeRecord]) ->
         conditions=readable_conditions(call, lag.conditions) if is_alive else [],
         network=agent.network,
         in_maintenance=agent.name in call.store.held_hosts,
+        suspect=agent.name in call.store.suspect_hosts,
     )
 
 

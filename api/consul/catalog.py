@@ -11,6 +11,7 @@ An item of ``None`` in a list marks a skipped entry. It lets a long scan pause, 
 from __future__ import annotations
 
 import itertools
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -32,6 +33,7 @@ from discovery.api.consul.protocol.filter_fields import CATALOG, NODE, SERVICE
 from discovery.api.consul.protocol.formats import catalog_json, node_json, service_json
 from discovery.api.consul.protocol.request import ConsulRequest, filter_items
 from discovery.api.http import read_budget
+from discovery.api.request import suspects
 from discovery.api.request.pagination import SCAN_STEP, in_slices
 from discovery.consul import parsing
 from discovery.consul.cache import ListedInstance, ShortResponse
@@ -153,18 +155,26 @@ async def list_service(
     predicate = parse(request.param("filter"), fields)
     store, lists = call.store, CatalogLists(request)
     revision, label = store.revision, stored_label(store, name, request.namespace)
+    has_suspects = only_passing and suspects.exist(store, request.namespace, label)
     selected = instances = await _instances(request, lists, label, format)
     if request.has("tag") or request.has("node-meta"):
         selected = [item async for item in in_slices(instances) if _matches(request, item.tags, item.node_meta)]
     if request.has("near"):
         ordered = nearness.nearest_first(selected, await nearness.origin(request), lambda item: item.position)
         selected = [item async for item in in_slices(ordered)]
-    parts = [item.json for item in selected if item.passing or not only_passing]
+    if only_passing:
+        selected = [item for item in selected if item.passing]
     if request.has("filter"):
-        parts = [part async for part in in_slices(parts) if predicate(msgspec.json.decode(part))]
-    body = _json_array(parts)
+        selected = [item async for item in in_slices(selected) if predicate(msgspec.json.decode(item.json))]
+    if has_suspects:
+        counts = Counter([item.profile for item in selected])
+        hidden = suspects.hidden(counts, store.min_healthy_ppm(request.namespace, label))
+        selected = [item for item in selected if item.profile not in hidden]
+    body = _json_array([item.json for item in selected])
+    # A cached response would outlast a change to the members, or to the cluster's default for min_healthy.
+    is_cacheable = label != SERVER_SERVICE and not has_suspects
     is_current = call.store is store and store.revision == revision and lists.viewpoint == call.viewpoint
-    if is_current and instances and label != SERVER_SERVICE and lists.is_complete(label, instances):
+    if is_current and instances and is_cacheable and lists.is_complete(label, instances):
         has_one_topic = len(labels(name)) == 1 and lists.viewpoint is None
         cache_response(request, label, format, ShortResponse(body, index if has_one_topic else 0))
     return request.respond_encoded(body, index)

@@ -15,6 +15,7 @@ from discovery.access import acl
 from discovery.api.consul.protocol.request import ConsulRequest, local_address
 from discovery.api.http import read_budget
 from discovery.api.http.chunked import SINGLE_WRITE_BYTES
+from discovery.api.request import suspects
 from discovery.api.request.pagination import SCAN_STEP
 from discovery.consul.cache import CatalogCache, ListedInstance, Query, ShortResponse, TagLists, cache_key
 from discovery.consul.index import CatalogIndex, service_topic
@@ -40,6 +41,7 @@ def listed(reader: CatalogReader, entry: ServiceEntry, format: Format | None) ->
         node=entry.node.name,
         node_meta=entry.node.meta,
         position=entry.position,
+        profile=suspects.profile(entry.instance.spec),
         passing=all(check["Status"] == "passing" for check in fields.get("Checks", ())),
         json=_encode(fields) if format else b"",
         unless_member=entry.node.name in reader.possible_members,

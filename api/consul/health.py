@@ -28,7 +28,10 @@ ANY: Final = "any"
 
 
 async def service(request: ConsulRequest) -> web.StreamResponse:
-    """Handle ``GET /v1/health/service/{name}``. ``?passing`` selects the instances whose checks all pass."""
+    """Handle ``GET /v1/health/service/{name}``.
+
+    ``?passing`` selects the instances whose checks all pass, without the suspects that the others can replace.
+    """
     return await list_service(request, health_json, HEALTH, only_passing=request.flag("passing"))
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import itertools
 import uuid
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any, Final
@@ -23,6 +24,7 @@ from discovery.api.consul.catalog import server_entries
 from discovery.api.consul.catalog_access import reader_for, service_topics
 from discovery.api.consul.health import health_json
 from discovery.api.consul.protocol.request import ConsulRequest
+from discovery.api.request import suspects
 from discovery.api.request.pagination import in_slices
 from discovery.command import Delete
 from discovery.consul import parsing
@@ -370,19 +372,40 @@ def _results(
     store, reader = request.call.store, reader_for(request)
     label = _label(store, request.namespace, query.service)
     publish_not_ready = _publishes_not_ready(store, request.namespace, label)
-    servers = server_entries(reader) if query.service == SERVER_SERVICE else ()
-    count = 0
-    entries = itertools.chain(servers, reader.entries_of(label, shuffled=bool(limit)))
     viewpoint = request.call.viewpoint
-    for stored in nearness.nearest_first(entries, origin, lambda entry: entry.position):
+
+    def candidate(stored: ServiceEntry | None) -> ServiceEntry | None:
         entry = None if stored is None else stored.seen_from(viewpoint)
-        if entry is None or not (_matches(query, entry) and _is_healthy(query, reader, entry, publish_not_ready)):
+        if entry is not None and _matches(query, entry) and _is_healthy(query, reader, entry, publish_not_ready):
+            return entry
+        return None
+
+    servers = server_entries(reader) if query.service == SERVER_SERVICE else ()
+    entries = itertools.chain(servers, reader.entries_of(label, shuffled=bool(limit)))
+    ordered = nearness.nearest_first(entries, origin, lambda entry: entry.position)
+    candidates: Iterator[ServiceEntry | None] = map(candidate, ordered)
+    if suspects.exist(store, request.namespace, label):
+        candidates = _without_suspects(candidates, store.min_healthy_ppm(request.namespace, label))
+    count = 0
+    for entry in candidates:
+        if entry is None:
             yield None
             continue
         yield health_json(reader, entry)
         count += 1
         if count == limit:
             return
+
+
+def _without_suspects(candidates: Iterator[ServiceEntry | None], min_healthy_ppm: int) -> Iterator[ServiceEntry | None]:
+    """Yield the candidates that get traffic, and ``None`` where the caller can pause."""
+    profiled = []
+    for entry in candidates:
+        yield None
+        if entry is not None:
+            profiled.append((suspects.profile(entry.instance.spec), entry))
+    hidden = suspects.hidden(Counter([profile for profile, _ in profiled]), min_healthy_ppm)
+    yield from (entry for profile, entry in profiled if profile not in hidden)
 
 
 def _matches(query: QueryRecord, entry: ServiceEntry) -> bool:

@@ -16,12 +16,13 @@ from discovery.access.acl import AccessTarget, permission_error
 from discovery.api.eureka import formats, mapping
 from discovery.api.eureka.listing import DELETED, Entry, Listing
 from discovery.api.http.compression import Compressor, accepts_gzip
-from discovery.api.request import local_reads
+from discovery.api.request import local_reads, suspects
 from discovery.api.request.context import JSON, STALENESS, Application, Call
 from discovery.api.request.pagination import in_slices
 from discovery.errors import NotFound, Unavailable
 from discovery.registry.sized_cache import SizedCache
 from discovery.reserved_keys import consul_names
+from discovery.traffic.selection import Profile
 
 XML: Final = "application/xml"
 LARGE_BYTES: Final = 1024 * 1024  # about 1,000 instances
@@ -101,14 +102,39 @@ async def respond(build: Build, call: Call) -> web.StreamResponse:
 
 
 async def _readable(call: Call, listing: Listing, services: Iterable[str]) -> list[Entry]:
-    """Return the entries of those of the services that the client may read, with the addresses that it gets."""
+    """Return the entries that the client gets of those of the services that it may read, with its addresses."""
     namespace = call.parameters["namespace"]
-    allowed = [listing.services.get(service, {}) for service in services if call.can_read(namespace, service)]
-    stored = [entry for entries in allowed for entry in entries.values()]
-    if (viewpoint := call.viewpoint) is None:
-        return stored
-    seen = [entry.seen_from(viewpoint) async for entry in in_slices(stored)]
-    return [entry for entry in seen if entry.action != DELETED]
+    viewpoint = call.viewpoint
+    with_suspects = {service for service, _ in listing.suspects}
+    found: list[Entry] = []
+    async for service in in_slices(services):
+        if not call.can_read(namespace, service):
+            continue
+        entries = list(listing.services.get(service, {}).values())
+        if viewpoint is not None:
+            seen = [entry.seen_from(viewpoint) async for entry in in_slices(entries)]
+            entries = [entry for entry in seen if entry.action != DELETED]
+        if service in with_suspects:
+            entries = await _without_suspects(entries, call.store.min_healthy_ppm(namespace, service))
+        found += entries
+    return found
+
+
+async def _without_suspects(entries: list[Entry], min_healthy_ppm: int) -> list[Entry]:
+    """Omit the suspects of a service that others can replace. Clients choose among those with one virtual address.
+
+    They are not shown as DOWN, because an application reports the status of its own entry as part of its health.
+    """
+    groups: dict[str, dict[str, Profile]] = {}
+    async for entry in in_slices(entries):
+        if entry.status == "UP":
+            vip = mapping.vips(entry.app, entry.record)["vipAddress"]
+            groups.setdefault(vip, {})[entry.id] = suspects.profile(entry.record.spec)
+    hidden_ids: set[str] = set()
+    async for profiles in in_slices(groups.values()):
+        hidden = suspects.hidden(Counter(profiles.values()), min_healthy_ppm)
+        hidden_ids.update(id for id, profile in profiles.items() if profile in hidden)
+    return [entry for entry in entries if entry.id not in hidden_ids]
 
 
 async def _applications(entries: Iterable[Entry], is_xml: bool) -> list[bytes]:
@@ -136,12 +162,26 @@ async def delta(call: Call, listing: Listing, is_xml: bool) -> bytes:
             counts[status] += count
     recent = in_slices(listing.recent.values())
     entries = [entry async for _, entry in recent if call.can_read(namespace, entry.record.spec.service)]
-    if (viewpoint := call.viewpoint) is not None:
-        counts = Counter([entry.status for entry in await _readable(call, listing, listing.services)])
+    viewpoint = call.viewpoint
+    if viewpoint is not None or listing.suspects:
+        offered = await _readable(call, listing, listing.services)
+        counts = Counter([entry.status for entry in offered])
+        entries = [entry for entry in entries if entry.action == DELETED or not entry.record.spec.is_suspect]
+        entries += _suspect_changes(call, listing, offered)
         entries = [entry.seen_from(viewpoint) async for entry in in_slices(entries)]
     # The Java client adopts a new application with all its instances, and removes only those that it visits later.
     entries.sort(key=lambda entry: entry.action == DELETED)
     return formats.applications(listing.revision, counts, await _applications(entries, is_xml), is_xml)
+
+
+def _suspect_changes(call: Call, listing: Listing, offered: list[Entry]) -> list[Entry]:
+    """Return every suspect as present or deleted, because a change to another instance can hide it or bring it back."""
+    served = {(entry.record.spec.service, entry.record.spec.id) for entry in offered if entry.record.spec.is_suspect}
+    return [
+        entry if (service, id) in served else entry.deleted()
+        for (service, id), entry in listing.suspects.items()
+        if call.can_read(call.parameters["namespace"], service)
+    ]
 
 
 async def by_vip(field: str, call: Call, listing: Listing, is_xml: bool) -> bytes:

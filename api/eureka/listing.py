@@ -50,6 +50,10 @@ class Entry(msgspec.Struct, gc=False):
         action = DELETED if record is None else self.action
         return Entry(record or self.record, self.app, self.id, self.status, self.ttl_ms, action)
 
+    def deleted(self) -> Entry:
+        """Return the entry that makes a client drop the instance."""
+        return Entry(self.record, self.app, self.id, self.status, self.ttl_ms, DELETED)
+
     def encoded(self, is_xml: bool) -> bytes:
         """Return the instance as an item of a list."""
         if is_xml:
@@ -69,6 +73,7 @@ class Listing:
     Attributes:
         services: the entries by service and instance ID.
         counts: the number of entries by service and status.
+        suspects: the entries of suspect instances, by service and instance ID.
         recent: the entries of a delta by service, application and ID, each with the time of its change; oldest first.
         revision: the revision of the last change.
         stamp: is replaced whenever the content of a list or a delta changes.
@@ -84,6 +89,7 @@ class Listing:
         self.lock: Final = asyncio.Lock()
         self.services: Final[dict[str, dict[str, Entry]]] = {}
         self.counts: Final[Counter[tuple[str, str]]] = Counter()
+        self.suspects: Final[dict[tuple[str, str], Entry]] = {}
         self.recent: Final[OrderedDict[tuple[str, str, str], tuple[float, Entry]]] = OrderedDict()
         self.revision = 0
         self.stamp = object()
@@ -107,6 +113,8 @@ class Listing:
                     record = change.record if isinstance(change.record, InstanceRecord) else None
                     self._replace(change.service, change.name, record, now_s)
                     self.revision = max(self.revision, group.revision)
+                elif change.resource == "service" and self.suspects:  # min_healthy may have changed
+                    self.stamp = object()
         self._source, self._seen = source, revision
         while self.recent and next(iter(self.recent.values()))[0] < now_s - DELTA_S:
             self.recent.popitem(last=False)
@@ -138,16 +146,19 @@ class Listing:
     def _replace(self, service: str, id: str, record: InstanceRecord | None, changed_s: float) -> None:
         entries = self.services.setdefault(service, {})
         old = entries.pop(id, None)
+        self.suspects.pop((service, id), None)
         if old is not None:
             self._count(old, -1)
         elif record is None:  # it was registered before the change log begins, and only its names matter
             old = self._entry(InstanceRecord(Instance(self._namespace, service, id, ("127.0.0.1",)), 0, 0, 0, 0))
         if old is not None:  # a new entry with the same Eureka names replaces this
-            self._note(Entry(old.record, old.app, old.id, old.status, old.ttl_ms, DELETED), changed_s)
+            self._note(old.deleted(), changed_s)
         if record is not None:
             new = entries[id] = self._entry(record)
             self._count(new, 1)
             self._note(new, changed_s)
+            if record.spec.is_suspect:
+                self.suspects[service, id] = new
         if not entries:
             del self.services[service]
 

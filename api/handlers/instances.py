@@ -14,7 +14,7 @@ from discovery import feature_levels, limits, validation
 from discovery.access import acl
 from discovery.access.acl import AccessTarget
 from discovery.api.http import read_budget
-from discovery.api.request import containers, loopback
+from discovery.api.request import containers, loopback, suspects
 from discovery.api.request.context import JSON, Call
 from discovery.api.request.list_cache import CachedList, build_list, list_body
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, SLICE, in_slices, names_after, page_of, take_page
@@ -28,7 +28,7 @@ from discovery.consul.check_definition import require_own_targets, targets_are_l
 from discovery.errors import FieldError, HolderConflict, NotFound
 from discovery.lease.heartbeats import Beat, Records
 from discovery.lease.ids import new_lease_id
-from discovery.model import Instance, InstanceRecord, Lease
+from discovery.model import Instance, InstanceRecord, Lease, Service
 from discovery.registry.agent_directory import AgentDirectory
 from discovery.reserved_keys import consul_names, sync_keys
 from discovery.store import Store
@@ -327,8 +327,7 @@ async def list_of_service(call: Call) -> web.StreamResponse:
     ids = names_after(store.instance_ids(*names), page.after)
     by_id = store.instances(*names)
     revision = store.revision
-    service = store.service(*names)
-    settings = None if service is None or service.spec.policy is None else views.settings(service.spec)
+    settings = _selection_settings(call, *names)
     matches = apply_filters(call, map(by_id.get, ids))
     records, next_after = await take_page(matches, page.limit, lambda record: record.spec.id, json_size)
     if not unfiltered or next_after is not None or len(records) > SLICE:
@@ -336,6 +335,15 @@ async def list_of_service(call: Call) -> web.StreamResponse:
     entry = build_list(state, records, call.app.zone, settings)
     cache.of(store).put(names, entry, entry.size)
     return await _cached_list_response(call, entry)
+
+
+def _selection_settings(call: Call, namespace: str, name: str) -> views.SettingsView | None:
+    """Return the settings of a service if a client needs them to choose among its instances."""
+    record = call.store.service(namespace, name)
+    service = Service(namespace, name) if record is None else record.spec
+    if service.policy is None and not suspects.exist(call.store, namespace, name):
+        return None
+    return views.settings(service)
 
 
 def has_short_cached_list(call: Call) -> bool:
@@ -353,7 +361,7 @@ async def _cached_list_response(call: Call, cached: CachedList) -> web.StreamRes
     revision, terms = store.revision, store.lease_terms()
     ttls = [terms[id].ttl_ms for id in cached.leases]
     remaining = await call.registry.remaining(cached.leases, recent=not call.strong) if ttls else {}
-    headers = call.position_headers() if cached.has_policy else {}
+    headers = call.selection_headers() if cached.has_settings else {}
     headers |= call.viewpoint_headers()
     return call.bytes_response(cached.render(ttls, remaining, revision), cached.state[1], revision, JSON, headers)
 
@@ -445,7 +453,7 @@ async def _page_response(
         async for item, record in in_slices(zip(items, records, strict=True)):
             item.consul = call.app.consul_view(record.spec, call.store) or msgspec.UNSET
     body = codec.encode(list_body(items, next_after, revision, settings))
-    headers = {} if settings is None else call.position_headers()
+    headers = {} if settings is None else call.selection_headers()
     return call.bytes_response(body, index, revision, JSON, headers | call.viewpoint_headers())
 
 

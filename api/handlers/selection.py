@@ -75,7 +75,8 @@ async def get(call: Call) -> web.StreamResponse:
     weight = _weight(call)
     source = await _source(call, service, position)
     candidates = source.candidates
-    decision = await _decide(candidates.counts, service.policy, position)
+    min_healthy_ppm = store.min_healthy_ppm(service.namespace, service.name)
+    decision = await _decide(candidates.counts, service.policy, position, min_healthy_ppm)
     body: Selection = {
         "position": {"host": position.agent, "locality": position.locality},
         "site": source.site or None,
@@ -237,11 +238,13 @@ def _has_port(record: InstanceRecord, selector: str) -> bool:
     return any(selector.lower() in (port.name, str(port.port)) for port in record.spec.ports)
 
 
-async def _decide(counts: Mapping[Profile, int], policy: Policy | None, position: Position) -> Decision:
+async def _decide(
+    counts: Mapping[Profile, int], policy: Policy | None, position: Position, min_healthy_ppm: int
+) -> Decision:
     """Apply the policy. Every priority is a profile of its own, so there can be too many for the event loop."""
     if len(counts) <= _INLINE_PROFILES_MAX:
-        return selection.decide(counts, policy, position)
-    return await asyncio.to_thread(selection.decide, counts, policy, position)
+        return selection.decide(counts, policy, position, min_healthy_ppm)
+    return await asyncio.to_thread(selection.decide, counts, policy, position, min_healthy_ppm)
 
 
 async def _group_view(

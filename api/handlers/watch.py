@@ -97,7 +97,7 @@ def _headers(call: Call, topic: Topic) -> dict[str, str]:
     return {
         **call.read_headers(index_of(store, topic)),
         **view,
-        **call.position_headers(),
+        **call.selection_headers(),
         **call.viewpoint_headers(),
         REVISION: str(store.revision),
         LEVEL: str(call.registry.level),

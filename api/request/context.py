@@ -27,7 +27,7 @@ from discovery.api.request.coalescing import Coalescer
 from discovery.api.request.list_cache import ListCache
 from discovery.api.request.member_news import MemberNews
 from discovery.api.request.quorum import QuorumMonitor
-from discovery.api.schema import codec, requests
+from discovery.api.schema import codec, requests, views
 from discovery.api.schema.views import ConsulView
 from discovery.api.watch.manager import WatchManager
 from discovery.checks.allowlist import Allowlist
@@ -47,7 +47,7 @@ from discovery.consul.group_commit import GroupCommit
 from discovery.errors import RegistryError
 from discovery.lease.heartbeats import Beat, HeartbeatResult, Records
 from discovery.lease.leadership import Consensus
-from discovery.model import Instance, Lease
+from discovery.model import DEFAULTS_SERVICE, Instance, Lease
 from discovery.naming import sites
 from discovery.registry.agent_directory import AgentDirectory
 from discovery.registry.metrics import NodeStats
@@ -72,6 +72,7 @@ VIEW: Final = istr("X-Registry-View")
 VISIBLE: Final = istr("X-Registry-Visible")
 MISSING: Final = istr("X-Registry-Missing")
 POSITION: Final = istr("X-Registry-Position")
+DEFAULT_MIN_HEALTHY: Final = istr("X-Registry-Default-Min-Healthy")
 SITE_STALE: Final = istr("X-Registry-Site-Stale")
 """Whether the site of the mirror namespace in the path is unreachable."""
 CLIENT: Final = istr("X-Registry-Client")
@@ -520,9 +521,12 @@ class Call:
             headers[SITE_STALE] = "true" if site in self.store.stale_sites else "false"
         return headers
 
-    def position_headers(self) -> dict[str, str]:
-        """Return the header with this agent's name and locality, for clients that apply a policy themselves."""
-        return {POSITION: " ".join(self.app.agent.position).rstrip()}
+    def selection_headers(self) -> dict[str, str]:
+        """Return what clients need besides a service's settings to apply the selection rules themselves."""
+        headers: dict[str, str] = {POSITION: " ".join(self.app.agent.position).rstrip()}
+        if default_ppm := self.store.min_healthy_ppm(*DEFAULTS_SERVICE):
+            headers[DEFAULT_MIN_HEALTHY] = f"{default_ppm / views.PPM:f}"
+        return headers
 
     @property
     def learns_members(self) -> bool:

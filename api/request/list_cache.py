@@ -30,13 +30,13 @@ class CachedList(msgspec.Struct, frozen=True, gc=False):
     Args:
         leases: the lease IDs of the instances that have one, in list order.
         template: the JSON, with placeholders for each lease's TTL and remaining time, and for the revision.
-        has_policy: the list includes the settings of the service.
+        has_settings: the list includes the settings of the service.
     """
 
     state: State
     leases: tuple[int, ...]
     template: bytes
-    has_policy: bool = False
+    has_settings: bool = False
 
     @property
     def size(self) -> int:
@@ -54,7 +54,7 @@ class CachedList(msgspec.Struct, frozen=True, gc=False):
 def list_body(
     items: list[views.InstanceView], next_after: str | None, revision: int, settings: views.SettingsView | None
 ) -> Mapping[str, object]:
-    """Return a page of instances. ``settings`` are those of a service with a policy, which clients apply themselves."""
+    """Return a page of instances. ``settings`` are for clients that apply the selection rules themselves."""
     page = views.page("instances", items, next_after, revision)
     return page if settings is None else {"settings": settings, **page}
 

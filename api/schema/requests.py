@@ -208,7 +208,8 @@ INSTANCE: Final = Body(
         "mirror": Field(_MIRROR.kind, "The origin of an instance that a sync copies from another system"),
         **dict.fromkeys(("namespace", "service", "id"), _IN_PATH),
         "node": Field(TEXT, "Must be the Consul node that the instance is on"),
-        **_read_only("created_revision", "revision", "dns", "notes", "consul", "local", "holds", "own_status"),
+        **_read_only("created_revision", "revision", "dns", "notes", "consul", "local"),
+        **_read_only("holds", "own_status", "suspect"),
         "warning": Field(ANYTHING, "With mirror: true if a check warns in the source. Otherwise it is ignored"),
     },
     extra_schema={

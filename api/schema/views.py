@@ -26,6 +26,7 @@ from discovery.model import (
     InstanceRecord,
     KeyRecord,
     Lease,
+    Mark,
     Mirror,
     Policy,
     Port,
@@ -128,6 +129,7 @@ class InstanceView(msgspec.Struct, gc=False):
     has copied the instance. ``dns`` has the names of its service and its own, and is empty in a mirror namespace.
     ``local`` is present if a client on the host of its Consul node has registered it.
     ``holds`` is present if an operator has set any, and ``own_status`` is then the status without them.
+    ``suspect`` is present while its ``host`` does not respond, or its ``port`` has closed.
     ``consul`` is present only in the response to ``?consul=true``.
     """
 
@@ -157,6 +159,7 @@ class InstanceView(msgspec.Struct, gc=False):
     local: bool | msgspec.UnsetType = msgspec.UNSET
     holds: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     own_status: str | msgspec.UnsetType = msgspec.UNSET
+    suspect: Mark | msgspec.UnsetType = msgspec.UNSET
     notes: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     consul: ConsulView | msgspec.UnsetType = msgspec.UNSET
 
@@ -208,6 +211,7 @@ def instance(record: InstanceRecord, attached_lease: Lease | None, remaining_ms:
         spec.local or msgspec.UNSET,
         spec.declared.holds if spec.declared else msgspec.UNSET,
         spec.declared.status if spec.declared else msgspec.UNSET,
+        spec.marks[0] if spec.marks else msgspec.UNSET,
     )
 
 

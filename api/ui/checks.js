@@ -5,6 +5,7 @@ import { redraw } from "./controls.js";
 import { element, printable, printableLines, span } from "./text.js";
 
 const OUTPUT_CHARS = 4096;
+export const MARKS = { host: "its host does not respond", port: "its port has closed" };
 const SEVERITY = ["critical", "warning", "unknown", "passing"];
 
 const bySeverity = (checks) => checks.toSorted((first, second) => SEVERITY.indexOf(first.status) - SEVERITY.indexOf(second.status));
@@ -22,8 +23,9 @@ export async function loadResults(instance, maxAgeMs) {
   instance.results = { checks: [], ...results, at: performance.now() };
 }
 
-/** Describe in one line the worst check of an instance, or return "" if none fails. */
+/** Describe in one line the mark or the worst check of an instance, or return "" if it has no problem. */
 export function problemOf(instance) {
+  if (instance.suspect && instance.status === "ready") return MARKS[instance.suspect];
   const [worst, ...others] = bySeverity(instance.results?.checks ?? []).filter((check) => check.status === "critical" || check.status === "warning");
   if (!worst) return instance.status === "not_ready" && !(instance.checks || instance.consul || instance.mirror) ? "reported as not ready" : "";
   const output = (worst.output || worst.notes || worst.status).trim().split("\n")[0];

@@ -20,10 +20,11 @@ const COLUMNS = { name: "Host", role: "Role", address: "Address", locality: "Loc
 const CATALOG = "catalog"; // the role of a host without an agent
 
 /** Return a host's state (good, late, bad or none) and its label. */
-function stateOf({ role, status, in_maintenance: isHeld, conditions = [], lag_revisions: lag, last_contact_ms: contactMs }) {
+function stateOf({ role, status, suspect, in_maintenance: isHeld, conditions = [], lag_revisions: lag, last_contact_ms: contactMs }) {
   if (role === CATALOG) return ["none", "no agent"];
   if (isHeld && status !== "alive" && role === "edge") return ["late", "stopped, in maintenance"];
   if (status !== "alive") return ["bad", contactMs === null ? "failed" : `failed, no contact for ${span(contactMs / 1000)}`];
+  if (suspect) return ["bad", "suspect, does not respond"];
   if (conditions.length) {
     const names = [...new Set(conditions.map(({ name }) => name.replaceAll("_", " ")))].join(", ");
     return conditions[0].kind === "problem" ? ["bad", `needs attention: ${names}`] : ["late", `has advice: ${names}`];

@@ -2,7 +2,7 @@
 
 import { guard } from "./access.js";
 import { ApiError, fetchJson, now, pathOf, setStatus } from "./api.js";
-import { drawChecks } from "./checks.js";
+import { drawChecks, MARKS } from "./checks.js";
 import { $, button, confirmAction, drawFacts, redraw, showToast } from "./controls.js";
 import { labelOf, reasonOf } from "./events.js";
 import { holdNameOf } from "./holds.js";
@@ -143,7 +143,7 @@ export class InstanceDialog {
 }
 
 function headlineOf(item) {
-  const state = { critical: "critical, not ready", warning: "ready with a warning" }[stateOf(item)] ?? item.status;
+  const state = { critical: "critical, not ready", warning: item.suspect ? "ready, but suspect" : "ready with a warning" }[stateOf(item)] ?? item.status;
   const seconds = remaining(item);
   if (!item.lease) return `${state}, no expiry`;
   const left = seconds === null ? "" : `; ${span(Math.ceil(seconds))} left`;
@@ -162,6 +162,7 @@ function factsOf(item, outcome) {
   const { consul } = item;
   return [
     ["Origin", isMirrored(item) ? [`It is ${originOf(item)}, and can be changed only at its source.`] : []],
+    ["Suspect", item.suspect ? [`It gets no traffic while others can take it, because ${MARKS[item.suspect]}.`] : []],
     ["Holds", (item.holds ?? []).map((kind) => holdNameOf(kind, item))],
     ["Own status", item.own_status ? [item.own_status.replace("_", " ")] : []],
     ["Source node", item.mirror?.node ? [item.mirror.node] : []],

@@ -40,7 +40,11 @@ export function fill(target, row) {
 }
 
 /** Name the state of an instance. */
-export const nameOf = (instance) => (stateOf(instance) === "drained" ? instance.status : stateOf(instance));
+export function nameOf(instance) {
+  const state = stateOf(instance);
+  if (state === "warning" && instance.suspect) return "suspect";
+  return state === "drained" ? instance.status : state;
+}
 
 /** Return the ID that its users know. The registry derives another one for a Consul ID that is not unique or valid. */
 export const titleOf = ({ id, consul }) => (consul && consul.id !== id ? `${consul.id} · ${consul.node}` : id);

@@ -19,8 +19,8 @@ export const isRemovedNode = ({ kind, namespace, service, id }) =>
 
 export const isFailure = (event) => FAILURES.has(event.kind) && !event.planned && !isRemovedNode(event);
 
-/** Return the state of an instance: ready, warning (and still in DNS), critical or drained. */
-export const stateOf = (instance) => (instance.status === "ready" && instance.warning ? "warning" : STATES[instance.status]);
+/** Return the state of an instance: ready, warning (a check warns, or it is suspect), critical or drained. */
+export const stateOf = (instance) => (instance.status === "ready" && (instance.warning || instance.suspect) ? "warning" : STATES[instance.status]);
 
 /** The number of instances, in all and by state. `ready` includes those with a warning. */
 class Counts {

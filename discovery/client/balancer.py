@@ -52,10 +52,16 @@ class Balancer:
         self._avoided_until: Mapping[tuple[str, str], float] = {}
 
     def pick(self, state: ServiceState, tried: Excluded) -> Instance:
-        """Choose an instance that was not tried. An avoided one is the last resort. Raises NoInstances."""
+        """Choose an instance that was not tried. Avoided and suspect ones come last. Raises NoInstances."""
         now = self.clock()
         avoided = tried.union(key for key, until in self._avoided_until.items() if until > now)
-        return state.pick((), None, self._random(), avoided if state.select((), None, avoided).groups else tried)
+        choice = state.pick((), None, self._random(), avoided if state.select((), None, avoided).groups else tried)
+        if choice.is_suspect and avoided != tried:
+            # One failed call is weaker evidence than a mark, so it must not send the next calls to a dead host.
+            other = state.pick((), None, self._random(), tried)
+            if not other.is_suspect:
+                return other
+        return choice
 
     def avoid(self, instance: Instance, duration_s: float) -> None:
         """Give other instances the calls for a while."""

@@ -19,6 +19,7 @@ from discovery.client.service_state import (
     ServiceSettings,
     ServiceState,
     Sites,
+    parse_default_min_healthy,
     parse_position,
     parse_viewpoint,
 )
@@ -49,6 +50,7 @@ class CacheState(WatchState):
         self._query = {"namespace": namespace, "service": service}
         self._position = Position()  # of the agent that serves the current stream
         self._viewpoint: Viewpoint | None = None
+        self._default_min_healthy_ppm = 0
         self._server_has_callers = False
         self._with_sites = False
         self._is_local = not sites.is_mirror(namespace)
@@ -70,6 +72,7 @@ class CacheState(WatchState):
     def _on_headers(self, headers: Mapping[str, str]) -> bool:
         self._position = parse_position(headers)
         self._viewpoint = parse_viewpoint(headers)
+        self._default_min_healthy_ppm = parse_default_min_healthy(headers)
         level = headers.get("x-registry-level", "")
         self._server_has_callers = level.isdecimal() and int(level) >= _MESH_LEVEL
         return super()._on_headers(headers)
@@ -116,6 +119,7 @@ class CacheState(WatchState):
                 self._sorted[site] = tuple([by_id[id] for id in sorted(by_id)])
         others = Sites({site: items for site, items in self._sorted.items() if site}, frozenset(self._stale))
         local = self._sorted.get("", ())
-        self.current = ServiceState(self.service, local, self._settings, self._position, others, self._viewpoint)
+        settings = self._settings.with_default(self._default_min_healthy_ppm)
+        self.current = ServiceState(self.service, local, settings, self._position, others, self._viewpoint)
         self._operations.servers.keeps_position |= self.current.depends_on_position
         self._confirm()

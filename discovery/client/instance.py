@@ -49,6 +49,7 @@ class Instance:
         host: the name of the agent on its host, or an empty string.
         locality: ``REGION/ZONE``, ``REGION`` or an empty string.
         mirror: its origin, or ``None`` if it was registered at this site.
+        suspect: ``host`` if its host does not respond, ``port`` if its port has closed, or an empty string.
     """
 
     namespace: str
@@ -65,6 +66,7 @@ class Instance:
     host: str = ""
     locality: str = ""
     mirror: Mirror | None = None
+    suspect: str = ""
     _runs_on_host: bool = field(default=True, repr=False, compare=False)
 
     @classmethod
@@ -86,6 +88,7 @@ class Instance:
             host=view.get("host", ""),
             locality=view.get("locality", ""),
             mirror=Mirror.from_json(view["mirror"]) if view.get("mirror") else None,
+            suspect=view.get("suspect", ""),
             # The Consul node of a remote client's service is only the agent that it called.
             _runs_on_host=view.get("local", False) or view.get("host") != view.get("node"),
         )
@@ -102,8 +105,8 @@ class Instance:
 
     @property
     def is_suspect(self) -> bool:
-        """Whether it has a mark."""
-        return False
+        """Whether it gets no traffic while other instances can take it."""
+        return bool(self.suspect)
 
     @property
     def address(self) -> str:

@@ -29,6 +29,7 @@ from discovery.client.service_state import (
     ServiceSettings,
     ServiceState,
     Sites,
+    parse_default_min_healthy,
     parse_position,
     parse_viewpoint,
 )
@@ -163,13 +164,14 @@ class Operations:
                 return _List(items, response, page)
 
     def service(self, namespace: str, service: str, strong: bool = False) -> Operation[ServiceState]:
-        """List all instances of a service. The response includes its settings if it has a policy."""
+        """List all instances of a service. The response includes its settings if it has a policy or suspects."""
         target = path("namespaces", namespace, "services", service, "instances")
         instances, response, page = yield from self._pages(
             target, _consistency(strong), "instances", Instance.from_json, ASK_FOR_VIEWPOINT
         )
         with errors.parsing(response):
             settings = ServiceSettings.from_json(page.get("settings", {}))
+        settings = settings.with_default(parse_default_min_healthy(response.headers))
         position = parse_position(response.headers)
         state = ServiceState(service, instances, settings, position, viewpoint=parse_viewpoint(response.headers))
         self.servers.keeps_position |= state.depends_on_position

@@ -19,6 +19,7 @@ from discovery.traffic.health import is_published
 from discovery.traffic.selection import Position, Step
 
 FILTERS_MAX: Final = 32  # combinations of tags and metadata whose result a state remembers
+_PPM: Final = 1_000_000
 ASK_FOR_VIEWPOINT: Final[Mapping[str, str]] = {reach.HEADER: "true"}
 Excluded = frozenset[tuple[str, str]]
 """The namespaces and ids of instances that count as absent, so that the policy turns to others."""
@@ -77,6 +78,7 @@ class ServiceSettings(NamedTuple):
     policy: Policy | None = None
     publish_not_ready: bool = False
     allow_from: tuple[str, ...] = ()
+    min_healthy_ppm: int | None = None  # None stands for the cluster's default
 
     @property
     def failover(self) -> tuple[str, ...]:
@@ -95,8 +97,19 @@ class ServiceSettings(NamedTuple):
             split=tuple(sorted(shares)),
             failover=tuple(view.get("failover", ())),
         )
-        callers = tuple(view.get("allow_from", ()))
-        return cls(None if policy == Policy() else policy, view.get("publish_not_ready", False), callers)
+        min_healthy = view.get("min_healthy")
+        return cls(
+            policy=None if policy == Policy() else policy,
+            publish_not_ready=view.get("publish_not_ready", False),
+            allow_from=tuple(view.get("allow_from", ())),
+            min_healthy_ppm=None if min_healthy is None else round(min_healthy * _PPM),
+        )
+
+    def with_default(self, min_healthy_ppm: int) -> Self:
+        """Return the settings with the cluster's default for ``min_healthy``, unless the service has its own."""
+        if self.min_healthy_ppm is not None or not min_healthy_ppm:
+            return self
+        return self._replace(min_healthy_ppm=min_healthy_ppm)
 
 
 def excluded(instances: Instance | Iterable[Instance]) -> Excluded:
@@ -111,6 +124,14 @@ def parse_position(headers: Mapping[str, str]) -> Position:
     """Return the position of the agent that sent a response. It is empty if the agent does not report one."""
     agent, _, locality = headers.get("x-registry-position", "").partition(" ")
     return Position(agent, locality)
+
+
+def parse_default_min_healthy(headers: Mapping[str, str]) -> int:
+    """Return the cluster's default for ``min_healthy`` in parts per million, or 0 if a response has none."""
+    try:
+        return round(float(headers.get("x-registry-default-min-healthy", "0")) * _PPM)
+    except (ValueError, OverflowError):
+        return 0
 
 
 def parse_viewpoint(headers: Mapping[str, str]) -> reach.Viewpoint | None:
@@ -226,7 +247,8 @@ class ServiceState:
             site = selection.failover_site(self.settings.failover, *self._sites, lambda name: bool(matching(name)))
             candidates, stale = matching(site), site in self._sites.stale
             steps = (selection.failover_step(site, stale=stale),)
-        decision, members = selection.select(candidates, self._policy, self._position)
+        min_healthy_ppm = self.settings.min_healthy_ppm or 0
+        decision, members = selection.select(candidates, self._policy, self._position, min_healthy_ppm)
         total = sum(group.weight for group in decision.groups)
         groups: list[SelectionGroup] = []
         odds: list[tuple[Instance, float]] = []

@@ -14,7 +14,7 @@ import msgspec
 
 from discovery import limits
 from discovery.registry.sized_cache import SizedCache
-from discovery.traffic.selection import Position
+from discovery.traffic.selection import Position, Profile
 
 _ENTRY_BYTES: Final = 250  # an instance or a name, with its place in a dictionary
 _VIEW_BYTES: Final = 800  # the dictionaries of a service
@@ -38,6 +38,7 @@ class ListedInstance(msgspec.Struct, frozen=True, gc=False):
 
     Args:
         name: the service name as the client spelled it.
+        profile: the one that it has without a policy.
         json: empty in a view that needs only names and tags.
         unless_member: it holds only while its node is not a cluster member, whose address and liveness come from Raft.
         mirrored_id: the service ID if a sync has copied the instance, otherwise empty.
@@ -48,6 +49,7 @@ class ListedInstance(msgspec.Struct, frozen=True, gc=False):
     node: str
     node_meta: dict[str, str]
     position: Position
+    profile: Profile
     passing: bool
     json: bytes
     unless_member: bool
@@ -162,7 +164,7 @@ class CatalogCache:
 def _size(instance: ListedInstance) -> int:
     meta = instance.node_meta
     texts = (instance.name, instance.node, instance.json, *instance.tags, *meta, *meta.values())
-    parts = (instance.tags, meta, instance.position, *texts)
+    parts = (instance.tags, meta, instance.position, instance.profile, *texts)
     return _ENTRY_BYTES + len(instance.mirrored_id) + sum(map(getsizeof, parts))
 
 

@@ -21,6 +21,7 @@ from discovery import limits
 from discovery.access import mesh
 from discovery.client import http
 from discovery.client.protocol import Unreachable
+from discovery.client.service_state import parse_default_min_healthy
 from discovery.config.addresses import parse_ip
 from discovery.explain import instances, mirrors, policy, syncs, target
 from discovery.explain.facts import Facts, Gap, Host, Json, Lookup
@@ -74,6 +75,7 @@ class Collector:
         self._client_ip = client_ip
         self._facts = Facts(Target("other", ""), target.DEFAULT_ZONE, position=position)
         self._status = 0
+        self._default_min_healthy_ppm = 0
         self._own_viewpoint: reach.Viewpoint | None = None
 
     def collect(self, text: str, namespace: str) -> Facts:
@@ -158,6 +160,8 @@ class Collector:
         facts.staleness_ms = int(staleness) if staleness.isdecimal() else facts.staleness_ms
         if viewpoint := response.headers.get(reach.HEADER.lower()):
             self._own_viewpoint = reach.from_header(viewpoint)
+        if default_ppm := parse_default_min_healthy(response.headers):
+            self._default_min_healthy_ppm = default_ppm
         try:
             body = response.json()
         except ValueError:
@@ -269,8 +273,10 @@ class Collector:
                 self._instances(site)
             facts.instances_complete &= len(facts.named_sites) <= SITES_READ_MAX + 1
             self._place_caller()
-            if facts.policy_applies:
+            if facts.needs_selection:
                 self._selection()
+            elif facts.has_suspects and found.kind == "query":
+                facts.outcomes = policy.query_outcomes(facts, self._default_min_healthy_ppm)
             self._results([instance["id"] for instance in instances.listed(facts) if not instance.get("site")])
         if any(site["stale"] for site in facts.sites.values()) or any("mirror" in each for each in facts.instances):
             facts.stale_syncs = syncs.stale(self._get(syncs.PATH))

@@ -31,6 +31,18 @@ _CAUSES: Final = {
     "consul_maintenance": ("in maintenance", "On its host, run: consul maint -disable -service=SERVICE_ID"),
     "node_maintenance": ("on a node in maintenance", "On that host, run: consul maint -disable"),
     "agent_failed": ("on a failed agent", "Start the node or edge on that host. discovery status lists the agents."),
+    "suspect_host": (
+        "suspect, because their hosts do not respond",
+        "Check the host's power and network. discovery status names it. The mark ends when the host responds.",
+    ),
+    "suspect_port": (
+        "suspect, because their ports have closed",
+        "Start the process again, or deregister the instance. The mark ends when the port opens.",
+    ),
+    "undelivered": (
+        "declared on this host, but not delivered to the cluster yet",
+        "Only callers on this host get it until the agent reaches a leader. Run discovery status.",
+    ),
     "check_failing": ("failing a check", "Fix the service or its check. It is back in DNS once the check passes."),
     "ttl_check_expired": ("failing a TTL check", "Report a result within each TTL: PUT /v1/agent/check/pass/CHECK_ID"),
     "check_pending": (

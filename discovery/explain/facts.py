@@ -175,6 +175,16 @@ class Facts:
         return bool(self.policy) and self._is_selected
 
     @property
+    def has_suspects(self) -> bool:
+        """Whether any of the known instances is suspect."""
+        return any("suspect" in instance for instance in self.instances)
+
+    @property
+    def needs_selection(self) -> bool:
+        """Whether the server's selection explains the answer."""
+        return self._is_selected and (bool(self.policy) or self.has_suspects)
+
+    @property
     def _is_selected(self) -> bool:
         """False for one instance, a prepared query, virtual IPs, the cluster set and another Consul datacenter."""
         target = self.target

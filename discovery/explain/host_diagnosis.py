@@ -98,7 +98,7 @@ def _is_ip(address: str) -> bool:
 
 def _is_from_elsewhere(facts: Facts, addresses: set[str]) -> bool:
     """Return whether an agent at another position can give these addresses."""
-    if not (addresses and facts.selection and facts.policy["prefer"]):
+    if not (addresses and facts.selection and facts.policy.get("prefer")):
         return False
     others = {id for id, outcome in facts.outcomes.items() if outcome["rule"] not in (None, "locality")}
     members = [instance for instance in instances.candidates(facts) if instance["id"] not in others]

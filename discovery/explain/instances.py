@@ -22,6 +22,7 @@ LISTED_MAX: Final = 20
 REMOVALS: Final = frozenset({"expired", "revoked", "container_died", "check_failed", "drained", "deregistered"})
 _PRIORITY: Final = {"not_ready": 0, "maintenance": 1, "draining": 2, "ready": 3}
 _EXCLUSIONS: Final = {"split": "no_share", "priority": "standby", "locality": "farther_tier"}
+_MARKS: Final = {"host": "its host does not respond", "port": "its port has closed"}
 
 
 @dataclass(frozen=True)
@@ -142,7 +143,7 @@ def listed(facts: Facts) -> list[Json]:
 
     def rank(instance: Json) -> tuple[bool, int, bool, str]:
         is_braked = (instance["lease"] or {}).get("remaining") == 0
-        is_sound = not (instance.get("warning") or is_braked)
+        is_sound = not (instance.get("warning") or instance.get("suspect") or is_braked)
         return mismatch(facts, instance) is not None, _PRIORITY.get(instance["status"], 0), is_sound, instance["id"]
 
     if facts.selection is None:
@@ -177,9 +178,18 @@ def report(facts: Facts, instance: Json) -> InstanceReport:
     rule = outcome.get("rule")
     if not seen.addresses:
         cause = cause or "withheld"
+    elif rule == "suspect" and cause.startswith("suspect_"):
+        reason += "; other instances get its traffic"
     elif rule:
         cause = cause or _EXCLUSIONS.get(rule, str(rule))
         reason = "; ".join(filter(None, (reason, outcome["detail"])))
+    elif is_candidate and cause.startswith("suspect_"):
+        reason += "; it is still served"
+        if facts.target.host or facts.target.instance:
+            reason += " under its own name"
+    if result.get("undelivered"):
+        cause = cause or "undelivered"
+        reason = "; ".join(filter(None, (reason, "is declared on this host, but not delivered to the cluster yet")))
     return InstanceReport(
         id=instance["id"],
         name=instance["dns"][1],
@@ -218,6 +228,8 @@ def why(instance: Json, result: Json, events: list[Json]) -> tuple[str, str]:
         return _why_in_maintenance(checks)
     if status != "ready":
         return _why_not_ready(instance, checks, failing, events)
+    if (mark := instance.get("suspect")) in _MARKS:
+        return f"suspect_{mark}", f"is suspect, because {_MARKS[mark]}"
     if result.get("braked"):
         return "braked", "has an expired lease, but min_healthy keeps it"
     if failing:

@@ -1,6 +1,7 @@
 """Report the result of a service's selection policy, and likely mistakes in it. No I/O.
 
-The server applies the rules (``GET …/selection``). This module only reads its response.
+The server applies the rules (``GET …/selection``). This module reads its response. That route does not cover
+prepared queries, to which only the rule for suspects applies.
 """
 
 from __future__ import annotations
@@ -8,10 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from discovery.client.instance import Instance, seen_from
+from discovery.client.service_state import ServiceSettings
 from discovery.explain import instances
 from discovery.explain.facts import Facts, Finding, Json
 from discovery.explain.host_diagnosis import brief
 from discovery.explain.target import similar
+from discovery.traffic.selection import Position, select
+from discovery.traffic.selection_outcome import outcomes
 
 
 @dataclass(frozen=True)
@@ -56,6 +61,15 @@ def _placement(instance: Json, outcome: Json | None) -> Json:
         "selected": outcome is not None and outcome["rule"] is None,
         **{key: result[key] for key in ("tags", "percent", "rule")},
     }
+
+
+def query_outcomes(facts: Facts, default_min_healthy_ppm: int) -> dict[str, Json]:
+    """Return the outcome for each candidate of a prepared query, by ID."""
+    settings = ServiceSettings.from_json(facts.service or {}).with_default(default_min_healthy_ppm)
+    candidates = seen_from(facts.viewpoint, [Instance.from_json(each) for each in instances.candidates(facts)])
+    decision, _ = select(candidates, None, Position(), settings.min_healthy_ppm or 0)
+    results = outcomes(candidates, decision, {}, None, Position())
+    return {each.id: result._asdict() for each, result in zip(candidates, results, strict=True)}
 
 
 def describe_position(position: Json) -> str:

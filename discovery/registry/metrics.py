@@ -291,6 +291,8 @@ def _node_metrics(node: NodeStats, connections: HttpServerStats) -> Iterator[Met
     yield from _certificate_metrics({"peers": status.certificate, "clients": connections.certificate()})
     held_hosts = dict.fromkeys(node.store.held_hosts, 1)
     yield _gauges("discovery_host_maintenance", "1 for a host in maintenance.", "host", held_hosts)
+    suspect_hosts = dict.fromkeys(node.store.suspect_hosts, 1)
+    yield _gauges("discovery_host_suspect", "1 for a host that does not respond.", "host", suspect_hosts)
     own = condition_samples(node.node_id, conditions_of(node))
     sources = (*node.samples, *node.fleet_samples)
     yield from _families(({}, sample) for sample in chain(own, *(source() for source in sources)))
@@ -302,6 +304,8 @@ def _state_metrics(node: NodeStats) -> Iterator[Metric]:
     yield _gauge("discovery_registry_floor_revision", "Changes up to this revision were compacted.", store.floor)
     totals = store.totals()
     yield _gauge("discovery_registry_instances", "Instances registered.", totals.instances)
+    text = "Instances whose host does not respond, or whose port has closed."
+    yield _gauge("discovery_registry_suspect_instances", text, len(store.suspects))
     yield _gauge("discovery_registry_services", "Services with settings or instances.", totals.services)
     yield _gauge("discovery_registry_leases", "Leases granted and neither expired nor revoked.", totals.leases)
     yield _gauge("discovery_registry_keys", "Keys in the key-value store.", totals.keys)

@@ -26,6 +26,7 @@ from discovery.api.envoy.endpoints.policy_layout import PolicyLayout
 from discovery.api.envoy.endpoints.priority_layout import PriorityLayout
 from discovery.api.envoy.endpoints.resources import Endpoint, ResourceName, Selector
 from discovery.api.http import read_budget
+from discovery.api.request import suspects
 from discovery.api.request.pagination import in_slices
 from discovery.model import InstanceRecord, Service
 from discovery.naming import sites
@@ -105,9 +106,10 @@ class _Assignment:
         self._history: Final = store.history
         self._settings = _settings(store, query)
         self._selector: Final = Selector(query, self._settings, is_mirror=sites.is_mirror(namespace))
+        self._min_healthy_ppm: Final = store.min_healthy_ppm(*self._service)
         self._layout: Final[_Layout[Any]] = (
-            PolicyLayout(self._selector, encoding, position)
-            if self._selector.policy is not None or query.proxyless
+            PolicyLayout(self._selector, encoding, position, self._min_healthy_ppm)
+            if self._needs_plan(store)
             else PriorityLayout(encoding)
         )
         self._revision = 0  # of the store at the last update
@@ -119,10 +121,20 @@ class _Assignment:
         if self._selector.is_virtual:
             self._put("", None, (), self._selector.virtual_endpoints())
 
+    def _needs_plan(self, store: Store) -> bool:
+        """Return whether the endpoints depend on the selection rules, or must have the form that gRPC needs."""
+        if self._selector.policy is not None or self._query.proxyless:
+            return True
+        return not self._selector.is_virtual and suspects.exist(store, *self._service)
+
     def adopt_settings(self, store: Store) -> bool:
         """Adopt the store's settings if at most the shares of a split have changed. Else the object is obsolete."""
         settings = _settings(store, self._query)
         if store.history != self._history or _without_shares(settings) != _without_shares(self._settings):
+            return False
+        if self._needs_plan(store) != isinstance(self._layout, PolicyLayout):
+            return False
+        if store.min_healthy_ppm(*self._service) != self._min_healthy_ppm:  # it can be the cluster's default
             return False
         if settings and settings != self._settings and isinstance(self._layout, PolicyLayout) and self._layout.policy:
             self._layout.policy, self._encoded = settings.policy, None

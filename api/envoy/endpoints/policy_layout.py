@@ -1,7 +1,8 @@
-"""Arrange the endpoints of a service by its selection policy, or for a gRPC client (:mod:`.plan`).
+"""Arrange the endpoints of a service that has a policy or suspects, or for a gRPC client (:mod:`.plan`).
 
 Envoy gets the plan as endpoint weights, which it applies without any cluster option. Endpoints that must get no traffic
 have the last priority, because Envoy moves traffic away from a priority that has unhealthy endpoints.
+For the same reason, a suspect instance stays healthy and gets a later priority.
 
 gRPC ignores endpoint weights and requires weighted localities. It gets one locality per kind, and only endpoints that
 may get traffic. It also skips a locality that is still connecting, so each tag of a split has a resource of its own,
@@ -100,11 +101,12 @@ class PolicyLayout:
         policy: it may be replaced by one that gives every instance the same profile.
     """
 
-    def __init__(self, selector: Selector, encoding: Encoding, position: Position) -> None:
+    def __init__(self, selector: Selector, encoding: Encoding, position: Position, min_healthy_ppm: int) -> None:
         self.policy: Policy | None = selector.policy
         self._selector: Final = selector
         self._encoding: Final = encoding
         self._position: Final = position
+        self._min_healthy_ppm: Final = min_healthy_ppm
         self._cells: Final[dict[Kind, _Cell]] = {}
         self._candidates: Final[Counter[Profile]] = Counter()
         self._claims: dict[str, set[Role]] = {}  # the roles at each socket, during an update that has shared ones
@@ -207,7 +209,9 @@ class PolicyLayout:
     def _plan(self) -> tuple[list[dict[Kind, int]], dict[Kind, int]]:
         """Return the kinds of each priority, and those that get no traffic."""
         sizes = {kind: cell.size for kind, cell in self._cells.items()}
-        decision = selection.decide(self._candidates if sizes else {}, self.policy, self._position)
+        decision = selection.decide(
+            self._candidates if sizes else {}, self.policy, self._position, self._min_healthy_ppm
+        )
         use_weight = self.policy is not None and self.policy.use_weight
         levels_max = envoy_groups.PRIORITIES_MAX - 1
         levels = plan(sizes, decision, use_weight, levels_max)

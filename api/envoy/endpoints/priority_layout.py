@@ -1,4 +1,4 @@
-"""Arrange the endpoints of a service without a selection policy: one Envoy priority per instance priority."""
+"""Arrange the endpoints of a service without a policy or suspects: one Envoy priority per instance priority."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ from discovery.api.http import read_budget
 from discovery.api.request.context import ServedRegistry
 from discovery.api.request.pagination import in_slices
 from discovery.errors import Overloaded
-from discovery.model import OWN_SERVICE, Group, InstanceRecord
+from discovery.model import DEFAULTS_SERVICE, OWN_SERVICE, Group, InstanceRecord
 from discovery.naming import sites
 from discovery.reserved_keys.sync_keys import stale_site
 from discovery.store import Store
@@ -373,6 +373,8 @@ class ResourceCache:
                 indirect[sites.split(change.namespace)[0], change.service] = None
             else:
                 changed[change.namespace, change.service] = None
+        if DEFAULTS_SERVICE in changed:  # its min_healthy decides whether suspects are left out
+            changed.update(dict.fromkeys(names[:2] for names in self.store.suspects))
         return changed | {service: None for service in indirect if has_failover(self.store, service)}
 
     def replaced(self) -> None:

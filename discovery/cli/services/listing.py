@@ -20,12 +20,16 @@ Filter = Callable[[Mapping[str, Any]], bool]
 EXPLAINED_SERVICES_MAX: Final = 20
 REASON_CHARS_MAX: Final = 120
 UI_STATUSES: Final[Mapping[str, Filter]] = {
-    "passing": lambda instance: instance["status"] == "ready" and not instance.get("warning"),
-    "warning": lambda instance: instance["status"] == "ready" and bool(instance.get("warning")),
+    "passing": lambda instance: instance["status"] == "ready" and not _has_doubt(instance),
+    "warning": lambda instance: instance["status"] == "ready" and _has_doubt(instance),
     "critical": lambda instance: instance["status"] == "not_ready",
     "drained": lambda instance: instance["status"] in ("draining", "maintenance"),
 }
 STATUS_WORDS: Final = (*STATUSES, *UI_STATUSES)
+
+
+def _has_doubt(instance: Mapping[str, Any]) -> bool:
+    return bool(instance.get("warning") or instance.get("suspect"))
 
 
 def on_host(client: http.Client, host: str) -> Filter:
@@ -46,10 +50,10 @@ def on_host(client: http.Client, host: str) -> Filter:
 
 
 def add_reasons(client: http.Client, entries: Sequence[dict[str, Any]]) -> None:
-    """Add ``reason`` to the instances that are not ready or have a warning. The number of requests is limited."""
+    """Add ``reason`` to the instances that are not ready, are suspect or have a warning, in a few requests."""
     by_service: dict[Service, list[dict[str, Any]]] = {}
     for instance in entries:
-        if instance["status"] != "ready" or instance.get("warning"):
+        if instance["status"] != "ready" or _has_doubt(instance):
             service = Service(instance["namespace"], instance["service"])
             by_service.setdefault(service, []).append(instance)
             instance["reason"] = f"see `discovery explain {output.instance_name(instance)}`"

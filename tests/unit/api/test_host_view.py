@@ -31,6 +31,9 @@ from discovery.containers.tracker.reconciler import Reconciler
 from discovery.containers.tracker.tasks import BackgroundTasks
 from discovery.containers.tracker.telemetry import Telemetry
 from discovery.errors import NotApplied, OutcomeUnknown
+from discovery.explain.facts import Facts
+from discovery.explain.instances import report
+from discovery.explain.target import Target
 from discovery.registry.agent_directory import AgentDirectory
 from discovery.retry import server_list
 from discovery.security import tokens
@@ -1102,3 +1105,19 @@ async def test_registration_at_an_earlier_node_ends_a_declared_status(agent: Age
     assert await agent.put(f"{WEB}?lease={lease}", NATIVE | {"status": "ready"}) == 200
 
     await heal(agent, OWN)
+
+
+async def test_declared_instance_is_explained_as_undelivered_until_the_cluster_has_it(agent: Agent) -> None:
+    async def cause() -> str:
+        instance = (await agent.client.request("GET", WEB)).json
+        results = (await agent.client.request("GET", "/api/v1/namespaces/default/services/web/checks")).json
+        facts = Facts(Target("service", "web"), "cluster.local", results={"web": results["instances"][0]})
+        return report(facts, instance).cause
+
+    agent.cut()
+    await agent.put(REGISTER, CONSUL)
+    assert await cause() == "undelivered"
+
+    agent.heal()
+    await agent.run_for(5)
+    assert await cause() == ""

@@ -113,3 +113,12 @@ def test_attempts_are_bounded_and_go_to_different_instances(seed):
             break
     assert len(set(targets)) == len(targets) <= balancer.ATTEMPTS_MAX
     assert deliveries <= (balancer.DELIVERIES_MAX if call.may_repeat else 1)
+
+
+def test_suspect_gets_a_retry_but_not_the_calls_after_it():
+    _, start = service(instance("a"), instance("b", suspect="host"))
+    call = start()
+    assert target(call) == "a"
+    assert call.retry(was_sent=False, timed_out=False)
+    assert target(call) == "b"
+    assert target(start()) == "a"

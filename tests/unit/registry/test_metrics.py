@@ -36,6 +36,8 @@ def scrape(
         store=SimpleNamespace(
             revision=44,
             held_hosts={"e1": None},
+            suspect_hosts={"e2": 0},
+            suspects={("default", "web", "a"), ("default", "web", "b")},
             floor=3,
             serial=9,
             totals=lambda: Totals(5, 4, 3, 2, 1),
@@ -86,6 +88,8 @@ def test_node_metrics_are_exported() -> None:
     assert values["discovery_lease_evictions"] == 6
     assert values["discovery_lease_clock_stalls"] == 4
     assert values["discovery_lease_braked"] == 2
+    assert values["discovery_registry_suspect_instances"] == 2
+    assert values["discovery_host_suspect"] == 1
     assert [values[f"discovery_quota_{resource}"] for resource in ("used", "limit", "token_usage_ratio")] == [
         30,
         100,
