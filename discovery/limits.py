@@ -71,6 +71,7 @@ BRAKE_TIMEOUT_MS_DEFAULT: Final = 300_000  # for a service that sets only min_he
 LEASE_ATTACHMENTS_MAX: Final = 10_000  # instances and keys per lease
 AGENT_INSTANCES_MAX: Final = 10_000  # instances that fail with one agent
 AGENTS_MAX: Final = 10_000  # registered nodes and edges, alive or failed
+HOST_PROBES_MAX: Final = 2_048  # probes of other hosts for which one node waits
 OVERLAY_CONTAINERS_MAX: Final = 253  # cluster addresses of one host, including those in quarantine
 OVERLAY_QUARANTINE_S: Final = 600  # before a cluster address or a host's block gets a new owner
 CONDITIONS_MAX: Final = 12  # of one host

@@ -35,7 +35,7 @@ log: Final = logging.getLogger(__name__)
 
 SLICE_S: Final = 0.003
 STEPS_PER_SLICE: Final = 200  # writes reach the kernel after the slice, at about 0.01 ms each
-TICK_S: Final = 1.0
+TICK_S: Final = 1.0  # discovery.liveness.kernel expects a write to each feed this often
 TIMER_S_MIN: Final = 0.001  # uvloop runs a shorter timer at once
 HURRIED_MAX: Final = 4  # more feeds from one address belong to a proxy, and most of them wait for nothing
 
@@ -83,6 +83,11 @@ class WatchManager:
         node.waiting.listeners.append(self)
         node.waiting.on_close.append(self.closed)
 
+    @classmethod
+    def of(cls, node: Node) -> WatchManager:
+        """Return the manager of a node whose API has started."""
+        return next(listener for listener in node.waiting.listeners if isinstance(listener, cls))
+
     @property
     def store(self) -> Store:
         """The current state."""
@@ -125,6 +130,14 @@ class WatchManager:
                 if not watcher.group.idle:
                     watcher.group.hurry(watcher)
                     self._schedule_work(watcher.group)
+
+    def feed_addresses(self) -> frozenset[str]:
+        """Return the IP addresses of the edges that follow this node."""
+        return frozenset(self._feeds)
+
+    def feed_transports(self, address: str) -> list[asyncio.Transport]:
+        """Return the connections of the feeds to an IP address."""
+        return [transport for watcher in self._feeds.get(address, ()) if (transport := watcher.transport)]
 
     def _group_for(self, topic: Topic, format: Format) -> WatchGroup:
         group = self._groups.get((topic, format))

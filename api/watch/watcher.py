@@ -129,6 +129,11 @@ class Watcher:
         """Whether the send buffer is full."""
         return self._connection.writing_paused
 
+    @property
+    def transport(self) -> asyncio.Transport | None:
+        """The connection to the client, unless it was lost."""
+        return self._connection.transport
+
     def on_paused(self) -> None:
         """Record that the send buffer is full."""
         self.blocked_since = self._manager.now()

@@ -18,6 +18,7 @@ import socket
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NoReturn
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -27,6 +28,7 @@ from discovery.agent import record_file
 from discovery.agent.host import Host
 from discovery.agent.service import LocalServices
 from discovery.api import auth
+from discovery.api.watch.manager import WatchManager
 from discovery.config.schema import Config
 from discovery.consul.check_reaper import CheckReaper
 from discovery.dns.zone.settings import DnsSettings
@@ -35,6 +37,7 @@ from discovery.feature_levels import UnsupportedFeatureLevel, supported
 from discovery.feed.connection import reject_update
 from discovery.feed.server import FeedHub
 from discovery.lease.leadership import BackgroundTasks
+from discovery.liveness.host_monitor import HostMonitor
 from discovery.node import self_registration
 from discovery.node.agent import REGISTERING, NodeAgent
 from discovery.node.backups import BackupScheduler
@@ -64,6 +67,7 @@ if TYPE_CHECKING:
 logger: Final = logging.getLogger("discovery.node")
 
 READY_POLL_S: Final = 0.02
+HTTPS_PORT: Final = 443
 
 
 class Node:
@@ -113,6 +117,9 @@ class Node:
         parts = (control, self._certificates, self._client_files, self._host, self._services.reconciler)
         self._registry.conditions += [part.conditions for part in parts]
         self._registry.conditions.append(self._registry.agents.wall_clock.conditions)
+        api_port = urlsplit(settings.http_url).port or HTTPS_PORT
+        self._host_monitor = HostMonitor(self._registry, self._tasks, self._raft.transport.peer_addresses, api_port)
+        self._registry.conditions.append(self._host_monitor.conditions)
         self._frontend.xds = self._xds_server() if settings.xds_fds else None
 
     def _local_services(self) -> LocalServices:
@@ -163,6 +170,7 @@ class Node:
         self._tasks.spawn("consul", CheckReaper(self._registry).run())
         self._tasks.spawn("former members", self._member_reaper.run())
         self._tasks.spawn("clock", self._registry.agents.wall_clock.run())
+        self._tasks.spawn("hosts", self._host_monitor.run(WatchManager.of(self._registry)))
         self._tasks.spawn("locality", Relocator(self._registry).run())
         self._tasks.spawn("sync settings", SyncReaper(self._registry).run())
         await self._stop.wait()

@@ -125,6 +125,13 @@ class AgentContacts:
         if len(self._reports) > limits.AGENTS_MAX:
             del self._reports[next(iter(self._reports))]
 
+    def has_reported(self, name: str, within_s: float) -> bool:
+        """Return whether an edge has recently sent a heartbeat to this node."""
+        if name not in self._reports:
+            return False
+        _, at, _ = self._reports[name]
+        return self._clock() - at < within_s
+
     def samples(self) -> Iterator[Sample]:
         """Yield the conditions of the edges that use this node. Most edges listen only on loopback."""
         since = self._clock() - TTL_MS / 1000

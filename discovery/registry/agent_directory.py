@@ -109,6 +109,11 @@ class AgentDirectory:
         """Return whether an agent is registered and has not failed."""
         return self._source.store.key(liveness_key(name)) is not None
 
+    def addresses(self) -> dict[str, tuple[str, ...]]:
+        """Return the addresses of each agent's host, beginning with the advertised one."""
+        hosts = filter(None, map(self.hosts.named, self._entries))
+        return {host.name: (host.address, *host.network.addresses) for host in hosts}
+
     def bridges_overlapping(self, cidr: str) -> tuple[tuple[str, str], ...]:
         """Return the agent's name and the subnet of each container bridge that overlaps an IPv4 range."""
         key = cidr, self.hosts.version

@@ -27,6 +27,7 @@ XDS_SHARE: Final = 1 / 4
 PROBES_SHARE: Final = 1 / 16
 HANDSHAKES_SHARE: Final = 1 / 16
 LINGERING_SHARE: Final = 1 / 32
+HOST_PROBES_SHARE: Final = 1 / 32
 REPORT_S: Final = 30.0
 """How long a shortage remains a condition after it was last seen."""
 REMEDY: Final = "raise LimitNOFILE (ulimit -n) to 65536 and restart, or free the host's memory, processes or ports"

@@ -131,6 +131,10 @@ class Transport:
         """Return all connections, including those with an unfinished handshake."""
         return [*self._connections.values(), *self._handshakes]
 
+    def peer_addresses(self) -> frozenset[str]:
+        """Return the remote IP addresses of the connections whose handshake is complete."""
+        return frozenset(connection.host for connection in self._connections.values())
+
     def redial(self, peer: str) -> None:
         """Replace the connection that this node dialed. It stays in use until the new one is open."""
         if (request := self._redials.get(peer)) is not None and not request.done():
