@@ -86,7 +86,12 @@ async def get(call: Call) -> web.StreamResponse:
         "revision": revision,
     }
     if ids := _ids(call):
-        body["outcomes"] = _outcome_views(ids, candidates, decision, service.policy, position, weight)
+        policy = service.policy
+        if weight is not None:
+            policy = replace(policy or Policy(), use_weight=True)
+            candidates = _with_weight(candidates, ids, weight, policy, position)
+            decision = await _decide(candidates.counts, policy, position, min_healthy_ppm)
+        body["outcomes"] = _outcome_views(ids, candidates, decision, policy, position)
     return call.read_response(body, index, revision)
 
 
@@ -269,18 +274,23 @@ async def _group_view(
     return view
 
 
+def _with_weight(candidates: Candidates, ids: list[str], weight: int, policy: Policy, position: Position) -> Candidates:
+    """Return the candidates as if those with these IDs had another weight, which can change their profiles."""
+    candidates = candidates.copy(candidates.revision)
+    for id in ids:
+        if (place := _place(candidates, id)) is not None:
+            record = candidates.records[place]
+            spec = replace(record.spec, weight=weight)
+            candidates.remove(place)
+            candidates.insert(place, replace(record, spec=spec), selection.profile(spec, policy, position))
+    return candidates
+
+
 def _outcome_views(
-    ids: list[str], candidates: Candidates, decision: Decision, policy: Policy | None, position: Position,
-    weight: int | None,
-) -> list[SelectionOutcome]:  # fmt: skip
-    """Return the outcome of each candidate that has one of these IDs, as if it had ``weight`` if that is given."""
+    ids: list[str], candidates: Candidates, decision: Decision, policy: Policy | None, position: Position
+) -> list[SelectionOutcome]:
+    """Return the outcome of each candidate that has one of these IDs."""
     specs = [candidates.records[place].spec for id in ids if (place := _place(candidates, id)) is not None]
-    weights = candidates.weights
-    if weight is not None:
-        weights, policy = weights.copy(), replace(policy or Policy(), use_weight=True)
-        for spec in specs:
-            weights[selection.profile(spec, policy, position)] += weight - spec.weight
-        specs = [replace(spec, weight=weight) for spec in specs]
     return [
         {
             "id": spec.id,
@@ -289,7 +299,7 @@ def _outcome_views(
             "rule": result.rule,
             "detail": result.detail,
         }
-        for spec, result in zip(specs, outcomes(specs, decision, weights, policy, position), strict=True)
+        for spec, result in zip(specs, outcomes(specs, decision, candidates.weights, policy, position), strict=True)
     ]
 
 
