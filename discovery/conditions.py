@@ -57,6 +57,11 @@ CLIENT_FILES: Final = Condition(
     "under systemd, run `discovery upgrade` as root on its host; otherwise its log has the cause",
     "advice",
 )
+SILENT_WORKER: Final = Condition(
+    "dns_worker",
+    "has a DNS worker that does not respond, so queries time out",
+    "a stalled worker is replaced automatically; if this recurs, check the host's CPU and memory",
+)
 _BY_METRIC: Final = {
     "tls_certificate_unfit": CERTIFICATE_FILES,
     "tls_certificate_renewal_failing": Condition(

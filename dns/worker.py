@@ -255,6 +255,7 @@ class Worker:
         if self.encrypted is not None:
             self.encrypted.listen(self.tcp)
         self.feed.mark_bound()
+        self._report_at = time.monotonic()  # the node process watches for silence from the first report
         log.info("DNS worker is listening", extra={"synced": self.feed.synced})
 
     def _sockets_of_predecessor(self) -> dict[tuple[str, int], socket.socket]:

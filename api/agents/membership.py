@@ -285,6 +285,7 @@ _NETWORK: Final = Body(
         "bridges": Field(list_of(Kind(_subnet, TEXT.schema), limits.HOST_BRIDGES_MAX), "Its container subnets"),
         "routes": Field(list_of(Kind(_route, _ROUTE.schema), limits.HOST_ROUTES_MAX), "Its routes to other subnets"),
         "project_names": Field(list_of(_LINE, limits.HOST_PROJECT_NAMES_MAX), "Services that its projects hide"),
+        "name_servers": Field(list_of(_LINE, limits.HOST_ADDRESSES_MAX), "Where it serves DNS, as IP:PORT"),
         "has_overlay": Field(FLAG, "Whether its callers reach cluster addresses"),
         "tracks_containers": Field(FLAG, "Whether it runs the container tracker"),
         "keeps_addresses": Field(FLAG, "Whether no address is withheld from its callers"),

@@ -23,6 +23,7 @@ from discovery.explain import obstacles
 from discovery.explain.host_diagnosis import brief
 from discovery.reserved_keys.agents import learns_members
 from discovery.security import rotation_plan
+from discovery.traffic.name_servers import NameServer
 
 SILENCE_MS_MAX: Final = 5_000
 LAG_ENTRIES_MAX: Final = 1_000  # a smaller lag is normal under load
@@ -127,6 +128,7 @@ class ClusterView(msgspec.Struct, frozen=True):
     outages: Mapping[str, Any] | None = None
     instances: Sequence[Mapping[str, Any]] = ()
     holds: Mapping[str, Any] | None = None  # the body of /api/v1/holds
+    dns_failures: Mapping[NameServer, str] = {}  # why each name server did not answer this host
 
     @property
     def failed_hosts(self) -> list[str]:
@@ -314,6 +316,8 @@ def _check_readiness(view: ClusterView) -> Iterator[Finding]:
                 yield Finding("problem", node.id, "was removed from the cluster, or fenced off", REMEDIES[name])
             elif name in _STALE and any(condition.name in ("lag", "reverted") for condition in _conditions_of(node)):
                 continue  # the condition names the cause
+            elif name == "dns_workers" and conditions.SILENT_WORKER in _conditions_of(node):
+                continue
             elif name != "leader" or view.has_leader:  # without a leader, one finding covers the entire cluster
                 what = f"cannot write: {detail}" if name == "disk" else f"is not ready ({name}): {detail}"
                 yield Finding("problem", node.id, what, REMEDIES.get(name, REMEDIES[""]))
@@ -326,7 +330,7 @@ REMEDIES: Final = {
     "history": "start all members with the same --peer list; the cluster forms once they are connected",
     "disk": DISK_REMEDY,
     "applied": "it should catch up automatically; if it does not, check the CPU load on its host",
-    "dns_workers": "a stalled worker is replaced automatically; if this recurs, check the host's CPU and memory",
+    "dns_workers": conditions.SILENT_WORKER.remedy,
     "member": (
         "stop it. To use it again, run `discovery join` on its host, or move its data directory aside, start it and "
         "run `discovery members add`. "
@@ -390,6 +394,27 @@ def _check_stale_dns(view: ClusterView) -> Iterator[Finding]:
             yield Finding(
                 "problem", node.id, "marks its DNS answers as stale", "check its log and its connection to the leader"
             )
+
+
+def _check_name_servers(view: ClusterView) -> Iterator[Finding]:
+    """Report the name servers that did not answer. On the way to another host, a firewall may be intended."""
+    held = {agent["name"] for agent in view.agents if agent.get("in_maintenance")}  # may just have been stopped
+    by_reason: dict[str, list[NameServer]] = {}
+    for server, reason in view.dns_failures.items():
+        if server.is_local:
+            what = f"does not answer DNS queries at {server.address}: {reason}"
+            remedy = f"check that its daemon runs, its log, and this host's firewall rules for UDP port {server.port}"
+            yield Finding("advice" if server.host in held else "problem", server.host, what, remedy)
+        else:
+            by_reason.setdefault(reason, []).append(server)
+    for reason, servers in by_reason.items():
+        names = brief(f"{server.host} ({server.address})" for server in servers)
+        ports = brief(map(str, sorted({server.port for server in servers})))
+        remedy = (
+            f"if clients here need that, allow UDP and TCP port {ports} in the firewalls on the way. "
+            f"To check the server itself, run `discovery status` on {servers[0].host}"
+        )
+        yield Finding("advice", "", f"does not answer this host's DNS queries at {names}: {reason}", remedy)
 
 
 def _check_certificates(view: ClusterView) -> Iterator[Finding]:
@@ -641,7 +666,7 @@ def _check_syncs(view: ClusterView) -> Iterator[Finding]:
 def _check_edges(view: ClusterView) -> Iterator[Finding]:
     for agent in view.agents:
         name, lag = agent["name"], agent["lag_revisions"] or 0
-        if agent.get("in_maintenance"):
+        if agent.get("in_maintenance") and agent["status"] != "alive":
             continue
         if agent["role"] == "edge" and agent["status"] != "alive":
             cause, remedy = _edge_failure(agent)
@@ -695,6 +720,7 @@ RULES: Final[tuple[Callable[[ClusterView], Iterator[Finding]], ...]] = (
     _check_readiness,
     _check_disks,
     _check_stale_dns,
+    _check_name_servers,
     _check_access,
     _check_certificates,
     _check_rotations,

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Final, Literal, cast
 from discovery import limits
 from discovery.errors import Compacted, Unavailable
 from discovery.feed import consul_keys, frames
+from discovery.feed.silence import Silence
 from discovery.model import Instance, InstanceRecord, ServiceRecord
 from discovery.store import Store
 
@@ -103,6 +104,7 @@ class WorkerConnection(asyncio.Protocol):
         self.bound = False  # whether the worker has bound the DNS port
         self.samples: tuple[frames.Sample, ...] = ()
         self.connected_at = hub.clock()
+        self.silence = Silence()
 
     # Transport
 
@@ -116,6 +118,7 @@ class WorkerConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Handle frames from the worker. A protocol error closes the connection."""
+        self.silence.end()
         try:
             for body in self._splitter.push(data):
                 self._handle_frame(frames.decode_from_worker(body))

@@ -3,7 +3,7 @@
 It tracks the revision of each worker's *view* (its copy of the DNS data). :meth:`FeedHub.visible` waits until every
 worker on the DNS port serves a revision (docs/guarantees.md, guarantee 3). A worker counts as on the port from the
 moment it might be: when the supervisor lists it at node startup, when its Hello says so, or with its first
-acknowledgment. A counted worker that falls behind is killed, and the supervisor replaces it.
+acknowledgment. A counted worker that falls behind or freezes is killed, and the supervisor replaces it.
 """
 
 from __future__ import annotations
@@ -18,11 +18,12 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from discovery import limits
-from discovery.feed import consul_keys, frames
+from discovery.conditions import SILENT_WORKER, Condition
+from discovery.feed import consul_keys, frames, silence
 from discovery.feed.connection import WorkerConnection, kernel_pid, last_dns_revision, reject_update, resolve_waiter
 from discovery.model import Group, Instance, InstanceRecord
 from discovery.store import Store
@@ -45,7 +46,7 @@ class FeedHub:
     """The feed server, which owns all connections to DNS workers.
 
     Args:
-        kill: kills a lagging worker, given its process ID.
+        kill: kills a lagging or frozen worker, given its process ID.
         clock: monotonic seconds.
         peer_pid: returns the process ID of a connection's peer.
     """
@@ -76,6 +77,7 @@ class FeedHub:
         self._path = ""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
+        self._silence_timer: asyncio.TimerHandle | None = None
         self._suspects: set[int] = set()  # PIDs that were overdue at the last check
         self._on_serving: Callable[[list[int]], None] = lambda pids: None
         self._serving: list[int] = []
@@ -95,6 +97,7 @@ class FeedHub:
         self._server = await asyncio.get_running_loop().create_unix_server(lambda: WorkerConnection(self), path)
         os.chmod(path, 0o600)
         self._path = path
+        self._check_silence()
 
     async def stop(self) -> None:
         """Close the socket and all connections. Workers keep serving their current views."""
@@ -102,6 +105,8 @@ class FeedHub:
             self._server.close()
         if self._timer is not None:
             self._timer.cancel()
+        if self._silence_timer is not None:
+            self._silence_timer.cancel()
         for connection in list(self._connections):
             connection.abort()
         if self._waiter_timer is not None:
@@ -248,7 +253,7 @@ class FeedHub:
             self._expire_waiters_at(max(min(later), now + RECHECK_S))
 
     def lagging_workers(self) -> list[str]:
-        """Return a message for each worker that is starting, disconnected or late in serving the current revision."""
+        """Return a message for each worker that is starting, disconnected, silent or late in serving a revision."""
         indexes = self._supervised or {}
         connections = self._by_pid()
         messages = []
@@ -257,6 +262,8 @@ class FeedHub:
             index = indexes.get(pid, -1) if connection is None else connection.worker
             if connection is None:
                 messages.append(f"DNS worker {index} (pid {pid}) is not connected")
+            elif connection.silence.is_long:
+                messages.append(f"DNS worker {index} (pid {pid}) does not respond")
             elif (served := self._served_revision(connection)) < 0:
                 messages.append(f"DNS worker {index} (pid {pid}) has no view yet")
             elif served < self._dns_revision and connection.is_late(self.clock()):
@@ -265,6 +272,11 @@ class FeedHub:
         if missing > 0:
             messages.append(f"{missing} DNS worker(s) are starting")
         return messages
+
+    def conditions(self) -> Iterator[Condition]:
+        """Yield a condition if a worker is silent. Only this way does the cluster learn that of an edge."""
+        if any(connection.silence.is_long for connection in self._connections):
+            yield SILENT_WORKER
 
     def workers(self) -> list[tuple[int, int | None, bool]]:
         """Return each worker's index, the revision that it serves (``None`` without a view) and whether it is in sync.
@@ -485,6 +497,19 @@ class FeedHub:
             "unknown" if connection is None else connection.acked,
             self._dns_revision,
         )
+        self._replace(pid, connection)
+
+    def _check_silence(self) -> None:
+        """Kill frozen workers. While the registry is idle, they miss no acknowledgment."""
+        self._silence_timer = asyncio.get_running_loop().call_later(silence.CHECK_INTERVAL_S, self._check_silence)
+        for pid, connection in self._by_pid().items():
+            if connection.bound and connection.samples:
+                connection.silence.check(pid)
+            if connection.silence.is_frozen:
+                logger.error("killing frozen DNS worker %d (pid %d); it will be replaced", connection.worker, pid)
+                self._replace(pid, connection)
+
+    def _replace(self, pid: int, connection: WorkerConnection | None) -> None:
         self.killed += 1
         self._forget(pid)
         if connection is not None:

@@ -96,7 +96,7 @@ class Frontend:
         self._runner: web.ServerRunner | None = None
         self.agent = describe_agent(settings)
         self.on_new_network: Callable[[AgentInfo], None] = lambda agent: None
-        self._network = NetworkWatch(settings.config)
+        self._network = NetworkWatch(settings.config, _dns_addresses(settings))
         self._hub: FeedHub | None = None
         self.xds: XdsServer | None = None
         self.cert_reloader = _https_reloader(settings.config, renewer)
@@ -121,6 +121,7 @@ class Frontend:
     async def start_feed(self, hub: FeedHub, control: Control, on_reload: Callable[[dict[str, Any]], None]) -> None:
         """Serve the DNS workers, and listen to the supervisor. ``on_reload`` is as in :meth:`Control.listen`."""
         self._hub = hub
+        self._registry.conditions.append(hub.conditions)
         self._refresh_network()
         self._tasks.spawn("network", self._network.run(self._refresh_network))
         await hub.start(self._settings.feed)

@@ -13,8 +13,10 @@ from typing import Final
 from discovery import limits
 from discovery.api.request.client_place import HostNetworks
 from discovery.conditions import Condition
+from discovery.config.addresses import listen_address
 from discovery.config.schema import Config
 from discovery.system import netlink
+from discovery.traffic import name_servers
 from discovery.traffic.hosts import OVERLAY_INTERFACE, HostNetwork, SubnetRoute
 
 PAUSE_S: Final = 0.05  # between two readings, because the start of a container causes several notifications
@@ -26,7 +28,8 @@ _ROUTE_LINES_MAX: Final = 4096  # a router can have a million
 class NetworkWatch:
     """The network of this host. Run :meth:`run` as a task."""
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Config, dns_addresses: Sequence[str]) -> None:
+        self._dns_listeners = list(filter(None, map(listen_address, dns_addresses)))
         self._config = config
         self._last = HostNetwork()
         self._error = ""
@@ -54,6 +57,8 @@ class NetworkWatch:
         bridges = _merged_if_many(interfaces.bridges)
         self._error = ""
         self._has_unlisted_bridges = len(bridges) > limits.HOST_BRIDGES_MAX
+        preferred = self._config.dns.advertise or agent_address
+        servers = name_servers.of_listeners(self._dns_listeners, interfaces.outside_addresses, preferred)
         self._last = HostNetwork(
             addresses=interfaces.outside_addresses[: limits.HOST_ADDRESSES_MAX],
             bridges=bridges[: limits.HOST_BRIDGES_MAX],
@@ -61,6 +66,7 @@ class NetworkWatch:
             tracks_containers=bool(self._config.containers.engines),
             keeps_addresses=self._config.agent.keep_addresses,
             routes=tuple(routes[: limits.HOST_ROUTES_MAX]),
+            name_servers=servers[: limits.HOST_ADDRESSES_MAX],
         )
         return self._last
 

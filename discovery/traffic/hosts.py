@@ -44,6 +44,7 @@ class HostNetwork(msgspec.Struct, frozen=True, omit_defaults=True):
         keeps_addresses: the option ``agent.keep_addresses``.
         routes: with the overlay, its routes to subnets that have none of its own addresses.
         project_names: the services in ``default`` whose names unrelated containers have on user-defined networks.
+        name_servers: where its daemon serves DNS, as ``IP:PORT``.
     """
 
     addresses: tuple[str, ...] = ()
@@ -53,6 +54,7 @@ class HostNetwork(msgspec.Struct, frozen=True, omit_defaults=True):
     keeps_addresses: bool = False
     routes: tuple[SubnetRoute, ...] = ()
     project_names: tuple[str, ...] = ()
+    name_servers: tuple[str, ...] = ()
 
     @property
     def has_containers(self) -> bool:

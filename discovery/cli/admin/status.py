@@ -25,6 +25,7 @@ from discovery.client.http import API, Client, Response, Unreachable
 from discovery.explain import holds
 from discovery.explain.cluster import ClusterView, Finding, NodeReport, Samples, diagnose, summarize
 from discovery.explain.obstacles import Fleet
+from discovery.system import dns_probe
 
 PATH: Final = f"{API}cluster"
 NODE_TIMEOUT_S: Final = 3.0  # per request, so that a hung node does not delay the report
@@ -36,7 +37,9 @@ Checks reachability, readiness, leadership, fault tolerance, disks, certificates
 clocks, DNS workers, edges, eviction brakes, and each host's container tracker and last reload. A problem needs action
 now; advice can wait. A certificate is advice 30 days before it expires, and a problem 7 days before.
 
-Run as root on a host with containers, it also checks that host's engine setting and ufw rules for their DNS queries.
+Sends a DNS query to each node and edge. No answer is a problem on the server's own host, and advice elsewhere.
+Gives advice about containers that do not use their host's name server. Run as root on a host with containers, it also
+checks that host's engine setting and ufw rules, and looks for labeled containers that nothing registers.
 
 Also lists the services that are down, degraded or drained, and the hosts that have failed. Gives advice if calls
 cannot reach the containers of another host. Services do not affect the exit code.
@@ -94,7 +97,11 @@ def _collect_view(cluster: Mapping[str, Any], server: str, token: str, timeout_s
         outages = options.read_optional(node, f"{API}outages") if level >= feature_levels.SITES else None
         instances = _fetch_ready_instances(node) if Fleet(all_agents).may_have_obstacles else []
         held = options.read_optional(node, f"{API}holds") if level >= feature_levels.HOLDS else None
-    return ClusterView(cluster, nodes, all_agents, tokens, syncs, outages, instances, held)
+    down = {member["id"] for member in cluster["members"] if not member["alive"]}  # these are reported anyway
+    running = [agent for agent in all_agents if agent["name"] not in down]
+    running.sort(key=lambda agent: agent["role"] != "node")  # a finding names only the first few
+    dns_failures = dns_probe.failures(dns_probe.name_servers(running), timeout_s)
+    return ClusterView(cluster, nodes, all_agents, tokens, syncs, outages, instances, held, dns_failures)
 
 
 def _fetch_ready_instances(node: Client) -> list[Mapping[str, Any]]:
@@ -188,6 +195,10 @@ def _to_json(view: ClusterView, findings: Sequence[Finding]) -> dict[str, Any]:
         "backup_age_seconds": _backup_ages(view),
         "agents": view.agents,
         "failed_hosts": view.failed_hosts,
+        "failed_name_servers": [
+            {"host": server.host, "address": server.address, "reason": reason}
+            for server, reason in view.dns_failures.items()
+        ],
         "outages": view.outages,
         "holds": view.holds,
         **view.cluster,

@@ -17,6 +17,7 @@ from discovery.explain.cluster import (
     diagnose,
     summarize,
 )
+from discovery.traffic.name_servers import NameServer
 
 NOW = 1_800_000_000.0
 DAY_S = 86_400.0
@@ -301,3 +302,30 @@ def test_conditions_of_nodes_and_edges_are_findings_once() -> None:
         Finding("problem", "n2", "cannot write: full", REMEDIES["disk"]),
         Finding("problem", "e1", "cannot reach its engine", "start it"),
     ]
+
+
+def edge(name, **more):
+    return {"name": name, "role": "edge", "status": "alive", "lag_revisions": 0, **more}
+
+
+def diagnose_with(**fields):
+    return diagnose(msgspec.structs.replace(view_with(), **fields))
+
+
+def test_running_edge_in_maintenance_gets_the_lag_advice():
+    [finding] = diagnose_with(agents=[edge("e1", in_maintenance=True, lag_revisions=5_000)])
+    assert finding.what == "is 5000 revisions behind"
+
+
+def test_silent_name_server_is_a_problem_on_its_own_host():
+    [finding] = diagnose_with(dns_failures={NameServer("n1", "10.0.0.1", 53, is_local=True): "no response"})
+    assert finding.kind == "problem"
+    assert finding.what == "does not answer DNS queries at 10.0.0.1:53: no response"
+
+
+def test_name_servers_behind_a_firewall_are_one_piece_of_advice():
+    servers = [NameServer(f"e{number}", "10.0.0.1", 53) for number in range(1_000)]
+    [finding] = diagnose_with(dns_failures=dict.fromkeys(servers, "no response"))
+    assert finding.kind == "advice"
+    assert "e4 (10.0.0.1:53) and 995 more" in finding.what
+    assert "port 53" in finding.remedy
