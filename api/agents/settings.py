@@ -26,6 +26,7 @@ BODY: Final = Body(
         "consul_zone": Field(FLAG, "Whether DNS serves `.consul` where `dns.consul_zone` is not configured"),
         "edge_keys": Field(FLAG, "Whether edges hold the keys of users, rather than forward reads of them"),
         "check_targets": Field(choice("any", "instance"), "What a check may probe unless an operator registered it"),
+        "suspects": Field(FLAG, "Whether instances on a silent host or with a closed port are left out of answers"),
     }
 )
 
@@ -66,6 +67,8 @@ async def put(call: Call) -> web.StreamResponse:
         settings = msgspec.structs.replace(current, **fields)
         if settings.has_guards:
             _require_support(call, fields)
+        if not settings.suspects:
+            require_level(call.registry.status(), feature_levels.MARKS)
         try:
             # the request is idempotent, and a stored result would outlive a failed attempt
             command = Put(SETTINGS_KEY, settings.encode(), if_revision=revision)

@@ -18,6 +18,7 @@ from discovery.reserved_keys import consul_names, consul_records
 from discovery.reserved_keys.agents import is_loopback
 from discovery.reserved_keys.consul_records import LIVENESS, MAINTENANCE, CheckRecord, ServiceRecord
 from discovery.store import Store
+from discovery.traffic.marks import unmarked
 
 Kind = Literal["service", "check", "instance"]
 Location = tuple[str, str, str]
@@ -169,17 +170,25 @@ def read(store: Store, agent: str, name: Name) -> Entry | None:
         return None if check is None or check.label else Entry(checks=(check,))
     if name.kind == "instance":
         namespace, service, id = [*name.id.split("/", 2), "", ""][:3]
-        record = store.instance(namespace, service, id)
+        record = _registered(store, namespace, service, id)
         if record is None:
             return None
         return Entry(record, _own_ttl_ms(store, record.lease), probes_host=probes_host(store, agent, record.spec))
     for node in (agent, consul_names.CLUSTER_NODE):
         found = consul_records.service_by_id(store.key, consul_names.service_id_key(node, name.id))
         if found is not None and (
-            record := store.instance(consul_names.NAMESPACE, found.label, consul_records.instance_of(found))
+            record := _registered(store, consul_names.NAMESPACE, found.label, consul_records.instance_of(found))
         ):
             return Entry(record, service=found, checks=checks_of(store, found.label, record.spec.id))
     return None
+
+
+def _registered(store: Store, namespace: str, service: str, id: str) -> InstanceRecord | None:
+    """Return a stored instance without its marks, which a host must neither compare nor restore."""
+    record = store.instance(namespace, service, id)
+    if record is None or not record.spec.marks:
+        return record
+    return msgspec.structs.replace(record, spec=unmarked(record.spec))
 
 
 def read_file_check(store: Store, agent: str, name: Name) -> Entry | None:

@@ -40,6 +40,7 @@ from discovery.registry.waiters import ChangeNotifier
 from discovery.reserved_keys import consul_records
 from discovery.reserved_keys.agents import AgentInfo, is_loopback
 from discovery.store import Store
+from discovery.traffic import marks
 from discovery.traffic.health import CheckStatus
 from discovery.traffic.hosts import UNDELIVERED
 
@@ -85,7 +86,7 @@ def _in_dns(spec: Instance) -> object:
     return records, selectors
 
 
-def _marked(declared: InstanceRecord | None, stored: InstanceRecord | None) -> InstanceRecord | None:
+def _as_undelivered(declared: InstanceRecord | None, stored: InstanceRecord | None) -> InstanceRecord | None:
     """Mark a declared instance for DNS, so that other hosts get nothing that the cluster has not committed."""
     if declared is None or (stored is not None and _in_dns(declared.spec) == _in_dns(stored.spec)):
         return declared
@@ -167,6 +168,8 @@ class Host:
         self._ticked_s = self._resumed_s = clock()
         self._has_overrides = True
         self._hidden: set[Location] = set()
+        self._closed_ports: frozenset[Location] = frozenset()
+        self._was_stale = False  # at the last call of `_publish`
         self._is_publishing = False
         self._saved_version = self.record.version
         self._saving: Final = asyncio.Lock()
@@ -194,6 +197,8 @@ class Host:
         if (record.version, record.in_contact) != before:
             self._changed()
         elif self.view.edition or record.is_ahead_of(self._state.store):  # the latter while the log is replayed
+            self._publish_soon()
+        if self._may_differ_in_marks(group):
             self._publish_soon()
 
     def replaced(self) -> None:
@@ -251,11 +256,17 @@ class Host:
         self._has_overrides = bool(own or self.declarations.items)
         if self.is_duplicate():
             own = {}
+        self._was_stale = self.is_stale
+        own = {location: self._with_marks(entry) for location, entry in own.items()}
+        remarked = self._remarked(own)
         for_dns = {location: None if entry is None else entry.instance for location, entry in own.items()}
         for location in declared.keys() & own.keys():
-            for_dns[location] = _marked(for_dns[location], store.instance(*location))
+            for_dns[location] = _as_undelivered(for_dns[location], store.instance(*location))
+        # The workers decide on the marks of other hosts themselves.
+        on_host = [record for record in remarked if marks.host_of(record.spec) == self.record.agent]
+        for_dns |= {entries.location_of(record.spec): record for record in on_host}
         self._override(for_dns)
-        self.view.show(own, node_checks)
+        self.view.show(own, node_checks, remarked, has_own_marks=bool(on_host))
 
     def _hand_over_results(self, now: float) -> None:
         """Give the record the check results of the declarations that have ended.
@@ -291,6 +302,45 @@ class Host:
             self._declared_tokens = {name: tokens[name] for name in tokens.keys() & declarations.items.keys()}
             self.record.version += 1
 
+    # Marks
+
+    def set_closed_ports(self, locations: frozenset[Location]) -> None:
+        """Make these instances suspect on this host at once, in place of those from the previous call."""
+        if locations != self._closed_ports:
+            self._closed_ports = locations
+            self._publish()
+
+    def _may_differ_in_marks(self, group: Group) -> bool:
+        """Return whether a revision may have changed the result of :meth:`_remarked`."""
+        store = self._state.store
+        if self.view.edition or self.record.agent in store.suspect_hosts or (store.suspects and self.is_stale):
+            return True
+        if not self._closed_ports:
+            return False
+        return any((change.namespace, change.service, change.name) in self._closed_ports for change in group.changes)
+
+    def _remarked(self, without: Container[Location]) -> list[InstanceRecord]:
+        """Return the stored instances that have other marks on this host, with those marks."""
+        store = self._state.store
+        locations = set(self._closed_ports)
+        if self._was_stale or self.record.agent in store.suspect_hosts:
+            locations.update(store.suspects)
+        stored = [store.instance(*location) for location in sorted(locations) if location not in without]
+        return [shown for record in stored if record and (shown := self._believed(record)) is not record]
+
+    def _with_marks(self, entry: Entry | None) -> Entry | None:
+        if entry is None or entry.instance is None:
+            return entry
+        return replace(entry, instance=self._believed(entry.instance))
+
+    def _believed(self, record: InstanceRecord) -> InstanceRecord:
+        """Return an instance with the marks that count on this host. It is the same object if they are the same."""
+        spec = marks.believed(record.spec, self.record.agent, is_stale=self._was_stale)
+        is_closed = entries.location_of(spec) in self._closed_ports
+        if is_closed or self._was_stale:
+            spec = marks.with_mark(spec, "port", is_set=is_closed)
+        return record if spec is record.spec else replace(record, spec=spec)
+
     # Background tasks
 
     @property
@@ -325,6 +375,8 @@ class Host:
                 self.outage.clear()
             if not record.is_settled or self._has_overrides:
                 self._refresh()
+            elif self.is_stale != self._was_stale:
+                self._publish()
             if record.is_full and not self._warned_full:
                 self._warned_full = True
                 log.warning(

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from discovery.agent import entries
 from discovery.agent.entries import Entry, Location
-from discovery.model import Change, Group, KeyRecord
+from discovery.model import Change, Group, InstanceRecord, KeyRecord
 from discovery.registry.waiters import ChangeNotifier
 from discovery.reserved_keys import consul_names, consul_records
 from discovery.reserved_keys.consul_records import CheckRecord
@@ -74,6 +74,7 @@ class HostView:
         self._differences: dict[Service, dict[str, _Difference]] = {}
         self._node_changes: list[Change] = []
         self._layered: Store | None = None
+        self._knows_better = False
         self._changed_at_revision = -1
 
     @classmethod
@@ -106,20 +107,40 @@ class HostView:
     @property
     def has_news(self) -> bool:
         """Whether local callers can learn something here that no other server knows, even if the store is stale."""
-        return bool(self.edition) or self._changed_at_revision == self._source.store.revision
+        return self._knows_better or self._changed_at_revision == self._source.store.revision
 
-    def show(self, own: Mapping[Location, Entry | None], node_checks: Sequence[CheckRecord] = ()) -> None:
-        """Show these entries and checks instead of the store's. ``None`` hides an instance."""
-        if (own, node_checks) == self._shown:
+    def show(
+        self,
+        own: Mapping[Location, Entry | None],
+        node_checks: Sequence[CheckRecord] = (),
+        remarked: Sequence[InstanceRecord] = (),
+        *,
+        has_own_marks: bool = False,
+    ) -> None:
+        """Show these entries and checks instead of the store's. ``None`` hides an instance.
+
+        Args:
+            remarked: other instances, which differ from the stored ones only in their marks.
+            has_own_marks: some of those are on this host. Dropping the marks of other hosts is no :attr:`has_news`.
+        """
+        if (own, node_checks, remarked) == self._shown:
             return
-        self._shown = (own, node_checks)
+        self._shown = (own, node_checks, remarked)
         store = self._source.store
         differences: dict[Service, dict[str, _Difference]] = {}
         for location, entry in own.items():
             if (difference := _difference(store, location, entry)) is not None:
                 differences.setdefault(location[:2], {})[location[2]] = difference
         node_changes = list(_check_changes(store, node_checks)) if differences else []
+        knows_better = bool(differences) or has_own_marks
+        for record in remarked:
+            location = entries.location_of(record.spec)
+            change = Change("put", "instance", *location, record)
+            differences.setdefault(location[:2], {})[location[2]] = _Difference([change], record.mod_revision, {})
         if differences != self._differences or node_changes != self._node_changes:
+            if knows_better or self._knows_better:
+                self._changed_at_revision = store.revision
+            self._knows_better = knows_better
             self._start_edition(differences, node_changes)
 
     def _start_edition(self, differences: dict[Service, dict[str, _Difference]], node_changes: list[Change]) -> None:
@@ -137,7 +158,6 @@ class HostView:
         self._differences = differences
         self._node_changes = node_changes
         self._layered = None
-        self._changed_at_revision = self._source.store.revision
         for notify in self.listeners:
             notify()
 

@@ -17,6 +17,7 @@ from discovery.store.tables.catalog import Catalog
 from discovery.store.tables.changelog import ChangeLog
 from discovery.store.tables.leases import LeaseRecord
 from discovery.store.tables.state import Tables
+from discovery.traffic.marks import host_of
 
 VIEW_REASON: Final = "view"
 """The reason that a watch gives for a change that is not replicated."""
@@ -52,6 +53,9 @@ def layered(original: Tables, changes: Sequence[Change], ttls_ms: Mapping[int, i
 def _with_instances(original: Catalog, changes: Sequence[Change], revision: int) -> Catalog:
     services = {(change.namespace, change.service) for change in changes}
     catalog = _unshared(original, services)
+    catalog.hosted = original.hosted.copy()
+    for host in _hosts_of(original, changes) & original.hosted.keys():
+        catalog.hosted[host] = original.hosted[host].copy()
     for change in changes:
         if isinstance(change.record, InstanceRecord):
             catalog.put_instance(change.record)
@@ -67,12 +71,18 @@ def _with_instances(original: Catalog, changes: Sequence[Change], revision: int)
     return catalog
 
 
+def _hosts_of(original: Catalog, changes: Sequence[Change]) -> set[str]:
+    """Return the hosts of the changed instances, before and after."""
+    before = [original.instance(change.namespace, change.service, change.name) for change in changes]
+    after = [change.record for change in changes]
+    return {host_of(record.spec) for record in (*before, *after) if isinstance(record, InstanceRecord)}
+
+
 def _unshared(original: Catalog, services: set[tuple[str, str]]) -> Catalog:
     """Return a catalog in which the instances of these local services can be changed."""
     catalog = copy(original)
     catalog.tombstones = {}
     catalog.local = {agent: names.copy() for agent, names in original.local.items()}
-    catalog.hosted = {agent: names.copy() for agent, names in original.hosted.items()}
     catalog.suspects = original.suspects.copy()
     catalog.mirrored_nodes = {node: specs.copy() for node, specs in original.mirrored_nodes.items()}
     catalog.namespaces = original.namespaces.copy()

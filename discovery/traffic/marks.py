@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from discovery.model import Instance, Mark
+from discovery.model import OWN_SERVICE, Instance, Mark, Service
 
 
 def host_of(spec: Instance) -> str:
@@ -33,3 +33,39 @@ def with_mark(spec: Instance, mark: Mark, *, is_set: bool) -> Instance:
     if (mark in spec.marks) == is_set:
         return spec
     return replace(spec, marks=tuple(sorted({*spec.marks} ^ {mark})))
+
+
+def believed(spec: Instance, agent: str, *, is_stale: bool) -> Instance:
+    """Return an instance with the marks that an agent acts on.
+
+    An agent knows that its own host runs. A stale one would not learn that the mark of another host has ended.
+    """
+    if agent and host_of(spec) == agent:
+        return with_mark(spec, "host", is_set=False)
+    return unmarked(spec) if is_stale else spec
+
+
+def after_registration(spec: Instance, stored: Instance, *, is_rewrite: bool) -> Instance:
+    """Return a registered instance with the marks that it keeps. A new registration keeps none.
+
+    Args:
+        is_rewrite: the server has derived it from the stored instance, for example for the result of a Consul check.
+    """
+    if is_rewrite and _endpoint(spec) == _endpoint(stored):
+        return replace(spec, marks=stored.marks)
+    if spec == unmarked(stored):  # a registrar that repeats itself says nothing about the port
+        return with_mark(stored, "host", is_set=False)
+    return spec
+
+
+def _endpoint(spec: Instance) -> object:
+    return host_of(spec), spec.addresses, spec.ports
+
+
+def min_healthy_ppm(service: tuple[str, str], settings: Service | None, defaults: Service | None) -> int:
+    """Return the ``min_healthy`` in the settings of a service, or else that of the cluster, or 0."""
+    if settings is not None and settings.min_healthy_ppm is not None:
+        return settings.min_healthy_ppm
+    if defaults is None or service == OWN_SERVICE:
+        return 0
+    return defaults.min_healthy_ppm or 0

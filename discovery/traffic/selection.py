@@ -37,7 +37,8 @@ Tier = Literal["host", "zone", "region"]
 TIERS: Final[tuple[Tier, ...]] = ("host", "zone", "region")
 """The tiers from the nearest to the farthest."""
 RuleName = Literal["split", "priority", "locality", "suspect", "weight", "failover"]
-_PPM: Final = 1_000_000
+KEEP_ALL_PPM: Final = 1_000_000
+"""A ``min_healthy`` of 100%, under which marks have no effect."""
 
 
 class Rules(Protocol):
@@ -329,14 +330,15 @@ def _obstacle(counts: Mapping[Profile, int], min_healthy_ppm: int) -> str:
     suspects = _suspects(counts)
     if _is_mostly_suspect(counts):
         return "that is more than half"
-    if (size - suspects) * _PPM < min_healthy_ppm * size:
+    if (size - suspects) * KEEP_ALL_PPM < min_healthy_ppm * size:
         return "fewer than min_healthy would remain"
     best = min(key.rank for key in counts)
     preferred = {key: count for key, count in counts.items() if key.rank == best}
     if _is_mostly_suspect(preferred):
         return "too many of the others are standbys"
-    if _is_mostly_suspect({key: count for key, count in preferred.items() if key.has_weight}):
-        return "too many of the others have weight 0"
+    for drawn_from in (counts, preferred):
+        if _is_mostly_suspect({key: count for key, count in drawn_from.items() if key.has_weight}):
+            return "too many of the others have weight 0"
     return ""
 
 

@@ -252,7 +252,7 @@ def _service(catalog: Catalog, view: ServiceView, parsed: ParsedName, rtype: int
     alias = view.external_name()
     if alias is not None:
         return external_cname(alias, ttl)
-    if view.has_policy() and not view.is_virtual() and (pool := view.selector(catalog.origin).pool(())):
+    if view.selects() and not view.is_virtual() and (pool := view.selector(catalog.origin).pool(())):
         return selected.service(catalog.origin.settings, view, pool, rtype)
     addresses = view.virtual if view.is_virtual() else view.addresses
     if rtype == codes.SRV and (view.with_ports or not addresses.is_alias()):
@@ -303,7 +303,7 @@ def _port(catalog: Catalog, view: ServiceView, parsed: ParsedName, rtype: int) -
         result = dnssd.list_instances(catalog, (view,), key)
         result.view = view
         return result
-    if view.has_policy() and not view.is_virtual() and (pool := view.selector(catalog.origin).pool(())):
+    if view.selects() and not view.is_virtual() and (pool := view.selector(catalog.origin).pool(())):
         return selected.port(catalog.origin.settings, view, pool, rtype, key)
     if rtype == codes.SVCB:
         settings = catalog.origin.settings

@@ -6,6 +6,7 @@ here, and the site is the cluster ID. The names below ``NAMESPACE.svc`` are::
     SERVICE   _PORT._PROTOCOL.SERVICE   HOSTNAME.SITE.SERVICE
 
 An answer is merged from the views of the sites, so the zone stores no instances. Selection policies do not apply.
+Suspects are left out if other instances of this site can take their traffic.
 """
 
 from __future__ import annotations
@@ -26,11 +27,12 @@ from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Labels
 from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.catalog import ADDRESS_TYPES, Catalog, InstanceFilter, Origin, find_at
-from discovery.dns.zone.instance import PublishedInstance
+from discovery.dns.zone.instance import Addresses, PublishedInstance
 from discovery.dns.zone.mirrors import AllSites, fitting_target
 from discovery.dns.zone.priority import PriorityRoundRobin
 from discovery.dns.zone.rotation import T, stride
 from discovery.dns.zone.service import ServiceView
+from discovery.dns.zone.tag_index import Criteria
 from discovery.model import host_name
 
 SPEC_VERSION: Final = b"1.0.0"
@@ -68,6 +70,20 @@ def _has_port(protocol: bytes, port: bytes | None) -> InstanceFilter:
     return lambda spec: any(each.protocol == kind and each.name and label in (None, each.name) for each in spec.ports)
 
 
+def _addresses(view: ServiceView, rtype: int) -> Addresses:
+    """Return the addresses of one site, without those of hidden suspects."""
+    group = view.matching(Criteria(), rtype) if view.suspects else None
+    return view.addresses if group is None else group.addresses
+
+
+def _targets(
+    view: ServiceView, having: PriorityRoundRobin[PublishedInstance], key: tuple[bytes, bytes] | None
+) -> PriorityRoundRobin[PublishedInstance]:
+    """Return the instances of one site that have a port, without the hidden suspects."""
+    group = view.matching(Criteria(port=key or ()), codes.SRV) if view.suspects else None
+    return having if group is None else group.instances
+
+
 class _Service:
     """One service at all sites, for one query."""
 
@@ -93,10 +109,10 @@ class _Service:
         if rtype == codes.SRV and (sets := {site: view.with_ports for site, view in views.items() if view.with_ports}):
             return self._srv(views, sets, None)
         settings, ttl = self._origin.settings, self._ttl_cap(views)
-        addresses = [view.addresses for view in views.values()]
+        addresses = [_addresses(view, rtype) for view in views.values()]
         if all(records.is_alias() for records in addresses):
             view = list(views.values())[self._next_turn(rtype) % len(views)]
-            return address_records(settings, view.addresses, rtype, ttl, view)
+            return address_records(settings, _addresses(view, rtype), rtype, ttl, view)
         families = [records.of_type(rtype) for records in addresses] if rtype in ADDRESS_TYPES else []
         rotations = [rotation for rotation in families if rotation]
         if not rotations:
@@ -118,6 +134,7 @@ class _Service:
         key: tuple[bytes, bytes] | None,
     ) -> LookupResult:  # fmt: skip
         """Return the SRV records of the instances in ``sets``, for the port ``key`` or for all ports."""
+        sets = {site: _targets(views[site], having, key) for site, having in sets.items()}
         sites, ttl_cap, count_max = list(sets), self._ttl_cap(views), self._origin.settings.max_answers
         below = (self._key[1], self._key[0], b"svc", *self._origin.labels)
         domains = [name.to_wire((site.encode(), *below)) for site in sites]

@@ -123,7 +123,7 @@ def _tagged(
     view = _find_service(catalog, service, site)
     if view is None:
         return NXDOMAIN
-    if not port and (site or not view.has_policy()):
+    if not port and (site or not view.selects()):
         result = _without_policy(catalog, zone, view, tag, rtype)
     elif view.failover and not site:
         result = failover.find(catalog, view, lambda source: _with_policy(catalog, zone, source, tag, rtype, port))
@@ -183,7 +183,7 @@ def _service_records(catalog: Catalog, view: ServiceView, rtype: int) -> LookupR
 def _selected_records(
     catalog: Catalog, zone: Origin, view: ServiceView, pool: Pool, rtype: int, port: bytes
 ) -> LookupResult:
-    """Look up a service that has a selection policy, or its instances that have a named TCP port."""
+    """Look up a service that has a policy or suspects, or its instances that have a named TCP port."""
     settings = catalog.origin.settings
     plan = pool.instances(codes.SRV, (b"tcp", port) if port else None) if port or rtype == codes.SRV else None
     if port and plan is None:
@@ -393,7 +393,7 @@ def _prepared_query(catalog: Catalog, zone: Origin, labels: Labels, rtype: int) 
     selection = prepared_query.evaluate(query, query_name.decode("utf-8", "replace"), catalog.find(*CONSUL_NODES))
     if selection is None:
         return LookupResult(refused=True)
-    found = _first_match(catalog, selection) if selection.service else None
+    found = _first_match(catalog, selection, rtype) if selection.service else None
     if found is None:
         return NXDOMAIN
     (view, group), criteria = found, selection.criteria
@@ -407,13 +407,15 @@ def _prepared_query(catalog: Catalog, zone: Origin, labels: Labels, rtype: int) 
     return result
 
 
-def _first_match(catalog: Catalog, selection: prepared_query.Selection) -> tuple[ServiceView, InstanceGroup] | None:
+def _first_match(
+    catalog: Catalog, selection: prepared_query.Selection, rtype: int
+) -> tuple[ServiceView, InstanceGroup] | None:
     """Return the local instances that match a prepared query, or else those of its first failover site that has any."""
     service, criteria, mirrors = selection.service.lower().encode(), selection.criteria, catalog.mirrors
     sites = failover_sites(selection.nearest_n, selection.datacenters, mirrors.all_sites, mirrors.stale)
     for site in ("", *sites):
         view = _find_service(catalog, service, site)
-        group = None if view is None else view.index().matching(criteria.at_other_site() if site else criteria)
+        group = None if view is None else view.matching(criteria.at_other_site() if site else criteria, rtype)
         if view is not None and group is not None:
             return view, group
     return None

@@ -33,11 +33,21 @@ from discovery.dns.zone.service import ServiceType, ServiceView, is_published
 from discovery.dns.zone.settings import DnsSettings
 from discovery.errors import FieldError, InvalidInput
 from discovery.feed import consul_keys
-from discovery.model import Instance, InstanceRecord, KeyRecord, Mirror, Service, ServiceRecord, host_name
+from discovery.model import (
+    DEFAULTS_SERVICE,
+    Instance,
+    InstanceRecord,
+    KeyRecord,
+    Mirror,
+    Service,
+    ServiceRecord,
+    host_name,
+)
 from discovery.naming import sites, static_records
 from discovery.naming.static_records import StaticRecords
 from discovery.naming.zones import AliasIndex, is_within
 from discovery.reserved_keys import sync_keys
+from discovery.traffic import marks
 from discovery.traffic.hosts import Hosts
 from discovery.traffic.networks import Networks
 
@@ -159,6 +169,8 @@ def _sample(specs: list[Instance], is_wanted: InstanceFilter, count_max: int) ->
     Those are one more instance for each shared hostname, which decides the SRV target. If none is wanted, one that has
     an IP address keeps the name from being NXDOMAIN or a CNAME.
     """
+    if any(spec.marks for spec in specs):  # all of them count for whether a suspect is hidden
+        return specs
     specs = sorted(specs, key=attrgetter("priority"))
     chosen = {spec.id: spec for spec in islice(filter(is_wanted, specs), count_max)}
     if not chosen:
@@ -179,6 +191,7 @@ class StoreCatalog:
         has_policies: bool = True,
         client: bytes = b"",
         hosts: Hosts | None = None,
+        is_stale: bool = False,
     ) -> None:
         """Create the catalog for a client on ``network``, or on no known network if that is ``None``.
 
@@ -186,6 +199,7 @@ class StoreCatalog:
         address that selects a subnet, and one of ``hosts``.
         """
         self._has_policies = has_policies
+        self._is_stale = is_stale
         self._client = client
         self._audience = Audience() if hosts is None else audience_of(client, network, hosts)
         self.origin = origin
@@ -281,7 +295,7 @@ class StoreCatalog:
             view = self._configured_view(*key)
             if site == self.origin.site:
                 records = self._source.instances(*key).values()
-                specs = [record.spec for record in records if is_published(record.spec, view.settings)]
+                specs = [self._believed(record.spec) for record in records if is_published(record.spec, view.settings)]
             else:
                 specs = self._ready_at(*key, site)
             if self._audience.viewpoint:
@@ -298,7 +312,14 @@ class StoreCatalog:
         settings = self._source.service(namespace, service)
         if settings is not None:
             view.configure(settings.spec if self._has_policies else replace(settings.spec, policy=None))
+        if (defaults := self._source.service(*DEFAULTS_SERVICE)) or settings:
+            view.set_min_healthy(marks.min_healthy_ppm(view.key, view.settings, defaults.spec if defaults else None))
         return view
+
+    def _believed(self, spec: Instance) -> Instance:
+        if not (spec.marks and self._has_policies):
+            return marks.unmarked(spec)
+        return marks.believed(spec, self.origin.position.agent, is_stale=self._is_stale)
 
     def _subnet(self, namespace: str, service: str) -> str | None:
         """Return the client's subnet, if an instance of the service is on it."""
@@ -318,7 +339,7 @@ class StoreCatalog:
                     view.put(spec)
         instances = self._source.instances(namespace, service)
         for instance_id in sorted(instances):
-            view.put_seen(self._audience, instances[instance_id].spec)
+            view.put_seen(self._audience, self._believed(instances[instance_id].spec))
         return view
 
     def has_namespace(self, namespace: bytes) -> bool:
@@ -464,7 +485,8 @@ class Resolver:
         ttl_max = self.ttl_max
         if source is None:
             return {"rcode": codes.RCODE_TEXT[codes.SERVFAIL], "answers": [], "stale": True, "ttl_max": ttl_max}
-        catalog = StoreCatalog(self._origin, source, self._networks.match(packed), client=packed, hosts=self._hosts)
+        network = self._networks.match(packed)
+        catalog = StoreCatalog(self._origin, source, network, client=packed, hosts=self._hosts, is_stale=self._stale())
         response = catalog.resolve(labels, rtype)
         records = [record for rrset in response.answer for record in _format_records(rrset, labels)]
         return {

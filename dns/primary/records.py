@@ -28,7 +28,7 @@ from discovery.dns.zone.service import DNSSD_PROTOCOLS, ServiceType, ServiceView
 from discovery.dns.zone.settings import DnsSettings
 from discovery.model import Service
 from discovery.naming.zones import is_within
-from discovery.traffic import selection
+from discovery.traffic import marks, selection
 
 CHUNK_RECORDS: Final = 32  # records per yielded RRset; 32 of the largest (SVCB, 1.5 KB) still fit in one message
 _STEP_INSTANCES: Final = 256
@@ -203,7 +203,9 @@ def _selected(view: ServiceView, candidates: list[PublishedInstance]) -> Generat
     profiles: list[selection.Profile] = []
     counts: Counter[selection.Profile] = Counter()
     for start in range(0, len(candidates), _STEP_INSTANCES):
-        step = [selection.profile(item.spec, policy, position) for item in candidates[start : start + _STEP_INSTANCES]]
+        # A secondary could not drop the marks when it loses its primary.
+        specs = [marks.unmarked(item.spec) for item in candidates[start : start + _STEP_INSTANCES]]
+        step = [selection.profile(spec, policy, position) for spec in specs]
         profiles += step
         counts.update(step)
         yield

@@ -198,7 +198,7 @@ class FastPath:
         if build is None or view is None or view.external_name() is not None:
             return None
         request = _Request(tag + body, body, end, template, labels, view, catalog.origin.settings)
-        if view.settings is not None and view.settings.policy is not None and len(labels) != 4:
+        if view.selects() and len(labels) != 4:
             if len(labels) > 3 and view.failover:  # the port may exist only at another site
                 return None
             reply = build(self, request) if view.is_virtual() else self._with_policy(catalog, request)
@@ -208,7 +208,7 @@ class FastPath:
         return reply
 
     def _with_policy(self, catalog: Catalog, request: _Request) -> bytes | None:
-        """Build the response for the name of a headless service that has a policy, or for the name of its port."""
+        """Build the response for the name of a headless service with a policy or suspects, or for that of its port."""
         labels, pool = request.labels, request.view.selector(catalog.origin).pool(())
         key = (labels[1][1:], labels[0][1:]) if len(labels) > 3 else None
         return None if pool is None else self._selected(request, pool, key, ENTIRE_SERVICE)

@@ -90,6 +90,7 @@ class FeedClient:
         self._sock: socket.socket | None = None
         self._connect_at = clock()
         self._leader_seen_at = clock()  # when the node was last known to have a leader
+        self._heard_at = clock()  # when the node last reported its state
         self._has_leader = False
         self._is_removed = False
         self._last_update_id = 0
@@ -137,7 +138,20 @@ class FeedClient:
         if self._sock is None and now >= self._connect_at:
             self._connect()
         self._responder.stale = self.stale()
+        if self._work is None:  # the zone must not change in the middle of a frame
+            self._review_marks()
         return max(0.0, self._connect_at - now) if self._sock is None else 1.0
+
+    def _review_marks(self) -> None:
+        """Make the zone ignore the marks whose end would not reach this worker."""
+        if self._zone is None:
+            return
+        is_stale = self._responder.stale
+        has_agent = not is_stale or self._clock() - self._heard_at < limits.STALE_AFTER_S
+        if self._zone.set_freshness(is_stale=is_stale, has_agent=has_agent):
+            for key, spec in self._overrides.items():
+                if spec is not None and spec.marks:
+                    self._zone.override(key, spec)
 
     def mark_bound(self) -> None:
         """Report to the node that the worker is listening."""
@@ -332,6 +346,7 @@ class FeedClient:
             yield
         self._zone, self._overrides = zone, overrides
         self.history, self.revision, self._format = begin.history, begin.revision, begin.format
+        self._review_marks()
         self._zone.start_journal()
         self._building = None
         self._responder.install(self.zone)
@@ -415,6 +430,8 @@ class FeedClient:
         self._leader_seen_at = since if frame.leader else min(self._leader_seen_at, since)
         self.revision = max(self.revision, frame.revision) if self._zone is not None else 0
         self._responder.stale = self.stale()
+        self._heard_at = self._clock()
+        self._review_marks()
 
 
 def _drop_by_service(

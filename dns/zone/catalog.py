@@ -35,11 +35,12 @@ from discovery.dns.zone.settings import DnsSettings
 from discovery.dns.zone.undelivered import Undelivered
 from discovery.feed import consul_keys
 from discovery.feed.frames import InstanceKey
-from discovery.model import Instance, Service
+from discovery.model import DEFAULTS_SERVICE, Instance, Service
 from discovery.naming import name_text, sites, static_records
 from discovery.naming.static_records import StaticRecords
 from discovery.naming.zones import CONSUL_ZONE, Zones, ancestors, forward_zones, is_reverse, is_within
 from discovery.reserved_keys import consul_names, sync_keys
+from discovery.traffic import marks
 from discovery.traffic.hosts import Hosts
 from discovery.traffic.networks import Networks
 from discovery.traffic.selection import Position
@@ -48,6 +49,7 @@ InstanceFilter = Callable[[Instance], bool]
 _SOA_TIMES: Final = struct.Struct("!IIIII")
 _SERVICE_OF: Final = attrgetter("namespace", "service")
 _MIRROR_OF: Final = attrgetter("mirror")
+_MARKS_OF: Final = attrgetter("marks")
 REFRESH_S: Final = 7200
 RETRY_S: Final = 1800
 EXPIRE_S: Final = 86400
@@ -313,6 +315,9 @@ class Zone:
         self.overridden: Final[dict[tuple[str, str], dict[str, Instance | None]]] = {}
         self.undelivered: Final = Undelivered(self.overridden)
         self.unsettled: Final[set[tuple[str, str]]] = set()
+        self._marked: dict[InstanceKey, Instance] = {}  # the registry's suspects, whether or not their marks count here
+        self._is_stale = False
+        self._has_agent = True
         self._with_failover: set[ServiceView] = set()
         self._names: dict[bytes, dict[bytes, ServiceView]] = {}  # the services that exist in DNS
         self._absent: dict[tuple[bytes, bytes], ServiceView] = {}  # the others, such as those with no ready instance
@@ -380,8 +385,9 @@ class Zone:
                 continue
             view = self._view(namespace, service)
             types = view.types()
-            # A pseudo-instance may describe a host, which only put_instance notes.
-            published = view.load(instances, self.origin.settings.has_networks) if namespace else None
+            # A pseudo-instance may describe a host, which only put_instance notes. The same holds for marks.
+            is_plain = bool(namespace) and not any(map(_MARKS_OF, instances))
+            published = view.load(instances, self.origin.settings.has_networks) if is_plain else None
             if published is None:
                 for spec in instances:
                     self.put_instance(spec)
@@ -405,11 +411,40 @@ class Zone:
 
     def put_instance(self, spec: Instance) -> Instance | None:
         """Add or replace an instance. Return its previous version if that was published in the main zone."""
+        if spec.marks:
+            self._marked[spec.namespace, spec.service, spec.id] = spec
+        elif self._marked:
+            self._marked.pop((spec.namespace, spec.service, spec.id), None)
         if self.overridden and spec.id in self.overridden.get((spec.namespace, spec.service), ()):
             return self._replace_overridden(spec.namespace, spec.service, spec.id, spec)
         return self._serve(spec)
 
+    def set_freshness(self, *, is_stale: bool, has_agent: bool) -> bool:
+        """Decide which marks count, and return whether that has changed. The caller must then repeat its overrides.
+
+        Args:
+            has_agent: this host's agent still reports, and would end the marks of its own ports.
+        """
+        if (is_stale, has_agent) == (self._is_stale, self._has_agent):
+            return False
+        self._is_stale = is_stale
+        self._has_agent = has_agent
+        for key, spec in self._marked.items():
+            if spec.id not in self.overridden.get(key[:2], ()):
+                self._serve(spec)
+        return True
+
+    def _believed(self, spec: Instance) -> Instance:
+        if not self._has_agent:
+            return marks.unmarked(spec)
+        return marks.believed(spec, self.origin.position.agent, is_stale=self._is_stale)
+
+    def _set_min_healthy(self, view: ServiceView) -> None:
+        view.set_min_healthy(marks.min_healthy_ppm(view.key, view.settings, self._view(*DEFAULTS_SERVICE).settings))
+
     def _serve(self, spec: Instance) -> Instance | None:
+        if spec.marks:
+            spec = self._believed(spec)
         if spec.mirror is not None:
             spec = without_unused_origin(spec)
         if sites.SEPARATOR in spec.namespace:
@@ -441,7 +476,9 @@ class Zone:
             self.networks = self.networks.with_subnets_of(spec)
             view.add_network_views(spec, self.networks.names)
         old = view.put(spec)
-        if view.settings is not None and view.settings.policy is not None:
+        if spec.marks:
+            self._set_min_healthy(view)
+        if view.selects():
             view.keep_selected(self.origin)
         return old
 
@@ -450,6 +487,8 @@ class Zone:
 
         An unknown one is ignored, because the node may repeat a change after a reconnect.
         """
+        if self._marked:
+            self._marked.pop((namespace, service, instance_id), None)
         if self.overridden and instance_id in self.overridden.get((namespace, service), ()):
             return self._replace_overridden(namespace, service, instance_id, None)
         return self._withdraw(namespace, service, instance_id)
@@ -461,6 +500,8 @@ class Zone:
         view = self._view(namespace, service)
         types = view.types()
         if (removed := view.drop_together(instance_ids)) is not None:
+            for instance_id in instance_ids if self._marked else ():
+                self._marked.pop((namespace, service, instance_id), None)
             self._unpublish(removed)
             self._reindex(view, types)
         return removed
@@ -494,7 +535,7 @@ class Zone:
         if instance_id not in stored:
             is_local = not sites.is_mirror(namespace)
             view = self._view(namespace, service) if is_local else self._site_view(namespace, service)[2]
-            stored[instance_id] = view.instance(instance_id)
+            stored[instance_id] = self._marked.get(key) or view.instance(instance_id)
         if self.undelivered.note(key, spec):
             self._report_undelivered()
         self._serve_or_withdraw(key, spec)
@@ -556,6 +597,10 @@ class Zone:
             if publishes_not_ready(spec) != publishes_not_ready(view.settings):
                 self.unsettled.add((namespace, service))
             self._configure(view, spec)
+            for affected in list(self.views()) if view.key == DEFAULTS_SERVICE else (view,):
+                if affected.suspects:
+                    self._set_min_healthy(affected)
+                    self._reindex(affected, affected.types())
 
     def republish(self) -> Iterator[None]:
         """Publish or unpublish one instance per step after ``publish_not_ready`` has changed.
@@ -565,7 +610,10 @@ class Zone:
         for key in list(self.unsettled):
             overridden = self.overridden.get(key, ())
             for spec in self._view(*key).misplaced():
-                (self._serve if spec.id in overridden else self.put_instance)(spec)
+                if spec.id in overridden:
+                    self._serve(spec)
+                else:
+                    self.put_instance(self._marked.get((*key, spec.id), spec))
                 yield
             self.unsettled.remove(key)
 

@@ -204,6 +204,7 @@ class _Context(msgspec.Struct):
     count_max: int
     turns: Iterator[int]
     charge: Callable[[int], None]
+    min_healthy_ppm: int = 0
 
     def needed(self) -> int:
         """Return how many instances and records are enough for ``prefer_min``, and more than fit in an answer."""
@@ -225,11 +226,12 @@ class Pool:
 
     Attributes:
         bytes: its estimated memory.
+        suspect_cells: the number of its cells of suspects. Hiding them needs exact counts, so no cell may be skipped.
     """
 
     __slots__ = (
         "_cells", "_context", "_filter", "_ladders", "_plan_bytes", "_plans", "_ports", "_selected", "_untested",
-        "bytes",
+        "bytes", "suspect_cells",
     )  # fmt: skip
 
     def __init__(self, context: _Context, key_bytes: int = 0) -> None:
@@ -242,14 +244,15 @@ class Pool:
         self._selected: _Selected | None = None  # regardless of ports
         self._ports: frozenset[tuple[bytes, bytes]] | None = None
         self.bytes = self._plan_bytes = 0
+        self.suspect_cells = 0
         self._charge(_POOL_BYTES + key_bytes)
 
     def __bool__(self) -> bool:
         return bool(self._cells)
 
-    def has_many_cells(self) -> bool:
-        """Return whether it has too many cells for :meth:`grow_from`."""
-        return len(self._cells) > MANY_CELLS
+    def can_be_sampled(self) -> bool:
+        """Return whether it suits :meth:`grow_from`."""
+        return len(self._cells) <= MANY_CELLS and not self.suspect_cells
 
     def _charge(self, size: int) -> None:
         self.bytes += size
@@ -269,6 +272,8 @@ class Pool:
         size = len(instances) * _member_bytes(key)
         if key not in self._cells:
             self._cells[key] = _Cell(key)
+            if key.profile.is_suspect:
+                self.suspect_cells += 1
             size += _cell_bytes(key)
             if self._ladders is not None:
                 self._ladders.add(key)
@@ -321,6 +326,8 @@ class Pool:
         self._charge(-_member_bytes(key))
         if not self._cells[key].instances:
             del self._cells[key]
+            if key.profile.is_suspect:
+                self.suspect_cells -= 1
             self._charge(-_cell_bytes(key))
             if self._ladders is not None:
                 self._ladders.remove(key)
@@ -344,7 +351,7 @@ class Pool:
         """Return the cells, without those that cannot be in an answer because enough others have a better priority."""
         policy = self._context.keys.policy
         draws_from_all = policy is not None and policy.use_weight and not policy.use_priority
-        if self._ladders is None or draws_from_all:
+        if self._ladders is None or draws_from_all or self.suspect_cells:
             return self._cells
         return self._ladders.tops(self._cells, self._context.needed())
 
@@ -373,26 +380,46 @@ class Pool:
         """Apply the policy to the instances that have the ports."""
         if ports is None and self._selected is not None:
             return self._selected
+        selected = self._decide(ports, self._context.min_healthy_ppm)
+        if ports is None:
+            self._selected = selected
+        return selected
+
+    def _decide(self, ports: Ports, min_healthy_ppm: int) -> _Selected:
         candidates = [key for key in self._eligible() if key.has(ports)]
         counts: dict[Profile, int] = {}
         for key in candidates:
             counts[key.profile] = counts.get(key.profile, 0) + len(self._cells[key].instances)
         keys = self._context.keys
         decide = _cached_groups if len(counts) <= _CACHED_PROFILES_MAX else _groups
-        groups = decide(frozenset(counts.items()), keys.policy, keys.position)
-        selected = [(group.weight, [key for key in candidates if key.profile in group.profiles]) for group in groups]
-        if ports is None:
-            self._selected = selected
-        return selected
+        groups = decide(frozenset(counts.items()), keys.policy, keys.position, min_healthy_ppm)
+        return [(group.weight, [key for key in candidates if key.profile in group.profiles]) for group in groups]
+
+    def _without_suspects(self, whole: _Selected, rtype: int) -> _Selected:
+        """Hide the suspects of each group in which at least as many other instances have records of a type."""
+        groups = []
+        for (share, keys), (_, chosen) in zip(whole, self._select(None), strict=True):
+            suspects = [key for key in keys if key.profile.is_suspect and key.records(rtype)]
+            others = [key for key in chosen if key.records(rtype)]
+            has_type = any(key.records(rtype) for key in keys)
+            can_take_over = has_type and self._size(others) >= self._size(suspects)
+            groups.append((share, others if can_take_over else keys))
+        return groups
+
+    def _size(self, keys: Iterable[_CellKey]) -> int:
+        return sum(len(self._cells[key].instances) for key in keys)
 
     def _address_plan(self, rtype: int) -> Plan[bytes] | None:
         """Build the plan for A, AAAA or CNAME.
 
         Whether a type has records must not depend on the group, because resolvers cache NODATA. A family is therefore
         served only if all groups have it. If no family is common to all, each is served by the groups that have it.
+        For the same reason, marks do not change which types have records.
         """
-        selected = self._select(None)
+        selected = self._decide(None, selection.KEEP_ALL_PPM) if self.suspect_cells else self._select(None)
         having = {family: _with_records(selected, family) for family in _RECORD_SIZES}
+        if self.suspect_cells:
+            selected = self._without_suspects(selected, rtype)
         context, policy = self._context, self._context.keys.policy
         count_max, is_weighted = context.count_max, policy is not None and policy.use_weight
         if rtype == codes.CNAME:
@@ -403,7 +430,7 @@ class Pool:
         elif len(having[rtype]) < len(selected) and len(selected) in map(len, having.values()):
             return None
         else:
-            selected = having[rtype]
+            selected = _with_records(selected, rtype)
         if not selected:
             return None
         turn = next(context.turns)
@@ -429,9 +456,9 @@ class Pool:
 
 
 def _groups(
-    counts: frozenset[tuple[Profile, int]], policy: Policy | None, position: Position
+    counts: frozenset[tuple[Profile, int]], policy: Policy | None, position: Position, min_healthy_ppm: int
 ) -> tuple[selection.Group, ...]:
-    return selection.decide(dict(counts), policy, position).groups
+    return selection.decide(dict(counts), policy, position, min_healthy_ppm).groups
 
 
 _cached_groups: Final = lru_cache(256)(_groups)  # most changes leave the counts as they were, or restore earlier ones
@@ -532,7 +559,7 @@ class Selector:
         if tags.candidates() <= CANDIDATES_PER_LOOKUP:
             pool = Pool(self._context, key_bytes)
             pool.extend(tags.all_matches())
-        elif not (everyone := self._everyone()).has_many_cells():
+        elif (everyone := self._everyone()).can_be_sampled():
             pool = Pool(self._context, key_bytes)
             pool.grow_from(everyone, tags)
         else:
@@ -627,6 +654,15 @@ class Selector:
     def set_policy(self, policy: Policy | None) -> None:
         """Switch to a policy for which :meth:`has_cells_for` holds."""
         self._context.keys.policy = policy
+        self._drop_plans()
+
+    def set_min_healthy(self, ppm: int) -> None:
+        """Set the share of a group that marks must leave."""
+        if ppm != self._context.min_healthy_ppm:
+            self._context.min_healthy_ppm = ppm
+            self._drop_plans()
+
+    def _drop_plans(self) -> None:
         for pool in (self._untagged, *self._tagged.values()):
             if pool is not None:
                 pool.drop_plans()

@@ -37,7 +37,7 @@ from discovery.dns.zone.instance_index import ByPort, InstanceIndex
 from discovery.dns.zone.priority import PriorityRoundRobin
 from discovery.dns.zone.selector import Selector
 from discovery.dns.zone.settings import DnsSettings
-from discovery.dns.zone.tag_index import TagIndex
+from discovery.dns.zone.tag_index import SUSPECT, Criteria, InstanceGroup, TagIndex
 from discovery.model import Instance, Policy, Port, Service, host_name, is_host_name
 from discovery.traffic import health
 from discovery.traffic.networks import routed_addresses, visible_addresses
@@ -116,6 +116,7 @@ class ServiceView:
         "_generation",
         "_had_alias",
         "_index",
+        "_min_healthy_ppm",
         "_network",
         "_network_builds",
         "_packed",
@@ -128,6 +129,7 @@ class ServiceView:
         "on_change",
         "position",
         "settings",
+        "suspects",
         "virtual",
         "wire",
     )
@@ -148,6 +150,8 @@ class ServiceView:
         self.position: Position | None = None  # of the view's clients, if it is not that of this agent
         self._budget = budget
         self._count = 0  # of published instances
+        self.suspects = 0  # among those
+        self._min_healthy_ppm = 0
         self._types = _NO_TYPES  # of published instances
         self._had_alias = False
         self._generation = 0  # how often the indexes were dropped
@@ -221,9 +225,25 @@ class ServiceView:
             index.tags = TagIndex(index.published.values(), self._charge if self._unpublished is None else _ignore)
         return index.tags
 
-    def has_policy(self) -> bool:
-        """Return whether the service has a selection policy."""
-        return self.settings is not None and self.settings.policy is not None
+    def selects(self) -> bool:
+        """Return whether its answers need the :meth:`selector`: it has a policy or a suspect instance."""
+        return self.suspects > 0 or (self.settings is not None and self.settings.policy is not None)
+
+    def matching(self, criteria: Criteria, rtype: int) -> InstanceGroup | None:
+        """Return the instances that answer a query to which no policy applies, or ``None`` if there are none."""
+        group = self.index().matching(criteria)
+        if group is None or not self.suspects or not group.hides_suspects(self._min_healthy_ppm):
+            return group
+        others = self.index().matching(criteria._replace(excluded=criteria.excluded | {SUSPECT}))
+        return others if others is not None and others.can_answer_for(group, rtype) else group
+
+    def set_min_healthy(self, ppm: int) -> None:
+        """Set the share of the instances that marks must leave. It has to be current only while any is suspect."""
+        if ppm == self._min_healthy_ppm:
+            return
+        self.report_change(None)
+        for view in (self, *self.network_views.values(), *self._audience_views()):
+            view._min_healthy_ppm = ppm
 
     @property
     def failover(self) -> tuple[str, ...]:
@@ -236,6 +256,8 @@ class ServiceView:
         index = self._index or self._build_index()
         if index.selector is None:
             index.selector = self._new_selector(origin, self.settings.policy if self.settings is not None else None)
+        if self.suspects:
+            index.selector.set_min_healthy(self._min_healthy_ppm)
         return index.selector
 
     def _new_selector(self, origin: SelectionOrigin, policy: Policy | None) -> Selector:
@@ -246,7 +268,7 @@ class ServiceView:
         return Selector(instances, policy, position, settings.max_answers, self._turns, charge, settings.only_passing)
 
     def keep_selected(self, origin: SelectionOrigin) -> None:
-        """Build the pool of a resident service that has a policy, so that it grows with the service."""
+        """Build the pool of a resident service that :meth:`selects`, so that it grows with the service."""
         for view in (self, *self.network_views.values()):
             if view._unpublished is not None:
                 view.selector(origin).start_pool()
@@ -514,6 +536,7 @@ class ServiceView:
     def _empty_copy(self, network: str | None) -> ServiceView:
         view = type(self)(*self.key, b"", network, self._budget if self._unpublished is None else None)
         view.wire = self.wire
+        view._min_healthy_ppm = self._min_healthy_ppm
         view.configure(self.settings)
         return view
 
@@ -659,8 +682,11 @@ class ServiceView:
         """Compute what the view knows about its published instances without an index."""
         self._count = len(published)
         self._types, self._had_alias = _NO_TYPES, False
+        self.suspects = 0
         ports = None
         for spec in published:
+            if spec.marks:
+                self.suspects += 1
             if spec.ports != ports:
                 ports = spec.ports
                 self._add_types(_port_types(ports))
@@ -671,12 +697,18 @@ class ServiceView:
         """Update the summary and call ``on_change`` after a published instance was added, replaced or removed.
 
         The first instance creates the service's name and the last one removes it, so those changes affect all parts.
-        So does any change in a service that has had an alias, because it can turn the name into a CNAME.
+        So does any change in a service that has had an alias, because it can turn the name into a CNAME, and in
+        one with suspects, because it can decide whether they are hidden.
         """
         if old is None and new is None:
             return
         had_instances = self._count > 0
         self._count += (new is not None) - (old is not None)
+        had_suspects = self.suspects > 0
+        if new is not None and new.marks:
+            self.suspects += 1
+        if old is not None and old.marks:
+            self.suspects -= 1
         if new is not None and (old is None or old.addresses != new.addresses) and host_name(new) is not None:
             self._had_alias = True
         if old is None or new is None or old.ports != new.ports:
@@ -688,7 +720,7 @@ class ServiceView:
             self.drop_audiences()  # the name ends, even for an audience that saw none of its instances
         if self.on_change is None:
             return
-        if self._had_alias or not had_instances or not self._count:
+        if self._had_alias or had_suspects or self.suspects or not had_instances or not self._count:
             self.on_change(self, None)
         else:
             self.on_change(self, dependencies(old, new))

@@ -16,16 +16,20 @@ from functools import partial
 from itertools import chain
 from typing import Final, NamedTuple
 
+from discovery.dns.protocol import codes
 from discovery.dns.protocol.name import DOTTED_TAG_LABELS_MAX, NAME_BYTES_MAX, Labels, TagReadings, tag_readings
 from discovery.dns.zone import build
 from discovery.dns.zone.instance import Addresses, PublishedInstance
 from discovery.dns.zone.priority import PriorityRoundRobin
 from discovery.model import OWN_SERVICE
+from discovery.traffic import selection
+from discovery.traffic.selection import Position, Profile
 
 CRITERIA_MAX: Final = 64  # sets of criteria cached per service; the least recently used is removed first
 Trait = tuple[str, str]
 """A property of an instance: ``("tag", "v2")``, ``("meta", "key=value")``, ``("node", "n1")`` or :data:`PASSING`."""
 PASSING: Final[Trait] = ("passing", "")
+SUSPECT: Final[Trait] = ("suspect", "")
 PASSING_TAG: Final = b"PASSING"
 """Stands for :data:`PASSING` among tags. Real tags and queries are in lower case."""
 # Upper estimates of memory, in bytes.
@@ -40,12 +44,14 @@ class Criteria(NamedTuple):
     """The conditions of a prepared query.
 
     If ``nodes`` is set, an instance needs one of those traits, or all of ``node_meta``, which only a mirrored one has.
+    If ``port`` is set, it needs a port with that protocol and name, or any port for an empty tuple.
     """
 
     required: frozenset[Trait] = frozenset()
     excluded: frozenset[Trait] = frozenset()
     nodes: frozenset[Trait] | None = None
     node_meta: frozenset[Trait] = frozenset()
+    port: tuple[bytes, ...] | None = None
 
     def at_other_site(self) -> Criteria:
         """Return the conditions for the instances of another site, whose nodes are not the local ones."""
@@ -53,6 +59,8 @@ class Criteria(NamedTuple):
 
     def match(self, instance: PublishedInstance) -> bool:
         """Return whether an instance meets all conditions."""
+        if self.port is not None and not any(instance.port_numbers(*(self.port or (None, None)))):
+            return False
         traits = _traits(instance)
         is_mirrored_match = bool(self.node_meta) and self.node_meta <= traits
         is_on_node = self.nodes is None or not self.nodes.isdisjoint(traits) or is_mirrored_match
@@ -62,12 +70,14 @@ class Criteria(NamedTuple):
 class InstanceGroup:
     """A set of instances and their addresses."""
 
-    __slots__ = ("_nodes", "addresses", "instances")
+    __slots__ = ("_hides", "_nodes", "_profiles", "addresses", "instances")
 
     def __init__(self) -> None:
         self.addresses = Addresses()
         self.instances: PriorityRoundRobin[PublishedInstance] = PriorityRoundRobin()
         self._nodes: frozenset[Trait] | None = None
+        self._profiles: Counter[Profile] | None = None  # counted once the service has had a suspect
+        self._hides: tuple[int, bool] | None = None  # the argument and result of `hides_suspects`
 
     def extend(self, instances: Iterable[PublishedInstance]) -> None:
         """Add instances."""
@@ -78,7 +88,7 @@ class InstanceGroup:
         """Add an instance and its addresses."""
         self.instances.add(instance, instance.spec.dns_ttl, instance.spec.priority)
         self.addresses.add_instance(instance)
-        self._nodes = None
+        self._count(instance, 1)
 
     def discard(self, instance: PublishedInstance) -> None:
         """Remove an instance and its addresses, if the group has it."""
@@ -86,7 +96,32 @@ class InstanceGroup:
             return
         self.instances.remove(instance, instance.spec.dns_ttl, instance.spec.priority)
         self.addresses.remove_instance(instance)
-        self._nodes = None
+        self._count(instance, -1)
+
+    def _count(self, instance: PublishedInstance, change: int) -> None:
+        self._nodes = self._hides = None
+        if self._profiles is not None:
+            key = _profile(instance)
+            self._profiles[key] += change
+            if not self._profiles[key]:
+                del self._profiles[key]
+
+    def hides_suspects(self, min_healthy_ppm: int) -> bool:
+        """Return whether the selection rule leaves out suspects of this group. The result is cached until a change."""
+        if self._profiles is None:
+            self._profiles = Counter(map(_profile, self.instances))
+        if self._hides is None or self._hides[0] != min_healthy_ppm:
+            decision = selection.decide(self._profiles, None, Position(), min_healthy_ppm)
+            self._hides = (min_healthy_ppm, any(group.hidden for group in decision.groups))
+        return self._hides[1]
+
+    def can_answer_for(self, whole: InstanceGroup, rtype: int) -> bool:
+        """Return whether this part of a group has the same kind of answer, with at least half its records."""
+        if rtype == codes.SRV:
+            return True
+        if self.addresses.is_alias() != whole.addresses.is_alias():
+            return False
+        return 2 * len(self.addresses.of_type(rtype) or ()) >= len(whole.addresses.of_type(rtype) or ())
 
     def size(self) -> int:
         """Return the estimated memory in bytes."""
@@ -100,6 +135,10 @@ class InstanceGroup:
         if self._nodes is None:
             self._nodes = frozenset(("node", node.host.decode()) for node in self.instances)
         return self._nodes
+
+
+def _profile(instance: PublishedInstance) -> Profile:
+    return selection.profile(instance.spec, None, Position())
 
 
 class TagIndex:
@@ -380,4 +419,6 @@ def _traits(instance: PublishedInstance) -> set[Trait]:
         traits.update([("node_meta", f"{key}={value}") for key, value in spec.mirror.node_meta])
     if _is_passing(instance):
         traits.add(PASSING)
+    if spec.marks:
+        traits.add(SUSPECT)
     return traits

@@ -616,6 +616,7 @@ class Upgrade:
                     "consul_zone": False,
                     "edge_keys": True,
                     "check_targets": "any",
+                    "suspects": True,
                 }
                 assert host.query("ext.node.consul.").rcode == "REFUSED"
             assert "app-n1-1" in call(edge, "GET", "/v1/agent/services")

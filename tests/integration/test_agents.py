@@ -27,6 +27,7 @@ def test_node_stays_registered_across_restart_and_restore(tmp_path: Path) -> Non
             "consul_zone": True,
             "edge_keys": True,
             "check_targets": "any",
+            "suspects": True,
         }
         assert agents(node)["n1"]["status"] == "alive"
         before = liveness(node), node.request("GET", "/v1/catalog/nodes").json()
@@ -53,4 +54,5 @@ def test_older_cluster_and_its_backup_keep_their_settings(tmp_path: Path) -> Non
                 "consul_zone": False,
                 "edge_keys": True,
                 "check_targets": "any",
+                "suspects": True,
             }

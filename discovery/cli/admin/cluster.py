@@ -216,6 +216,10 @@ def leader(to: str | None, as_json: bool, client: Client) -> None:
     "--check-targets", type=options.Choice(["any", "instance"]),
     help="Let checks probe any allowed address, or only those of their instance unless an operator registers them",
 )  # fmt: skip
+@click.option(
+    "--suspects/--no-suspects", default=None,
+    help="Leave instances out of answers while their host is silent or their port is closed",
+)  # fmt: skip
 @options.client
 def settings(as_json: bool, client: Client, **values: Any) -> None:
     """Show or change the cluster-wide settings."""

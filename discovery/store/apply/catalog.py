@@ -33,7 +33,7 @@ from discovery.store.apply.quotas import Growth, fits_any_registration
 from discovery.store.tables.catalog import ServiceState
 from discovery.store.tables.departures import INVOLUNTARY
 from discovery.store.tables.drains import Drain
-from discovery.traffic import placement, removals
+from discovery.traffic import marks, placement, removals
 from discovery.traffic.holds import NO_INTENT, Intent, own
 
 
@@ -57,8 +57,9 @@ def register(ctx: ApplyContext, command: Register) -> Result:
         spec, intent = _with_holds(ctx, spec, command.holder, replaces_status=replaces_status)
     elif lease[0] and (drain := ctx.tables.drains.after_registration(command, ctx.time_ms)):
         spec = msgspec.structs.replace(spec, status=drain.status)
+    spec = _with_marks(command, spec, record, lease[0])
     if record is not None and _is_unchanged(ctx, record, spec, lease):
-        result = _renew(ctx, record, lease)
+        result = _renew(ctx, ctx.put_marks(record, spec), lease)
     elif refusal := _quota_refusal(ctx, record, spec, lease[0]):
         return refusal
     else:
@@ -81,6 +82,13 @@ def _with_holds(ctx: ApplyContext, spec: Instance, holder: int, *, replaces_stat
     intent = intent.at(ctx.time_ms)
     intent = intents.after_registration(intent, spec, names_lease=bool(holder), replaces_status=replaces_status)
     return ctx.tables.keys.holds.serve(spec, intent), intent
+
+
+def _with_marks(command: Register, spec: Instance, old: InstanceRecord | None, lease_id: int) -> Instance:
+    """Return a registered instance with the marks that it keeps. Only a copy of a stored instance arrives with any."""
+    if old is None or not old.spec.marks or old.lease != lease_id:
+        return spec
+    return marks.after_registration(spec, old.spec, is_rewrite=command.instance.is_suspect)
 
 
 def _save_intent(ctx: ApplyContext, spec: Instance, intent: Intent) -> None:
@@ -119,7 +127,10 @@ def put_permanent(ctx: ApplyContext, command: Register) -> None:
         spec, intent = _with_holds(ctx, spec, 0, replaces_status=False)  # in a batch, the status is that of the checks
         if intent is not NO_INTENT:
             _save_intent(ctx, spec, intent)
-    if record is None or record.lease or record.spec != spec:
+    spec = _with_marks(command, spec, record, 0)
+    if record is not None and _is_unchanged(ctx, record, spec, (0, 0, False)):
+        ctx.put_marks(record, spec)
+    else:
         _replace(ctx, record, spec, (0, 0, False), "replaced by another holder" if record and record.lease else "")
 
 
@@ -253,7 +264,7 @@ def lease_exists(lease_id: int) -> Failure:
 
 def _is_unchanged(ctx: ApplyContext, record: InstanceRecord, spec: Instance, lease: tuple[int, int, bool]) -> bool:
     lease_id, ttl_ms, _ = lease
-    if record.lease != lease_id or record.spec != spec:
+    if record.lease != lease_id or marks.unmarked(record.spec) != marks.unmarked(spec):
         return False
     return not lease_id or ctx.tables.leases.records[lease_id].ttl_ms == ttl_ms
 
@@ -521,5 +532,6 @@ def _move(ctx: ApplyContext, move: Relocation, record: InstanceRecord) -> None:
     if addresses != old.addresses and not old.follows_host:
         return
     spec = msgspec.structs.replace(placement.relocated(old, host, locality), addresses=addresses)
+    spec = marks.after_registration(marks.unmarked(spec), old, is_rewrite=True)
     detail = f"host {spec.agent or 'unknown'}, locality {locality or 'unknown'}"
     ctx.update_instance(record, spec, "updated", f"{detail}, address {move.address}" if move.address else detail)

@@ -34,6 +34,7 @@ from discovery.model import (
     InstanceRecord,
     KeyRecord,
     Lease,
+    Mark,
     Service,
     ServiceRecord,
     lease_text,
@@ -42,7 +43,7 @@ from discovery.naming import sites
 from discovery.reserved_keys import consul_names
 from discovery.reserved_keys.agents import liveness_key, stored_settings
 from discovery.store.apply import audit, intents
-from discovery.store.tables.agent_records import liveness_agent
+from discovery.store.tables.agent_records import is_agent, liveness_agent
 from discovery.store.tables.brakes import dependent_instances
 from discovery.store.tables.catalog import settings_size
 from discovery.store.tables.keyspace import key_scope
@@ -52,8 +53,12 @@ from discovery.store.tables.state import Tables
 from discovery.traffic import health, holds, marks, removals
 from discovery.validation import summary
 
-_WRITES_THAT_UNMARK: Final = (consul_names.SETTINGS, f"{consul_names.ALIVE}/")
-_REMOVALS_THAT_UNMARK: Final = (consul_names.NODES, consul_names.SUSPECTS)
+_KEYS_THAT_END_MARKS: Final = (
+    consul_names.SETTINGS,
+    consul_names.NODES,
+    consul_names.SUSPECTS,
+    f"{consul_names.ALIVE}/",
+)
 
 
 class ApplyContext:
@@ -84,8 +89,8 @@ class ApplyContext:
         "_leases",
         "_ledger",
         "_published_brakes",
+        "_touches_answers",
         "_touches_dns",
-        "_touches_mirrors",
         "_unmarking_keys",
         "by_operator",
         "effects",
@@ -123,7 +128,7 @@ class ApplyContext:
         self._detached: dict[int, None] = {}  # leases that lost an instance or key in this command
         self._published_brakes: set[tuple[str, str]] = set()
         self._touches_dns = False
-        self._touches_mirrors = False  # DNS serves them, but they are not in the zone, so its serial stays
+        self._touches_answers = False  # mirrors and marks are not in zone transfers, so the serial stays
 
     # Audit trail
 
@@ -294,7 +299,7 @@ class ApplyContext:
 
     def _touch_dns(self, spec: Instance) -> None:
         if sites.SEPARATOR in spec.namespace:
-            self._touches_mirrors = True
+            self._touches_answers = True
         else:
             self._touches_dns = True
 
@@ -337,48 +342,47 @@ class ApplyContext:
 
     # Marks
 
-    def put_marks(self, record: InstanceRecord, spec: Instance) -> None:
-        """Store ``spec``, which differs from the record at most in its marks.
+    def put_marks(self, record: InstanceRecord, spec: Instance) -> InstanceRecord:
+        """Store ``spec``, which differs from the record at most in its marks, and return the new record.
 
         The instance gets a new revision, for its watchers. It keeps its version, and has no event. Brakes, losses,
         departures and quotas are not affected.
         """
         if spec.marks == record.spec.marks:
-            return
+            return record
         record = msgspec.structs.replace(record, spec=spec, mod_revision=self.revision)
         self._catalog.put_instance(record)
         if record.lease:
             self._leases.attach(record.lease, spec)
         self._changes.append(Change("put", "instance", spec.namespace, spec.service, spec.id, record))
-        self._touch_dns(spec)
+        self._touches_answers = True
+        return record
 
-    def unmark_host(self, host: str) -> None:
-        """End the mark of a host, if it has one."""
-        if consul_names.SUSPECTS + host in self.tables.keys.records:
+    def unmark(self, host: str, *ended: Mark) -> None:
+        """End some kinds of marks on one host."""
+        if "host" in ended and host in self.tables.keys.suspect_hosts:
             self.remove_key(consul_names.SUSPECTS + host, "deleted")
-        if self._catalog.suspects:
-            for record in self._catalog.on_host(host):
-                self.put_marks(record, marks.with_mark(record.spec, "host", is_set=False))
+        if not self._catalog.suspects:
+            return
+        for record in self._catalog.on_host(host):
+            remaining = tuple(mark for mark in record.spec.marks if mark not in ended)
+            self.put_marks(record, msgspec.structs.replace(record.spec, marks=remaining))
 
-    def _end_marks(self) -> None:
-        """End the marks of the agents that have registered or were removed, or all marks if they were turned off."""
+    def _end_marks(self, key: str) -> None:
+        """End the marks that the write or removal of a key has outdated."""
         keys = self.tables.keys
-        for key in self._unmarking_keys.copy():
-            if key.startswith(consul_names.NODES):  # no agent is left to report an open port
-                host = key.removeprefix(consul_names.NODES)
-                self._unmark(self._catalog.on_host(host), [host])
-            elif key.startswith(consul_names.SUSPECTS):
-                self.unmark_host(key.removeprefix(consul_names.SUSPECTS))
-            elif host := liveness_agent(key):
-                self.unmark_host(host)
-            elif key == consul_names.SETTINGS and not stored_settings(keys.records.get).suspects:
-                self._unmark(self._catalog.marked(), list(keys.suspect_hosts))
-
-    def _unmark(self, records: list[InstanceRecord], hosts: list[str]) -> None:
-        for record in records:
-            self.put_marks(record, marks.unmarked(record.spec))
-        for host in sorted(hosts):
-            self.unmark_host(host)
+        stored = keys.records.get(key)
+        if host := liveness_agent(key):
+            # An agent that registers has a running host. One that has failed cannot report that a port has reopened.
+            self.unmark(host, "port" if stored is None else "host")
+        elif key.startswith(consul_names.NODES) and not is_agent(stored):
+            self.unmark(key.removeprefix(consul_names.NODES), "host", "port")
+        elif key.startswith(consul_names.SUSPECTS) and stored is None:
+            self.unmark(key.removeprefix(consul_names.SUSPECTS), "host")
+        elif key == consul_names.SETTINGS and not stored_settings(keys.records.get).suspects:
+            hosts = {marks.host_of(record.spec) for record in self._catalog.marked()}
+            for host in sorted(hosts | keys.suspect_hosts.keys()):
+                self.unmark(host, "host", "port")
 
     # Keys
 
@@ -394,7 +398,7 @@ class ApplyContext:
         self.tables.keys.put(key, record)
         if key.startswith(consul_names.HOLDS):
             self._hold_keys.append(key)
-        elif key.startswith(_WRITES_THAT_UNMARK):
+        elif key.startswith(_KEYS_THAT_END_MARKS):
             self._unmarking_keys.append(key)
         if not audit.is_client_key(key):
             if entry := audit.internal_key(key, old, value):
@@ -421,7 +425,7 @@ class ApplyContext:
         self.tables.keys.remove(key, self.revision)
         if key.startswith(consul_names.HOLDS):
             self._hold_keys.append(key)
-        elif key.startswith(_REMOVALS_THAT_UNMARK):
+        elif key.startswith(_KEYS_THAT_END_MARKS):
             self._unmarking_keys.append(key)
         self._changes.append(Change("delete", "key", "", "", key, None, reason))
 
@@ -539,7 +543,7 @@ class ApplyContext:
         revision, changed = self.tables.revision, bool(self._changes)
         if changed:
             revision = self.revision
-            dns = revision if self._touches_dns or self._touches_mirrors else 0
+            dns = revision if self._touches_dns or self._touches_answers else 0
         return Written(revision, changed, created, dns, deleted, **fields)  # type: ignore[arg-type]
 
     def finish(self) -> Group | None:
@@ -548,7 +552,8 @@ class ApplyContext:
             intents.prune(self, self.time_ms)
             self._follow_hold_keys()
         if self._unmarking_keys and self.level >= feature_levels.MARKS:
-            self._end_marks()
+            for key in self._unmarking_keys.copy():
+                self._end_marks(key)
         for reason, keys in self._deleted_keys.items():
             for entry in audit.deleted_keys(keys, reason):
                 self.audit(*entry)

@@ -8,10 +8,11 @@ from __future__ import annotations
 from discovery import limits, validation
 from discovery.command import MarkHost, MarkPorts, Result
 from discovery.errors import FieldError
-from discovery.reserved_keys import consul_names
+from discovery.model import InstanceRecord
+from discovery.reserved_keys import consul_names, consul_records
 from discovery.reserved_keys.agents import liveness_key, stored_settings
 from discovery.store.apply.context import ApplyContext, invalid
-from discovery.store.tables.agent_records import role
+from discovery.store.tables.agent_records import is_agent
 from discovery.traffic import marks
 
 
@@ -21,25 +22,45 @@ def mark_host(ctx: ApplyContext, command: MarkHost) -> Result:
     if errors := validation.node(host):
         return invalid(errors)
     if not command.is_suspect:
-        ctx.unmark_host(host)
+        ctx.unmark(host, "host")
         return ctx.written()
 
     key = consul_names.SUSPECTS + host
     registration = keys.records.get(liveness_key(host))
     last_return = max(keys.index(key, ctx.tables.log.floor), registration.mod_revision if registration else 0)
-    is_agent = bool(role(keys.records.get(consul_names.NODES + host)))
-    if is_agent and last_return <= command.revision and key not in keys.records and _is_enabled(ctx):
-        ctx.put_key(key, b"%d" % ctx.wall_ms, 0)
-        for record in ctx.tables.catalog.on_host(host):
+    is_news = last_return <= command.revision and key not in keys.records
+    if not (is_news and is_agent(keys.records.get(consul_names.NODES + host)) and _is_enabled(ctx)):
+        return ctx.written()
+
+    ctx.put_key(key, b"%d" % ctx.wall_ms, 0)
+    addresses = _addresses(consul_records.find_node(keys.records.get, host))
+    for record in ctx.tables.catalog.on_host(host):
+        if _runs_on_host(record, addresses):
             ctx.put_marks(record, marks.with_mark(record.spec, "host", is_set=True))
     return ctx.written()
+
+
+def _addresses(node: consul_records.NodeRecord | None) -> set[str]:
+    if node is None:
+        return set()
+    return {node.address, *(node.network.addresses if node.network else ())}
+
+
+def _runs_on_host(record: InstanceRecord, addresses: set[str]) -> bool:
+    """Return false for an instance that was only registered from its host, such as an external database."""
+    spec = record.spec
+    has_heartbeats = bool(record.lease) and spec.checks is None  # another node takes over checks, and their lease
+    if has_heartbeats or spec.local or spec.follows_host or not spec.inherits_host:
+        return True
+    return not addresses.isdisjoint(spec.addresses)
 
 
 def mark_ports(ctx: ApplyContext, command: MarkPorts) -> Result:
     """Set or clear the port marks of a host's own instances, and skip all others."""
     if len(command.ports) > limits.VERDICTS_PER_COMMAND_MAX:
         return invalid([FieldError("ports", f"must be at most {limits.VERDICTS_PER_COMMAND_MAX} entries")])
-    if not command.host or not _is_enabled(ctx):
+    is_alive = bool(command.host) and liveness_key(command.host) in ctx.tables.keys.records
+    if not (is_alive and _is_enabled(ctx)):
         return ctx.written()
     latest = {(port.namespace, port.service, port.id): port for port in command.ports}
     for names, port in latest.items():

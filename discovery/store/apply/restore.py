@@ -286,6 +286,7 @@ def switch(ctx: ApplyContext, command: Switch) -> Result:
     _keep_tokens(tables, fresh, ctx.level)
     if ctx.level >= feature_levels.ISSUERS:
         _keep_issuers(tables, fresh)
+    _drop_marks(fresh, ctx.level)
     fresh.audit = audit.combine(fresh.audit, tables.audit)
     ctx.tables = fresh
     ctx.audit(
@@ -353,6 +354,23 @@ def _keep_node_instances(old: Tables, fresh: Tables) -> None:
             fresh.leases.records[record.lease] = old.leases.records[record.lease]
         fresh.catalog.put_instance(InstanceRecord(spec, record.lease, fresh.revision, fresh.revision, 1))
     fresh.catalog.tombstones.clear()
+
+
+def _drop_marks(fresh: Tables, level: int) -> None:
+    """Drop all marks, because their evidence is as old as the backup."""
+    for record in fresh.catalog.marked():
+        spec = replace(record.spec, marks=())
+        fresh.catalog.suspects.remove((spec.namespace, spec.service, spec.id))
+        fresh.catalog.namespaces[spec.namespace].services[spec.service].instances[spec.id] = replace(record, spec=spec)
+        if record.lease:
+            fresh.leases.attach(record.lease, spec)
+    if level >= feature_levels.MARKS and fresh.keys.suspect_hosts:
+        for key in list(fresh.keys.with_prefix(consul_names.SUSPECTS)):
+            if lease := fresh.keys.records[key].lease:
+                fresh.leases.detach(lease, key)
+            fresh.keys.remove(key, fresh.revision)
+            del fresh.keys.tombstones[key]  # the change log is empty
+        fresh.keys.rebuild_index()
 
 
 def _keep_agents(old: Tables, fresh: Tables) -> None:

@@ -190,6 +190,7 @@ class Snapshot:
         self._staged: list[StagedRow] = _staged_rows(tables.staged)
         self._audit = tables.audit.rows()
         self._has_holds = bool(tables.keys.holds.instances or tables.keys.holds.hosts)
+        self._has_suspect_hosts = bool(tables.keys.suspect_hosts)
         self._drains = tables.drains.rows()
         self._departures = tables.departures.rows()
         self._losses = list(tables.losses.services.values())
@@ -267,6 +268,8 @@ class Snapshot:
         """Return the feature level required to restore the content, or 0. The cases go from the highest level down."""
         rule_levels = set(map(validation.token_level, self._tokens))
         settings = [service[3].spec for service in self._services if service[3] is not None]
+        if self._has_suspect_hosts:  # a lower level would restore their keys
+            return feature_levels.MARKS
         if self._has_holds or any(spec.declared or spec.status_is_reported for spec in self._specs()):
             return feature_levels.HOLDS
         if self._dated_departures():

@@ -28,6 +28,7 @@ class _Record(msgspec.Struct):
 
     role: str = ""
     kind: str = ""
+    left: object = False  # any value decodes, as in the releases that did not read it
 
 
 _decode: Final = msgspec.json.Decoder(_Record).decode
@@ -43,6 +44,12 @@ def _read(value: bytes) -> _Record:
 def role(node: KeyRecord | None) -> str:
     """Return the role in a stored node record, or an empty string if it is not an agent's."""
     return "" if node is None else _read(node.value).role
+
+
+def is_agent(node: KeyRecord | None) -> bool:
+    """Return whether a stored node is that of an agent that has not been removed."""
+    record = _Record() if node is None else _read(node.value)
+    return bool(record.role) and record.left is not True
 
 
 def keys_of(agent: str) -> list[str]:

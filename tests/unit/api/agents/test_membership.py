@@ -391,7 +391,7 @@ async def test_settings_are_updated_in_part(client: Any) -> None:
     assert (
         changed.json
         == stored.json
-        == {"consul_ids": "cluster", "consul_zone": True, "edge_keys": True, "check_targets": "any"}
+        == {"consul_ids": "cluster", "consul_zone": True, "edge_keys": True, "check_targets": "any", "suspects": True}
     )
     await create_session(client, "s")
     assert await sessions(client) == {"s": "discovery"}

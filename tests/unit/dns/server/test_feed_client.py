@@ -522,3 +522,23 @@ def test_publish_not_ready_moves_few_instances_per_slice(rig, publishes, is_inte
     assert max(abs(after - before) for before, after in pairwise(counts)) <= 10
     assert (rig.feed.revision, len(published)) == (11, 101 if publishes else 1)
     assert (zone.ptr_names(bytes([10, 0, 1, 99])) is not None) == publishes
+
+
+def test_worker_ignores_the_marks_whose_end_would_not_reach_it(rig: Rig) -> None:
+    rig.feed._origin = Origin("cluster.local", DnsSettings(node="own"))
+    far = instance("web", "far", "10.0.0.3", host="far", marks=("host",))
+    closed = instance("web", "closed", "10.0.0.4", host="own", marks=("port",))
+    running = instance("web", "running", "10.0.0.2", host="own", marks=("host",))
+    rig.connect()
+    rig.sync(WEB, *map(instance_record, (far, closed, running)))
+    assert rig.addresses() == {"10.0.0.1", "10.0.0.2"}
+
+    rig.send(frames.State(leader=False, stale_ms=5000))
+    assert rig.addresses() == {"10.0.0.1", "10.0.0.2", "10.0.0.3"}
+
+    rig.clock.now += 5  # the node is frozen
+    rig.pump()
+    assert rig.addresses() == {"10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.4"}
+
+    rig.send(frames.State(leader=True, stale_ms=0))
+    assert rig.addresses() == {"10.0.0.1", "10.0.0.2"}

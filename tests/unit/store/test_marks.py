@@ -1,0 +1,182 @@
+"""Marks in the state machine: who gets one, what ends it, and what it must leave alone."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from discovery import command as c
+from discovery.model import Instance, Verdict
+from discovery.reserved_keys import consul_names
+from discovery.reserved_keys.agents import SETTINGS_KEY, ClusterSettings, liveness_key
+from discovery.store import Store
+
+WEB = Instance("default", "web", "a", ("10.0.0.1",), host="e1", inherits_host=True)
+NAMES = ("default", "web", "a")
+NODE = consul_names.NODES + "e1"
+AGENT_LEASE = 101
+BOTH = ("host", "port")
+OFF = c.Put(SETTINGS_KEY, ClusterSettings(suspects=False).encode())
+
+
+def agent(name, lease):
+    node = msgspec.json.encode({"name": name, "address": "10.0.0.1", "role": "edge"})
+    puts = (c.Put(consul_names.NODES + name, node), c.Put(liveness_key(name), b"", lease))
+    return c.Batch(c.Guards(), (c.Grant(lease, 12_000),), puts)
+
+
+def register(ttl_ms=None, **fields):
+    return c.Register(replace(WEB, **fields), True, ttl_ms, True, 0, 0, 7)
+
+
+def batch(change):
+    return c.Batch(c.Guards(), instances=(change,))
+
+
+def stored(log):
+    return log.store.instance(*NAMES)
+
+
+def closed(log, host="e1"):
+    return c.MarkPorts(host, (c.PortState(*NAMES, stored(log).mod_revision, True),))
+
+
+def mark(log):
+    log(c.MarkHost("e1", True, log.store.revision))
+    log(closed(log))
+
+
+@pytest.fixture
+def log(new_log):
+    log = new_log()
+    for command in (c.StartHistory("h1"), agent("e1", AGENT_LEASE), agent("e2", 102), register()):
+        assert isinstance(log(command), c.Written)
+    return log
+
+
+def test_mark_changes_only_the_marks_and_the_revision(log):
+    log(register(ttl_ms=15_000))
+    store = log.store
+    before = stored(log)
+    lease = store.lease(before.lease)
+    events = store.events()
+    audit = list(store.audit.records())
+    serial = store.serial
+
+    mark(log)
+
+    assert stored(log) == replace(before, spec=replace(WEB, marks=BOTH), mod_revision=store.revision)
+    assert store.lease(before.lease) == lease
+    assert store.events() == events
+    assert list(store.audit.records()) == audit
+    assert store.serial == serial
+    assert store.client_keys(consul_names.SUSPECTS, None, 10) == []
+
+
+@pytest.mark.parametrize(
+    ("command", "left"),
+    [
+        pytest.param(c.MarkHost("e1", False), ("port",), id="host returns"),
+        pytest.param(agent("e1", 103), ("port",), id="agent registers"),
+        pytest.param(c.Delete(consul_names.SUSPECTS + "e1"), ("port",), id="key is deleted"),
+        pytest.param(c.Revoke(AGENT_LEASE), ("host",), id="agent fails"),
+        pytest.param(c.Delete(NODE), (), id="agent is removed"),
+        pytest.param(c.Put(NODE, b'{"role":"edge","left":true}'), (), id="agent has left"),
+        pytest.param(OFF, (), id="setting is turned off"),
+        pytest.param(register(ttl_ms=15_000), (), id="new holder"),
+        pytest.param(register(tags=("v2",)), (), id="new registration"),
+        pytest.param(batch(register(tags=("v2",))), (), id="new Consul registration"),
+        pytest.param(register(), ("port",), id="repeated registration"),
+        pytest.param(batch(register()), ("port",), id="repeated Consul registration"),
+        pytest.param(batch(register(warning=True, marks=BOTH)), BOTH, id="Consul check result"),
+        pytest.param(batch(register(addresses=("10.0.0.2",), marks=BOTH)), (), id="inherited address changes"),
+        pytest.param(c.SetStatus(*NAMES, "not_ready"), BOTH, id="status"),
+        pytest.param(c.SetHold(*NAMES, "weight", "start", 3), BOTH, id="hold"),
+        pytest.param(agent("e2", 103), BOTH, id="another agent registers"),
+    ],
+)
+def test_marks_that_are_left_after_a_command(log, command, left):
+    mark(log)
+
+    assert isinstance(log(command), c.Written)
+
+    loaded = Store.load(log.store.snapshot().chunks())
+    assert stored(log).spec.marks == left
+    assert (NAMES in log.store.suspects) == bool(left)
+    assert loaded.digest() == log.store.digest()
+    assert loaded.suspects == log.store.suspects
+    assert loaded.suspect_hosts == log.store.suspect_hosts
+    assert loaded.host_instances("e1") == [stored(log)]
+
+
+def test_check_result_keeps_marks_and_a_move_ends_them(log):
+    mark(log)
+
+    log(c.ReportChecks((Verdict(*NAMES, stored(log).mod_revision, "warning"),)))
+    assert stored(log).spec.marks == BOTH
+
+    log(c.Relocate((c.Relocation(*NAMES, stored(log).mod_revision, "e2", ""),)))
+    assert stored(log).spec.marks == ()
+    assert log.store.host_instances("e1") == []
+
+
+def test_registration_cannot_set_a_mark(log):
+    log(register(marks=BOTH, tags=("v2",)))
+
+    assert not log.store.suspects
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [{"addresses": ("10.9.9.9",)}, {"host": "", "node": "e1", "inherits_host": False}, {"host": "e2"}],
+    ids=["external database", "remote Consul client", "other host"],
+)
+def test_host_mark_skips_instances_that_run_elsewhere(log, fields):
+    log(register(**fields))
+
+    log(c.MarkHost("e1", True, log.store.revision))
+
+    assert list(log.store.suspect_hosts) == ["e1"]
+    assert not log.store.suspects
+
+
+def test_late_marks_are_ignored(log):
+    late_host = c.MarkHost("e1", True, log.store.revision)
+    late_port = closed(log)
+    log(late_host)
+    log(c.MarkHost("e1", False))
+
+    assert not log(late_host).changed
+    assert not log(late_port).changed
+
+
+def test_only_a_live_agent_marks_its_own_ports(log):
+    assert not log(closed(log, "e2")).changed
+
+    log(c.Revoke(AGENT_LEASE))
+    assert not log(closed(log)).changed
+
+
+def test_nothing_is_marked_while_the_setting_is_off(log):
+    log(OFF)
+
+    mark(log)
+
+    assert not log.store.suspects
+    assert not log.store.suspect_hosts
+
+
+def test_restore_brings_back_no_marks(log):
+    log(register(ttl_ms=15_000))
+    mark(log)
+    snapshot = log.store.snapshot()
+
+    log(c.Stage(5, 0, b"".join(snapshot.content()), snapshot.level(), True))
+    log(c.Switch(5, 1, "h2", log.store.revision, log.store.serial, True))
+
+    assert log.store.history == "h2"
+    assert stored(log).spec == WEB
+    assert not log.store.suspects
+    assert not log.store.suspect_hosts
+    assert Store.load(log.store.snapshot().chunks()).digest() == log.store.digest()

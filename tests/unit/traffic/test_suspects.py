@@ -1,0 +1,86 @@
+"""The selection rule for suspect instances."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+from msgspec.structs import replace
+
+from discovery.model import Instance, Policy
+from discovery.traffic.selection import KEEP_ALL_PPM, TIERS, Position, select
+
+HERE = Position("h1", "eu/a")
+
+
+def live(id, **fields):
+    return Instance("default", "web", id, ("10.0.0.1",), **fields)
+
+
+def suspect(id, **fields):
+    return live(id, marks=("host",), **fields)
+
+
+@pytest.mark.parametrize(
+    ("specs", "ppm", "ids", "reason"),
+    [
+        ([suspect("a"), live("b")], 500_000, "b", "1 of 2 instances is suspect and left out"),
+        ([suspect("a"), live("b")], 500_001, "ab", "min_healthy"),
+        ([suspect("a"), suspect("b"), live("c")], 0, "abc", "more than half"),
+        ([suspect("a"), live("b", weight=0)], 0, "ab", "weight 0"),
+        ([suspect("a"), live("b", priority=1)], 0, "ab", "standbys"),
+    ],
+)
+def test_step_says_whether_suspects_are_hidden(specs, ppm, ids, reason):
+    decision, (members,) = select(specs, None, HERE, ppm)
+
+    assert [spec.id for spec in members] == list(ids)
+    assert reason in decision.steps[0].detail
+
+
+def test_tier_of_suspects_widens_only_as_far_as_needed():
+    specs = [suspect("a", host="h1", locality="eu/a"), live("b", locality="eu/a"), live("c", locality="eu/b")]
+
+    decision, members = select(specs, Policy(prefer=TIERS), HERE)
+
+    assert members == ((specs[1],),)
+    assert decision.groups[0].tier == "zone"
+
+
+def random_instance(rng, number):
+    return rng.choice([live, live, suspect])(
+        str(number),
+        tags=tuple(rng.sample(["v1", "v2"], rng.randrange(3))),
+        priority=rng.choice([0, 0, 1]),
+        weight=rng.choice([0, 1, 1, 5]),
+        host=rng.choice(["h1", "h2", "h3"]),
+        locality=rng.choice(["eu/a", "eu/b", "us/a"]),
+    )
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_marks_stay_within_their_bounds(seed):
+    rng = random.Random(seed)
+    for _ in range(300):
+        specs = [random_instance(rng, number) for number in range(rng.randint(1, 9))]
+        split = rng.choice([(), (("v1", 9000), ("v2", 1000))])
+        policy = Policy(TIERS[rng.randrange(4) :], rng.randint(1, 3), rng.random() < 0.5, split=split)
+        ppm = rng.choice([0, 0, 700_000, KEEP_ALL_PPM])
+        suspects = {spec.id for spec in specs if spec.is_suspect}
+
+        plain = select([replace(spec, marks=()) for spec in specs], policy, HERE, ppm)
+        marked = select(specs, policy, HERE, ppm)
+
+        assert [group.weight for group in marked.decision.groups] == [group.weight for group in plain.decision.groups]
+        for before, after in zip(plain.members, marked.members, strict=True):
+            hidden = {spec.id for spec in before} - {spec.id for spec in after}
+            assert hidden <= suspects
+            assert len(hidden) <= len(after)
+            assert len(after) * KEEP_ALL_PPM >= ppm * len(before)
+            assert min(spec.priority for spec in after) <= min(spec.priority for spec in before)
+            if hidden:
+                assert not any(spec.is_suspect for spec in after)
+            else:
+                assert len(after) == len(before)
+            if any(spec.weight for spec in before):
+                assert any(spec.weight for spec in after)
