@@ -290,7 +290,21 @@ class Recorder:
         kind = pick("drain", "host_drain", "maintenance", "weight")
         return c.SetHold(*name, kind, pick("start", "expect", "end", "end"), pick(0, 7), is_unready=pick(False, True))
 
+    def mark_command(self):
+        pick, host = self.pick, self.pick(*AGENTS)
+        ports = []
+        for record in self.store.host_instances(host):
+            spec = record.spec
+            ports.append(c.PortState(spec.namespace, spec.service, spec.id, record.mod_revision, pick(True, False)))
+        return pick(
+            *[c.MarkHost(host, pick(True, True, False), self.store.revision - pick(0, 0, 20))] * 4,
+            *[c.MarkPorts(pick(host, *AGENTS), tuple(ports))] * 4,
+            c.Put(SETTINGS_KEY, pick(b"{}", b"{}", b'{"suspects":false}')),
+        )
+
     def command(self):
+        if self.level >= feature_levels.MARKS and self.random.random() < 0.1:
+            return self.mark_command()
         if self.level >= feature_levels.HOLDS and self.random.random() < 0.08:
             return self.hold_command()
         if self.level >= feature_levels.LOSSES and self.random.random() < 0.02:
