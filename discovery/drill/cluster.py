@@ -24,11 +24,16 @@ NAMESPACE: Final = "system"  # where the nodes themselves are registered
 SERVICE: Final = "discovery"
 PAGE_SIZE: Final = 10_000
 DEFAULT_ZONE: Final = "cluster.local"
-_API_ERRORS: Final = (aiohttp.ClientError, OSError, ValueError, KeyError, TypeError, TimeoutError)
+SUSPECT_LEVEL: Final = 14  # the feature level from which hosts can be suspect
+API_ERRORS: Final = (aiohttp.ClientError, OSError, ValueError, KeyError, TypeError, TimeoutError)
 
 
 class ClusterError(Exception):
     """The cluster is unhealthy or failed a request, so the drill cannot proceed."""
+
+
+class NoResponse(ClusterError):
+    """No node completed a request in time."""
 
 
 class RequestDenied(ClusterError):
@@ -45,12 +50,26 @@ class NodeAddress:
 
 
 class TargetCluster:
-    """The nodes of the cluster under test."""
+    """The nodes and edges of the cluster under test.
+
+    Attributes:
+        edges: the DNS addresses of the edges that the drill queries.
+        unqueried_edges: the other live edges.
+        level: the feature level.
+    """
 
     def __init__(self, http: aiohttp.ClientSession, nodes: Sequence[NodeAddress], zone: str = DEFAULT_ZONE) -> None:
         self.http = http
         self.zone = zone
         self.nodes: Mapping[str, NodeAddress] = {address.node: address for address in nodes}
+        self.edges: Mapping[str, tuple[str, int]] = {}
+        self.unqueried_edges: Sequence[str] = ()
+        self.level = 0
+
+    @property
+    def no_host(self) -> dict[str, str]:
+        """The fields that keep a registration off the drill's host, where a suspect mark could hide it."""
+        return {"host": ""} if self.level >= SUSPECT_LEVEL else {}
 
     @property
     def urls(self) -> list[str]:
@@ -77,7 +96,7 @@ class TargetCluster:
 
         Raises:
             RequestDenied: the token lacks a permission.
-            ClusterError: every node failed.
+            NoResponse: every node failed.
         """
         reason = "no node responded"
         for url in self.urls:
@@ -91,7 +110,7 @@ class TargetCluster:
                     reason = str(body.get("detail"))
             except (aiohttp.ClientError, OSError, TimeoutError, ValueError) as error:
                 reason = f"{url}: {str(error) or type(error).__name__}"
-        raise ClusterError(reason)
+        raise NoResponse(reason)
 
     async def write(self, method: str, path: str, body: object = None) -> dict[str, object]:
         """Send a request that must succeed, and return its response. Raises :class:`ClusterError`."""
@@ -107,7 +126,7 @@ class TargetCluster:
         """Return a node's response to ``GET /api/v1/cluster``, or ``None`` if the request fails."""
         try:
             return await self.get(self.nodes[node].url, "/api/v1/cluster", timeouts)
-        except _API_ERRORS:
+        except API_ERRORS:
             return None
 
     async def _views(self) -> list[Any]:
@@ -138,7 +157,7 @@ class TargetCluster:
             await self.get(address.url, "/readyz")
             async with dns_client(*address.dns) as client:
                 reply = await client.query(f"dns-version.{self.zone}", "TXT")
-        except _API_ERRORS as error:
+        except API_ERRORS as error:
             return f"{node} at {address.url}: {str(error) or type(error).__name__}"
         if not reply.is_answer:
             return f"{node}: the DNS server at {address.dns[0]}:{address.dns[1]} is not responding"
@@ -172,7 +191,7 @@ class TargetCluster:
                 if "next" not in page:
                     return values
                 after = f"&after={quote(page['next'], safe='')}"
-        except _API_ERRORS as error:
+        except API_ERRORS as error:
             raise ClusterError(
                 f"cannot list the drill's keys at {node}: {str(error) or type(error).__name__}"
             ) from error
@@ -188,7 +207,7 @@ class TargetCluster:
         for url in self.urls:
             try:
                 events = (await self.get(url, path, READ_TIMEOUT))["events"]
-            except _API_ERRORS:
+            except API_ERRORS:
                 continue
             evictions = [event for event in events if event["kind"] == "expired" and event["revision"] > after]
             return [f"{event['service']}/{event['id']}" for event in evictions]
@@ -203,6 +222,11 @@ class TargetCluster:
         return max((int(view["revision"]) for view in await self._views()), default=0)
 
 
+def server_url(server: str) -> str:
+    """Return the base URL for a value of ``--server``."""
+    return server.rstrip("/") if "//" in server else f"http://{server}"
+
+
 async def discover_cluster(http: aiohttp.ClientSession, servers: Sequence[str], plan: Plan) -> TargetCluster:
     """Discover the nodes of the cluster that ``servers`` belong to. Addresses in the plan take precedence.
 
@@ -211,20 +235,23 @@ async def discover_cluster(http: aiohttp.ClientSession, servers: Sequence[str], 
     """
     client = TargetCluster(http, [])
     reasons = []
-    for server in servers:
-        url = server.rstrip("/") if "//" in server else f"http://{server}"
+    for url in map(server_url, servers):
         try:
-            members = (await client.get(url, "/api/v1/cluster"))["members"]
+            view = await client.get(url, "/api/v1/cluster")
+            members = view["members"]
             path = f"/api/v1/namespaces/{NAMESPACE}/services/{SERVICE}/instances"
             catalog = {instance["id"]: instance for instance in (await client.get(url, path))["instances"]}
-        except _API_ERRORS as error:
+        except API_ERRORS as error:
             reasons.append(f"{url}: {str(error) or type(error).__name__}")
             continue
         if unknown := sorted(set(plan.nodes) - {member["id"] for member in members}):
             raise ClusterError(f"the cluster has no member {', '.join(unknown)}, which the --config file names")
         names = [name for instance in catalog.values() for name in instance["dns"]]
         zone = plan.zone or next((name.partition(".svc.")[2] for name in names), DEFAULT_ZONE)
-        return TargetCluster(http, [_node_address(member, catalog.get(member["id"]), plan) for member in members], zone)
+        nodes = [_node_address(member, catalog.get(member["id"]), plan) for member in members]
+        target = TargetCluster(http, nodes, zone)
+        target.level = view.get("level") or 0
+        return target
     raise ClusterError("no server responded: " + "; ".join(reasons))
 
 

@@ -14,6 +14,7 @@ from discovery.drill.cluster import ClusterError, TargetCluster
 from discovery.drill.expiry_workload import SERVICE_PREFIX, ExpiringGroup, exempt_from_brake, watch_removal
 from discovery.drill.faults import Fault, FaultInjector, InjectionError, confirm
 from discovery.drill.plan import UNDO, Plan
+from discovery.drill.real_services import RealServices
 from discovery.drill.report.evaluation import Observations, Removal, lateness_goal
 from discovery.drill.report.observations import EdgeObservations, LeaderTerm, Mark, ReadCounts, Span
 from discovery.drill.workload import DnsProbe, Instances, Writers, running
@@ -23,6 +24,7 @@ NAMESPACE: Final = DRILL_NAMESPACE
 KEY_PREFIX: Final = "drill/writes"  # every drill writes under this prefix; nothing else may use it
 LIVE_INSTANCES: Final = 30
 LIVE_SERVICES: Final = 6
+EDGE_QUERIES_PER_SECOND: Final = 20.0
 POLL_INTERVAL_S: Final = 0.1
 STALL_PROBE_INTERVAL_S: Final = 0.01
 PROGRESS_INTERVAL_S: Final = 5.0
@@ -74,6 +76,7 @@ class ScenarioLog:
 
     begin: float
     revision: int
+    earlier_writes: int = 0
     marks: list[Mark] = field(default_factory=list)
     outages: dict[str, list[Span]] = field(default_factory=dict)
     removals: list[Removal] = field(default_factory=list)
@@ -113,13 +116,15 @@ class DrillContext:
         urls = target.urls
         self.writers = Writers(urls, scale.writes_per_second, f"{KEY_PREFIX}/{run_id}")
         self.live_instances = Instances(
-            urls, LIVE_INSTANCES, LIVE_SERVICES, scale.ttl_s, NAMESPACE, f"live-{run_id}-", target.zone
+            urls, LIVE_INSTANCES, LIVE_SERVICES, scale.ttl_s, NAMESPACE, f"live-{run_id}-", target.zone, target.no_host
         )
         self.expected = self.live_instances.names()
         names = list(self.expected)
         self.probes = {
             address.node: DnsProbe(*address.dns, names, scale.queries_per_second) for address in target.nodes.values()
         }
+        self.probes |= {edge: DnsProbe(*dns, names, EDGE_QUERIES_PER_SECOND) for edge, dns in target.edges.items()}
+        self.real = RealServices(target)
 
     def progress(self, text: str) -> None:
         """Emit a progress line, prefixed with the seconds since the drill started."""
@@ -134,18 +139,34 @@ class DrillContext:
     async def load(self) -> AsyncIterator[None]:
         """Register the live instances and run the background workload for the duration of the block."""
         http = self.target.http
+        await self.real.read()
         try:
             await self.live_instances.register(http)
         except RuntimeError as error:
             raise ClusterError(str(error)) from error
         clients = [
+            self.real.follow(),
             self.writers.run(http),
             self.live_instances.run(http),
             *(probe.run() for probe in self.probes.values()),
         ]
         async with running(*clients, self._watch_leader(), self._measure_stalls(), self._report_progress()):
             await asyncio.sleep(POLL_INTERVAL_S)
+            await self.wait_for_live_instances()
             yield
+
+    async def wait_for_live_instances(self) -> None:
+        """Give every server time to resolve the live instances. A registration does not wait for the edges."""
+        since = time.monotonic()
+
+        def resolves(probe: DnsProbe, name: str) -> bool:
+            latest = probe.replies.get(name, [])[-1:]
+            return any(reply.sent >= since and reply.addresses == self.expected[name] for reply in latest)
+
+        while time.monotonic() < since + self.scale.confirm_s:
+            if all(resolves(probe, name) for probe in self.probes.values() for name in self.expected):
+                return
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     # Fault injection
 
@@ -259,7 +280,7 @@ class DrillContext:
         """Register a group of instances, in services of their own, that will later stop sending heartbeats."""
         self._group_count += 1
         prefix = f"{SERVICE_PREFIX}{self.run_id}-{self._group_count}-"
-        group = ExpiringGroup(self.target.urls, count, ttl_s, NAMESPACE, prefix, self.target.zone)
+        group = ExpiringGroup(self.target.urls, count, ttl_s, NAMESPACE, prefix, self.target.zone, self.target.no_host)
         await exempt_from_brake(self.target, NAMESPACE, [name.partition(".")[0] for name in group.names()])
         await group.register(self.target.http)
         await group.detect_max_answers({node: address.dns for node, address in self.target.nodes.items()})
@@ -288,7 +309,8 @@ class DrillContext:
 
     async def start_scenario(self) -> None:
         """Start a new scenario log."""
-        self.log = ScenarioLog(time.monotonic(), await self.target.revision())
+        revision = await self.target.revision()
+        self.log = ScenarioLog(time.monotonic(), revision, self.writers.started)
 
     async def collect_observations(self) -> Observations:
         """Return the observations of the scenario that just ended. Raises :class:`ClusterError` if a read fails.
@@ -296,6 +318,7 @@ class DrillContext:
         Nodes that could not be restored are skipped, because that failure has already been reported.
         """
         log, span = self.log, Span(self.log.begin, time.monotonic())
+        writes_sent = self.writers.started - log.earlier_writes
         acknowledged = self.writers.acknowledged()
         rejected = {attempt.key for attempt in self.writers.attempts if attempt.rejected}
         nodes = [node for node in self.target.nodes if node not in self._active_faults]
@@ -316,10 +339,12 @@ class DrillContext:
             [f"{node}: {key}" for node, keys in stored.items() for key in rejected & keys.keys()],
             log.removals,
             log.expiring,
-            max((stall for moment, stall in self._stalls if span.contains(moment)), default=0.0),
+            max((stall for moment, stall in self._stalls if span.begin <= moment <= span.end + stall), default=0.0),
             log.reads,
             log.elections,
             log.edges,
+            writes_sent,
+            int(span.seconds * self.writers.per_second),
         )
 
     async def _false_evictions(self, log: ScenarioLog) -> list[str]:
@@ -379,7 +404,7 @@ class DrillContext:
             if unresponsive:
                 dns_status = f"no DNS response from {', '.join(unresponsive)}"
             else:
-                dns_status = f"DNS responds at {len(self.probes)} nodes"
+                dns_status = f"DNS responds at {len(self.probes)} servers"
             self.progress(f"  … {rate:.0f} writes/s acknowledged, {failed} failed; {dns_status}")
 
 

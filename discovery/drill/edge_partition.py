@@ -20,6 +20,7 @@ from discovery.drill.context import POLL_INTERVAL_S, RECOVERY_TIMEOUT_S, DrillCo
 from discovery.drill.expiry_workload import exempt_from_brake
 from discovery.drill.faults import CommandInjector, InjectionError
 from discovery.drill.plan import Commands, Plan
+from discovery.drill.real_services import SESSION_NAME
 from discovery.drill.report.observations import EdgeObservations
 from discovery.drill.workload import DnsProbe, running
 
@@ -29,7 +30,7 @@ TTL_S: Final = 8
 BEAT_S: Final = 1.0
 QUERIES_PER_SECOND: Final = 50.0
 NOTICE_S: Final = 2.0  # for the edge to act on a report or on the end of a TTL
-SESSION: Final = {"Name": "discovery drill", "TTL": "15s", "LockDelay": "1s", "Behavior": "delete"}
+SESSION: Final = {"Name": SESSION_NAME, "TTL": "15s", "LockDelay": "1s", "Behavior": "delete"}
 LOCK_WAIT_S: Final = 300
 LOCK_TIMEOUT: Final = aiohttp.ClientTimeout(total=2 * LOCK_WAIT_S)
 # The instances by role. Their addresses are reserved for benchmarks (RFC 2544).

@@ -38,6 +38,7 @@ class ExpiringGroup:
     """A group of instances that expire together.
 
     Attributes:
+        fields: added to each registration.
         last_heartbeat: the monotonic send time of the last heartbeat that renewed all instances.
         max_answers: by node, the number of records to which ``dns.max_answers`` truncates a service's answers.
     """
@@ -48,6 +49,7 @@ class ExpiringGroup:
     namespace: str
     prefix: str
     zone: str
+    fields: Mapping[str, object] = field(default_factory=dict)
     last_heartbeat: float = field(default=0.0, init=False)
     max_answers: dict[str, int] = field(default_factory=dict, init=False)
 
@@ -110,7 +112,7 @@ class ExpiringGroup:
         if self.count <= CONCURRENT_REGISTRATIONS_MAX:  # DNS is queried next, and a busy follower may lag
             path += "?visible=cluster"
         async with session.put(
-            path, json={"address": address, "ttl": self.ttl_s}, timeout=REGISTER_TIMEOUT
+            path, json={"address": address, "ttl": self.ttl_s, **self.fields}, timeout=REGISTER_TIMEOUT
         ) as response:
             if response.status not in (200, 201):
                 raise RuntimeError(f"registration of {service}/{instance} failed with status {response.status}")

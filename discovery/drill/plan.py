@@ -7,6 +7,8 @@
     [nodes.n1]                    # overrides for one node
     kill = ["ssh", "10.0.0.1", "…"]
     dns = "10.0.0.1:53"           # if the address in the catalog is not reachable from here
+    [edges]                       # the DNS addresses of edges to query
+    worker = "10.0.0.9:53"
     [edge]                        # the edge on this host
     partition = "sudo nft -f /etc/discovery/cut-edge.nft"
     heal = "sudo nft delete table inet drill"
@@ -71,6 +73,7 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     timeout: float = 60.0
     zone: str = ""
     edge: Edge | None = None
+    edges: dict[str, str] = {}
 
     def command(self, action: str, node: str) -> list[str] | None:
         """Return the command for an action on a node, or ``None`` if there is none."""

@@ -12,21 +12,26 @@ import secrets
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any, Final
 
 import aiohttp
 
 from discovery import __version__
-from discovery.drill.cluster import ClusterError, RequestDenied, TargetCluster, discover_cluster
+from discovery.drill.cluster import ClusterError, NoResponse, RequestDenied, TargetCluster, discover_cluster
 from discovery.drill.context import KEY_PREFIX, NAMESPACE, DrillContext, Scale
+from discovery.drill.edges import find_edges
 from discovery.drill.expiry_workload import remove_brake_exemptions
 from discovery.drill.faults import CommandInjector, FaultInjector, InjectionError
 from discovery.drill.local_injector import LocalInjector
 from discovery.drill.plan import InvalidPlan, Plan
-from discovery.drill.report.evaluation import Limits, evaluate
-from discovery.drill.report.model import Report, Result, build_timeline
+from discovery.drill.real_services import RealServices
+from discovery.drill.report.evaluation import Limits, evaluate, overload
+from discovery.drill.report.impact import AtRisk
+from discovery.drill.report.model import INCONCLUSIVE, Report, Result, build_timeline
+from discovery.drill.report.observations import Span
+from discovery.drill.report.text import result_outcome
 from discovery.drill.scenarios import SCENARIOS, Scenario
 from discovery.drill.workload import session
 from discovery.limits import DELETIONS_PER_COMMAND_MAX
@@ -36,6 +41,7 @@ LOCK_TTL_S: Final = 60
 LOCK_RENEW_S: Final = 10.0
 CLEANUP_TIMEOUT_S: Final = 30.0
 INTERRUPTED: Final = "interrupted"
+_WORKLOAD_ERRORS: Final = (NoResponse, RuntimeError, aiohttp.ClientError, OSError)  # an overload can cause these
 
 
 class Interrupted(Exception):
@@ -67,6 +73,7 @@ class Selection:
     injector: FaultInjector | None
     scenarios: Sequence[Scenario]
     skipped: Sequence[Result]
+    at_risk: AtRisk = field(default_factory=AtRisk)
 
     @property
     def injects_faults(self) -> bool:
@@ -103,6 +110,8 @@ async def run_drill(
         if problems := await target.problems():
             raise ClusterError("the cluster is not healthy: " + "; ".join(problems))
         selection = select_scenarios(options, target)
+        await find_edges(target, options.servers, options.plan or Plan())
+        selection = replace(selection, at_risk=await RealServices(target).read())
         confirm(selection)
         run_id = secrets.token_hex(3)
         async with _drill_lock(target, run_id, progress):
@@ -162,15 +171,9 @@ async def _run_scenarios(
     options: DrillOptions, selection: Selection, context: DrillContext, stop: asyncio.Event
 ) -> Report:
     started_at, started = datetime.now(UTC), time.monotonic()
-    results: list[Result] = []
     try:
         async with context.load():
-            for scenario in selection.scenarios:
-                if stop.is_set():
-                    break
-                results.append(await _run_scenario(scenario, context, options, stop))
-                if results[-1].failure:
-                    break
+            results = await _run_in_turn(selection.scenarios, context, options, stop)
     finally:
         await asyncio.shield(asyncio.ensure_future(_clean_up(context)))
     reason = "drill interrupted" if stop.is_set() else "an earlier scenario did not complete"
@@ -189,7 +192,38 @@ async def _run_scenarios(
         sum(reply.is_answer for reply in replies),
         [*results, *selection.skipped],
         interrupted=stop.is_set(),
+        at_risk=replace(selection.at_risk, unknown=list(context.real.unknown.values())),
+        edges=list(selection.target.edges),
+        unqueried_edges=selection.target.unqueried_edges,
     )
+
+
+async def _run_in_turn(
+    scenarios: Sequence[Scenario], context: DrillContext, options: DrillOptions, stop: asyncio.Event
+) -> list[Result]:
+    """Run scenarios until one cannot complete, and add to each result what happened to real services."""
+    results, real = [], context.real
+    begin = time.monotonic()
+    for scenario in scenarios:
+        if stop.is_set():
+            break
+        result = await _run_scenario(scenario, context, options, stop)
+        if result.verdict == INCONCLUSIVE:  # the next scenario must not count the instances that this one lost
+            await context.wait_for_live_instances()
+        await real.wait_for_return(begin, context.scale.confirm_s, stop)
+        ended_sessions = await real.ended_sessions()
+        span = Span(begin, time.monotonic())
+        result = replace(result, impact=real.history.impact(span, ended_sessions, span.end))
+        context.progress(f"  {result_outcome(result)}")
+        results.append((result, span))
+        begin = span.end
+        if result.failure and not result.failure_inconclusive:
+            break
+    # An instance may have returned during a later scenario.
+    return [
+        replace(result, impact=real.history.impact(span, result.impact.ended_sessions, time.monotonic()))
+        for result, span in results
+    ]
 
 
 async def _run_scenario(
@@ -199,21 +233,15 @@ async def _run_scenario(
     context.progress(f"{scenario.name}: {scenario.title.lower()}")
     await context.start_scenario()
     failure = ""
+    is_workload_error = False
     try:
         await _run_until(stop, scenario.run(context))
         await context.target.wait_healthy(CLEANUP_TIMEOUT_S)
-    except (
-        Interrupted,
-        InjectionError,
-        ClusterError,
-        RuntimeError,
-        aiohttp.ClientError,
-        OSError,
-        TimeoutError,
-    ) as error:
+    except (Interrupted, InjectionError, ClusterError, *_WORKLOAD_ERRORS) as error:
+        is_workload_error = isinstance(error, _WORKLOAD_ERRORS)
         failure = str(error) or type(error).__name__
         if isinstance(error, RequestDenied) and scenario.floods and scenario.name not in options.names:
-            context.progress(f"  skipped: {failure}")
+            context.progress(f"  {failure}")
             return Result(scenario.name, scenario.title, "", skipped=failure)
         context.progress(f"  scenario did not complete: {failure}")
         await context.restore(CLEANUP_TIMEOUT_S)
@@ -221,16 +249,26 @@ async def _run_scenario(
         observations = await context.collect_observations()
     except ClusterError as error:
         return Result(scenario.name, scenario.title, "", failure=failure or str(error))
-    result = Result(
+    overload_signs = overload(observations)
+    is_own_failure = is_workload_error and bool(overload_signs) and await _becomes_healthy(context.target)
+    return Result(
         scenario.name,
         scenario.title,
         "" if failure else scenario.description,
         evaluate(scenario.name, observations, options.limits),
         build_timeline(observations, context.log.marks, context.leader_terms),
         failure=failure,
+        overload=overload_signs,
+        failure_inconclusive=is_own_failure,
     )
-    context.progress(f"  {result.verdict}")
-    return result
+
+
+async def _becomes_healthy(target: TargetCluster) -> bool:
+    try:
+        await target.wait_healthy(CLEANUP_TIMEOUT_S)
+    except ClusterError:
+        return False
+    return True
 
 
 async def _run_until(stop: asyncio.Event, work: Coroutine[Any, Any, None]) -> None:

@@ -11,7 +11,7 @@ import asyncio
 import itertools
 import time
 from base64 import b64encode
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -38,6 +38,7 @@ class Writers:
     per_second: float = 100.0
     prefix: str = "drill"
     attempts: list[WriteAttempt] = field(default_factory=list)
+    started: int = 0  # including the writes in flight
 
     async def run(self, session: aiohttp.ClientSession) -> None:
         """Write until cancelled, then wait for the writes in flight to finish or time out."""
@@ -48,6 +49,7 @@ class Writers:
         url = f"{self.urls[number % len(self.urls)]}/api/v1/txn"
         put = {"key": key, "value_base64": b64encode(value).decode()}
         sent = time.monotonic()
+        self.started += 1
         status = 0
         try:
             async with session.post(url, json={"then": [{"put": put}]}) as response:
@@ -73,6 +75,7 @@ class Instances:
     namespace: str = "default"
     prefix: str = "svc"
     zone: str = "cluster.local"
+    fields: Mapping[str, object] = field(default_factory=dict)  # added to each registration
     re_registered: dict[str, float] = field(default_factory=dict)  # by ID, the time of the last 404
     _stopped: bool = field(default=False, init=False)
 
@@ -101,7 +104,7 @@ class Instances:
 
     async def _register(self, session: aiohttp.ClientSession, number: int, attempt: int = 0, query: str = "") -> int:
         service, instance, address = self.instance(number)
-        body = {"address": address, "ports": {"http": 8080}, "ttl": self.ttl_s}
+        body = {"address": address, "ports": {"http": 8080}, "ttl": self.ttl_s, **self.fields}
         return await self._send(session, number + attempt, "PUT", self._path(service, instance) + query, body)
 
     def _path(self, service: str, instance: str) -> str:

@@ -19,6 +19,7 @@ from discovery.cli.common import options, output
 from discovery.cli.common.command import CONNECTION_SECTION, Command
 from discovery.client.http import DEFAULT_SERVER
 from discovery.system import user_files
+from discovery.text import printable
 
 if TYPE_CHECKING:
     from discovery.drill.plan import Plan
@@ -29,6 +30,7 @@ SCENARIO_NAMES: Final = (
     "leader-kill", "leader-pause", "partition", "node-kill", "heartbeat-stop", "mass-expiry", "read-storm",
     "rolling-restart", "edge-partition", "all",
 )  # fmt: skip
+EXIT_CODES: Final = {"passed": 0, "failed": 1, "inconclusive": 3}
 STDOUT: Final = Path("-")
 MASS_MAX: Final = 20_000  # instances that expire at once in mass-expiry
 READERS_MAX: Final = 800  # a node accepts 1,024 connections per address, and the other drill clients need some
@@ -53,7 +55,7 @@ removes them afterwards. It fails if an injected fault has no visible effect. On
 SIGHUP it restores the nodes and reports what it has measured so far.
 
 Exit codes: 0 all scenarios passed; 1 a scenario failed, the cluster was not healthy, or the drill was interrupted;
-2 usage error.""",
+2 usage error; 3 inconclusive, because the drill itself was overloaded.""",
     option_sections={
         "Load": ("--short", "--rounds", "--mass", "--readers"),
         "Pass criteria": ("--strict", "--write-gap", "--dns-gap", "--lateness"),
@@ -145,7 +147,7 @@ def drill(scenarios: Sequence[str], **flags: Any) -> None:
         output.fail(f"cannot run the drill: {error}")
     _write_reports(report, flags["json_file"], flags["html_file"])
     click.echo(summary(report), err=STDOUT in files)
-    sys.exit(0 if report.ok else 1)
+    sys.exit(EXIT_CODES[report.verdict])
 
 
 def _build_options(scenarios: Sequence[str], flags: dict[str, Any]) -> DrillOptions:
@@ -205,16 +207,22 @@ def _run(drill_options: DrillOptions, yes: bool) -> Report:
 def _print_progress(line: str) -> None:
     """Print a progress line. A closed stderr must not stop the drill, because nodes may still be down."""
     with contextlib.suppress(OSError):
-        click.echo(line, err=True)
+        click.echo(printable(line), err=True)
 
 
 def _confirm(selection: Selection, yes: bool) -> None:
     """Describe the drill, and ask for confirmation if it will disturb the cluster."""
+    from discovery.drill.report.text import blind_spots, risk_lines
+
     nodes = ", ".join(f"{node.node} ({node.url})" for node in selection.target.nodes.values())
     click.echo(f"The cluster of {nodes} is healthy.", err=True)
     for result in selection.skipped:
         click.echo(f"Skipping {result.name}: {result.skipped}", err=True)
-    if yes or not (selection.injects_faults or selection.cuts_edge or selection.floods):
+    is_disruptive = selection.injects_faults or selection.cuts_edge or selection.floods
+    if is_disruptive:
+        for line in (*risk_lines(selection.at_risk), *blind_spots(selection.at_risk, selection.target.unqueried_edges)):
+            click.echo(printable(line), err=True)
+    if yes or not is_disruptive:
         return
     if selection.injects_faults:
         assert selection.injector is not None

@@ -9,7 +9,7 @@ on a busy or distant cluster is not a benchmark. The flags of ``discovery drill`
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from statistics import median
 from typing import Final
 
@@ -41,6 +41,12 @@ RETURN_S_GOAL: Final = 5.0
 ELECTION_LATENESS_S_GOAL: Final = 1.5  # the leader is killed 1 s after the instances' last heartbeat
 STORM_LATENESS_S_GOAL: Final = 1.0
 MASS_LATENESS_S_GOALS: Final = ((5_000, 0.3), (1_000_000, 1.0))  # (maximum instance count, lateness goal)
+OVERLOAD_STALL_S: Final = 1.0  # the timeout of the drill's DNS queries, and of its most frequent heartbeats
+OVERLOAD_WRITE_SHARE: Final = 0.5
+# The measures that a slow client can spoil by itself. A lost write, for example, is never the client's fault.
+LOAD_DEPENDENT: Final = frozenset(
+    {"write_gap", "dns_gap", "lateness", "return_delay", "false_evictions", "failed_reads", "missing_at_edge"}
+)
 SPAN_S_MIN: Final = 0.05  # a shorter span is too short to evaluate at 100 queries a second
 
 
@@ -70,6 +76,7 @@ class Measure:
         goal: the target value.
         limit: the highest value that passes; ``None`` if the measure is only informational.
         detail: additional context for the reader.
+        inconclusive: the value exceeds the limit, but the drill's own overload may be the cause.
     """
 
     key: str
@@ -79,6 +86,7 @@ class Measure:
     goal: float | None = None
     limit: float | None = None
     detail: str = ""
+    inconclusive: bool = False
 
     @property
     def ok(self) -> bool:
@@ -118,6 +126,8 @@ class Observations:
         reads: the outcomes of a read storm, by URL.
         elections: how far the Raft term advanced.
         edges: the partitions of an edge.
+        writes_sent: the number of writes that the drill started.
+        writes_planned: the number that it should have started.
     """
 
     span: Span
@@ -134,6 +144,8 @@ class Observations:
     reads: Mapping[str, ReadCounts] = field(default_factory=dict)
     elections: int = 0
     edges: Sequence[EdgeObservations] = ()
+    writes_sent: int = 0
+    writes_planned: int = 0
 
 
 def evaluate(scenario: str, observations: Observations, limits: Limits) -> list[Measure]:
@@ -150,11 +162,36 @@ def evaluate(scenario: str, observations: Observations, limits: Limits) -> list[
         measures += _storm_measures(observations)
     if observations.edges:
         measures += _edge_measures(observations.edges, limits)
+    if overload(observations):
+        measures = [replace(measure, inconclusive=_overload_explains(measure, observations)) for measure in measures]
     stall = "shorter pauses may be caused by the drill itself"
     return [
         *measures,
         Measure("client_stall", "Longest stall of the drill process", observations.stall_s, "s", detail=stall),
     ]
+
+
+def overload(observations: Observations) -> str:
+    """Return the signs that the drill could not keep up with its own workload, or an empty string."""
+    signs = []
+    if observations.stall_s >= OVERLOAD_STALL_S:
+        signs.append(f"stalled for {observations.stall_s:.1f} s")
+    if observations.writes_sent < OVERLOAD_WRITE_SHARE * observations.writes_planned:
+        signs.append(f"sent only {observations.writes_sent:,} of {observations.writes_planned:,} planned writes")
+    return f"the drill's own process {' and '.join(signs)}" if signs else ""
+
+
+def _overload_explains(measure: Measure, observations: Observations) -> bool:
+    if measure.ok:
+        return False
+    if measure.key != "wrong_answers":
+        return measure.key.partition(".")[0] in LOAD_DEPENDENT
+    # Late heartbeats explain only that a service with an eviction lacks addresses.
+    services = {instance.partition("/")[0] for instance in observations.evicted}
+    return all(
+        name.partition(".")[0] in services and reply.addresses < observations.expected[name]
+        for _, name, reply in _wrong_replies(observations)
+    )
 
 
 def is_wrong(name: str, reply: Reply, expected: Mapping[str, frozenset[str]]) -> bool:
@@ -184,14 +221,18 @@ def _dns_gap(node: str, observations: Observations, limits: Limits) -> Measure:
     return Measure(f"dns_gap.{node}", f"Longest pause in DNS at {node}", gap, "s", DNS_GAP_S_GOAL, limit, detail)
 
 
-def _wrong_answers(observations: Observations) -> Measure:
-    wrong = [
-        f"{node}: {name}"
+def _wrong_replies(observations: Observations) -> list[tuple[str, str, Reply]]:
+    return [
+        (node, name, reply)
         for node, names in observations.replies.items()
         for name, replies in names.items()
         for reply in replies
         if observations.span.contains(reply.answered) and is_wrong(name, reply, observations.expected)
     ]
+
+
+def _wrong_answers(observations: Observations) -> Measure:
+    wrong = [f"{node}: {name}" for node, name, _ in _wrong_replies(observations)]
     return _must_be_zero("wrong_answers", "Wrong DNS answers", wrong)
 
 

@@ -10,18 +10,28 @@ from collections.abc import Iterator
 from html import escape
 from typing import Final
 
-from discovery.drill.report.model import FAILED, PASSED, SKIPPED, Report, Result
+from discovery.drill.report.evaluation import Measure
+from discovery.drill.report.model import FAILED, INCONCLUSIVE, PASSED, Report, Result
 from discovery.drill.report.plot import to_svg
-from discovery.drill.report.text import format_limit, format_value
+from discovery.drill.report.text import (
+    blind_spots,
+    format_limit,
+    format_value,
+    impact_lines,
+    impact_totals,
+    outcome,
+    overload_note,
+    result_outcome,
+)
 
 _DURATION_KEYS: Final = ("write_gap", "dns_gap", "lateness")  # JSON keys: write pause, DNS pause, eviction delay
 NO_VALUE: Final = "\N{EN DASH}"
-VERDICT_LABELS: Final = {PASSED: "passed", FAILED: "FAILED", SKIPPED: "skipped"}
+WARNING: Final = "warning"  # a CSS class, like the verdicts
 CONTENT_SECURITY_POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'"
 TILES: Final = (  # the summary figures at the top: JSON key of the measure, label, whether the value is a count
     ("lost_writes", "acknowledged writes lost", True),
     ("wrong_answers", "wrong DNS answers", True),
-    ("false_evictions", "healthy instances evicted", True),
+    ("false_evictions", "healthy test instances evicted", True),
     ("write_gap", "longest pause in writes", False),
     ("dns_gap", "longest pause in DNS at a running node", False),
     ("lateness", "longest eviction delay after the TTL", False),
@@ -52,6 +62,7 @@ h2 { font-size: 21px; margin: 0 0 6px; }
 h2 small { font-size: 14px; font-weight: 600; margin-left: 8px; }
 .kicker { margin: 0; color: var(--soft); font-size: 14px; letter-spacing: .06em; text-transform: uppercase; }
 .passed { color: var(--good); } .failed { color: var(--bad); } .skipped { color: var(--soft); }
+.warning { color: var(--warn); }
 .note { border-left: 3px solid currentColor; padding-left: 12px; }
 .tiles { display: grid; grid-template-columns: repeat(auto-fit, minmax(150px, 1fr)); gap: 12px; margin: 24px 0; }
 .tile { background: var(--wash); border-radius: 8px; padding: 14px 16px; border-top: 3px solid currentColor; }
@@ -100,14 +111,13 @@ dt { color: var(--ink); font-weight: 600; margin-top: 8px; } dd { margin: 0; }
 
 def to_html(report: Report) -> str:
     """Return the report as an HTML document."""
-    verdict = "interrupted" if report.interrupted else PASSED if report.ok else FAILED
     body = "\n".join([*_header(report), *_overview(report), *(part for r in report.results for part in _section(r))])
     return (
         '<!DOCTYPE html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
         f'<meta http-equiv="Content-Security-Policy" content="{CONTENT_SECURITY_POLICY}">\n'
         '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
         '<meta name="color-scheme" content="light dark">\n'
-        f"<title>Failure drill: {verdict}</title>\n<style>\n{STYLE}</style>\n</head>\n"
+        f"<title>Failure drill: {outcome(report)}</title>\n<style>\n{STYLE}</style>\n</head>\n"
         f"<body>\n<main>\n{body}\n{_footer(report)}\n</main>\n</body>\n</html>\n"
     )
 
@@ -118,6 +128,8 @@ def _header(report: Report) -> Iterator[str]:
     scenarios = f"all {total} scenarios" if total > 1 else "the scenario"
     if report.interrupted:
         yield f'<h1 class="{FAILED}"><span>✗</span> Interrupted: {passed} of {total} scenarios passed</h1>'
+    elif outcome(report) not in (PASSED, FAILED):
+        yield f'<h1 class="{WARNING}">{outcome(report).capitalize()}: {passed} of {total} scenarios passed</h1>'
     elif report.ok:
         yield f'<h1 class="{PASSED}"><span>✓</span> The cluster passed {scenarios}</h1>'
     else:
@@ -129,10 +141,31 @@ def _header(report: Report) -> Iterator[str]:
         f"{report.writes:,} writes were acknowledged and {report.answers:,} DNS queries were answered. "
         f"Nodes: {nodes}.</p>"
     )
+    if report.edges:
+        yield f"<p>The drill also queried these edges: {escape(', '.join(report.edges))}.</p>"
+    if report.real_services_affected:
+        yield f'<p class="note {WARNING}">Impact: {impact_totals(report)}. The scenarios below name them.</p>'
+    for note in blind_spots(report.at_risk, report.unqueried_edges):
+        yield f'<p class="note">{escape(note)}</p>'
     yield '<div class="tiles">'
     for key, label, is_count in TILES:
         yield from _tile(report, key, label, is_count)
     yield "</div>"
+
+
+def _label(result: Result) -> str:
+    return "FAILED" if result.verdict == FAILED else result_outcome(result)
+
+
+def _result_class(result: Result) -> str:
+    has_reservation = result.verdict == INCONCLUSIVE or (result.verdict == PASSED and result.impact)
+    return WARNING if has_reservation else result.verdict
+
+
+def _measure_class(measure: Measure) -> str:
+    if measure.inconclusive:
+        return WARNING
+    return PASSED if measure.ok else FAILED
 
 
 def _date(started: str) -> str:
@@ -150,7 +183,7 @@ def _tile(report: Report, key: str, label: str, is_count: bool) -> Iterator[str]
         return
     value = f"{report.total(key):,}" if is_count else format_value(worst)
     allowed = "none allowed" if is_count else f"limit in that scenario: {format_limit(worst)}"
-    kind = PASSED if worst.ok else FAILED
+    kind = _measure_class(worst)
     yield f'<div class="tile {kind}"><b>{escape(value)}</b><span>{escape(label)}</span>'
     yield f"<small>{escape(allowed)}</small></div>"
 
@@ -160,7 +193,7 @@ def _overview(report: Report) -> Iterator[str]:
     yield "<th>write pause</th><th>DNS pause</th><th>eviction delay</th><th>violations</th></tr></thead><tbody>"
     for result in report.results:
         anchor = f'<a href="#{escape(result.name)}">{escape(result.title)}</a>'
-        yield f'<tr><td>{anchor}</td><td class="{result.verdict}">{VERDICT_LABELS[result.verdict]}</td>'
+        yield f'<tr><td>{anchor}</td><td class="{_result_class(result)}">{_label(result)}</td>'
         yield "".join(f'<td class="n">{escape(_worst(result, key))}</td>' for key in _DURATION_KEYS)
         yield f'<td class="n">{_violations(result)}</td></tr>'
     yield "</tbody></table></div>"
@@ -179,16 +212,22 @@ def _violations(result: Result) -> str:
 
 def _section(result: Result) -> Iterator[str]:
     yield f'<section id="{escape(result.name)}"><h2>{escape(result.title)} '
-    yield f'<small class="{result.verdict}">{VERDICT_LABELS[result.verdict]}</small></h2>'
+    yield f'<small class="{_result_class(result)}">{_label(result)}</small></h2>'
     if result.description:
         yield f"<p>{escape(result.description)}</p>"
     if result.skipped:
         yield f'<p class="note">Skipped: {escape(result.skipped)}</p>'
     if result.failure:
-        yield f'<p class="note {FAILED}">The scenario did not complete: {escape(result.failure)}</p>'
+        yield f'<p class="note {_result_class(result)}">The scenario did not complete: {escape(result.failure)}</p>'
+    if result.overload:
+        yield f'<p class="note {WARNING}">Overload: {escape(overload_note(result))}</p>'
+    if result.impact:
+        yield f'<p class="note {WARNING}">Real services were affected:</p><ul>'
+        yield from (f"<li>{escape(line)}</li>" for line in impact_lines(result.impact))
+        yield "</ul>"
     if result.timeline is not None:
         yield '<figure><div class="wide">'
-        yield to_svg(result.timeline, f"Timeline of {result.title}: {VERDICT_LABELS[result.verdict]}")
+        yield to_svg(result.timeline, f"Timeline of {result.title}: {_label(result)}")
         yield "</div>"
         yield from _caption(result)
         yield "</figure>"
@@ -214,7 +253,7 @@ def _table(result: Result) -> Iterator[str]:
     yield '<div class="wide"><table><thead><tr><th>measure</th><th>value</th><th>limit</th><th>goal</th>'
     yield "<th>details</th></tr></thead><tbody>"
     for measure in result.measures:
-        kind = "" if measure.limit is None else PASSED if measure.ok else FAILED
+        kind = "" if measure.limit is None else _measure_class(measure)
         goal = NO_VALUE if measure.goal is None else f"{measure.goal:g} {measure.unit}".strip()
         marker = "" if measure.ok else "✗ "  # so that color is not the only indication
         cells = (marker + format_value(measure), format_limit(measure).replace("-", NO_VALUE), goal)

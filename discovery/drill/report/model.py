@@ -12,6 +12,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Final
 
 from discovery.drill.report.evaluation import Measure, Observations, is_wrong
+from discovery.drill.report.impact import AtRisk, Impact
 from discovery.drill.report.observations import SERVFAIL, LeaderTerm, Mark, Reply, Span
 
 BUCKETS_MAX: Final = 300
@@ -25,6 +26,7 @@ DNS_WRONG: Final = "w"
 
 PASSED: Final = "passed"
 FAILED: Final = "failed"
+INCONCLUSIVE: Final = "inconclusive"
 SKIPPED: Final = "skipped"
 
 _JSON_KEYS: Final = {  # field name -> key in the JSON report, where they differ
@@ -69,6 +71,9 @@ class Result:
         description: what the scenario did; empty unless the scenario completed.
         skipped: the reason why it was skipped; empty if it ran.
         failure: the error that prevented it from completing; empty if it completed.
+        overload: the signs that the drill itself was overloaded; empty if it was not.
+        failure_inconclusive: that overload may have caused ``failure``.
+        impact: what happened to real instances and sessions. It does not change the verdict.
     """
 
     name: str
@@ -78,13 +83,21 @@ class Result:
     timeline: Timeline | None = None
     skipped: str = ""
     failure: str = ""
+    overload: str = ""
+    failure_inconclusive: bool = False
+    impact: Impact = field(default_factory=Impact)
 
     @property
     def verdict(self) -> str:
-        """``passed``, ``failed`` or ``skipped``."""
+        """``passed``, ``failed``, ``inconclusive`` or ``skipped``."""
         if self.skipped:
             return SKIPPED
-        return PASSED if not self.failure and all(measure.ok for measure in self.measures) else FAILED
+        violations = [measure for measure in self.measures if not measure.ok]
+        if self.failure and not self.failure_inconclusive:
+            return FAILED
+        if any(not measure.inconclusive for measure in violations):
+            return FAILED
+        return INCONCLUSIVE if self.failure or violations else PASSED
 
     def worst(self, key: str) -> Measure | None:
         """Return the worst measure with the key ``key`` or ``key.NODE``: failures first, then the highest value."""
@@ -103,6 +116,9 @@ class Report:
         writes: the total number of acknowledged writes.
         answers: the total number of DNS answers.
         interrupted: whether the drill was interrupted.
+        at_risk: the real instances and sessions before the drill.
+        edges: the edges whose DNS was queried.
+        unqueried_edges: the other live edges.
     """
 
     version: str
@@ -115,6 +131,24 @@ class Report:
     answers: int
     results: Sequence[Result] = field(default_factory=tuple)
     interrupted: bool = False
+    at_risk: AtRisk = field(default_factory=AtRisk)
+    edges: Sequence[str] = ()
+    unqueried_edges: Sequence[str] = ()
+
+    @property
+    def verdict(self) -> str:
+        """``passed``, ``failed`` or ``inconclusive``."""
+        verdicts = {result.verdict for result in self.executed}
+        if self.interrupted or not verdicts or FAILED in verdicts:
+            return FAILED
+        return INCONCLUSIVE if INCONCLUSIVE in verdicts else PASSED
+
+    @property
+    def real_services_affected(self) -> bool | None:
+        """Whether a real instance or session was affected, or ``None`` if the drill cannot tell."""
+        if any(result.impact for result in self.results):
+            return True
+        return None if self.at_risk.unknown else False
 
     @property
     def executed(self) -> list[Result]:
@@ -124,29 +158,28 @@ class Report:
     @property
     def ok(self) -> bool:
         """Whether at least one scenario ran, all that ran passed, and the drill was not interrupted."""
-        return (
-            bool(self.executed) and not self.interrupted and all(result.verdict == PASSED for result in self.executed)
-        )
+        return self.verdict == PASSED
 
     def worst(self, key: str) -> Measure | None:
         """Return the worst of all scenarios' :meth:`Result.worst`."""
         return max(filter(None, (result.worst(key) for result in self.executed)), key=_severity, default=None)
 
     def total(self, key: str) -> int:
-        """Return the sum of a count over all scenarios."""
-        return sum(
-            int(measure.value or 0) for result in self.results for measure in result.measures if measure.key == key
-        )
+        """Return the sum of a count over all scenarios, without the inconclusive values."""
+        measures = [measure for result in self.results for measure in result.measures if measure.key == key]
+        return sum(int(measure.value or 0) for measure in measures if not measure.inconclusive)
 
 
-def _severity(measure: Measure) -> tuple[bool, float]:
-    return not measure.ok, float("inf") if measure.value is None else measure.value
+def _severity(measure: Measure) -> tuple[bool, bool, float]:
+    is_failure = not measure.ok and not measure.inconclusive
+    return is_failure, not measure.ok, float("inf") if measure.value is None else measure.value
 
 
 def to_json(report: Report) -> str:
     """Return the report as JSON, including the computed verdicts."""
     document = asdict(report, dict_factory=lambda fields: {_JSON_KEYS.get(name, name): value for name, value in fields})
-    document["verdict"] = PASSED if report.ok else FAILED
+    document["verdict"] = report.verdict
+    document["real_services_affected"] = report.real_services_affected
     for result_json, result in zip(document["results"], report.results, strict=True):
         result_json["verdict"] = result.verdict
         for measure_json, measure in zip(result_json["measures"], result.measures, strict=True):

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from itertools import groupby
 
 from discovery.drill.report.evaluation import Measure
-from discovery.drill.report.model import FAILED, PASSED, SKIPPED, Report, Result
+from discovery.drill.report.impact import AtRisk, Impact, Resource
+from discovery.drill.report.model import INCONCLUSIVE, PASSED, SKIPPED, Report, Result
 from discovery.text import printable
 
-VERDICT_LABELS = {PASSED: "PASSED ", FAILED: "FAILED ", SKIPPED: "skipped"}
+LINES_MAX = 40  # of one list in the terminal; the JSON and HTML reports are complete
+NAMES_PER_LINE_MAX = 10
+INDENT = " " * 9
 FIGURES = {"write_gap": "write pause", "dns_gap": "DNS pause", "lateness": "eviction delay", "return_delay": "return"}
 
 
 def summary(report: Report) -> str:
     """Return one line per scenario with its main figures, every failure in full, and the overall verdict."""
-    return "\n".join([*_lines(report), "", verdict(report)])
+    notes = map(printable, blind_spots(report.at_risk, report.unqueried_edges))
+    return "\n".join([*_lines(report), "", *notes, verdict(report)])
 
 
 def verdict(report: Report) -> str:
@@ -23,21 +28,112 @@ def verdict(report: Report) -> str:
     if not total:
         return "Interrupted before any scenario ran." if report.interrupted else "No scenario ran."
     tally = f"{passed} of {total} scenarios passed"
-    outcome = "INTERRUPTED" if report.interrupted else "PASSED" if report.ok else "FAILED"
+    if inconclusive := sum(result.verdict == INCONCLUSIVE for result in report.executed):
+        tally += f", {inconclusive} inconclusive because the drill was overloaded"
+    if report.real_services_affected:
+        tally += f"; {impact_totals(report)}"
+    instances = "healthy instances" if report.real_services_affected is False else "of the drill's own instances"
     lost, wrong, evicted = (report.total(key) for key in ("lost_writes", "wrong_answers", "false_evictions"))
     return (
-        f"{outcome}: {tally}; {lost} of {report.writes:,} acknowledged writes lost, "
-        f"{wrong} of {report.answers:,} DNS answers wrong, {evicted} healthy instances evicted."
+        f"{outcome(report).upper()}: {tally}; {lost} of {report.writes:,} acknowledged writes lost, "
+        f"{wrong} of {report.answers:,} DNS answers wrong, {evicted} {instances} evicted."
     )
+
+
+def outcome(report: Report) -> str:
+    """Return the verdict of a drill in words. It is a plain "passed" only if no real service was affected."""
+    if report.interrupted:
+        return "interrupted"
+    if report.ok and report.real_services_affected is None:
+        return "passed, impact unknown"
+    return "passed with impact" if report.ok and report.real_services_affected else report.verdict
+
+
+def result_outcome(result: Result) -> str:
+    """Return the verdict of a scenario in words."""
+    return "passed with impact" if result.verdict == PASSED and result.impact else result.verdict
+
+
+def impact_totals(report: Report) -> str:
+    """Count the real instances and sessions that were affected."""
+    impacts = [result.impact for result in report.results]
+    left = {absence.instance for impact in impacts for absence in impact.left_dns}
+    suspected = {absence.instance for impact in impacts for absence in impact.suspected}
+    ended = sum(len(impact.ended_sessions) for impact in impacts)
+    return f"real instances that left DNS: {len(left):,}, marked suspect: {len(suspected):,}, sessions ended: {ended:,}"
+
+
+def impact_lines(impact: Impact) -> Iterator[str]:
+    """Name each affected instance and session. The caller escapes the lines."""
+    for absence in impact.left_dns:
+        ending = "" if absence.returned else " and has not returned"
+        yield f"{_located(absence.instance)} left DNS for {absence.seconds:.1f} s{ending} ({absence.reason})"
+    for session in impact.ended_sessions:
+        yield f"the session {_located(session)} ended"
+    for absence in impact.suspected:
+        ending = "" if absence.returned else " and still is"
+        yield f"{_located(absence.instance)} was marked suspect for {absence.seconds:.1f} s{ending}"
+
+
+def overload_note(result: Result) -> str:
+    """Describe the overload of the drill, with the remedy."""
+    return f"{result.overload}: run it on a less busy machine, or lower --mass or --readers"
+
+
+def risk_lines(at_risk: AtRisk) -> Iterator[str]:
+    """List the real instances and sessions by host. The caller escapes the lines."""
+    for title, resources in (
+        ("Real instances that may leave DNS", at_risk.instances),
+        ("Sessions that may end and lose their locks", at_risk.sessions),
+    ):
+        if resources or not at_risk.unknown:
+            yield f"{title}: {len(resources):,}"
+        hosts = [
+            f"{host or 'no host'}: {_some([resource.name for resource in group])}"
+            for host, group in groupby(resources, key=lambda resource: resource.host)
+        ]
+        yield from (f"  {line}" for line in _shortened(hosts, LINES_MAX))
+
+
+def blind_spots(at_risk: AtRisk, unqueried_edges: Sequence[str]) -> Iterator[str]:
+    """Say what the drill cannot observe. The caller escapes the lines."""
+    yield from (f"Warning: {message}" for message in at_risk.unknown)
+    if unqueried_edges:
+        yield (
+            f"Edges not queried: {_some(unqueried_edges)}. "
+            "Run the drill on an edge's host, or add its DNS address to [edges] in the --config file."
+        )
+
+
+def _located(resource: Resource) -> str:
+    return f"{resource.name} on {resource.host}" if resource.host else resource.name
+
+
+def _some(names: Sequence[str]) -> str:
+    return ", ".join(_shortened(names, NAMES_PER_LINE_MAX))
+
+
+def _shortened(items: Sequence[str], limit: int) -> Sequence[str]:
+    if len(items) <= limit:
+        return items
+    return [*items[:limit], f"and {len(items) - limit:,} more (see --json)"]
+
+
+def _label(result: Result) -> str:
+    return SKIPPED if result.skipped else result_outcome(result).upper().ljust(len(SKIPPED))
 
 
 def _lines(report: Report) -> Iterator[str]:
     width = max((len(result.name) for result in report.results), default=0)
+    label_width = max((len(_label(result)) for result in report.results), default=0)
     for result in report.results:
-        yield f"{VERDICT_LABELS[result.verdict]}  {result.name.ljust(width)}  {_figures(result)}".rstrip()
+        yield f"{_label(result).ljust(label_width)}  {result.name.ljust(width)}  {_figures(result)}".rstrip()
         if result.failure:
-            yield f"{' ' * 9}{printable(result.failure)}"
-        yield from (f"{' ' * 9}{_format_violation(measure)}" for measure in result.measures if not measure.ok)
+            yield f"{INDENT}{printable(result.failure)}"
+        yield from (f"{INDENT}{_format_violation(measure)}" for measure in result.measures if not measure.ok)
+        if result.overload:
+            yield f"{INDENT}{overload_note(result)}"
+        yield from (f"{INDENT}{printable(line)}" for line in _shortened(list(impact_lines(result.impact)), LINES_MAX))
 
 
 def _format_violation(measure: Measure) -> str:

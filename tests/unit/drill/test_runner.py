@@ -163,6 +163,7 @@ async def test_scenario_that_times_out_without_a_message_fails(monkeypatch) -> N
         raise TimeoutError
 
     monkeypatch.setattr(runner, "evaluate", lambda *_: [])
+    monkeypatch.setattr(runner, "overload", lambda _: "")
     monkeypatch.setattr(runner, "build_timeline", lambda *_: None)
     context = SimpleNamespace(progress=print, log=SimpleNamespace(marks=[]), leader_terms=[])
     context.start_scenario = context.restore = context.collect_observations = nothing

@@ -7,7 +7,6 @@ import io
 import os
 import signal
 from collections.abc import Callable, Iterator
-from types import SimpleNamespace
 from typing import Any, cast
 
 import click
@@ -15,6 +14,8 @@ import pytest
 
 from discovery.cli.admin import drill
 from discovery.drill import runner
+from discovery.drill.cluster import TargetCluster
+from discovery.drill.scenarios import SCENARIOS
 
 Progress = Callable[[str], None]
 SIGNALS = (signal.SIGHUP, signal.SIGQUIT, signal.SIGTERM, signal.SIGINT)
@@ -84,8 +85,6 @@ def test_sighup_is_ignored_under_nohup(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_confirmation_without_a_terminal_suggests_yes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO())
-    selection = SimpleNamespace(
-        target=SimpleNamespace(nodes={}), skipped=(), injects_faults=False, cuts_edge=False, floods=True
-    )
+    selection = runner.Selection(TargetCluster(cast(Any, None), []), None, [SCENARIOS["read-storm"]], [])
     with pytest.raises(click.UsageError, match="stdin is not a terminal; pass --yes"):
-        drill._confirm(cast(Any, selection), yes=False)
+        drill._confirm(selection, yes=False)

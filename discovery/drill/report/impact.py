@@ -1,0 +1,141 @@
+"""What happens to the real instances and sessions of a cluster during a drill. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from discovery.drill.report.observations import Span
+from discovery.model import DRILL_NAMESPACE, OWN_SERVICE
+from discovery.traffic.health import is_published
+
+SUSPECT: Final = "suspect"
+_DRILL_SERVICES: Final = ("default/drill-storm-", "default/drill-edge-", f"{DRILL_NAMESPACE}/")
+
+
+@dataclass(frozen=True, order=True)
+class Resource:
+    """A real instance, named ``NAMESPACE/SERVICE/ID``, or a session. ``host`` is empty if it has none."""
+
+    host: str
+    name: str
+
+
+@dataclass(frozen=True)
+class AtRisk:
+    """The real instances in DNS and the sessions before a drill. ``unknown`` says what the drill cannot observe."""
+
+    instances: Sequence[Resource] = ()
+    sessions: Sequence[Resource] = ()
+    unknown: Sequence[str] = ()
+
+
+@dataclass(frozen=True)
+class Absence:
+    """A period in which a real instance was out of DNS, or suspect.
+
+    Args:
+        reason: the reason for its removal, its status, or :data:`SUSPECT`.
+        returned: false if the period had not ended when the drill stopped watching.
+    """
+
+    instance: Resource
+    reason: str
+    seconds: float
+    returned: bool
+
+
+@dataclass(frozen=True)
+class Impact:
+    """The real instances and sessions that were affected during one scenario. It is false if there are none."""
+
+    left_dns: Sequence[Absence] = ()
+    suspected: Sequence[Absence] = ()
+    ended_sessions: Sequence[Resource] = ()
+
+    def __bool__(self) -> bool:
+        return bool(self.left_dns or self.suspected or self.ended_sessions)
+
+
+@dataclass
+class _Period:
+    instance: Resource
+    reason: str
+    begin: float
+    end: float | None = None
+
+
+class InstanceHistory:
+    """The absences of real instances, from the watches of several nodes. The first report of a change counts."""
+
+    def __init__(self) -> None:
+        self._revisions: dict[str, int] = {}
+        self._publishes_not_ready: dict[str, bool] = {}
+        self._published: dict[str, Resource] = {}
+        self._open: dict[str, _Period] = {}
+        self._periods: list[_Period] = []
+
+    @property
+    def published(self) -> list[Resource]:
+        """The real instances that are in DNS."""
+        return sorted(self._published.values())
+
+    def has_absent(self, since: float) -> bool:
+        """Return whether an instance that left after ``since`` has yet to return."""
+        return any(period.begin >= since for period in self._open.values())
+
+    def observe(self, change: Mapping[str, Any], now: float) -> None:
+        """Record an object of ``GET /api/v1/watch``."""
+        if change.get("resource") not in ("service", "instance"):
+            return
+        service = f"{change['namespace']}/{change['service']}"
+        if service.startswith(_DRILL_SERVICES) or (change["namespace"], change["service"]) == OWN_SERVICE:
+            return
+        name = f"{service}/{change.get('id', '')}"
+        if change["revision"] <= self._revisions.get(name, -1):
+            return
+        self._revisions[name] = change["revision"]
+        if change["resource"] == "service":
+            settings = change.get("settings") or {}
+            self._publishes_not_ready[service] = bool(settings.get("publish_not_ready"))
+        elif change["kind"] == "delete":
+            self._leave(name, change["reason"], now)
+        elif is_published(change["instance"]["status"], self._publishes_not_ready.get(service, False)):
+            self._publish(name, change["instance"], now)
+        else:
+            self._leave(name, change["instance"]["status"], now)
+
+    def impact(self, span: Span, ended_sessions: Sequence[Resource], now: float) -> Impact:
+        """Return the absences that began in ``span``, the longest first."""
+        absences = [
+            Absence(period.instance, period.reason, (period.end or now) - period.begin, period.end is not None)
+            for period in self._periods
+            if span.contains(period.begin)
+        ]
+        absences.sort(key=lambda absence: -absence.seconds)
+        left_dns = [absence for absence in absences if absence.reason != SUSPECT]
+        suspected = [absence for absence in absences if absence.reason == SUSPECT]
+        return Impact(left_dns, suspected, ended_sessions)
+
+    def _publish(self, name: str, instance: Mapping[str, Any], now: float) -> None:
+        is_still_suspect = name in self._published and name in self._open and instance.get("suspect")
+        self._published[name] = Resource(instance.get("host") or "", name)
+        if is_still_suspect:
+            return
+        self._end_period(name, now)
+        if instance.get("suspect"):
+            self._begin_period(self._published[name], SUSPECT, now)
+
+    def _leave(self, name: str, reason: str, now: float) -> None:
+        if instance := self._published.pop(name, None):
+            self._end_period(name, now)
+            self._begin_period(instance, reason, now)
+
+    def _begin_period(self, instance: Resource, reason: str, now: float) -> None:
+        period = self._open[instance.name] = _Period(instance, reason, now)
+        self._periods.append(period)
+
+    def _end_period(self, name: str, now: float) -> None:
+        if period := self._open.pop(name, None):
+            period.end = now
