@@ -16,7 +16,7 @@ from discovery.drill.faults import Fault, FaultInjector, InjectionError, confirm
 from discovery.drill.plan import UNDO, Plan
 from discovery.drill.real_services import RealServices
 from discovery.drill.report.evaluation import Observations, Removal, lateness_goal
-from discovery.drill.report.observations import EdgeObservations, LeaderTerm, Mark, ReadCounts, Span
+from discovery.drill.report.observations import CallObservations, EdgeObservations, LeaderTerm, Mark, ReadCounts, Span
 from discovery.drill.workload import DnsProbe, Instances, Writers, running
 from discovery.model import DRILL_NAMESPACE
 
@@ -83,6 +83,7 @@ class ScenarioLog:
     expiring: int = 0
     reads: dict[str, ReadCounts] = field(default_factory=dict)
     elections: int = 0
+    calls: list[CallObservations] = field(default_factory=list)
     edges: list[EdgeObservations] = field(default_factory=list)
 
 
@@ -194,7 +195,7 @@ class DrillContext:
         """
         assert self.injector is not None
         self.progress(f"  {description}")
-        fault, since = Fault(action, node, self.target.nodes), time.monotonic()
+        fault, since = Fault(action, node, self._observers(node)), time.monotonic()
         self._active_faults[node] = fault, since
         try:
             await confirm(self.target, fault, self.scale.confirm_s, self.injector.perform(action, node))
@@ -208,6 +209,22 @@ class DrillContext:
                 "check that it acts on the right host, process and port"
             )
 
+    def _observers(self, node: str) -> list[str]:
+        """Return the nodes that can confirm a fault of ``node``: itself, and those that have no fault."""
+        return [member for member in self.target.nodes if member == node or member not in self._active_faults]
+
+    async def check_fault(self, node: str) -> None:
+        """Raise :class:`InjectionError` if the fault of a node has ended by itself."""
+        fault, since = self._active_faults[node]
+        current = Fault(fault.action, node, self._observers(node))
+        await confirm(self.target, current, self.scale.confirm_s)
+        if not current.confirmed:
+            self._active_faults[node] = current, since  # the length of the outage is unknown, so it is not drawn
+            raise InjectionError(
+                f"the {fault.action} of {node} ended before the {UNDO[fault.action]} command: "
+                f"{current.unconfirmed_reasons}; check whether a watchdog or another tool undid it"
+            )
+
     async def hold_fault(self, node: str) -> None:
         """Keep the leader frozen or partitioned for longer than a TTL.
 
@@ -217,14 +234,7 @@ class DrillContext:
         """
         fault, since = self._active_faults[node]
         await asyncio.sleep(since + self.scale.pause_s - time.monotonic())
-        current = Fault(fault.action, node, self.target.nodes)
-        await confirm(self.target, current, self.scale.confirm_s)
-        if not current.confirmed:
-            self._active_faults[node] = current, since  # the length of the outage is unknown, so it is not drawn
-            raise InjectionError(
-                f"the {fault.action} of {node} ended before the {UNDO[fault.action]} command: "
-                f"{current.unconfirmed_reasons}; check whether a watchdog or another tool undid it"
-            )
+        await self.check_fault(node)
         deadline = time.monotonic() + self.scale.confirm_s
         while not any(term.since > since and term.leader not in (None, node) for term in self.leader_terms):
             if time.monotonic() > deadline:
@@ -235,6 +245,12 @@ class DrillContext:
 
     async def recover(self, node: str) -> None:
         """Undo the fault on a node, then wait until the node is ready and the cluster is healthy."""
+        await self.undo(node)
+        await self.target.wait_healthy(RECOVERY_TIMEOUT_S)
+        self.mark(f"{node} is ready again", is_action=False)
+
+    async def undo(self, node: str) -> None:
+        """Undo the fault on a node, and wait until the node is ready."""
         assert self.injector is not None
         fault, since = self._active_faults[node]
         undo = UNDO[fault.action]
@@ -243,8 +259,6 @@ class DrillContext:
         await self.target.wait_ready(node, RECOVERY_TIMEOUT_S)
         del self._active_faults[node]
         self._record_outage(fault, since)
-        await self.target.wait_healthy(RECOVERY_TIMEOUT_S)
-        self.mark(f"{node} is ready again", is_action=False)
 
     async def restore(self, wait_s: float = 0.0) -> None:
         """Undo all active faults, for example after a failure. Report the ones that cannot be undone.
@@ -345,6 +359,7 @@ class DrillContext:
             log.edges,
             writes_sent,
             int(span.seconds * self.writers.per_second),
+            log.calls,
         )
 
     async def _false_evictions(self, log: ScenarioLog) -> list[str]:

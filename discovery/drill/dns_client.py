@@ -18,6 +18,8 @@ from discovery.drill.report.observations import FORMERR, NO_ANSWER, Reply
 
 HEADER_BYTES: Final = 12  # RFC 1035 section 4.1.1
 RESPONSE_BYTES_MAX: Final = 65_535
+EDNS_BYTES: Final = 1232
+Endpoint = tuple[str, int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +73,20 @@ class DnsClient:
         addresses = frozenset(str(rr.rdata) for rr in record.rr if rr.rtype in (dnslib.QTYPE.A, dnslib.QTYPE.AAAA))
         return Reply(sent, answered, record.header.rcode, addresses)
 
+    async def endpoints(self, name: str, timeout_s: float = 1.0) -> list[Endpoint] | None:
+        """Return an address and the port for each SRV record, or ``None`` if no valid response arrives."""
+        _, data = await self._exchange(name, "SRV", timeout_s)
+        try:
+            record = dnslib.DNSRecord.parse(data or b"")
+        except dnslib.DNSError:
+            return None
+        addresses: dict[dnslib.DNSLabel, str] = {}
+        for rr in record.ar:
+            if rr.rtype in (dnslib.QTYPE.A, dnslib.QTYPE.AAAA):
+                addresses.setdefault(rr.rname, str(rr.rdata))
+        services = [rr.rdata for rr in record.rr if rr.rtype == dnslib.QTYPE.SRV]
+        return [(addresses[service.target], service.port) for service in services if service.target in addresses]
+
     async def count(self, name: str, timeout_s: float = 1.0) -> AnswerCount:
         """Send an A query and parse only the header, which is fast enough to poll thousands of names."""
         _, data = await self._exchange(name, "A", timeout_s)
@@ -96,7 +112,10 @@ class DnsClient:
 @lru_cache(10_000)
 def _encode_query(name: str, qtype: str) -> bytes:
     """Return an encoded query without its leading id."""
-    return bytes(dnslib.DNSRecord.question(name, qtype).pack()[2:])
+    query = dnslib.DNSRecord.question(name, qtype)
+    if qtype == "SRV":  # the addresses of the targets may not fit in 512 bytes
+        query.add_ar(dnslib.EDNS0(udp_len=EDNS_BYTES))
+    return bytes(query.pack()[2:])
 
 
 @asynccontextmanager

@@ -22,7 +22,7 @@ from discovery.drill.faults import CommandInjector, InjectionError
 from discovery.drill.plan import Commands, Plan
 from discovery.drill.real_services import SESSION_NAME
 from discovery.drill.report.observations import EdgeObservations
-from discovery.drill.workload import DnsProbe, running
+from discovery.drill.workload import DnsProbe, poll, running
 
 NAMESPACE: Final = "default"  # the only one that the Consul API shows
 AGENT_TTL_S: Final = 12.0
@@ -112,7 +112,7 @@ class _EdgePartition:
                 async with self._partition():
                     silent.cancel()
                     await self._hold_partition()
-                await _poll(self._converged, RECOVERY_TIMEOUT_S)
+                await poll(self._converged, RECOVERY_TIMEOUT_S)
                 await asyncio.sleep(context.scale.settle_s)
             seen.replies = {at: list(probe.replies[self._dns_name]) for at, probe in self._probes.items()}
             context.log.edges.append(seen)
@@ -192,7 +192,7 @@ class _EdgePartition:
         async def lock_moved() -> bool:
             return seen.rival_started is not None
 
-        if not await _poll(failed, timeout_s):
+        if not await poll(failed, timeout_s):
             raise InjectionError(
                 f"the partition command for {self._edge_name} succeeded, but its agent is still alive after "
                 f"{timeout_s:g} s; check that the command blocks the edge's connections to all nodes"
@@ -212,7 +212,7 @@ class _EdgePartition:
         return next((a["status"] for a in agents if (a["name"], a["role"]) == (self._edge_name, "edge")), "")
 
     async def _wait_for(self, condition: Callable[[], Awaitable[bool]], timeout_s: float, failure: str) -> None:
-        if not await _poll(condition, timeout_s):
+        if not await poll(condition, timeout_s):
             raise ClusterError(f"{failure} within {timeout_s:g} s; check the logs of the edge and the nodes")
 
     # The lock
@@ -256,13 +256,3 @@ class _EdgePartition:
             await asyncio.sleep(POLL_INTERVAL_S)
         self._seen.rival_started = time.monotonic()
         self._context.mark("a client of a node takes the lock", is_action=False)
-
-
-async def _poll(condition: Callable[[], Awaitable[bool]], timeout_s: float) -> bool:
-    """Wait for a condition, and return whether it became true in time."""
-    deadline = time.monotonic() + timeout_s
-    while not await condition():
-        if time.monotonic() > deadline:
-            return False
-        await asyncio.sleep(POLL_INTERVAL_S)
-    return True

@@ -17,7 +17,7 @@
 from __future__ import annotations
 
 import shlex
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
@@ -30,6 +30,14 @@ CommandLine = str | list[str]
 
 class InvalidPlan(ValueError):
     """The plan file is invalid, or it does not support a requested scenario."""
+
+
+def expand(line: CommandLine, **values: str) -> list[str]:
+    """Return the words of a command, with each ``{NAME}`` replaced by its value."""
+    words = shlex.split(line) if isinstance(line, str) else line
+    for name, value in values.items():
+        words = [word.replace(f"{{{name}}}", value) for word in words]
+    return words
 
 
 class Commands(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -60,9 +68,33 @@ class Edge(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     dns: str = "127.0.0.1:8600"
 
     def __post_init__(self) -> None:
-        for line in (self.partition, self.heal):
-            if not (shlex.split(line) if isinstance(line, str) else line):
-                raise ValueError("partition and heal must not be empty")
+        if not all(map(expand, (self.partition, self.heal))):
+            raise ValueError("partition and heal must not be empty")
+
+
+class Host(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The node or edge whose host ``host-loss`` silences. ``{id}`` is its name, and ``provider`` serves ``{port}``."""
+
+    name: str
+    provider: CommandLine
+    kill: CommandLine
+    start: CommandLine
+    port: Annotated[int, msgspec.Meta(ge=1, le=65_535)] = 8099
+
+    def __post_init__(self) -> None:
+        if not all(map(expand, (self.provider, self.kill, self.start))):
+            raise ValueError("provider, kill and start must not be empty")
+
+
+class Container(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The commands of ``container-death``. ``provider`` runs the container ``{id}`` as an instance of ``{service}``."""
+
+    provider: CommandLine
+    kill: CommandLine
+
+    def __post_init__(self) -> None:
+        if not all(map(expand, (self.provider, self.kill))):
+            raise ValueError("provider and kill must not be empty")
 
 
 class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -73,6 +105,8 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     timeout: float = 60.0
     zone: str = ""
     edge: Edge | None = None
+    host: Host | None = None
+    container: Container | None = None
     edges: dict[str, str] = {}
 
     def command(self, action: str, node: str) -> list[str] | None:
@@ -80,8 +114,7 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         line = getattr(self.nodes.get(node), action, None) or getattr(self.commands, action)
         if line is None:
             return None
-        words = shlex.split(line) if isinstance(line, str) else line
-        return [word.replace("{id}", node) for word in words]
+        return expand(line, id=node)
 
     def actions(self, node: str) -> frozenset[str]:
         """Return the actions that have a command for a node."""

@@ -44,7 +44,9 @@ class RealServices:
         with contextlib.suppress(*API_ERRORS):  # older releases lack this route
             identity = await self._target.get(url, "/api/v1/whoami", READ_TIMEOUT)
             if "read" not in identity["everywhere"]:
-                self.unknown["permission"] = "the token cannot see all real instances and sessions: give it the rule `read`"
+                self.unknown["permission"] = (
+                    "the token cannot see all real instances and sessions: give it the rule `read`"
+                )
         try:
             await self._read_instances(url)
         except API_ERRORS as error:

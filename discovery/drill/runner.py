@@ -14,12 +14,20 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import aiohttp
 
 from discovery import __version__
-from discovery.drill.cluster import ClusterError, NoResponse, RequestDenied, TargetCluster, discover_cluster
+from discovery.drill import sandbox
+from discovery.drill.cluster import (
+    SUSPECT_LEVEL,
+    ClusterError,
+    NoResponse,
+    RequestDenied,
+    TargetCluster,
+    discover_cluster,
+)
 from discovery.drill.context import KEY_PREFIX, NAMESPACE, DrillContext, Scale
 from discovery.drill.edges import find_edges
 from discovery.drill.expiry_workload import remove_brake_exemptions
@@ -36,6 +44,7 @@ from discovery.drill.scenarios import SCENARIOS, Scenario
 from discovery.drill.workload import session
 from discovery.limits import DELETIONS_PER_COMMAND_MAX
 
+T = TypeVar("T")
 LOCK_KEY: Final = "drill/lock"
 LOCK_TTL_S: Final = 60
 LOCK_RENEW_S: Final = 10.0
@@ -74,6 +83,7 @@ class Selection:
     scenarios: Sequence[Scenario]
     skipped: Sequence[Result]
     at_risk: AtRisk = field(default_factory=AtRisk)
+    warnings: Sequence[str] = ()
 
     @property
     def injects_faults(self) -> bool:
@@ -126,7 +136,10 @@ def select_scenarios(options: DrillOptions, target: TargetCluster) -> Selection:
         InvalidPlan: an explicitly named scenario cannot run, or an injector is needed and none is available.
     """
     names = list(SCENARIOS) if "all" in options.names else list(dict.fromkeys(options.names))
-    injects = any(SCENARIOS[name].actions or (SCENARIOS[name].cuts_edge and options.plan) for name in names)
+    if options.plan is not None:  # a scheduled `drill all` must not become more dangerous with an upgrade
+        names = [name for name in names if name in options.names or not SCENARIOS[name].warning]
+    wanted = [SCENARIOS[name] for name in names]
+    injects = any(scenario.actions or scenario.section or (scenario.cuts_edge and options.plan) for scenario in wanted)
     injector, injector_error = _select_injector(options, target) if injects else (None, "")
     reasons = {name: _skip_reason(SCENARIOS[name], options, target, injector, injector_error) for name in names}
     if errors := [f"{name}: {reason}" for name, reason in reasons.items() if reason and name in options.names]:
@@ -135,7 +148,12 @@ def select_scenarios(options: DrillOptions, target: TargetCluster) -> Selection:
         raise InvalidPlan(injector_error)
     scenarios = [SCENARIOS[name] for name, reason in reasons.items() if not reason]
     skipped = [Result(n, SCENARIOS[n].title, "", skipped=reason) for n, reason in reasons.items() if reason]
-    return Selection(target, injector, scenarios, skipped)
+    warnings = [scenario.warning for scenario in scenarios if scenario.warning and not _is_sandboxed(scenario, options)]
+    return Selection(target, injector, scenarios, skipped, warnings=warnings)
+
+
+def _is_sandboxed(scenario: Scenario, options: DrillOptions) -> bool:
+    return bool(scenario.section) and options.plan is None
 
 
 def _select_injector(options: DrillOptions, target: TargetCluster) -> tuple[FaultInjector | None, str]:
@@ -159,6 +177,15 @@ def _skip_reason(
         return f"needs {scenario.min_nodes} nodes, the cluster has {len(target.nodes)}"
     if scenario.cuts_edge and not (options.plan and options.plan.edge):
         return "needs a --config file with an [edge] section"
+    if _is_sandboxed(scenario, options) and injector is not None:
+        return sandbox.unavailable_reason()
+    if scenario.section and not getattr(options.plan, scenario.section, None):
+        return f"needs a --config file with a [{scenario.section}] section"
+    if scenario.section == "host" and options.plan and options.plan.host:
+        if target.level < SUSPECT_LEVEL:
+            return f"needs feature level {SUSPECT_LEVEL}: upgrade all nodes"
+        if options.plan.host.name in target.nodes and len(target.nodes) < 3:
+            return "the cluster would lose its quorum with that node: set host.name to an edge"
     if scenario.actions and injector is None:
         return injector_error
     for node in target.nodes:
@@ -231,6 +258,8 @@ async def _run_scenario(
 ) -> Result:
     """Run one scenario, wait until the cluster is healthy again, and evaluate the observations."""
     context.progress(f"{scenario.name}: {scenario.title.lower()}")
+    if _is_sandboxed(scenario, options):
+        return await _run_in_sandbox(scenario, context, options, stop)
     await context.start_scenario()
     failure = ""
     is_workload_error = False
@@ -263,6 +292,18 @@ async def _run_scenario(
     )
 
 
+async def _run_in_sandbox(
+    scenario: Scenario, context: DrillContext, options: DrillOptions, stop: asyncio.Event
+) -> Result:
+    context.progress("  start a temporary cluster in private network namespaces")
+    job = sandbox.Job(scenario.name, options.limits, options.scale)
+    try:
+        result = await _run_until(stop, sandbox.run(job, context.progress))
+    except (Interrupted, InjectionError, OSError) as error:
+        return Result(scenario.name, scenario.title, "", failure=str(error))
+    return replace(result, title=f"{result.title}, on a temporary cluster")
+
+
 async def _becomes_healthy(target: TargetCluster) -> bool:
     try:
         await target.wait_healthy(CLEANUP_TIMEOUT_S)
@@ -271,14 +312,14 @@ async def _becomes_healthy(target: TargetCluster) -> bool:
     return True
 
 
-async def _run_until(stop: asyncio.Event, work: Coroutine[Any, Any, None]) -> None:
+async def _run_until(stop: asyncio.Event, work: Coroutine[Any, Any, T]) -> T:
     """Await ``work``. If ``stop`` is set first, cancel it and raise :class:`Interrupted`."""
     work_task, stop_task = asyncio.ensure_future(work), asyncio.ensure_future(stop.wait())
     try:
         await asyncio.wait((work_task, stop_task), return_when=asyncio.FIRST_COMPLETED)
         if not work_task.done():
             raise Interrupted(INTERRUPTED)
-        await work_task
+        return await work_task
     finally:
         for task in (work_task, stop_task):
             task.cancel()

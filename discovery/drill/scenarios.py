@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from discovery.drill.call_scenarios import container_death, host_loss, quorum_loss
 from discovery.drill.context import DrillContext, ScenarioFunction
 from discovery.drill.edge_partition import edge_partition
 from discovery.drill.storm import LargeService
@@ -28,6 +29,8 @@ class Scenario:
         min_nodes: the minimum cluster size.
         floods: whether it overloads the nodes, which needs confirmation as ``actions`` do.
         cuts_edge: whether it partitions the edge on this host, which also needs confirmation.
+        section: the section of the plan that has its commands. Without a plan, such a scenario runs in a sandbox.
+        warning: what it does beyond the failure of one node. With a plan, such a scenario runs only if it is named.
     """
 
     name: str
@@ -38,6 +41,8 @@ class Scenario:
     min_nodes: int = 3
     floods: bool = False
     cuts_edge: bool = False
+    section: str = ""
+    warning: str = ""
 
 
 async def _leader_kill(context: DrillContext) -> None:
@@ -198,6 +203,34 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
             edge_partition,
             min_nodes=1,
             cuts_edge=True,
+        ),
+        Scenario(
+            "quorum-loss",
+            "Lost quorum",
+            "Followers were stopped until the cluster had no quorum, for longer than a TTL. Every call by name must "
+            "still arrive, no write may be acknowledged meanwhile, and no instance may expire afterward.",
+            quorum_loss,
+            frozenset({"stop", "start"}),
+            warning="The cluster will lose its quorum: all writes will fail, and lock holders will stop.",
+        ),
+        Scenario(
+            "host-loss",
+            "Host loss",
+            "The host of one of three providers fell silent, as after a power failure. Calls by name must soon go "
+            "only to the other two, and its instance must return to DNS with the host.",
+            host_loss,
+            min_nodes=1,
+            section="host",
+            warning="The host in the [host] section will be taken down, with everything that runs on it.",
+        ),
+        Scenario(
+            "container-death",
+            "Container death",
+            "The container of one of three providers was killed. Calls by name must go only to the other two at once.",
+            container_death,
+            min_nodes=1,
+            section="container",
+            warning="A container will be started and killed with the commands in the [container] section.",
         ),
     )
 }

@@ -11,7 +11,7 @@ import asyncio
 import itertools
 import time
 from base64 import b64encode
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any
@@ -22,6 +22,7 @@ from discovery.drill.dns_client import DnsClient, dns_client
 from discovery.drill.report.observations import Reply, WriteAttempt, longest_gap
 from discovery.security import client_tls
 
+POLL_S = 0.1
 TIMEOUT = aiohttp.ClientTimeout(total=5.0, connect=1.0)
 REGISTER_TIMEOUT = aiohttp.ClientTimeout(total=TIMEOUT.total)  # all instances start their TLS handshakes at once
 
@@ -42,7 +43,7 @@ class Writers:
 
     async def run(self, session: aiohttp.ClientSession) -> None:
         """Write until cancelled, then wait for the writes in flight to finish or time out."""
-        await _at_rate(self.per_second, lambda number: self._write(session, number))
+        await at_rate(self.per_second, lambda number: self._write(session, number))
 
     async def _write(self, session: aiohttp.ClientSession, number: int) -> None:
         key, value = f"{self.prefix}/{number}", f"value-{number}".encode()
@@ -76,12 +77,14 @@ class Instances:
     prefix: str = "svc"
     zone: str = "cluster.local"
     fields: Mapping[str, object] = field(default_factory=dict)  # added to each registration
+    id_prefix: str = "i"
     re_registered: dict[str, float] = field(default_factory=dict)  # by ID, the time of the last 404
     _stopped: bool = field(default=False, init=False)
 
     def instance(self, number: int) -> tuple[str, str, str]:
         """Return the service, id and address of instance ``number``."""
-        return f"{self.prefix}{number % self.services}", f"i{number}", f"10.9.{number // 250}.{number % 250 + 1}"
+        service = f"{self.prefix}{number % self.services}"
+        return service, f"{self.id_prefix}{number}", f"10.9.{number // 250}.{number % 250 + 1}"
 
     def names(self) -> dict[str, frozenset[str]]:
         """Return the addresses that every DNS answer must contain, by service DNS name."""
@@ -170,11 +173,15 @@ class DnsProbe:
     async def run(self) -> None:
         """Send queries until cancelled."""
         async with dns_client(self.host, self.port) as client:
-            await _at_rate(self.per_second, lambda number: self._probe(client, self.names[number % len(self.names)]))
+            await at_rate(self.per_second, lambda number: self._probe(client, self.names[number % len(self.names)]))
 
     async def _probe(self, client: DnsClient, name: str) -> None:
         reply = await client.query(name)
         self.replies.setdefault(name, []).append(reply)
+
+    def has_answered(self, since: float) -> bool:
+        """Return whether the server has answered a query that was sent after ``since``."""
+        return any(reply.is_answer and reply.sent > since for replies in self.replies.values() for reply in replies)
 
     def longest_gap(self, begin: float, end: float) -> float:
         """Return the longest interval without a response between two times, in seconds."""
@@ -182,7 +189,7 @@ class DnsProbe:
         return longest_gap(answered, begin, end)
 
 
-async def _at_rate(per_second: float, action: Callable[[int], Coroutine[Any, Any, None]]) -> None:
+async def at_rate(per_second: float, action: Callable[[int], Coroutine[Any, Any, None]]) -> None:
     """Start ``action`` with 0, 1, 2... at a steady rate until cancelled. Then wait for those that are running."""
     started = time.monotonic()
     async with asyncio.TaskGroup() as tasks:
@@ -214,3 +221,13 @@ async def running(*coroutines: object) -> AsyncIterator[None]:
     for result in results:
         if isinstance(result, Exception):
             raise result
+
+
+async def poll(condition: Callable[[], Awaitable[bool]], timeout_s: float) -> bool:
+    """Wait for a condition, and return whether it became true in time."""
+    deadline = time.monotonic() + timeout_s
+    while not await condition():
+        if time.monotonic() > deadline:
+            return False
+        await asyncio.sleep(POLL_S)
+    return True

@@ -22,7 +22,9 @@ SCENARIOS = [
     "mass-expiry",
     "read-storm",
     "rolling-restart",
+    "quorum-loss",
 ]
+SANDBOXED = ["host-loss", "container-death"]
 ZERO_MEASURES = {"wrong_answers", "false_evictions", "lost_writes", "risen_writes"}
 
 
@@ -41,7 +43,7 @@ def test_all_runs_possible_scenarios_reports_and_cleans_up(
     assert drill.returncode == 0, err
     report = json.loads((tmp_path / "r.json").read_text())
     results = {result["name"]: result for result in report["results"]}
-    assert [name for name, result in results.items() if result["verdict"] == "passed"] == SCENARIOS
+    assert [name for name, result in results.items() if result["verdict"] == "passed"] == SCENARIOS + SANDBOXED
     assert results["partition"]["skipped"] == "no command configured to heal or partition n1"
     for name in SCENARIOS:
         measures = {measure["key"]: measure["value"] for measure in results[name]["measures"]}
@@ -54,8 +56,8 @@ def test_all_runs_possible_scenarios_reports_and_cleans_up(
     assert report["answers"] > 1000
     assert re.search(r"kill the leader n\d", err), "progress goes to stderr"
     page = (tmp_path / "r.html").read_text()
-    assert re.findall(r'<section id="([a-z-]+)"', page) == [*SCENARIOS, "partition", "edge-partition"]
-    assert page.count('role="img"') == len(SCENARIOS)
+    assert re.findall(r'<section id="([a-z-]+)"', page) == [*SCENARIOS, *SANDBOXED, "partition", "edge-partition"]
+    assert page.count('role="img"') == len(SCENARIOS + SANDBOXED)
     assert procfile_cluster.healthy()
     assert drill_leftovers(procfile_cluster.cluster.nodes[0]) == ([], [])
     assert not before & procfile_cluster.supervisors(), "the runner restarted every node"

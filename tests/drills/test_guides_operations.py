@@ -80,5 +80,5 @@ def test_drill_of_a_development_cluster(tmp_path: Path) -> None:
         laptop.start(dev, "dev.log")
         eventually(lambda: "Press Ctrl-C to stop" in (laptop.folder / "dev.log").read_text(), 90, "the cluster")
         output = laptop.output(f"{drill.replace('discovery drill', LIGHT_DRILL)} --yes")
-        assert "PASSED: 7 of 7 scenarios passed" in output
+        assert ": 10 of 10 scenarios passed" in output
         assert "PASSED" in (laptop.folder / "home/drill.html").read_text().upper()

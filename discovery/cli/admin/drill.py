@@ -28,13 +28,25 @@ if TYPE_CHECKING:
 
 SCENARIO_NAMES: Final = (
     "leader-kill", "leader-pause", "partition", "node-kill", "heartbeat-stop", "mass-expiry", "read-storm",
-    "rolling-restart", "edge-partition", "all",
+    "rolling-restart", "edge-partition", "quorum-loss", "host-loss", "container-death", "all",
 )  # fmt: skip
 EXIT_CODES: Final = {"passed": 0, "failed": 1, "inconclusive": 3}
 STDOUT: Final = Path("-")
 MASS_MAX: Final = 20_000  # instances that expire at once in mass-expiry
 READERS_MAX: Final = 800  # a node accepts 1,024 connections per address, and the other drill clients need some
 ABORT_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+
+
+def _provide(context: click.Context, _: click.Parameter, port: int | None) -> None:
+    if port is None or context.resilient_parsing:
+        return
+    from discovery.drill import provider
+
+    try:
+        asyncio.run(provider.serve(port))
+    except OSError as error:
+        output.fail(f"cannot listen on port {port}: {error.strerror}; choose another port")
+    context.exit()
 
 
 @click.command(
@@ -77,7 +89,7 @@ Exit codes: 0 all scenarios passed; 1 a scenario failed, the cluster was not hea
     help="Write the report as JSON; without FILE or with -, to stdout",
 )  # fmt: skip
 @click.option("--html", "html_file", type=click.Path(path_type=Path), metavar="FILE", help="Write the report as HTML")
-@click.option("--short", is_flag=True, help="Use short waits and light load; `all` takes about a minute")
+@click.option("--short", is_flag=True, help="Use short waits and light load")
 @click.option(
     "--rounds",
     type=click.IntRange(1, 100),
@@ -110,6 +122,15 @@ Exit codes: 0 all scenarios passed; 1 a scenario failed, the cluster was not hea
 @click.option(
     "--strict", is_flag=True, help="Fail if a measurement exceeds its goal; by default it may be ten times the goal"
 )
+@click.option(
+    "--provide",
+    type=click.IntRange(1, 65_535),
+    metavar="PORT",
+    is_eager=True,
+    expose_value=False,
+    callback=_provide,
+    help="Be the provider of another host's drill: serve the first line of stdin over HTTP until stdin closes",
+)
 @options.servers
 def drill(scenarios: Sequence[str], **flags: Any) -> None:
     """Inject failures and report their effect on clients.
@@ -125,7 +146,10 @@ def drill(scenarios: Sequence[str], **flags: Any) -> None:
       read-storm       Flood the native and Consul APIs with reads
       rolling-restart  Restart all nodes, one at a time
       edge-partition   Cut the edge on this host off from the nodes
-      all              Run every scenario that is possible on this cluster
+      quorum-loss      Stop a majority of the nodes during calls
+      host-loss        Silence the host of a provider during calls
+      container-death  Kill the container of a provider during calls
+      all              Run every possible scenario; with --config, not the last three
     """  # noqa: D301 -- \b is click's marker for preformatted text
     from discovery.drill.cluster import ClusterError
     from discovery.drill.plan import InvalidPlan  # imported late to keep --help and completion quick
@@ -218,7 +242,7 @@ def _confirm(selection: Selection, yes: bool) -> None:
     click.echo(f"The cluster of {nodes} is healthy.", err=True)
     for result in selection.skipped:
         click.echo(f"Skipping {result.name}: {result.skipped}", err=True)
-    is_disruptive = selection.injects_faults or selection.cuts_edge or selection.floods
+    is_disruptive = selection.injects_faults or selection.cuts_edge or selection.floods or selection.warnings
     if is_disruptive:
         for line in (*risk_lines(selection.at_risk), *blind_spots(selection.at_risk, selection.target.unqueried_edges)):
             click.echo(printable(line), err=True)
@@ -234,6 +258,8 @@ def _confirm(selection: Selection, yes: bool) -> None:
         click.echo("The edge on this host will be cut off: its services will leave DNS and lose their locks.", err=True)
     if selection.floods:
         click.echo("Its nodes will be flooded with reads, which delays the reads of other clients.", err=True)
+    for warning in selection.warnings:
+        click.echo(warning, err=True)
     if not sys.stdin.isatty():
         raise click.UsageError("cannot ask for confirmation because stdin is not a terminal; pass --yes")
     click.confirm("Continue?", abort=True, err=True)

@@ -14,6 +14,7 @@ from statistics import median
 from typing import Final
 
 from discovery.drill.report.observations import (
+    CallObservations,
     EdgeObservations,
     ReadCounts,
     Reply,
@@ -36,7 +37,11 @@ WRITE_GAP_S_GOALS: Final[Mapping[str, float]] = {  # longest pause in writes, by
     "read-storm": 0.5,
     "rolling-restart": 0.1,
     "edge-partition": 0.25,
+    "quorum-loss": 1.2,
+    "host-loss": 1.2,
+    "container-death": 0.25,
 }
+FAILOVER_S_GOALS: Final[Mapping[str, float]] = {"host-loss": 3.0, "container-death": 1.0}
 RETURN_S_GOAL: Final = 5.0
 ELECTION_LATENESS_S_GOAL: Final = 1.5  # the leader is killed 1 s after the instances' last heartbeat
 STORM_LATENESS_S_GOAL: Final = 1.0
@@ -45,7 +50,16 @@ OVERLOAD_STALL_S: Final = 1.0  # the timeout of the drill's DNS queries, and of 
 OVERLOAD_WRITE_SHARE: Final = 0.5
 # The measures that a slow client can spoil by itself. A lost write, for example, is never the client's fault.
 LOAD_DEPENDENT: Final = frozenset(
-    {"write_gap", "dns_gap", "lateness", "return_delay", "false_evictions", "failed_reads", "missing_at_edge"}
+    {
+        "write_gap",
+        "dns_gap",
+        "lateness",
+        "return_delay",
+        "false_evictions",
+        "failed_reads",
+        "missing_at_edge",
+        "unexpected_failed_calls",
+    }
 )
 SPAN_S_MIN: Final = 0.05  # a shorter span is too short to evaluate at 100 queries a second
 
@@ -128,6 +142,7 @@ class Observations:
         edges: the partitions of an edge.
         writes_sent: the number of writes that the drill started.
         writes_planned: the number that it should have started.
+        calls: the calls by name, for each fault.
     """
 
     span: Span
@@ -146,6 +161,7 @@ class Observations:
     edges: Sequence[EdgeObservations] = ()
     writes_sent: int = 0
     writes_planned: int = 0
+    calls: Sequence[CallObservations] = ()
 
 
 def evaluate(scenario: str, observations: Observations, limits: Limits) -> list[Measure]:
@@ -162,6 +178,8 @@ def evaluate(scenario: str, observations: Observations, limits: Limits) -> list[
         measures += _storm_measures(observations)
     if observations.edges:
         measures += _edge_measures(observations.edges, limits)
+    if observations.calls:
+        measures += _call_measures(scenario, observations, limits)
     if overload(observations):
         measures = [replace(measure, inconclusive=_overload_explains(measure, observations)) for measure in measures]
     stall = "shorter pauses may be caused by the drill itself"
@@ -184,6 +202,8 @@ def overload(observations: Observations) -> str:
 def _overload_explains(measure: Measure, observations: Observations) -> bool:
     if measure.ok:
         return False
+    if measure.key == "failover":
+        return measure.value is not None  # a slow client does not keep a dead provider in DNS
     if measure.key != "wrong_answers":
         return measure.key.partition(".")[0] in LOAD_DEPENDENT
     # Late heartbeats explain only that a service with an eviction lacks addresses.
@@ -204,7 +224,10 @@ def _write_gap(scenario: str, observations: Observations, limits: Limits) -> Mea
     inside = [attempt for attempt in observations.attempts if span.contains(attempt.answered)]
     acknowledged = [attempt.answered for attempt in inside if attempt.acknowledged]
     detail = f"{len(acknowledged):,} of {len(inside):,} writes acknowledged"
-    gap = longest_gap(acknowledged, span.begin, span.end)
+    outages = [seen.write_outage for seen in observations.calls if seen.write_outage]
+    if outages:
+        detail += f"; {sum(outage.seconds for outage in outages):.1f} s without a quorum excluded"
+    gap = max((longest_gap(acknowledged, part.begin, part.end) for part in subtract_spans(span, outages)), default=0.0)
     limit = limits.resolve(limits.write_gap_s, goal)
     return Measure("write_gap", "Longest pause in writes", gap, "s", goal, limit, detail)
 
@@ -258,6 +281,35 @@ def _edge_measures(edges: Sequence[EdgeObservations], limits: Limits) -> list[Me
         _must_be_zero("dead_instances", "Dead instances in DNS", [name for edge in edges for name in edge.undead()]),
         _must_be_zero("lock_overlaps", "Locks with two holders", overlaps),
     ]
+
+
+def _call_measures(scenario: str, observations: Observations, limits: Limits) -> list[Measure]:
+    rounds = observations.calls
+    calls = [call for seen in rounds for call in seen.calls]
+    errors = [call.error for call in calls if call.error]
+    unexpected = [error for seen in rounds for error in seen.unexpected_errors()]
+    measures = [
+        Measure("calls", "Calls by name", len(calls)),
+        Measure("failed_calls", "Failed calls", len(errors), detail=_summarize(errors)),
+        _must_be_zero("unexpected_failed_calls", "Failed calls to live providers", unexpected),
+        _must_be_zero("misdirected_calls", "Misdirected calls", [call.stranger for call in calls if call.stranger]),
+    ]
+    if deaths := [seen for seen in rounds if seen.victim_left is not None]:
+        goal = FAILOVER_S_GOALS[scenario]
+        slowest, detail = None, "it stayed in DNS; see `discovery status` and the cluster setting `suspects`"
+        if all(seen.victim_left for seen in deaths):
+            slowest, detail = max(seen.failover_s() for seen in deaths), ""
+        label = "Time until calls avoided the dead provider"
+        measures.append(Measure("failover", label, slowest, "s", goal, limits.resolve(None, goal), detail))
+    if spans := [seen.no_quorum for seen in rounds if seen.no_quorum]:
+        keys = [
+            attempt.key
+            for span in spans
+            for attempt in observations.attempts
+            if attempt.acknowledged and span.contains(attempt.sent) and span.contains(attempt.answered)
+        ]
+        measures.append(_must_be_zero("minority_writes", "Writes acknowledged without a quorum", keys))
+    return measures
 
 
 def _must_be_zero(key: str, label: str, violations: Sequence[str]) -> Measure:

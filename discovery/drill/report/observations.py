@@ -186,3 +186,54 @@ class EdgeObservations:
     def _answers(self, server: str, since: float) -> list[Reply]:
         answers = (r for r in self.replies[server] if r.sent >= since and r.is_answer)
         return sorted(answers, key=lambda reply: reply.answered)
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """One call by name.
+
+    Args:
+        to_victim: DNS sent it to the provider that the scenario kills.
+        error: why it failed; empty if a server answered.
+        stranger: who answered in place of the provider; empty if nobody did.
+    """
+
+    sent: float
+    to_victim: bool = False
+    error: str = ""
+    stranger: str = ""
+
+
+@dataclass
+class CallObservations:
+    """The calls around one fault.
+
+    Args:
+        fault: when the command that kills the victim started.
+        victim_left: whether the victim left DNS at every server; ``None`` if its death was not confirmed.
+        no_quorum: the time in which the cluster certainly had no quorum.
+        write_outage: the longer time in which it may have had none.
+    """
+
+    calls: list[Call] = field(default_factory=list)
+    fault: float | None = None
+    victim_left: bool | None = None
+    no_quorum: Span | None = None
+    write_outage: Span | None = None
+
+    def failover_s(self) -> float:
+        """Return for how long calls went to the dead victim. A slow kill command does not count."""
+        failed = [call.sent for call in self.calls if call.to_victim and call.error]
+        death = self._last_answer()
+        if self.fault is not None:
+            death = max(death, self.fault)
+        return max([death, *failed]) - death
+
+    def unexpected_errors(self) -> list[str]:
+        """Return the errors of the calls that the victim's death does not explain."""
+        death = float("inf") if self.fault is None else min(self._last_answer(), self.fault)
+        return [call.error for call in self.calls if call.error and not (call.to_victim and call.sent >= death)]
+
+    def _last_answer(self) -> float:
+        answered = (call.sent for call in self.calls if call.to_victim and not call.error and not call.stranger)
+        return max(answered, default=0.0)

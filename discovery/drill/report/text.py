@@ -13,7 +13,13 @@ from discovery.text import printable
 LINES_MAX = 40  # of one list in the terminal; the JSON and HTML reports are complete
 NAMES_PER_LINE_MAX = 10
 INDENT = " " * 9
-FIGURES = {"write_gap": "write pause", "dns_gap": "DNS pause", "lateness": "eviction delay", "return_delay": "return"}
+FIGURES = {
+    "write_gap": "write pause",
+    "dns_gap": "DNS pause",
+    "lateness": "eviction delay",
+    "return_delay": "return",
+    "failover": "failover",
+}
 
 
 def summary(report: Report) -> str:
@@ -144,7 +150,10 @@ def _format_violation(measure: Measure) -> str:
 def _figures(result: Result) -> str:
     if result.skipped:
         return printable(result.skipped)
-    figures = (f"{label} {format_value(worst)}" for key, label in FIGURES.items() if (worst := result.worst(key)))
+    figures = [f"{label} {format_value(worst)}" for key, label in FIGURES.items() if (worst := result.worst(key))]
+    values = {measure.key: format_value(measure) for measure in result.measures}
+    if "calls" in values:
+        figures.append("{failed_calls} of {calls} calls failed, {misdirected_calls} misdirected".format_map(values))
     return ", ".join(figures)
 
 

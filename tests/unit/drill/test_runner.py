@@ -78,6 +78,25 @@ def test_invalid_edge_section_is_refused(section: str, message: str) -> None:
         parse(f"[edge]\n{section}\n")
 
 
+def test_all_with_a_plan_loses_the_quorum_only_if_that_is_named() -> None:
+    plan = parse("[commands]\nstop = 'true'\nstart = 'true'\n[container]\nprovider = 'true'\nkill = 'true'\n")
+    assert select("all", plan=plan)[0][-1] == "rolling-restart"
+    assert select("all", "quorum-loss", plan=plan)[0][-1] == "quorum-loss"
+
+
+@pytest.mark.parametrize("plan", [None, KILL_ONLY])
+def test_sandbox_never_stands_in_for_a_real_cluster(plan: Plan | None) -> None:
+    with pytest.raises(InvalidPlan, match=r"needs a --config file with a \[host\] section"):
+        select("host-loss", plan=plan)
+
+
+def test_machine_without_namespaces_skips_the_sandboxed_scenarios(monkeypatch) -> None:
+    monkeypatch.setattr(runner, "LocalInjector", lambda _: runner.CommandInjector(KILL_ONLY))
+    monkeypatch.setattr(runner.sandbox, "UNSHARE", ("sh", "-c", "echo not permitted >&2; exit 1"))
+    _, skipped = select("all", plan=None)
+    assert "(not permitted): install" in skipped["host-loss"]
+
+
 def test_node_faults_need_three_nodes() -> None:
     selected, skipped = select("all", nodes=2)
     assert selected == ["heartbeat-stop", "mass-expiry", "read-storm"]

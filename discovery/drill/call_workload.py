@@ -1,0 +1,147 @@
+"""A temporary service with real providers, and a client that calls it by name.
+
+Two providers run in the drill's process and stay alive. A scenario can add a third, the *victim*, and let it die. The
+client caches no answer and repeats no call, so every stale record shows as failed calls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+import secrets
+import time
+from collections.abc import AsyncIterator, Collection, Mapping
+from typing import Final
+
+from discovery.drill import provider
+from discovery.drill.cluster import ClusterError
+from discovery.drill.context import NAMESPACE, DrillContext
+from discovery.drill.dns_client import DnsClient, Endpoint, dns_client
+from discovery.drill.expiry_workload import SERVICE_PREFIX, exempt_from_brake
+from discovery.drill.report.observations import Call, CallObservations
+from discovery.drill.workload import Instances, at_rate, poll, running
+from discovery.syntax.inputs import join_host_port
+
+STEADY_PROVIDERS: Final = 2  # suspect marks hide at most half of a service
+LOOPBACK: Final = "127.0.0.1"
+CALLS_PER_SECOND: Final = 40.0
+CALL_TIMEOUT_S: Final = 2.0
+RESPONSE_BYTES_MAX: Final = 4096
+IDENTITY_CHARS_MAX: Final = 80
+
+
+async def call(endpoint: Endpoint) -> str:
+    """Return the identity of the server at an endpoint: the last line of its response. Raises :class:`OSError`."""
+    async with asyncio.timeout(CALL_TIMEOUT_S):
+        reader, writer = await asyncio.open_connection(*endpoint)
+        with contextlib.closing(writer):
+            writer.write(b"GET / HTTP/1.0\r\n\r\n")
+            try:
+                response = await reader.readexactly(RESPONSE_BYTES_MAX)
+            except asyncio.IncompleteReadError as end:
+                response = end.partial
+    if response.startswith(b"HTTP/"):
+        response = response.partition(b"\r\n\r\n")[2]
+    lines = response.decode(errors="replace").strip().splitlines()
+    if not lines:  # the server died while it responded
+        raise ConnectionResetError("empty response")
+    return lines[-1][:IDENTITY_CHARS_MAX]
+
+
+class CalledService:
+    """The service and its client. The client queries every DNS server in turn, except those named in ``down``."""
+
+    def __init__(self, context: DrillContext, down: Collection[str] = ()) -> None:
+        self._context = context
+        self._down = down
+        self._prefix = f"{SERVICE_PREFIX}calls-{secrets.token_hex(3)}-"
+        self.name = f"{self._prefix}0"
+        self.victim = f"drill-{secrets.token_hex(4)}"
+        self.seen = CallObservations()
+        self._dns_name = f"{self.name}.{NAMESPACE}.svc.{context.target.zone}"
+        self._steady: dict[Endpoint, str] = {}
+        self._servers: list[DnsClient] = []
+
+    @contextlib.asynccontextmanager
+    async def provided(self) -> AsyncIterator[None]:
+        """Run the steady providers for the duration of the block. Raises :class:`ClusterError`."""
+        context = self._context
+        await exempt_from_brake(context.target, NAMESPACE, [self.name])
+        async with contextlib.AsyncExitStack() as stack:
+            for name, probe in context.probes.items():
+                if name not in self._down:
+                    self._servers.append(await stack.enter_async_context(dns_client(probe.host, probe.port)))
+            for number in range(STEADY_PROVIDERS):
+                identity = f"{self.name}-{number}"
+                server = await provider.start(identity, LOOPBACK, 0)
+                stack.callback(server.close)
+                endpoint = server.sockets[0].getsockname()
+                self._steady[endpoint] = identity
+                await stack.enter_async_context(self.registered(identity, endpoint, context.target.no_host))
+            if not await poll(self.resolves_without_victim, context.scale.confirm_s):
+                raise ClusterError(f"{self._dns_name} did not resolve at every server; see `discovery status`")
+            yield
+
+    @contextlib.asynccontextmanager
+    async def registered(self, identity: str, endpoint: Endpoint, fields: Mapping[str, str]) -> AsyncIterator[None]:
+        """Register a provider, and renew its lease for the duration of the block."""
+        target = self._context.target
+        instance = Instances(
+            target.urls,
+            count=1,
+            ttl_s=self._context.scale.ttl_s,
+            namespace=NAMESPACE,
+            prefix=self._prefix,
+            fields={"address": endpoint[0], "ports": {"http": endpoint[1]}, **fields},
+            id_prefix=f"{identity}-",
+        )
+        try:
+            await instance.register(target.http)
+            async with running(instance.run(target.http)):
+                yield
+        finally:
+            await instance.deregister(target.http)
+
+    @contextlib.asynccontextmanager
+    async def calling(self) -> AsyncIterator[None]:
+        """Call the service during the block, and for a moment before and after it."""
+        self._context.log.calls.append(self.seen)
+        async with running(at_rate(CALLS_PER_SECOND, self._call_by_name)):
+            await asyncio.sleep(self._context.scale.settle_s)
+            yield
+            await asyncio.sleep(self._context.scale.settle_s)
+
+    async def resolves_without_victim(self) -> bool:
+        """Return whether every server answers with exactly the steady providers."""
+        return all(answer == set(self._steady) for answer in await self._answers())
+
+    async def victim_endpoint(self) -> Endpoint | None:
+        """Return the endpoint of the victim, if every server has it."""
+        others = [answer.difference(self._steady) for answer in await self._answers()]
+        return min(others[0]) if all(others) else None
+
+    async def _answers(self) -> list[set[Endpoint]]:
+        answers = await asyncio.gather(*(server.endpoints(self._dns_name) for server in self._servers))
+        return [set(answer or ()) for answer in answers]
+
+    async def _call_by_name(self, number: int) -> None:
+        sent = time.monotonic()
+        for attempt in (number, number + 1):  # as a resolver does after a lost packet
+            endpoints = await self._servers[attempt % len(self._servers)].endpoints(self._dns_name)
+            if endpoints is not None:
+                break
+        if not endpoints:
+            self.seen.calls.append(Call(sent, error="the name did not resolve"))
+            return
+        endpoint = random.choice(endpoints)  # noqa: S311 -- load balancing
+        address = join_host_port(*endpoint)
+        error = stranger = ""
+        try:
+            identity = await call(endpoint)
+        except OSError as failure:
+            error = f"{address}: {type(failure).__name__}"
+        else:
+            if identity != self._steady.get(endpoint, self.victim):
+                stranger = f"{address} answered {identity!r}"
+        self.seen.calls.append(Call(sent, endpoint not in self._steady, error, stranger))

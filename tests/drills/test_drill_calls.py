@@ -1,0 +1,138 @@
+"""The scenarios that make calls, on a secured cluster. Each passes, and fails once its behavior is broken."""
+
+import json
+import shlex
+import subprocess
+import tomllib
+
+import pytest
+
+from harness.cluster.engine_hosts import docker_on, hosts_with_engines
+from harness.cluster.light_drill import drill_command
+from harness.cluster.walkthrough import EDGE, operating
+from harness.containers.engine_base import IMAGE
+from harness.guides import Page
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+DRILL = Page("drill.md")
+CREATE_TOKEN = DRILL.steps("Run a drill on your own cluster")[0].command
+
+
+def drill(node, scenario, section, commands):
+    """Run a scenario from the network's bridge with the manual's token. Return its result, with values by key."""
+    home = node.folder / "home"
+    if not (home / "drill.token").exists():
+        node.output(CREATE_TOKEN)
+    lines = [f"{name} = {json.dumps(value)}" for name, value in commands.items()]
+    (home / "drill.toml").write_text("\n".join([f"[{section}]", *lines]))
+    command = [*drill_command(light=True), scenario, "--short", "--yes", "--config=drill.toml", "--json=-"]
+    command += [f"--server=https://{node.address}:8500", "--token-file=drill.token"]
+    command += [f"--ca-file={next((node.folder / 'etc/discovery').rglob('ca.pem'))}"]
+    with node.network.inside():
+        process = subprocess.run(command, cwd=home, env=node.environment, stdout=subprocess.PIPE, timeout=300)
+    [result] = json.loads(process.stdout)["results"]
+    return result | {measure["key"]: measure["value"] for measure in result["measures"]}
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    with operating(tmp_path_factory.mktemp("site"), "n1", nodes=3, edge=True) as operator:
+        yield operator
+
+
+def lose_host(site, name, **overrides):
+    machine = site.machines[name]
+    link = f"ip -n {machine.network.bridge} link set v{machine.number}"
+    provider = machine.argv("discovery drill --provide {port}")
+    commands = {"name": name, "provider": provider, "kill": f"{link} nomaster", "start": f"{link} master br0"}
+    return drill(site.host, "host-loss", "host", commands | overrides)
+
+
+@pytest.mark.parametrize("name", [EDGE, "n1"])
+def test_host_loss_passes(site, name):
+    result = lose_host(site, name)
+    assert result["verdict"] == "passed"
+    assert 0 < result["failed_calls"] < result["calls"]
+
+
+def test_host_loss_fails_without_suspect_marks(site):
+    site.run("discovery settings --no-suspects")
+    try:
+        result = lose_host(site, EDGE)
+    finally:
+        site.run("discovery settings --suspects")
+    assert result["verdict"] == "failed"
+    assert result["failover"] is None
+
+
+def test_host_loss_fails_if_only_the_daemon_stops(site):
+    systemctl = "ssh {id} systemctl"
+    result = lose_host(site, EDGE, kill=f"{systemctl} stop discovery", start=f"{systemctl} start discovery")
+    assert "its kernel still responds" in result["failure"]
+
+
+def lose_quorum(site):
+    commands = {action: f"ssh {{id}} systemctl {action} discovery" for action in ("stop", "start")}
+    return drill(site.host, "quorum-loss", "commands", commands)
+
+
+def test_quorum_loss_passes(site):
+    result = lose_quorum(site)
+    assert result["verdict"] == "passed"
+    assert result["calls"] > 0
+    assert result["failed_calls"] == 0
+    assert result["minority_writes"] == 0
+
+
+# Loaded by every Python process of a machine. It makes a DNS worker withhold its zone while it is stale.
+BROKEN_DNS = """
+import sys
+if "discovery.dns.worker" in sys.orig_argv:
+    from discovery.dns.server.responder import Responder
+
+    def install(self, catalog, original=Responder.install):
+        zone[:] = [catalog]
+        original(self, catalog)
+
+    def set_stale(self, stale, original=Responder.stale.fset, install=Responder.install):
+        if stale != self.stale:
+            install(self, None if stale else zone[0])
+        original(self, stale)
+
+    zone = [None]
+    Responder.install = install
+    Responder.stale = Responder.stale.setter(set_stale)
+"""
+
+
+def test_quorum_loss_fails_if_dns_needs_a_quorum(site, tmp_path):
+    (tmp_path / "sitecustomize.py").write_text(BROKEN_DNS)
+    for name in ("n1", "n2", "n3"):
+        site.run(f"PYTHONPATH={tmp_path} systemctl restart discovery", name)
+    site.expect("discovery status", "…healthy…")
+    result = lose_quorum(site)
+    assert result["verdict"] == "failed"
+    assert result["unexpected_failed_calls"] > 0
+
+
+def test_container_death_passes_only_while_the_tracker_works(tmp_path):
+    [block] = DRILL.blocks("Kill a container", "toml")
+    with hosts_with_engines(tmp_path, {"worker": docker_on(1)}) as [host]:
+        host.set_up("discovery init --containers")
+        # Like ssh, join the words after the host's name, and give them to a shell on that host.
+        scripts = {
+            name: " ".join(shlex.split(line)[2:]).replace("busybox", IMAGE)
+            for name, line in tomllib.loads(block.text)["container"].items()
+        }
+        commands = {name: host.machine.argv(script) for name, script in scripts.items()}
+        working = drill(host.machine, "container-death", "container", commands)
+        assert working["verdict"] == "passed"
+        assert working["calls"] > 0
+
+        host.run("discovery settings --no-suspects")  # otherwise the closed port hides the container too
+        tracker = int(host.run(f"pgrep --parent {host.supervisor()} --full discovery.containers"))
+        commands["kill"] = host.machine.argv(f"kill -STOP {tracker}; {scripts['kill']}")
+        broken = drill(host.machine, "container-death", "container", commands)
+        assert broken["verdict"] == "failed"
+        assert broken["failover"] is None
+        assert broken["failed_calls"] > 0

@@ -1,0 +1,39 @@
+"""The measures of the scenarios that make calls."""
+
+import pytest
+
+from discovery.drill.report.evaluation import Limits, Observations, evaluate
+from discovery.drill.report.observations import Call, CallObservations, Span, WriteAttempt
+
+FAILOVER = [Call(1, True), Call(4, True), Call(4.5, True, "timeout"), Call(6, True, "timeout"), Call(7)]
+
+
+def measures(scenario, seen, attempts=()):
+    observations = Observations(Span(0, 10), attempts, calls=[seen])
+    return {measure.key: measure for measure in evaluate(scenario, observations, Limits())}
+
+
+def test_failover_counts_from_the_last_answer_of_the_victim():
+    found = measures("host-loss", CallObservations(FAILOVER, fault=2, victim_left=True))
+    assert found["failover"].value == 2
+    assert found["failed_calls"].value == 2
+    assert all(measure.ok for measure in found.values())
+
+
+@pytest.mark.parametrize(
+    ("call", "key"),
+    [
+        (Call(5, error="refused"), "unexpected_failed_calls"),
+        (Call(0.5, True, "refused"), "unexpected_failed_calls"),
+        (Call(5, True, stranger="db"), "misdirected_calls"),
+    ],
+)
+def test_call_that_the_death_does_not_excuse_is_a_violation(call, key):
+    assert not measures("host-loss", CallObservations([*FAILOVER, call], fault=2, victim_left=True))[key].ok
+
+
+def test_only_a_write_within_the_lost_quorum_is_a_violation():
+    attempts = [WriteAttempt("inside", b"", 3, 4, 200), WriteAttempt("waited", b"", 7, 9, 200)]
+    found = measures("quorum-loss", CallObservations(no_quorum=Span(2, 8), write_outage=Span(1, 9)), attempts)
+    assert found["minority_writes"].detail == "inside"
+    assert found["write_gap"].value == 1
