@@ -222,7 +222,7 @@ class TargetCluster:
         return max((int(view["revision"]) for view in await self._views()), default=0)
 
 
-def server_url(server: str) -> str:
+def _server_url(server: str) -> str:
     """Return the base URL for a value of ``--server``."""
     return server.rstrip("/") if "//" in server else f"http://{server}"
 
@@ -235,7 +235,7 @@ async def discover_cluster(http: aiohttp.ClientSession, servers: Sequence[str], 
     """
     client = TargetCluster(http, [])
     reasons = []
-    for url in map(server_url, servers):
+    for url in map(_server_url, servers):
         try:
             view = await client.get(url, "/api/v1/cluster")
             members = view["members"]

@@ -120,7 +120,7 @@ async def run_drill(
         if problems := await target.problems():
             raise ClusterError("the cluster is not healthy: " + "; ".join(problems))
         selection = select_scenarios(options, target)
-        await find_edges(target, options.servers, options.plan or Plan())
+        await find_edges(target, options.plan or Plan())
         selection = replace(selection, at_risk=await RealServices(target).read())
         confirm(selection)
         run_id = secrets.token_hex(3)

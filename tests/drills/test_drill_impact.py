@@ -8,6 +8,7 @@ import subprocess
 import pytest
 
 from harness.cluster.light_drill import drill_command
+from harness.cluster.nodes import running_node
 from harness.cluster.walkthrough import EDGE, operating
 from harness.guides import Page
 from harness.waiting import eventually
@@ -44,6 +45,12 @@ def test_real_instances_and_sessions_of_a_cut_off_edge_are_named(tmp_path):
         output = operator.run(f"{drill} heartbeat-stop --token-file narrow.token")
         assert "the token cannot see all real instances" in output
         assert "PASSED, IMPACT UNKNOWN" in output
+
+
+@pytest.fixture
+def node(tmp_path):
+    with running_node(tmp_path) as node:
+        yield node
 
 
 def test_stalled_drill_is_inconclusive_and_runs_the_next_scenario(node):
