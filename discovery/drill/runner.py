@@ -301,7 +301,7 @@ async def _run_in_sandbox(
         result = await _run_until(stop, sandbox.run(job, context.progress))
     except (Interrupted, InjectionError, OSError) as error:
         return Result(scenario.name, scenario.title, "", failure=str(error))
-    return replace(result, title=f"{result.title}, on a temporary cluster")
+    return replace(result, title=f"{result.title}, on a temporary cluster", sandboxed=True)
 
 
 async def _becomes_healthy(target: TargetCluster) -> bool:

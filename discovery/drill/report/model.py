@@ -74,6 +74,7 @@ class Result:
         overload: the signs that the drill itself was overloaded; empty if it was not.
         failure_inconclusive: that overload may have caused ``failure``.
         impact: what happened to real instances and sessions. It does not change the verdict.
+        sandboxed: it ran on a temporary cluster.
     """
 
     name: str
@@ -86,6 +87,7 @@ class Result:
     overload: str = ""
     failure_inconclusive: bool = False
     impact: Impact = field(default_factory=Impact)
+    sandboxed: bool = False
 
     @property
     def verdict(self) -> str:

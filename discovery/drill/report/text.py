@@ -38,10 +38,11 @@ def verdict(report: Report) -> str:
         tally += f", {inconclusive} inconclusive because the drill was overloaded"
     if report.real_services_affected:
         tally += f"; {impact_totals(report)}"
+    scope = "apart from the overload, " if inconclusive else ""
     instances = "healthy instances" if report.real_services_affected is False else "of the drill's own instances"
     lost, wrong, evicted = (report.total(key) for key in ("lost_writes", "wrong_answers", "false_evictions"))
     return (
-        f"{outcome(report).upper()}: {tally}; {lost} of {report.writes:,} acknowledged writes lost, "
+        f"{outcome(report).upper()}: {tally}; {scope}{lost} of {report.writes:,} acknowledged writes lost, "
         f"{wrong} of {report.answers:,} DNS answers wrong, {evicted} {instances} evicted."
     )
 
@@ -154,6 +155,8 @@ def _figures(result: Result) -> str:
     values = {measure.key: format_value(measure) for measure in result.measures}
     if "calls" in values:
         figures.append("{failed_calls} of {calls} calls failed, {misdirected_calls} misdirected".format_map(values))
+    if result.sandboxed:
+        figures.append("on a temporary cluster")
     return ", ".join(figures)
 
 
