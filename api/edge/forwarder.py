@@ -35,6 +35,7 @@ from discovery.api.http import problem
 from discovery.api.http.body import read_body, stream_body
 from discovery.api.http.problem import TEXT
 from discovery.api.http.server import connection_of
+from discovery.api.request.blocking import check_open
 from discovery.api.request.context import REVISION, VISIBLE, Call, ServedRegistry
 from discovery.api.request.fence import Fence
 from discovery.api.request.router import Endpoint, Route
@@ -45,6 +46,7 @@ from discovery.registry.topics import ANYTHING
 from discovery.reserved_keys.agents import TTL_MS
 
 RETRY_S: Final = 5.0  # long enough for an election or the restart of a node
+LAST_READ_TIMEOUT_S: Final = 2.0  # how long a forwarded blocking query may delay a shutdown
 OUTAGE_MS: Final = 10_000  # after this long without a leader, each node is tried only once
 RENEWAL_ATTEMPT_S: Final = limits.HEARTBEAT_TIMEOUT_S + 0.5
 REGISTRATION_WAIT_S: Final = 2.0
@@ -285,8 +287,24 @@ class Forwarder:
         self._blocking_reads += 1
         try:
             return await self._while_wanted(call, lambda: self._link.upstream.send(request))
+        except Unavailable:
+            if not self._registry.waiting.closed:
+                raise
+            check_open(call, connection_of(call.request))
+            return await self._send_without_wait(request)
         finally:
             self._blocking_reads -= 1
+
+    async def _send_without_wait(self, request: Request) -> Reply:
+        """Return the response that a blocking query would get if it timed out now. Raises ServerError."""
+        path, _, query = request.target.partition("?")
+        kept = [part for part in query.split("&") if not part.startswith("wait=")]
+        target = f"{path}?{'&'.join([*kept, 'wait=1ms'])}"
+        if self._registry.staleness_ms() < OUTAGE_MS:  # otherwise, trying would only delay the client's failover
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(LAST_READ_TIMEOUT_S):
+                    return await self._link.upstream.send(msgspec.structs.replace(request, target=target, retry_s=0.0))
+        raise Unavailable("this edge is shutting down and cannot reach a node; repeat the query")
 
     async def _relay_watch(self, call: Call, reply: Reply, source: aiohttp.ClientResponse) -> web.StreamResponse:
         """Relay a watch. If it is cut short, the client sees a broken connection and resumes."""

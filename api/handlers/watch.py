@@ -50,6 +50,8 @@ async def stream_changes(
     if since is not None and since > call.store.revision:
         await blocking.wait_for_revision(call, since, limits.AHEAD_S_MAX)
     blocking.check_open(call, connection)
+    if call.registry.waiting.closed:
+        raise Unavailable("this node is shutting down; use another node")
     _check_resumable(call, since)
     history = call.store.history
 

@@ -80,6 +80,8 @@ class LongPolls:
 async def wait(call: Call, topic: Topic, key: Key | None) -> bool:
     """Wait until the topic's index exceeds ``?index=``, for at most ``?wait=``. Without ``index``, return at once.
 
+    A shutdown ends the wait like a timeout.
+
     Args:
         key: identifies the response if it may be shared with other requests.
 
@@ -88,7 +90,7 @@ async def wait(call: Call, topic: Topic, key: Key | None) -> bool:
 
     Raises:
         InvalidInput: a parameter is invalid.
-        Unavailable: this node has not reached the index, or is shutting down.
+        Unavailable: this node has not reached the index, or was removed.
         Overloaded: too many requests are waiting.
         BadRequest: the client disconnected.
         ResponseReady: a shared response was sent to the client meanwhile.
@@ -126,7 +128,7 @@ async def wait_for_revision(call: Call, revision: int, wait_s: float) -> None:
 async def _wait_for_change(call: Call, topic: Topic, index: int, wait_s: float, key: Key | None = None) -> bool:
     """Return whether the topic's index exceeded ``index`` within ``wait_s``."""
     notifier = call.registry.waiting
-    waiter = notifier.add_waiter(topic, index) if wait_s > 0 and not notifier.closed else None
+    waiter = notifier.add_waiter(topic, index) if wait_s > 0 else None
     if waiter is None:
         check_open(call, None)
         return topic is not ANYTHING or call.store.revision > index
@@ -147,8 +149,8 @@ async def _wait_for_change(call: Call, topic: Topic, index: int, wait_s: float, 
 
 
 def check_open(call: Call, connection: Connection | None) -> None:
-    """Raise BadRequest if the client has disconnected, or Unavailable if the node is shutting down."""
+    """Raise BadRequest if the client has disconnected, or Unavailable if the node was removed from the cluster."""
     if connection is not None and (connection.transport is None or connection.transport.is_closing()):
         raise BadRequest("the client disconnected")
-    if call.registry.waiting.closed:
-        raise Unavailable("this node is shutting down; use another node")
+    if call.registry.removal:
+        raise Unavailable(call.registry.removal)

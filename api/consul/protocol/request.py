@@ -29,7 +29,7 @@ from discovery.api.http.problem import TEXT, BadRequest, ReadRejected
 from discovery.api.http.raw_response import is_shareable
 from discovery.api.http.server import Connection, connection_of
 from discovery.api.request import editions
-from discovery.api.request.blocking import wait_for_revision
+from discovery.api.request.blocking import check_open, wait_for_revision
 from discovery.api.request.coalescing import Flight, Key, ResponseReady
 from discovery.api.request.context import JSON, Call
 from discovery.api.request.pagination import in_slices
@@ -555,11 +555,13 @@ async def wait_for_change(
 ) -> bool:
     """Wait until one of the topics exceeds ``index``. Return false after a timeout, or if one already exceeds it.
 
+    A shutdown ends the wait like a timeout.
+
     Args:
         key: identifies the response if it can be shared with other requests.
 
     Raises:
-        Unavailable: if this node is shutting down.
+        Unavailable: if this node was removed from the cluster.
         Overloaded: if too many requests are waiting.
         BadRequest: if the client disconnected.
         ResponseReady: if a shared response was sent to the client meanwhile.
@@ -587,8 +589,5 @@ async def wait_for_change(
         connection.long_poll = None
         for added in waiters:
             added.close()
-    if connection.transport is None:
-        raise BadRequest("the client disconnected")
-    if waiting.closed:
-        raise Unavailable("this node is shutting down; use another node")
+    check_open(call, connection)
     return woken

@@ -195,7 +195,18 @@ async def test_edge_of_release_0_1_is_followed_to_its_node(client: Any, edge: An
         assert (await local.request("PUT", "/v1/kv/a", b"1")).json is True
 
 
-async def test_blocking_query_ends_at_the_node_when_the_edge_shuts_down(registry: Any, edge: Any) -> None:
+async def test_shutdown_of_the_edge_repeats_a_blocking_query_without_its_wait(registry, edge):
+    async with scripted_node(None) as node, edge(url(node)) as client:
+        query = asyncio.ensure_future(client.request("GET", "/api/v1/agents?wait=60s&index=5"))
+        await until(lambda: node.heads)
+        node.response = OK
+        registry.waiting.close()
+        assert (await query).status == 200
+        assert "/api/v1/agents?index=5&wait=1ms " in str(node.heads[-1])
+
+
+async def test_shutdown_of_the_edge_fails_a_blocking_query_if_no_node_responds(registry, edge, monkeypatch):
+    monkeypatch.setattr("discovery.api.edge.forwarder.LAST_READ_TIMEOUT_S", 0.01)
     async with scripted_node(None) as node, edge(url(node)) as client:
         query = asyncio.ensure_future(client.request("GET", "/api/v1/agents?index=5"))
         await until(lambda: node.heads)

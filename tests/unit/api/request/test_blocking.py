@@ -145,14 +145,45 @@ async def test_disconnect_ends_the_wait(client: Any, registry: Any, waiters: Any
     assert not registry.waiting._topics
 
 
-async def test_shutdown_ends_blocking_queries_with_503(client: Any, registry: Any, waiters: Any) -> None:
-    tasks = [blocked(client, "/api/v1/kv/a", 0), blocked(client, WEB, 7)]
-    await waiters(2)
+WAITING_PATHS = ["/api/v1/kv/a", WEB, "/v1/kv/lock", "/v1/health/service/web", "/v1/session/list"]
+
+
+@pytest.mark.parametrize("path", WAITING_PATHS)
+async def test_shutdown_ends_a_blocking_query_like_a_timeout(client, registry, path):
+    await client.request("PUT", "/api/v1/kv/a", b"1")
+    await client.request("PUT", "/v1/kv/lock", b"1")
+    await client.register("web-0")
+    target = f"{path}?index={registry.store.revision}"
+    timed_out = await client.request("GET", f"{target}&wait=1ms")
+    query = asyncio.ensure_future(client.request("GET", target))
+    await until(lambda: registry.waiting._topics)
+
     registry.waiting.close()
-    responses = [*await asyncio.gather(*tasks), await client.request("GET", "/api/v1/kv/a?index=0")]
-    assert [response.status for response in responses] == [503, 503, 503]
-    assert all("this node is shutting down" in response.json["detail"] for response in responses)
-    assert (await client.request("GET", "/api/v1/kv/a")).status == 404, "non-blocking reads are still served"
+
+    for response in (await query, await client.request("GET", target)):
+        assert response.status == 200
+        assert response.body == timed_out.body
+
+
+@pytest.mark.parametrize("path", WAITING_PATHS)
+async def test_removal_fails_a_blocking_query(client, registry, path):
+    await client.request("PUT", "/api/v1/kv/a", b"1")
+    query = blocked(client, path, registry.store.revision)
+    await until(lambda: registry.waiting._topics)
+
+    registry.removal = "this node was removed"
+    registry.waiting.close()
+
+    response = await query
+    assert response.status >= 500
+    assert b"this node was removed" in response.body
+
+
+async def test_shutdown_fails_a_query_for_a_revision_that_the_node_lacks(client, registry, waiters):
+    query = blocked(client, WEB, 7)
+    await waiters(1)
+    registry.waiting.close()
+    assert (await query).status == 503
 
 
 async def test_blocking_query_limit_rejects_only_new_ones(
