@@ -135,13 +135,19 @@ class Declarations:
         self.version = 0
         self._probes: dict[Name, tuple[Entry, Declared]] = {}  # parsing all checks for each change would be slow
 
-    def load(self, saved: Iterable[tuple[Name, Declaration]], now: float, *, was_absent: bool) -> None:
-        """Continue after a restart. An entry is left to its client if it may have stopped or moved meanwhile."""
+    def load(
+        self, saved: Iterable[tuple[Name, Declaration]], now: float, *, was_absent: bool, is_upgrade: bool = False
+    ) -> None:
+        """Continue after a restart. An entry is left to its client if it may have stopped or moved meanwhile.
+
+        A live upgrade keeps the containers: DNS has served them throughout, and the new tracker removes exited ones.
+        """
         for name, declaration in saved:
             if declaration.is_from_file:  # the file may have changed
                 continue
             entry = declaration.entry
-            if entry is not None and (was_absent or entry.is_container or declaration.is_left_to_client):
+            may_have_moved = entry is not None and entry.is_container and not is_upgrade
+            if was_absent or may_have_moved or declaration.is_left_to_client:
                 entry = None
             self.put(name, replace(declaration, entry=entry, sent_s=now, alive_s=now, reported_s={}))
 

@@ -63,13 +63,17 @@ def boot_id() -> str:
 class RecordFile:
     """The record in a data directory, which the caller has locked. All methods but :meth:`encode` block.
 
+    Args:
+        is_upgrade: as in :meth:`Declarations.load`.
+
     Attributes:
         vouchers: the saved vouchers of the entries.
         declarations: those of the host, which are saved with the record.
         error: why the last write failed; ``None`` if it succeeded.
     """
 
-    def __init__(self, directory: Path, agent: str, boot: str) -> None:
+    def __init__(self, directory: Path, agent: str, boot: str, *, is_upgrade: bool = False) -> None:
+        self._is_upgrade: Final = is_upgrade
         self._path: Final = directory / FILE
         self._agent: Final = agent
         self._boot: Final = boot
@@ -88,7 +92,7 @@ class RecordFile:
                 contents = Contents()
             else:
                 declared = [*_earlier_stops(contents), *saved.declarations]
-                self.declarations.load(declared, now, was_absent=absent_s > ABSENCE_S)
+                self.declarations.load(declared, now, was_absent=absent_s > ABSENCE_S, is_upgrade=self._is_upgrade)
             record = HostRecord(self._agent, saved.id, self._boot, contents, now, absent_s)
             self.vouchers = dict(saved.vouchers)
         except (OSError, ValueError, msgspec.MsgspecError) as error:

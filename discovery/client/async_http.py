@@ -238,17 +238,20 @@ class AsyncClient:
                     transport.abort()  # closing would wait for the server's close_notify, beyond the end of the loop
             return protocol.Response(response.status, headers, b"", server)
 
-    async def list_instances(self, meta: str) -> list[dict[str, Any]]:
+    async def list_instances(self, meta: str, *, follows_view: bool = False) -> list[dict[str, Any]]:
         """Return all committed instances whose metadata contains ``KEY=VALUE``.
+
+        With ``follows_view``, return those that the agent shows to the callers on its host instead.
 
         Raises:
             Unreachable: no server could serve the request.
         """
         instances: list[dict[str, Any]] = []
         after: str | None = None
+        headers = {} if follows_view else protocol.COMMITTED
         while True:
             query = {"meta": meta, "limit": PAGE_SIZE, "after": after}
-            request = Request("GET", protocol.with_query(protocol.path("instances"), query), headers=protocol.COMMITTED)
+            request = Request("GET", protocol.with_query(protocol.path("instances"), query), headers=headers)
             response = _decode(await self.perform(request, expect_json=True))
             if not response.ok:
                 raise Unreachable(f"{response.server}: {response.error_text()}")

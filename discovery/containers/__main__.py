@@ -6,18 +6,22 @@ import argparse
 import signal
 import sys
 
+from discovery.system import standby
+
 if __name__ == "__main__":
     # The imports are slow, and a tracker that is stopped during them must still renew the leases.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
 
-import msgspec
+with standby.reporting_failure():
+    import msgspec
 
-from discovery.containers.model.settings import TrackerSettings
-from discovery.containers.tracker.main import run
-from discovery.system import log
+    from discovery.containers.model.settings import TrackerSettings
+    from discovery.containers.tracker.main import run
+    from discovery.system import log
 
 parser = argparse.ArgumentParser(prog="discovery.containers", description="Run the container tracker of a node.")
 parser.add_argument("--settings", required=True, help="JSON, see discovery/containers/model/settings.py")
 settings = msgspec.json.decode(parser.parse_args().settings, type=TrackerSettings)
 log.setup(settings.log_format, settings.log_level, process="agent")
+standby.wait_for_predecessor()
 sys.exit(run(settings))

@@ -2,12 +2,13 @@
 
 import sys
 
-from discovery.system import libraries, process
+from discovery.system import libraries, process, standby
 
 if __name__ == "__main__":
     process.discard_sighup()
-    libraries.import_aiohttp()
+    with standby.reporting_failure():
+        libraries.import_aiohttp()
 
-    from discovery.edge.main import main
+        from discovery.edge.main import main
 
-    sys.exit(main())
+        sys.exit(main())

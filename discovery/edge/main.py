@@ -256,7 +256,9 @@ class Edge:
         self._cluster = agent.ClusterClient(
             self._servers, self._feed_client.related, self._token, lambda: self._replica.store.revision
         )
-        file = record_file.RecordFile(Path(config.data_dir), config.id, record_file.boot_id())
+        file = record_file.RecordFile(
+            Path(config.data_dir), config.id, record_file.boot_id(), is_upgrade=control.is_upgrade
+        )
         self._host = Host(file, self._replica, self._hub.override, self._token)
         id, lock = agent.load_id(Path(config.data_dir)), agent.lock_id(Path(config.data_dir), self._host.record.boot)
         description = msgspec.structs.replace(self._frontend.agent, id=id, lock=lock)

@@ -3,14 +3,15 @@
 import gc
 import sys
 
-from discovery.system import libraries, process
+from discovery.system import libraries, process, standby
 
 if __name__ == "__main__":
     process.discard_sighup()
     # Collect rarely, from the first import on. The collector does not track the store's records, so it finds little.
     gc.set_threshold(50_000, 50, 100)
-    libraries.import_aiohttp()
+    with standby.reporting_failure():
+        libraries.import_aiohttp()
 
-    from discovery.node.main import main
+        from discovery.node.main import main
 
-    sys.exit(main())
+        sys.exit(main())

@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import importlib
 import json
 import os
 import signal
@@ -25,7 +26,7 @@ from discovery.conditions import Condition
 from discovery.errors import ConfigError, OutcomeUnknown
 from discovery.raft.storage.data_dir import DirectoryInUse
 from discovery.supervisor.launch import NodeSettings
-from discovery.system import file_changes, log, syscalls
+from discovery.system import file_changes, log, standby, syscalls
 from discovery.system.file_changes import ChangeDetector
 
 SEND_TIMEOUT_S: Final = 1.0
@@ -57,9 +58,14 @@ class SupervisorMessage(msgspec.Struct, frozen=True):
 
 
 class Control:
-    """The control channel. It takes ownership of the connected socket ``sock``."""
+    """The control channel. It takes ownership of the connected socket ``sock``.
 
-    def __init__(self, sock: socket.socket) -> None:
+    Attributes:
+        is_upgrade: whether this process has taken over from another one in a live upgrade.
+    """
+
+    def __init__(self, sock: socket.socket, *, is_upgrade: bool = False) -> None:
+        self.is_upgrade: Final = is_upgrade
         self._sock = sock
         self._received = b""
         self._last_waiting: dict[str, object] = {}
@@ -216,7 +222,10 @@ def run_supervised(
     settings = msgspec.json.decode(parser.parse_args(arguments).settings, type=NodeSettings)
     syscalls.share_one_heap()
     log.setup(settings.config.log.format, settings.config.log.level, process=name)
-    control = Control(socket.socket(fileno=settings.control_fd))
+    if settings.xds_fds:
+        importlib.import_module("discovery.api.envoy.xds.server")  # now, while a predecessor still serves
+    is_upgrade = standby.wait_for_predecessor()
+    control = Control(socket.socket(fileno=settings.control_fd), is_upgrade=is_upgrade)
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             return runner.run(serve(settings, control))

@@ -102,7 +102,9 @@ class Node:
         self._self_registration = _create_self_registration(settings, self._registry)
         self._frontend = Frontend(settings, self._registry, self._tasks, self._certificates.renewer)
         self._rotator = Rotator(self._raft, self._registry, self._certificates, self._cert_reloaders())
-        file = record_file.RecordFile(Path(settings.config.data_dir), settings.config.id, record_file.boot_id())
+        file = record_file.RecordFile(
+            Path(settings.config.data_dir), settings.config.id, record_file.boot_id(), is_upgrade=control.is_upgrade
+        )
         self._host = Host(file, self._registry, self._hub.override)
         self._frontend.set_agent(self._host.identify(self._frontend.agent))
         self._client_files = ClientFiles(find_ca_file(settings.config, settings.config_file))

@@ -18,6 +18,11 @@ RESTART_S_MAX: Final = 5.0
 STABLE_UPTIME_S: Final = 3.0  # a child that ran this long is restarted without delay
 
 
+def describe_exit(status: int) -> str:
+    """Return the name of the signal that has ended a process, or its exit code."""
+    return signal.Signals(-status).name if status < 0 else f"exit code {status}"
+
+
 class AdoptedProcess:
     """A child that was started before the supervisor re-executed itself. Mimics part of :class:`subprocess.Popen`."""
 

@@ -13,12 +13,14 @@ import socket
 import subprocess
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 from discovery import limits
 from discovery.supervisor import launch, upgrade
 from discovery.supervisor.child import Child
 from discovery.supervisor.control import Channel
+from discovery.supervisor.successor import Successor
 from discovery.system.socket_keeper import Keeper
 
 MessageHandler = Callable[[dict[str, Any]], None]
@@ -30,6 +32,7 @@ class Children:
     Attributes:
         node, workers, helpers: the children that should be running.
         retiring: old workers that are being replaced, with their indexes.
+        successors: the processes that an upgrade has loaded in advance, by the child that each replaces.
         ready: whether the node has been ready at any time since the daemon started.
         node_ready: whether the current node process is serving.
         serves_dns: whether it feeds the DNS workers, which it also does without a quorum.
@@ -54,6 +57,8 @@ class Children:
         ]
         self.helpers: Final = [Child(name, self._start_helper) for name in launcher.helpers()]
         self.retiring: dict[Child, int] = {}
+        self.successors: dict[Child, Successor] = {}
+        self._next_control: socket.socket | None = None  # the channel to a node process that has not taken over yet
         self.ready = self.node_ready = self.serves_dns = False
         self.serving: list[int] = []
         self.reload_error = ""
@@ -65,7 +70,7 @@ class Children:
 
         Workers come first, because the node assumes that those in the first control message are serving.
         """
-        return (*self.workers, *self.retiring, self.node, *self.helpers)
+        return (*self.workers, *self.retiring, self.node, *self.helpers, *self.successors.values())
 
     def running(self) -> bool:
         """Return whether any child is running."""
@@ -136,7 +141,24 @@ class Children:
         # helpers that this version lacks; they are not reaped yet, so their pids are valid
         for pid in old_helpers.values():
             os.kill(pid, upgrade.STOP_SIGNAL)
-        return upgrade.Rollout([self.node, *self.helpers], replaced, self._start_successor)
+        for child in (self.node, *self.helpers):
+            if child.popen is not None:
+                spawn = self._spawn_node if child is self.node else partial(self._spawn_helper, child)
+                self.successors[child] = Successor(child.name, spawn, self._selector)
+        return upgrade.Rollout(upgrade.Switch(self.node, self.successors), replaced, self._start_successor)
+
+    def cancel_successors(self) -> None:
+        """Kill the successors that have not taken over."""
+        for successor in self.successors.values():
+            successor.cancel()
+        self._close_next_control()
+
+    def keep_old_workers(self) -> None:
+        """Supervise the adopted workers as the regular ones, after an upgrade has failed."""
+        for old, index in list(self.retiring.items()):
+            if index < len(self.workers):
+                self.workers[index].adopt(old.pid or 0)
+                del self.retiring[old]
 
     def restart_for_reload(self, *, helpers: bool = True) -> upgrade.Rollout:
         """Restart the helpers if their settings may be new, and return the rollout that replaces the workers."""
@@ -151,7 +173,7 @@ class Children:
                 worker.popen, worker.due, worker.starts = None, None, 0
                 old_workers.append((index, old))
         self.retiring.update({old: index for index, old in old_workers})
-        return upgrade.Rollout([], old_workers, self._start_successor)
+        return upgrade.Rollout(None, old_workers, self._start_successor)
 
     def _start_successor(self, index: int) -> Child:
         worker = self.workers[index]
@@ -160,16 +182,27 @@ class Children:
 
     # Starting processes
 
+    def _take_over(self, child: Child) -> subprocess.Popen[bytes] | None:
+        """Return the process that an upgrade has loaded for a child, if there is one."""
+        return self.successors[child].take_over() if child in self.successors else None
+
     def _start_node(self, child: Child) -> subprocess.Popen[bytes]:
-        parent_end, child_end = socket.socketpair()
-        with child_end:
-            try:
-                popen = launch.spawn(*self._launch.node(child_end.fileno()))
-            except OSError:
-                parent_end.close()
-                raise
-        self._listen(Channel(parent_end, self._on_message))
+        popen = self._take_over(child) or self._spawn_node()
+        assert self._next_control is not None
+        self._listen(Channel(self._next_control, self._on_message))
+        self._next_control = None
         return popen
+
+    def _spawn_node(self, standby_fd: int | None = None) -> subprocess.Popen[bytes]:
+        self._close_next_control()
+        self._next_control, child_end = socket.socketpair()
+        with child_end:
+            return launch.spawn(*self._launch.node(child_end.fileno()), standby_fd=standby_fd)
+
+    def _close_next_control(self) -> None:
+        if self._next_control is not None:
+            self._next_control.close()
+            self._next_control = None
 
     def _start_worker(self, child: Child) -> subprocess.Popen[bytes]:
         index = self.workers.index(child)
@@ -184,7 +217,10 @@ class Children:
         return popen
 
     def _start_helper(self, child: Child) -> subprocess.Popen[bytes]:
-        return launch.spawn(*self._launch.helpers()[child.name])
+        return self._take_over(child) or self._spawn_helper(child)
+
+    def _spawn_helper(self, child: Child, standby_fd: int | None = None) -> subprocess.Popen[bytes]:
+        return launch.spawn(*self._launch.helpers()[child.name], standby_fd=standby_fd)
 
     # Control channel
 

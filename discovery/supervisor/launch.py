@@ -26,7 +26,7 @@ from discovery.errors import ConfigError
 from discovery.model import is_host_name
 from discovery.security import LOCAL_TOKEN_FILE
 from discovery.supervisor.sockets import Sockets, bound_address, preferred_address
-from discovery.system import atomic_file, host, liveness, process, syscalls
+from discovery.system import atomic_file, host, liveness, process, standby, syscalls
 
 CommandLine = tuple[Sequence[str], Sequence[int]]
 """The module and arguments of a process, and the file descriptors that it inherits."""
@@ -152,18 +152,24 @@ def _memfd(data: bytes) -> int:
     return fd
 
 
-def spawn(arguments: Sequence[str], fds: Sequence[int]) -> subprocess.Popen[bytes]:
+def spawn(arguments: Sequence[str], fds: Sequence[int], standby_fd: int | None = None) -> subprocess.Popen[bytes]:
     """Start a module of this package. Raises OSError.
 
     Its stdout goes to stderr, because the supervisor's stdout carries only the ready line. It runs in its own session,
-    so that Ctrl-C reaches only the supervisor, which controls the shutdown order.
+    so that Ctrl-C reaches only the supervisor, which controls the shutdown order. With ``standby_fd``, it only loads
+    and then waits (:mod:`discovery.system.standby`).
     """
     parent = os.getpid()
+    environment = dict(os.environ)
+    if standby_fd is not None:
+        environment[standby.VARIABLE] = str(standby_fd)
+        fds = (*fds, standby_fd)
     return subprocess.Popen(  # noqa: S603 -- this interpreter and a fixed module
         [sys.executable, "-P", "-m", *arguments],
         stdin=subprocess.DEVNULL,
         stdout=2,
         pass_fds=fds,
+        env=environment,
         start_new_session=True,
         preexec_fn=lambda: process.die_with_parent(parent),
     )

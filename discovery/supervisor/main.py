@@ -33,7 +33,7 @@ from discovery import __version__
 from discovery.config.schema import Config
 from discovery.errors import ConfigError
 from discovery.supervisor import launch, parked, upgrade, upgrade_status, watchdog
-from discovery.supervisor.child import Child
+from discovery.supervisor.child import Child, describe_exit
 from discovery.supervisor.children import Children
 from discovery.supervisor.config_reader import ConfigReader, Reading, Reread, Sources
 from discovery.supervisor.sockets import Sockets, adopt, effective_config, keep_configured, open_sockets
@@ -276,6 +276,7 @@ class Supervisor:
         """Stop the helpers and then the node, while the workers keep serving DNS."""
         self._phase, self._deadline = "draining", time.monotonic() + DRAIN_TIMEOUT_S
         self._cancel_reading()
+        self._children.cancel_successors()
         for child in self._children.all():
             child.due = None
         for helper in self._children.helpers:
@@ -308,6 +309,7 @@ class Supervisor:
     def _stop_workers(self) -> None:
         self._phase, self._deadline = "stopping", time.monotonic() + STOP_TIMEOUT_S
         self._cancel_reading()
+        self._children.cancel_successors()
         self._children.udp_keeper.release()
         for child in self._children.all():
             child.due = None
@@ -326,6 +328,8 @@ class Supervisor:
             if child.popen is not None:
                 child.signal(signal.SIGKILL)
                 child.popen.wait()
+        if self._preflight is not None:
+            self._preflight.finish()
 
     # Reload
 
@@ -432,9 +436,11 @@ class Supervisor:
             self._progress.fail(f"cannot start the preflight check: {error}")
 
     def _on_preflight_exit(self, status: int) -> None:
+        assert self._preflight is not None
+        reason = self._preflight.finish() or "see the daemon's log"
         self._preflight = None
         if status:
-            self._progress.fail("the installed version failed its preflight check (see the daemon's log)")
+            self._progress.fail(f"the installed version failed its preflight check ({reason})")
         elif self._phase == "running":
             self._reexec()
 
@@ -460,13 +466,24 @@ class Supervisor:
             return
         # An upgrade waits for a leader, so that the next host's upgrade cannot cost the quorum.
         ready = self._children.node_ready if self._rollout.is_upgrade else self._children.serves_dns
-        self._rollout.step(ready, self._children.serving)
+        try:
+            self._rollout.step(ready, self._children.serving)
+        except upgrade.LoadError as error:
+            self._give_up_upgrade(str(error))
+            return
         if self._rollout.done:
             event = "upgrade complete" if self._rollout.is_upgrade else "reload complete"
             self._rollout = None
             if self._children.node_ready:
                 self._notifier.ready(self._launcher.ready_line())
             logger.info("%s", event)
+
+    def _give_up_upgrade(self, reason: str) -> None:
+        self._rollout = None
+        self._children.cancel_successors()
+        self._children.keep_old_workers()
+        self._progress.give_up(reason)
+        self._notifier.ready(self._launcher.ready_line())
 
     # Children
 
@@ -501,7 +518,7 @@ class Supervisor:
                 self._fail(2, "the node process rejected its configuration")
         delay = child.on_exit(status, now, restart=self._phase == "running")
         if delay is not None:
-            cause = signal.Signals(-status).name if status < 0 else f"exit code {status}"
+            cause = describe_exit(status)
             level = logging.ERROR if status else logging.INFO  # 0 means that it was asked to stop
             logger.log(level, "%s exited (%s), restarting it in %.1f s", child.name, cause, delay)
             if child is children.node:

@@ -27,7 +27,7 @@ from discovery.errors import ConfigError, CorruptData
 from discovery.supervisor import STARTUP_VARIABLE, main, read_config, upgrade
 from discovery.supervisor.config_reader import Sources
 from discovery.supervisor.sockets import effective_config
-from discovery.system import log, private_directory, process, syscalls
+from discovery.system import log, private_directory, process, standby, syscalls
 
 logger: Final = logging.getLogger("discovery.supervisor.main")
 
@@ -105,6 +105,7 @@ def _run_preflight(config: Config) -> int:
             importlib.import_module("discovery.node.main").check_compatibility(config)
     except (ConfigError, CorruptData) as error:
         logger.error("upgrade preflight check failed: %s", error.detail)
+        standby.report_failure(error.detail)
         return 2
     return 0
 

@@ -4,8 +4,10 @@
 new modules and validates the configuration and the data directory, but opens no socket.
 2. If the check passes, the supervisor re-executes itself. It keeps its process id, listening sockets and children, and
 passes their description in an environment variable (:class:`Handover`).
-3. The new supervisor replaces the node process, then the helpers, then the DNS workers one at a time
-(:class:`Rollout`). Each new worker binds the port before its predecessor releases it.
+3. The new supervisor loads a new node process and new helpers while the old ones serve, and then switches to them
+(:class:`Switch`). If one fails to load, all old processes stay.
+4. It replaces the DNS workers one at a time (:class:`Rollout`). Each new worker binds the port before its predecessor
+releases it.
 
 The names of the variables and the fields of :class:`Handover` must stay compatible across versions.
 """
@@ -17,6 +19,7 @@ import json
 import logging
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -27,6 +30,8 @@ import msgspec
 
 from discovery.errors import ConfigError
 from discovery.supervisor.child import Child
+from discovery.supervisor.successor import Successor, read_message
+from discovery.system import standby
 
 logger: Final = logging.getLogger("discovery.supervisor")
 
@@ -34,6 +39,7 @@ HANDOVER_VARIABLE: Final = "DISCOVERY_HANDOVER"
 PREFLIGHT_VARIABLE: Final = "DISCOVERY_UPGRADE_CHECK"
 ADDRESSES_VARIABLE: Final = "DISCOVERY_UPGRADE_ADDRESSES"
 PREFLIGHT_TIMEOUT_S: Final = 30.0
+LOAD_TIMEOUT_S: Final = 60.0
 NODE_STOP_TIMEOUT_S: Final = 25.0  # for the node process to transfer leadership and exit
 WORKER_STOP_TIMEOUT_S: Final = 5.0
 STOP_SIGNAL: Final = signal.SIGTERM
@@ -108,14 +114,16 @@ def command() -> list[str]:
     return [sys.executable, *sys.orig_argv[1:]]
 
 
-def spawn_preflight(addresses: Mapping[str, Sequence[str]]) -> subprocess.Popen[bytes]:
+def spawn_preflight(addresses: Mapping[str, Sequence[str]], report_fd: int) -> subprocess.Popen[bytes]:
     """Start the preflight check of the installed version. Exit code 0 means that the upgrade can proceed.
 
-    ``addresses`` are the bound addresses, which the new version inherits regardless of its configuration.
+    ``addresses`` are the bound addresses, which the new version inherits regardless of its configuration. The check
+    writes the reason for a failure to ``report_fd``.
     """
     environment = os.environ | {PREFLIGHT_VARIABLE: "1", ADDRESSES_VARIABLE: json.dumps(addresses)}
+    environment[standby.VARIABLE] = str(report_fd)
     return subprocess.Popen(  # noqa: S603 -- this process's own command line
-        command(), stdin=subprocess.DEVNULL, stdout=2, env=environment, start_new_session=True
+        command(), stdin=subprocess.DEVNULL, stdout=2, env=environment, pass_fds=[report_fd], start_new_session=True
     )
 
 
@@ -131,8 +139,9 @@ def is_preflight(env: Mapping[str, str] = os.environ) -> bool:
     """
     if env.get(PREFLIGHT_VARIABLE) != "1":
         return False
-    for module in MODULES:
-        importlib.import_module(module)
+    with standby.reporting_failure():
+        for module in MODULES:
+            importlib.import_module(module)
     return True
 
 
@@ -148,8 +157,24 @@ class Preflight(Child):
     """The preflight process and its descendants. They are killed after a timeout."""
 
     def __init__(self, addresses: Mapping[str, Sequence[str]]) -> None:
-        super().__init__("preflight check", lambda child: spawn_preflight(addresses))
+        super().__init__("preflight check", lambda child: self._connect(addresses))
         self._overdue = False
+
+    def _connect(self, addresses: Mapping[str, Sequence[str]]) -> subprocess.Popen[bytes]:
+        self._sock, child_end = socket.socketpair()
+        with child_end:
+            try:
+                return spawn_preflight(addresses, child_end.fileno())
+            except OSError:
+                self._sock.close()
+                raise
+
+    def finish(self) -> str:
+        """Close the socket of the exited process. Return the reason for a failure, if that is known."""
+        with self._sock:
+            if self._overdue:
+                return f"timed out after {PREFLIGHT_TIMEOUT_S:g} s"
+            return (read_message(self._sock) or b"").decode(errors="replace")
 
     def start(self, now: float) -> None:
         """Start the process, without retries. Raises OSError."""
@@ -174,86 +199,148 @@ class Preflight(Child):
             os.killpg(self.popen.pid, number)
 
 
-class Rollout:
-    """Replaces children one at a time: the node, then each helper, then each worker.
+class LoadError(Exception):
+    """A successor has failed to load, and the old node process still serves."""
 
-    The node and the helpers are stopped, and the supervisor restarts them as usual. A worker is stopped only once its
-    successor is serving.
+
+class _Stop:
+    """Stops one child at a time, and kills it if it takes too long.
+
+    Attributes:
+        kill_at: the monotonic time at which the child is killed.
+    """
+
+    def __init__(self) -> None:
+        self.child: Child | None = None
+        self.kill_at: float | None = None
+
+    def advance(self, child: Child, timeout_s: float) -> None:
+        """Signal the child if that is due. Call this until it has exited, and then call :meth:`finish`."""
+        if child is not self.child:
+            self.child = child
+            self.kill_at = time.monotonic() + timeout_s
+            child.signal(STOP_SIGNAL)
+        elif self.kill_at is not None and time.monotonic() >= self.kill_at:
+            self.kill_at = None
+            child.signal(signal.SIGKILL)
+
+    def finish(self) -> None:
+        """Forget the child and its deadline."""
+        self.child = self.kill_at = None
+
+
+class Switch:
+    """Stops the helpers and then the node process, once the successors of all have loaded.
+
+    The helpers stop first, because the container tracker renews its leases as it exits. They then have their whole TTL
+    for the time without a node process. The supervisor restarts each child as usual, which lets its successor continue.
 
     Args:
-        in_place: the node and the helpers, which are stopped before they are restarted. Empty for a reload.
+        successors: by the child that each replaces.
+    """
+
+    def __init__(self, node: Child, successors: Mapping[Child, Successor]) -> None:
+        self._node = node
+        self._helpers = [child for child in successors if child is not node]
+        self._successors = list(successors.values())
+        self._old_pids = {child.pid for child in successors}
+        self._load_by: float | None = time.monotonic() + LOAD_TIMEOUT_S
+        self._stop = _Stop()
+
+    def deadline(self) -> float | None:
+        """Return the monotonic time at which the current step has taken too long."""
+        return self._load_by or self._stop.kill_at
+
+    def step(self) -> bool:
+        """Advance as far as possible, and return whether all old processes have exited. Raises LoadError."""
+        can_give_up = self._node.pid in self._old_pids and self._stop.child is not self._node
+        if can_give_up and (failure := self._failure()):
+            self._schedule_helpers(time.monotonic())
+            raise LoadError(failure)
+        if can_give_up and self._load_by is not None and self._loading():
+            return False
+        self._load_by = None
+        for child in (*self._helpers, self._node):
+            if child.pid in self._old_pids:
+                self._schedule_helpers(None)  # an old node process may reject the requests of a new helper
+                self._stop.advance(child, NODE_STOP_TIMEOUT_S if child is self._node else WORKER_STOP_TIMEOUT_S)
+                return False
+        self._schedule_helpers(time.monotonic())
+        return True
+
+    def _loading(self) -> list[Successor]:
+        return [successor for successor in self._successors if not successor.is_loaded]
+
+    def _failure(self) -> str:
+        for successor in self._successors:
+            if successor.failure:
+                return successor.failure
+        is_overdue = self._load_by is not None and time.monotonic() >= self._load_by
+        if is_overdue and (loading := self._loading()):
+            return f"{loading[0].name} did not load within {LOAD_TIMEOUT_S:g} s"
+        return ""
+
+    def _schedule_helpers(self, due: float | None) -> None:
+        for helper in self._helpers:
+            if helper.popen is None:
+                helper.due = due
+
+
+class Rollout:
+    """Replaces the workers one at a time. A worker is stopped only once its successor is serving.
+
+    Args:
+        switch: replaces the node process and the helpers first. It is ``None`` for a reload.
         workers: the old workers to replace, each with its index.
         successor: schedules the new worker for an index and returns it.
+
+    Attributes:
+        done: whether all children have been replaced.
     """
 
     def __init__(
-        self, in_place: Sequence[Child], workers: Iterable[tuple[int, Child]], successor: Callable[[int], Child]
+        self, switch: Switch | None, workers: Iterable[tuple[int, Child]], successor: Callable[[int], Child]
     ) -> None:
-        self._node = in_place[0] if in_place else None
-        self._in_place = [(child, child.pid) for child in in_place if child.pid is not None]
+        self.is_upgrade: Final = switch is not None
+        self.done = False
+        self._switch = switch
         self._queue = list(workers)
         self._successor = successor
         self._pair: tuple[Child, Child] | None = None  # the old worker being replaced, and its successor
-        self._stop_sent = False
-        self._kill_at: float | None = None
-
-    @property
-    def is_upgrade(self) -> bool:
-        """Whether the node process is replaced too, as it is in an upgrade but not in a reload."""
-        return self._node is not None
-
-    @property
-    def done(self) -> bool:
-        """Whether all children have been replaced."""
-        return not self._in_place and not self._queue and self._pair is None
+        self._stop = _Stop()
 
     def deadline(self) -> float | None:
-        """Return the monotonic time at which the child that is being stopped is killed."""
-        return self._kill_at
+        """Return the monotonic time at which :meth:`step` must be called again."""
+        return self._stop.kill_at if self._switch is None else self._switch.deadline()
 
     def step(self, ready: bool, serving: Sequence[int]) -> None:
-        """Advance as far as possible.
+        """Advance as far as possible. Raises LoadError.
 
         Args:
             ready: whether the current node process is serving.
             serving: the pids of the workers that are serving on the DNS port.
         """
-        if self._in_place and self._in_place[0][0].pid != self._in_place[0][1]:
-            self._kill_at = None  # the old process has exited, and its successor has no deadline
-        if self._kill_at is not None and time.monotonic() >= self._kill_at:
-            self._signal_current(signal.SIGKILL, None)
-        while self._in_place and self._replace_in_place(ready):
-            self._in_place.pop(0)
-            self._stop_sent = False
-        if not self._in_place and ready:
-            self._replace_workers(serving)
-
-    def _replace_in_place(self, ready: bool) -> bool:
-        """Return whether the first in-place child has been replaced.
-
-        Signal it to stop if that has not been done yet.
-        """
-        child, old_pid = self._in_place[0]
-        if child.pid == old_pid:
-            if not self._stop_sent:
-                self._signal_current(STOP_SIGNAL, NODE_STOP_TIMEOUT_S if child is self._node else WORKER_STOP_TIMEOUT_S)
-            return False
-        return child is not self._node or ready
-
-    def _replace_workers(self, serving: Sequence[int]) -> None:
+        self._replace_exited_workers()
+        if self._switch is not None and not self._switch.step():
+            return
+        self._switch = None
         if self._pair is not None:
             old, new = self._pair
             if old.popen is None:
-                self._pair, self._kill_at, self._stop_sent = None, None, False
-            elif new.pid in serving and not self._stop_sent:
-                self._signal_current(STOP_SIGNAL, WORKER_STOP_TIMEOUT_S)
-        if self._pair is None and self._queue:
-            index, old = self._queue.pop(0)
-            self._pair = (old, self._successor(index))
+                self._pair = None
+                self._stop.finish()
+            elif self._stop.child is old or (ready and new.pid in serving):
+                self._stop.advance(old, WORKER_STOP_TIMEOUT_S)
+        if ready and self._pair is None:
+            if self._queue:
+                index, old = self._queue.pop(0)
+                self._pair = (old, self._successor(index))
+            else:
+                self.done = True
 
-    def _signal_current(self, number: signal.Signals, timeout_s: float | None) -> None:
-        child = self._in_place[0][0] if self._in_place else self._pair[0] if self._pair else self._node
-        if child is not None:
-            child.signal(number)
-        self._stop_sent = True
-        self._kill_at = None if timeout_s is None else time.monotonic() + timeout_s
+    def _replace_exited_workers(self) -> None:
+        """Do not let a worker that has crashed wait for its turn, because loading can take long."""
+        for index, old in list(self._queue):
+            if old.popen is None:
+                self._queue.remove((index, old))
+                self._successor(index)

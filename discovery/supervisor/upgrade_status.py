@@ -33,7 +33,7 @@ class Progress(msgspec.Struct, frozen=True):
     """The contents of the progress file. The serialized names must stay compatible across versions.
 
     Args:
-        version: the supervisor's version.
+        version: the supervisor's version, or that of its children if their successors have failed to load.
         step: no upgrade in progress, the preflight check of the installed version, or replacing the children.
         started: the number of upgrades started.
         refused: the number of upgrade requests rejected.
@@ -58,7 +58,9 @@ class ProgressWriter:
 
     def __init__(self, directory: Path, version: str, counts: tuple[int, int, int]) -> None:
         self._path = directory / FILE
-        self._version = version
+        self._version = self._previous_version = version
+        with contextlib.suppress(OSError, msgspec.MsgspecError):
+            self._previous_version = msgspec.json.decode(self._path.read_bytes(), type=Progress).version
         self._last_written: Progress | None = None
         self._last_error = ""
         self._started, self._refused, self._failed = counts
@@ -82,6 +84,11 @@ class ProgressWriter:
         """Record that an upgrade failed before it changed anything."""
         self._failed, self._last_error = self._failed + 1, text
         logger.error("upgrade failed, still running the current version: %s", text)
+
+    def give_up(self, text: str) -> None:
+        """Record that an upgrade failed after the re-execution, so that the children keep the previous version."""
+        self._version = self._previous_version
+        self.fail(text)
 
     def write(self, preflight: Child | None, rollout: object, node: Child, workers: Sequence[Child]) -> None:
         """Write the progress file if it has changed.

@@ -84,6 +84,7 @@ def test_broken_versions_change_nothing_and_children_die_with_the_upgraded_super
             failed = upgrade_command(node, code=1).stderr
             assert "the installed version failed its preflight check" in failed
             assert "nothing has changed" in failed
+            assert message in failed
             assert message in node.log()
             assert (node.node_process(), node.worker_processes()) == (process, workers)
             (broken / module).unlink()

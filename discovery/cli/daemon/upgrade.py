@@ -11,6 +11,7 @@ import contextlib
 import json
 import os
 import signal
+import sys
 import time
 from collections.abc import Callable, Iterator
 from http import HTTPStatus
@@ -19,10 +20,12 @@ from typing import Any, Final
 from urllib.parse import quote
 
 import click
+import msgspec
 
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
 from discovery.cli.daemon import health_target
+from discovery.cli.daemon.upgrade_losses import Baseline, Losses
 from discovery.cli.setup import overlay_runner, runners
 from discovery.cli.setup.errors import SetupError
 from discovery.client.http import API, Client, Response, Unreachable
@@ -31,7 +34,9 @@ from discovery.reserved_keys.agents import LIVENESS_CHECK
 from discovery.security.tokens import FILE
 from discovery.supervisor import upgrade_status
 from discovery.supervisor.upgrade_status import Daemon, Progress
+from discovery.text import printable
 
+EXIT_EVICTED: Final = 3
 POLL_INTERVAL_S: Final = 0.05
 FIND_TIMEOUT_S: Final = 3.0  # long enough for the supervisor to restart a node process that has just exited
 STEP_DESCRIPTIONS: Final = {  # by the step's name in the progress file
@@ -44,12 +49,14 @@ After installing another version (pip install …), run on one node at a time:
   discovery upgrade --data-dir /var/lib/discovery && discovery status
 
 The command sends SIGUSR2 to the supervisor, which first runs a preflight check of the installed version's modules and
-the configuration. If the check fails, nothing changes and the daemon's log gives the reason. Otherwise the supervisor
-re-executes itself with the same process id. The node process transfers leadership and is replaced. The DNS workers are
-then replaced one at a time, each new worker starting before the old one stops, so that no query is lost.
+the configuration. It then re-executes itself with the same process id, and loads a new node process and container
+tracker while the old ones serve. If a step fails so far, the old processes keep running. Otherwise they stop, and the
+new ones take over. The DNS workers are then replaced one at a time, each new worker starting before the old one stops,
+so that no query is lost.
 
 Exit codes: 0 all processes were replaced; 1 the upgrade was rejected, failed or timed out (after a timeout it may still
-complete; check the log); 2 usage or configuration error."""
+complete; check the log); 2 usage or configuration error; 3 all processes were replaced, but meanwhile an instance of
+this host was evicted or its agent failed."""
 SESSION_LOSING_RELEASE: Final = "0.1.0"
 SESSION_TIMEOUT_S: Final = 15.0  # includes the start of the new node process
 _SESSIONS: Final = f"{API}kv/consul/session/"
@@ -77,17 +84,23 @@ def upgrade(config: Path | None, data_dir: str | None, wait_s: float, as_json: b
     report: Callable[[str], None] = (lambda text: None) if as_json else click.echo
     started = time.monotonic()
     try:
-        before, after = _upgrade(directory, started + wait_s, report)
+        before, after, losses = _upgrade(directory, started + wait_s, report)
     except RegistryError as error:
         output.fail(error.detail)
     elapsed_s = time.monotonic() - started
     text = f"done in {elapsed_s:.1f} s: switched from version {before.version} to {after.version}"
-    output.show(_to_json(before, after, elapsed_s), text, as_json)
+    if lost := losses.describe():
+        text += f", but {printable(lost)}"
+    output.show(_to_json(before, after, elapsed_s) | {"losses": msgspec.to_builtins(losses)}, text, as_json)
+    if losses.has_evictions:
+        output.hint("see `discovery events`; before you upgrade the next host, lower its load or raise short TTLs")
+        sys.exit(EXIT_EVICTED)
 
 
-def _upgrade(directory: Path, deadline: float, report: Callable[[str], None]) -> tuple[Progress, Progress]:
-    """Run the upgrade and return the progress before and after it. Raises RegistryError if it is rejected or fails."""
+def _upgrade(directory: Path, deadline: float, report: Callable[[str], None]) -> tuple[Progress, Progress, Losses]:
+    """Upgrade, and return the progress before and after it, and the losses. Raises RegistryError if it fails."""
     daemon = _find_daemon(directory)
+    baseline = Baseline(daemon, directory)
     before = upgrade_status.read(daemon)
     loses_sessions = before.version == SESSION_LOSING_RELEASE and not daemon.is_edge
     with kept_sessions(daemon, directory, output.warn) if loses_sessions else contextlib.nullcontext():
@@ -101,7 +114,7 @@ def _upgrade(directory: Path, deadline: float, report: Callable[[str], None]) ->
         overlay_runner.upgrade(directory)
     except OSError as error:
         output.warn(f"the overlay process keeps its version: {error}; run `discovery overlay add` as root")
-    return before, after
+    return before, after, baseline.losses()
 
 
 def _replace(daemon: Daemon, before: Progress, deadline: float, report: Callable[[str], None]) -> Progress:

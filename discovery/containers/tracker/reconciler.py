@@ -453,7 +453,12 @@ class Reconciler:
             Unreachable: no server responded.
         """
         alive, exited = frozenset(live_ids), []
+        shown = await self._client.list_instances(f"{META_HOST}={self._host}", follows_view=True)
         instances = await self._client.list_instances(f"{META_HOST}={self._host}")
+        committed = set(map(_registration_of, instances))
+        for instance in shown:
+            if instance["meta"].get(META_ENGINE) in engines and _registration_of(instance) not in committed:
+                self._inherit_queued(instance, is_running=instance["meta"].get(META_ID) in alive)
         self._inherited.clear()
         for instance in instances:
             meta = instance["meta"]
@@ -469,6 +474,15 @@ class Reconciler:
         for error in filter(None, outcomes):
             raise error
         return len(exited)
+
+    def _inherit_queued(self, instance: dict[str, Any], *, is_running: bool) -> None:
+        """Take over a registration that only the agent has, so that it is withdrawn once its container has exited."""
+        key = _key_of(instance)
+        if key in self.planner.registered:
+            return
+        self.planner.queued.add(key)
+        if not is_running:
+            self._trigger(key)
 
     def _claim_for(self, instance: dict[str, Any]) -> Claim | None:
         """Return the claim that the container of a registered instance has on it."""
@@ -514,6 +528,11 @@ class Reconciler:
 
 def _key_of(instance: dict[str, Any]) -> Key:
     return instance["namespace"], instance["service"], instance["id"]
+
+
+def _registration_of(instance: dict[str, Any]) -> tuple[Key, str | None]:
+    lease = instance["lease"]
+    return _key_of(instance), lease and lease["id"]
 
 
 def _meta(claim: Claim) -> dict[str, str]:

@@ -24,7 +24,7 @@ from discovery.supervisor import config_reader, launch, upgrade
 from discovery.supervisor.child import Child
 from discovery.supervisor.main import Supervisor
 from discovery.supervisor.start import serve
-from discovery.system import log
+from discovery.system import log, standby
 
 
 class Recorder:
@@ -33,9 +33,12 @@ class Recorder:
     def __init__(self) -> None:
         self.started: list[tuple[str, int, str]] = []
         self.signals: list[tuple[str, int]] = []
+        self.standbys: list[socket.socket] = []
         self._pids = itertools.count(1_000_001)
 
-    def spawn(self, *line: Any) -> SimpleNamespace:
+    def spawn(self, *line: Any, standby_fd: int | None = None) -> SimpleNamespace:
+        if standby_fd is not None:
+            self.standbys.append(socket.socket(fileno=os.dup(standby_fd)))
         self.started.append(cast("tuple[str, int, str]", line))
         return SimpleNamespace(pid=next(self._pids), returncode=None, wait=lambda: 0)
 
@@ -82,7 +85,7 @@ class Factory:
         return Supervisor(cast(launch.Launcher, launcher), self._sockets[0], 0, handover, None)
 
     def close(self) -> None:
-        for sock in self._sockets:
+        for sock in (*self._sockets, *self.recorder.standbys):
             sock.close()
 
 
@@ -102,6 +105,7 @@ def factory(tmp_path: Path, recorder: Recorder) -> Iterator[Factory]:
 
 
 def close(supervisor: Supervisor) -> None:
+    supervisor._children.cancel_successors()
     supervisor._children.close()
     supervisor._children.udp_keeper.release()
     supervisor._selector.close()
@@ -116,12 +120,22 @@ def run_once(supervisor: Supervisor) -> None:
     supervisor._children.start_due(time.monotonic())
 
 
+def finish_loading(supervisor: Supervisor, *standbys: socket.socket) -> None:
+    """Let successors report that they have loaded."""
+    for sock in standbys:
+        sock.send(standby.LOADED)
+    for key, _ in supervisor._selector.select(0):
+        key.data()
+    run_once(supervisor)
+
+
 def test_upgrade_starts_a_restarting_worker_once_and_replaces_the_others(factory: Factory, recorder: Recorder) -> None:
     supervisor = factory.supervisor(handed_over=(0, 123))
     old = next(iter(supervisor._children.retiring))
     assert (old.pid, supervisor._children.retiring[old]) == (123, 1)
     run_once(supervisor)
-    assert recorder.started == [("worker", 0, "synced")]
+    assert recorder.started == [("worker", 0, "synced"), ("node", 0, "")]
+    finish_loading(supervisor, *recorder.standbys)
     exit_child(supervisor, supervisor._children.node)
     run_once(supervisor)
     supervisor._children._on_message({"ready": True})
@@ -142,6 +156,7 @@ def test_upgrade_to_fewer_workers_stops_the_surplus_and_replaces_the_rest(factor
     children = supervisor._children
     old = list(children.retiring)
     assert recorder.signals == [("dns-2 (old)", signal.SIGTERM), ("dns-3 (old)", signal.SIGTERM)]
+    run_once(supervisor)
     for child in (*old[2:], children.node):
         exit_child(supervisor, child)
     run_once(supervisor)
@@ -190,6 +205,7 @@ def test_slow_new_node_process_is_not_killed_by_the_old_deadline(
     monkeypatch.setattr(upgrade, "NODE_STOP_TIMEOUT_S", 0.0)
     supervisor = factory.supervisor(handed_over=(123, 124))
     run_once(supervisor)
+    finish_loading(supervisor, *recorder.standbys)
     assert supervisor._rollout is not None
     assert supervisor._rollout.deadline() is not None
     exit_child(supervisor, supervisor._children.node)
@@ -207,6 +223,7 @@ def test_old_node_process_is_killed_after_its_deadline(
     monkeypatch.setattr(upgrade, "NODE_STOP_TIMEOUT_S", 0.0)
     supervisor = factory.supervisor(handed_over=(123, 124))
     run_once(supervisor)
+    finish_loading(supervisor, *recorder.standbys)
     run_once(supervisor)
     assert recorder.signals == [("node", signal.SIGTERM), ("node", signal.SIGKILL)]
     close(supervisor)
@@ -242,20 +259,63 @@ def test_helper_that_does_not_exit_delays_the_drain_only_briefly(factory, record
     close(supervisor)
 
 
-def test_upgrade_replaces_helpers_after_the_node_and_before_the_workers(factory: Factory, recorder: Recorder) -> None:
+def test_upgrade_stops_the_helpers_and_then_the_node_once_all_have_loaded(factory, recorder):
     supervisor = factory.supervisor(handed_over=(123, 124), helpers={"watcher": 125, "new": 0})
+    children = supervisor._children
     run_once(supervisor)
-    assert recorder.started == [("helper", 0, "new")]
-    exit_child(supervisor, supervisor._children.node)
+    assert recorder.started == [("helper", 0, "new"), ("node", 0, ""), ("helper", 0, "watcher")]
+    finish_loading(supervisor, recorder.standbys[0])
+    assert recorder.signals == []
+    finish_loading(supervisor, recorder.standbys[1])
+    assert recorder.signals == [("watcher", signal.SIGTERM)]
+
+    exit_child(supervisor, children.helpers[0])
     run_once(supervisor)
-    assert recorder.signals == [("node", signal.SIGTERM)]
-    supervisor._children._on_message({"ready": True})
+    assert recorder.signals[1:] == [("node", signal.SIGTERM)]
+    assert children.helpers[0].pid is None
+
+    exit_child(supervisor, children.node)
     run_once(supervisor)
-    assert recorder.signals == [("node", signal.SIGTERM), ("watcher", signal.SIGTERM)]
-    exit_child(supervisor, supervisor._children.helpers[0])
+    assert [sock.recv(1) for sock in recorder.standbys] == [standby.TAKE_OVER] * 2
+    children._on_message({"ready": True})
     run_once(supervisor)
+    assert recorder.started[3:] == [("worker", 0, "synced")]
+    close(supervisor)
+
+
+def test_upgrade_keeps_the_old_children_if_a_successor_hangs(factory, recorder, monkeypatch, caplog):
+    monkeypatch.setattr(upgrade, "LOAD_TIMEOUT_S", 0.0)
+    supervisor = factory.supervisor(handed_over=(123, 124))
+    supervisor._children.start_due(time.monotonic())
+
     run_once(supervisor)
-    assert recorder.started[1:] == [("node", 0, ""), ("worker", 0, "synced"), ("helper", 0, "watcher")]
+
+    assert "the new node process did not load within 0 s" in caplog.text
+    assert recorder.signals == [("the new node process", signal.SIGKILL)]
+    assert [worker.pid for worker in supervisor._children.workers] == [123, 124]
+    assert supervisor._rollout is None
+    close(supervisor)
+
+
+def test_worker_that_crashes_while_a_successor_loads_is_replaced_at_once(factory, recorder):
+    supervisor = factory.supervisor(handed_over=(123, 124))
+    run_once(supervisor)
+    exit_child(supervisor, supervisor._children.find(124), -9)
+    run_once(supervisor)
+    assert recorder.started == [("node", 0, ""), ("worker", 1, "synced")]
+    close(supervisor)
+
+
+def test_node_starts_afresh_if_its_successor_dies_during_the_drain(factory, recorder):
+    supervisor = factory.supervisor(handed_over=(123, 124))
+    children = supervisor._children
+    run_once(supervisor)
+    finish_loading(supervisor, *recorder.standbys)
+    exit_child(supervisor, children.successors[children.node], -9)
+    run_once(supervisor)
+    exit_child(supervisor, children.node)
+    run_once(supervisor)
+    assert recorder.started == [("node", 0, "")] * 2
     close(supervisor)
 
 
@@ -324,7 +384,7 @@ def test_preflight_fails_if_an_inherited_address_would_be_unprotected(
     monkeypatch.setattr(log, "setup", lambda *_, **__: None)
     environment: dict[str, str] = {}
     monkeypatch.setattr(subprocess, "Popen", lambda *_, env, **__: environment.update(env))
-    upgrade.spawn_preflight({group: (listening,)})
+    upgrade.spawn_preflight({group: (listening,)}, report_fd=2)
     for name in (upgrade.PREFLIGHT_VARIABLE, upgrade.ADDRESSES_VARIABLE):
         monkeypatch.setenv(name, environment[name])
     assert serve(load(None, {}, {"data_dir": str(tmp_path)})) == code

@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import signal
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from click.testing import CliRunner
 
+from discovery.cli.daemon.upgrade_losses import Losses
 from discovery.cli.root import group
 from discovery.errors import NotFound, RegistryError, Unavailable
 from discovery.supervisor import upgrade_status
@@ -26,7 +28,12 @@ def supervisor(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     monkeypatch.setattr(upgrade_status, "find", lambda directory: Daemon(9, Path("/run/d"), 10))
     monkeypatch.setattr(upgrade_status, "read", lambda daemon: script.pop(0) if len(script) > 1 else script[0])
     monkeypatch.setattr(os, "kill", lambda pid, number: None)
+    report_losses(monkeypatch, Losses())
     return script
+
+
+def report_losses(monkeypatch, losses):
+    monkeypatch.setattr("discovery.cli.daemon.upgrade.Baseline", lambda *_: SimpleNamespace(losses=lambda: losses))
 
 
 def upgrade(*more: str) -> Any:
@@ -68,6 +75,23 @@ def test_rejected_or_failed_upgrade_exits_1_with_the_reason(
     supervisor.append(progress)
     result = upgrade()
     assert (result.exit_code, reason in result.stderr) == (1, True)
+
+
+@pytest.mark.parametrize(
+    ("losses", "code", "text"),
+    [
+        (Losses(evicted=("default/web/a",) * 12), 3, "default/web/a and 2 more"),
+        (Losses(agent_failed=True), 3, "but this host's agent failed"),
+        (Losses(ended_sessions=("s1",)), 0, "destroyed meanwhile: s1"),
+        (Losses(unchecked="no leader"), 0, "but could not check for evictions: no leader"),
+    ],
+)
+def test_result_names_the_losses(supervisor, monkeypatch, losses, code, text):
+    supervisor.append(Progress("0.8", "steady", 1, node=20))
+    report_losses(monkeypatch, losses)
+    result = upgrade()
+    assert result.exit_code == code
+    assert text in result.stdout.splitlines()[-1]
 
 
 def test_timeout_names_the_current_step(supervisor: list[Any]) -> None:

@@ -1,0 +1,143 @@
+"""Find out what a host has lost during ``discovery upgrade``, with requests that every release supports."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import quote, urlsplit
+
+import msgspec
+
+from discovery.client.http import API, Client, Unreachable
+from discovery.errors import RegistryError, Unavailable
+from discovery.reserved_keys.agents import liveness_key
+from discovery.security import LOCAL_TOKEN_FILE, client_tls
+from discovery.supervisor.upgrade_status import Daemon
+from discovery.system import host
+
+TIMEOUT_S: Final = 10.0
+NAMES_MAX: Final = 10
+_FAILURES: Final = (OSError, ValueError, KeyError, Unreachable, RegistryError, msgspec.MsgspecError)
+
+
+class Losses(msgspec.Struct, frozen=True):
+    """What has ended on a host during its upgrade.
+
+    Args:
+        evicted: the instances whose leases have expired, even if they have returned.
+        agent_failed: whether the lease of the agent has expired.
+        ended_sessions: the IDs of Consul sessions. Their clients may have destroyed them.
+        unchecked: why all that is unknown; empty if it is known.
+    """
+
+    evicted: tuple[str, ...] = ()
+    agent_failed: bool = False
+    ended_sessions: tuple[str, ...] = ()
+    unchecked: str = ""
+
+    @property
+    def has_evictions(self) -> bool:
+        """Whether a lease is known to have expired."""
+        return bool(self.evicted) or self.agent_failed
+
+    def describe(self) -> str:
+        """Return a clause for the command's result, or an empty string if nothing was lost."""
+        parts = []
+        if self.unchecked:
+            parts.append(f"could not check for evictions: {self.unchecked}")
+        if self.agent_failed:
+            parts.append("this host's agent failed meanwhile, which took its Consul services out of DNS")
+        if self.evicted:
+            parts.append(f"these instances were evicted meanwhile: {_listed(self.evicted)}")
+        if self.ended_sessions:
+            parts.append(f"these sessions expired or were destroyed meanwhile: {_listed(self.ended_sessions)}")
+        return "; ".join(parts)
+
+
+def _listed(names: tuple[str, ...]) -> str:
+    rest = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
+    return ", ".join(names[:NAMES_MAX]) + rest
+
+
+class _Instance(msgspec.Struct):
+    """The few fields that are needed, so that the list of a large cluster is cheap to decode."""
+
+    namespace: str
+    service: str
+    id: str
+    host: str = ""
+    node: str = ""
+
+
+class _Instances(msgspec.Struct):
+    instances: list[_Instance]
+    revision: int
+
+
+class Baseline:
+    """What a host has before its upgrade. The constructor asks the daemon; a failure never prevents the upgrade."""
+
+    def __init__(self, daemon: Daemon, data_dir: Path) -> None:
+        self._daemon = daemon
+        self._token_file = data_dir / LOCAL_TOKEN_FILE
+        self._failure = ""
+        try:
+            with self._connect() as client:
+                self._read(client)
+        except _FAILURES as error:
+            self._failure = str(error)
+
+    def losses(self) -> Losses:
+        """Return what the host has lost since."""
+        if self._failure:
+            return Losses(unchecked=self._failure)
+        try:
+            with self._connect() as client:
+                return self._compare(client)
+        except _FAILURES as error:
+            return Losses(unchecked=str(error))
+
+    def _read(self, client: Client) -> None:
+        self._name = _get(client, f"{API}cluster")["node"]
+        listing = _get(client, f"{API}instances", _Instances)
+        self._revision = listing.revision
+        # One without a host, like all of release 0.1.0, may send its heartbeats here.
+        own = (each for each in listing.instances if (each.host or each.node) in (self._name, ""))
+        self._instances = {f"{each.namespace}/{each.service}/{each.id}" for each in own}
+        self._agent_lease = self._read_agent_lease(client)
+        self._sessions = self._read_sessions(client)
+
+    def _compare(self, client: Client) -> Losses:
+        if not _get(client, f"{API}cluster")["leader"]:
+            raise Unavailable("this host has no contact with a leader")
+        events = _get(client, f"{API}events?since={self._revision}&consistency=strong")["events"]
+        expired = {"{namespace}/{service}/{id}".format(**event) for event in events if event["kind"] == "expired"}
+        return Losses(
+            evicted=tuple(sorted(expired & self._instances)),
+            agent_failed=self._agent_lease not in (None, self._read_agent_lease(client)),
+            ended_sessions=tuple(sorted(self._sessions - self._read_sessions(client))),
+        )
+
+    def _read_agent_lease(self, client: Client) -> str | None:
+        items = _get(client, f"{API}kv/{quote(liveness_key(self._name))}?prefix=true")["items"]
+        return items[0]["lease"] if items else None
+
+    def _read_sessions(self, client: Client) -> set[str]:
+        return {session["ID"] for session in _get(client, f"/v1/session/node/{quote(self._name, safe='')}")}
+
+    def _connect(self) -> Client:
+        """Return a client with the token of the current node process."""
+        url = self._daemon.http
+        token = self._token_file.read_text("ascii").strip() if self._token_file.exists() else ""
+        # The daemon holds this port of this host, and its certificate need not cover the listen address.
+        skips_verification = host.has_address(urlsplit(url).hostname or "") and not self._daemon.requires_client_cert
+        if skips_verification:
+            return Client([url], token, TIMEOUT_S, tls_context=client_tls.unverified_context)
+        return Client([url], token, TIMEOUT_S)
+
+
+def _get(client: Client, path: str, result: Any = Any) -> Any:
+    response = client.get(path)
+    if not response.ok:
+        raise Unavailable(f"GET {path.partition('?')[0]} returned {response.status}")
+    return msgspec.json.decode(response.body, type=result)
