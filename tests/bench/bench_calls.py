@@ -1,8 +1,8 @@
-"""Count the calls that fail when a provider is killed, frozen or deployed, beside Consul and Eureka.
+"""Count the calls that fail when a provider is killed, frozen, lost or deployed, beside Consul and Eureka.
 
 ``make bench`` runs it. docs/internals/benchmarks.md describes the method.
 
-    bench_calls.py                              run everything (over 20 minutes) and print the tables
+    bench_calls.py                              run everything (over 25 minutes) and print the tables
     bench_calls.py Killed                       run only the events with these prefixes
     bench_calls.py Eureka                       run only the Spring applications, which have their own table
     bench_calls.py --page docs/performance.md   also put the headline rows on that page
@@ -132,13 +132,28 @@ def freeze(traffic: Traffic, victim: Provider) -> None:
     traffic.start(victim)
 
 
+def lose_host(traffic: Traffic, victim: Provider) -> None:
+    network = victim.host.network
+    network.isolate(victim.host.number)  # first, because a host without power does not close its connections
+    victim.kill()
+    time.sleep(FAULT_S)
+    network.heal()
+    traffic.start(victim)
+
+
 def deploy(traffic: Traffic, _victim: Provider) -> None:
     for provider in traffic.providers:
         provider.stop()
         traffic.start(provider)
 
 
-EVENTS: dict[str, Callable[[Traffic, Provider], None]] = {"Killed": kill, "Frozen": freeze, "Deployed": deploy}
+EVENTS: dict[str, Callable[[Traffic, Provider], None]] = {
+    "Killed": kill,
+    "Frozen": freeze,
+    "Lost host": lose_host,
+    "Deployed": deploy,
+}
+SPRING_EVENTS = ("Killed", "Frozen", "Deployed")  # they happen together, on hosts that the services share
 
 
 class Damage(NamedTuple):
@@ -248,7 +263,7 @@ def compare_with_eureka(options: Options) -> None:
         report.table("Spring", "registry", "event", "calls", "failed", "seconds until the last one")
         for registry, label in ((eureka_calls.OURS, "Spring"), (eureka_calls.THEIRS, f"{report.programs[0]}: Spring")):
             row = {"Caller": f"{label} `@LoadBalanced`"}
-            for event in EVENTS:
+            for event in SPRING_EVENTS:
                 damage = damage_to(outcomes[registry, event], 0.0)
                 report.row("Spring", registry, event, f"{damage.calls:,}", str(damage.failed), f"{damage.last_s:.1f}")
                 row[event] = summary([damage])
