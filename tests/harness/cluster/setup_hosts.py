@@ -15,10 +15,11 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from harness.cluster.hosts import NETWORK, Hosts, hosts, run
+from harness.cluster.hosts import NETWORK, Hosts, run
 from harness.cluster.processes import children
 from harness.cluster.releases import install
 from harness.cluster.requirements import PROGRAM, require_root, require_tool
+from harness.cluster.switch import SwitchedHosts
 from harness.waiting import eventually
 
 TIMEOUT_S: Final = 200.0
@@ -104,12 +105,15 @@ def join_commands(output: str) -> list[str]:
 
 
 @contextlib.contextmanager
-def machines(folder: Path, names: Sequence[str]) -> Iterator[list[Machine]]:
-    """Run one machine for each host name during the block."""
+def machines(folder: Path, names: Sequence[str], links: Sequence[str] = ()) -> Iterator[list[Machine]]:
+    """Run one machine for each host name during the block. ``links`` are rules of :mod:`harness.cluster.switch`."""
     require_root()
     for tool, package in (("ip", "iproute2"), ("nft", "nftables"), ("unshare", "util-linux")):
         require_tool(tool, package)
-    with hosts(len(names)) as network, contextlib.ExitStack() as stack:
+    network = SwitchedHosts(len(names), links) if links else Hosts(len(names))
+    with contextlib.ExitStack() as stack:
+        stack.callback(network.remove)
+        network.create()
         running = []
         for number, name in enumerate(names):
             stack.callback(shutil.rmtree, folder / str(number) / "etc", ignore_errors=True)

@@ -10,6 +10,7 @@ devices exist and exits when its stdin closes.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import fcntl
 import heapq
 import itertools
@@ -139,6 +140,8 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("namespaces", nargs="+")
     options = parser.parse_args()
+    with contextlib.suppress(PermissionError):
+        os.nice(-20)  # a real switch does not slow down when its hosts are busy
     ports = [_tap(name) for name in options.namespaces]
     print("ready", flush=True)
     Switch(ports, Rules(options.delay, options.jitter, options.loss, options.doubled, options.seed)).run(
