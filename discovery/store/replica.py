@@ -158,6 +158,8 @@ class _Applier:
     def _put_instance(self, change: Change, record: InstanceRecord) -> Change:
         tables = self.tables
         spec = tables.interner.instance(record.spec, change.namespace, change.service, [])
+        if record.spec.marks:  # the interner drops them, because no registration may set one
+            spec = msgspec.structs.replace(spec, marks=record.spec.marks)
         record = msgspec.structs.replace(record, spec=spec)
         old = tables.catalog.instance(change.namespace, change.service, change.name)
         tables.catalog.put_instance(record)
