@@ -365,6 +365,7 @@ CHECKS_OPEN_MAX: Final = 256  # concurrent checks; others are queued
 CHECK_ANSWER_BYTES_MAX: Final = 16 * 1024  # bytes of a response that are read and discarded
 CHECK_FRAMES_MAX: Final = 64  # HTTP/2 frames in the response to a gRPC check; servers need about ten
 CHECK_NETWORKS_MAX: Final = 256  # entries in [checks] allow
+PORT_REPORTS_MAX: Final = 100  # closed or reopened ports in one request of an agent
 VERDICTS_PER_COMMAND_MAX: Final = 1_000  # health check results
 RELOCATIONS_PER_COMMAND_MAX: Final = 500  # instances that follow a change of their agent's locality
 

@@ -16,7 +16,7 @@ ORDERED_FILES := $(SLOW_FILES) $(filter-out $(SLOW_FILES),$(PROCESS_FILES))
 # Split a part that takes more than 30 minutes on two cores. A file that no part names belongs to `features`.
 LONG_PARTS := properties fleet hosts live_hosts maintenance year faults load containers container_calls engines names overlay systemd packages kubernetes kubelets helm consul eureka migration grpc mesh calls guides browser python fresh upgrades features
 LONG_fleet := $(call files,drills,fleet)
-LONG_hosts := $(call files,drills,agents checks dead_hosts edge_hosts partitioned_hosts restore sites drill*)
+LONG_hosts := $(call files,drills,agents checks closed_ports dead_hosts edge_hosts partitioned_hosts restore sites drill*)
 LONG_live_hosts := $(call files,drills,live_hosts)
 LONG_maintenance := $(call files,drills,client_files host_changes host_identity identities login rejoin rotation stranded_edges)
 LONG_year := $(call files,drills,join_renewal year)

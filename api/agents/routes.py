@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from discovery import limits
-from discovery.api.agents import check_results, corrections, holds, membership, overlay, settings, vouchers
+from discovery.api.agents import check_results, corrections, holds, membership, overlay, ports, settings, vouchers
 from discovery.api.request.router import Endpoint, Route
 from discovery.registry import topics
 from discovery.reserved_keys.agents import ClusterSettings, Registration
@@ -60,6 +60,11 @@ ROUTES: Final = (
             permission="register",
             scope="each",
         ),
+    ),
+    Route.of(
+        "agent_ports",
+        "/api/v1/agents/{name}/ports",
+        POST=Endpoint(ports.post, "write", body=ports.BODY, responses={204: None}, permission="register", scope="each"),
     ),
     Route.of(
         "agent_corrections",

@@ -25,6 +25,7 @@ from discovery import feature_levels
 from discovery.access import trust
 from discovery.api.edge.upstream import Reply, Request, Upstream
 from discovery.api.request.context import AGENT_HELD, AGENT_LOCK
+from discovery.command import PortState
 from discovery.conditions import Condition
 from discovery.edge.replica import Replica
 from discovery.errors import Conflict, NotApplied, RegistryError
@@ -200,6 +201,11 @@ class ClusterClient:
     async def post(self, path: str, body: bytes) -> bytes:
         """Post a report that is safe to repeat. Raises RegistryError."""
         return (await self._send("POST", path, body)).body
+
+    async def report_ports(self, name: str, ports: Sequence[PortState]) -> None:
+        """Report the ports that have closed or reopened. Raises RegistryError."""
+        body = {"ports": [msgspec.structs.asdict(port) for port in ports]}
+        await self.post(f"/api/v1/agents/{name}/ports", msgspec.json.encode(body))
 
     async def _send(self, method: str, path: str, body: bytes, extra: Mapping[str, str] | None = None) -> Reply:
         headers: dict[str, str] = {hdrs.CONTENT_TYPE: "application/json", **(extra or {})}

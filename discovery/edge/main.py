@@ -28,6 +28,7 @@ from discovery import feature_levels, limits
 from discovery.agent import record_file
 from discovery.agent.host import Host
 from discovery.agent.loop import AgentLoop
+from discovery.agent.port_watch import PortWatch
 from discovery.agent.service import LocalServices
 from discovery.api.edge.forwarder import Link
 from discovery.api.edge.upstream import Upstream
@@ -281,6 +282,8 @@ class Edge:
         self._host.tokens.request_voucher = transport.voucher
         self._services = LocalServices(config, self._host, transport, self._checks, control.request_reload)
         self._agent_loop.reconciler = self._services.reconciler
+        self._ports = PortWatch(self._host, self._replica, lambda ports: self._cluster.report_ports(config.id, ports))
+        self._replica.conditions.append(self._ports.conditions)
         parts = (control, self._agent_loop, self._state_file, self._client_files, self._host, self._services.reconciler)
         self._replica.conditions += [part.conditions for part in parts]
         self._replica.conditions += [self._cluster.wall_clock.conditions, self._feed_client.conditions]
@@ -342,6 +345,8 @@ class Edge:
         self._tasks.spawn("cluster changes", self._register_on_change_loop())
         self._tasks.spawn("api", self._start_api())
         self._services.start(self._tasks)
+        self._tasks.spawn("ports", self._ports.watch())
+        self._tasks.spawn("port reports", self._ports.deliver())
         following = self._client_files.run(self._replica.status, self._cluster.bundle, self._agent_loop.wake)
         self._tasks.spawn("client files", following)
         self._tasks.spawn("addresses", self._frontend.addresses.run())

@@ -26,9 +26,11 @@ import discovery
 from discovery.access import trust
 from discovery.agent import record_file
 from discovery.agent.host import Host
+from discovery.agent.port_watch import PortWatch
 from discovery.agent.service import LocalServices
 from discovery.api import auth
 from discovery.api.watch.manager import WatchManager
+from discovery.command import MarkPorts
 from discovery.config.schema import Config
 from discovery.consul.check_reaper import CheckReaper
 from discovery.dns.zone.settings import DnsSettings
@@ -116,6 +118,10 @@ class Node:
         self._registry.samples.append(self._checks.samples)
         self._services = self._local_services()
         self._agent.loop.reconciler = self._services.reconciler
+        self._ports = PortWatch(
+            self._host, self._registry, lambda ports: self._registry.write(MarkPorts(settings.config.id, ports))
+        )
+        self._registry.conditions.append(self._ports.conditions)
         parts = (control, self._certificates, self._client_files, self._host, self._services.reconciler)
         self._registry.conditions += [part.conditions for part in parts]
         self._registry.conditions.append(self._registry.agents.wall_clock.conditions)
@@ -166,6 +172,8 @@ class Node:
         if self._self_registration is not None:
             self._tasks.spawn("self-registration", self._self_registration.run())
         self._services.start(self._tasks)
+        self._tasks.spawn("ports", self._ports.watch())
+        self._tasks.spawn("port reports", self._ports.deliver())
         following = self._client_files.run(self._registry.status, self._bundle, self._agent.loop.wake)
         self._tasks.spawn("client files", following)
         self._tasks.spawn("addresses", self._frontend.addresses.run())

@@ -97,20 +97,21 @@ def request(protocol: int, kind: int, body: bytes, flags: int = _NLM_F_REQUEST_D
 
 def messages(data: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield the type and payload of each netlink message."""
-    while len(data) >= _HEADER.size:
-        length, kind = _HEADER.unpack_from(data)[:2]
-        if not _HEADER.size <= length <= len(data):
+    start = 0
+    while len(data) - start >= _HEADER.size:
+        length, kind = _HEADER.unpack_from(data, start)[:2]
+        if not _HEADER.size <= length <= len(data) - start:
             return
-        yield kind, data[_HEADER.size : length]
-        data = data[(length + 3) & ~3 :]
+        yield kind, data[start + _HEADER.size : start + length]
+        start += (length + 3) & ~3
 
 
 def is_last_message(data: bytes) -> bool:
     """Return whether ``data`` ends the netlink dump. Raises :class:`OSError` if the kernel returned an error."""
     terminators = [(kind, payload) for kind, payload in messages(data) if kind in (_NLMSG_ERROR, _NLMSG_DONE)]
-    for kind, payload in terminators:
-        code = -struct.unpack_from("=i", payload)[0] if kind == _NLMSG_ERROR else 0
-        if code:
+    for _, payload in terminators:  # a dump that fails has its error in NLMSG_DONE
+        code = -struct.unpack_from("=i", payload)[0] if payload else 0
+        if code > 0:
             raise OSError(code, os.strerror(code))
     if not data:
         raise OSError(errno.ENODATA, os.strerror(errno.ENODATA))

@@ -150,7 +150,8 @@ def test_stopped_applications_deregister_and_killed_ones_expire(site):
     for app in python + spring:
         app.stop(signal.SIGKILL)
 
-    assert site.in_dns("billing") == site.in_dns("mail") == set(HOSTS)
+    # The first closed port hides its instance. Once most are suspect, none is hidden until its lease ends.
+    eventually(lambda: site.in_dns("billing") == site.in_dns("mail") == set(HOSTS), 20, "all killed instances")
     eventually(lambda: not site.in_dns("billing"), 20, "the expiry of the short leases")
     assert site.in_dns("mail") == set(HOSTS)
     eventually(lambda: not site.in_dns("mail"), TTL_S, "the expiry of the default leases")

@@ -120,6 +120,25 @@ async def test_joined_token_is_bound_with_a_long_id_and_after_a_rotation(site):
         assert (await site.send(name, "PUT", f"/api/v1/agents/{other}", {"address": "10.0.0.8"})).status == status
 
 
+async def test_edge_marks_only_the_ports_of_its_own_instances(site):
+    await site.via("w1", "web", "PUT", NATIVE, {"address": OWN_ADDRESS, "port": 80})
+    store = site.registry.store
+    port = {"namespace": "default", "service": "web", "id": "a", "revision": store.revision, "is_closed": True}
+
+    async def report(token, agent, **changes):
+        return (await site.send(token, "POST", f"/api/v1/agents/{agent}/ports", {"ports": [port | changes]})).status
+
+    assert await report("web", "w1") == 403
+    assert await report("joined-edge-w2", "w1") == 403
+    assert await report("joined-edge-w2", "w2") == 204
+    assert await report("shared", "n1") == 404
+    assert await report("joined-edge-w1", "w1", revision=2**64) == 400
+    assert await report("joined-edge-w1", "w1", revision=1) == 204
+    assert not store.suspects
+    assert await report("joined-edge-w1", "w1") == 204
+    assert store.instance("default", "web", "a").spec.marks == ("port",)
+
+
 # Vouchers
 
 

@@ -1,0 +1,178 @@
+"""Decide which instances of a host have closed their ports. No I/O; :mod:`.port_watch` asks the kernel.
+
+An instance is *closed* if a socket once listened at one of its endpoints, none does now, and all refuse connections.
+One open port is enough to keep it, because a mark would take the traffic from that port too. The refusal is required
+because a list of sockets can be incomplete, and because a firewall rule can forward a port on which nothing listens.
+
+Times are seconds of a monotonic clock.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Container, Mapping, Set
+from dataclasses import dataclass
+from typing import Final
+
+from discovery.model import CONTAINER_ID, OWN_SERVICE, Instance, InstanceRecord, is_host_name
+from discovery.reserved_keys.agents import is_loopback
+
+Location = tuple[str, str, str]
+Endpoint = tuple[str, int]
+
+CONFIRM_INTERVAL_S: Final = 5.0
+FLAP_CLOSINGS: Final = 4
+FLAP_WINDOW_S: Final = 10.0
+FLAP_HOLD_S: Final = 5.0
+"""After ``FLAP_CLOSINGS`` within ``FLAP_WINDOW_S``, an instance counts as closed for at least this long."""
+
+
+def is_watchable(spec: Instance) -> bool:
+    """Return whether the host's sockets can say anything about an instance.
+
+    The socket of a container's published port belongs to its engine, and the tracker sees the container's exit anyway.
+    """
+    if spec.is_mirrored or (spec.namespace, spec.service) == OWN_SERVICE:
+        return False
+    if any(key == CONTAINER_ID for key, _ in spec.meta):
+        return False
+    return any(port.protocol == "tcp" for port in spec.ports)
+
+
+def endpoints_of(spec: Instance, own_addresses: Container[str]) -> frozenset[Endpoint]:
+    """Return the TCP endpoints of an instance that are in the agent's network namespace."""
+    if not is_watchable(spec):
+        return frozenset()
+    addresses = [address for address in spec.addresses if _is_here(address, own_addresses)]
+    ports = [port.port for port in spec.ports if port.protocol == "tcp"]
+    return frozenset((address, port) for address in addresses for port in ports)
+
+
+def _is_here(address: str, own_addresses: Container[str]) -> bool:
+    return address in own_addresses or (is_loopback(address) and not is_host_name(address))
+
+
+def _registration(record: InstanceRecord) -> object:
+    return record.create_revision, record.lease, record.spec.addresses, record.spec.ports
+
+
+@dataclass(slots=True)
+class _Watched:
+    """What the host has seen of one instance.
+
+    Args:
+        new_leases: how often it was registered with a new lease since a socket last listened.
+        confirm_s: when to try the next connection if no socket listens.
+        closings_s: the last times at which it began to refuse connections.
+    """
+
+    record: InstanceRecord
+    endpoints: frozenset[Endpoint]
+    was_open: bool = False
+    is_refusing: bool = False
+    new_leases: int = 0
+    confirm_s: float = -math.inf
+    closings_s: tuple[float, ...] = ()
+    held_until_s: float = -math.inf
+
+    @property
+    def should_listen(self) -> bool:
+        # A new process may register before it listens. Further leases are from a script that repeats its request.
+        return self.was_open and self.new_leases != 1
+
+    def is_closed(self, now: float) -> bool:
+        return self.should_listen and (self.is_refusing or now < self.held_until_s)
+
+    def note_closing(self, now: float) -> None:
+        self.closings_s = (*self.closings_s, now)[-FLAP_CLOSINGS:]
+        if len(self.closings_s) == FLAP_CLOSINGS and now - self.closings_s[0] <= FLAP_WINDOW_S:
+            self.held_until_s = now + FLAP_HOLD_S
+
+
+class ClosedPorts:
+    """The instances that a host watches. Each round calls :meth:`listed`, and then :meth:`tried`.
+
+    Attributes:
+        endpoints: those of all watched instances.
+    """
+
+    def __init__(self) -> None:
+        self.endpoints: set[Endpoint] = set()
+        self._watched: dict[Location, _Watched] = {}
+        self._own_addresses: Set[str] = frozenset()
+
+    def follow(self, instances: Mapping[Location, InstanceRecord], own_addresses: Set[str]) -> None:
+        """Watch these instances of the host, and forget all others."""
+        previous = self._watched
+        self._watched = {}
+        has_same_addresses = own_addresses == self._own_addresses
+        for location, record in instances.items():
+            known = previous.get(location)
+            if known is not None and known.record is record and has_same_addresses:
+                self._watched[location] = known
+            elif endpoints := endpoints_of(record.spec, own_addresses):
+                self._watched[location] = _continued(known, record, endpoints)
+        self._own_addresses = own_addresses
+        self.endpoints = {endpoint for watched in self._watched.values() for endpoint in watched.endpoints}
+
+    def adopt(self, stored: Mapping[Location, InstanceRecord]) -> None:
+        """Take each stored mark as proof that the port was once open, so that a restart of the agent keeps the mark."""
+        for location, record in stored.items():
+            if "port" in record.spec.marks and (watched := self._find(location, record)) and not watched.was_open:
+                watched.was_open = True
+                watched.is_refusing = True
+                watched.new_leases = 0
+
+    def listed(self, listening: Set[Endpoint], now: float) -> dict[Location, frozenset[Endpoint]]:
+        """Note the endpoints at which a socket listens. Return those to which the host must try a connection."""
+        due = {}
+        for location, watched in self._watched.items():
+            if not watched.endpoints.isdisjoint(listening):
+                watched.was_open = True
+                watched.is_refusing = False
+                watched.new_leases = 0
+                watched.confirm_s = now
+            elif watched.should_listen and now >= watched.confirm_s:
+                due[location] = watched.endpoints
+        return due
+
+    def tried(self, due: Mapping[Location, frozenset[Endpoint]], refusing: Set[Endpoint], now: float) -> None:
+        """Note which of the endpoints from :meth:`listed` have refused a connection."""
+        for location, endpoints in due.items():
+            watched = self._watched[location]
+            is_refusing = endpoints <= refusing
+            if is_refusing and not watched.is_refusing:
+                watched.note_closing(now)
+            watched.is_refusing = is_refusing
+            watched.confirm_s = now + CONFIRM_INTERVAL_S
+
+    def closed(self, now: float) -> frozenset[Location]:
+        """Return the instances that should have a mark."""
+        return frozenset(location for location, watched in self._watched.items() if watched.is_closed(now))
+
+    def corrections(self, stored: Mapping[Location, InstanceRecord], now: float) -> dict[Location, bool]:
+        """Return the stored instances whose mark is wrong, each with whether it should have one."""
+        closed = self.closed(now)
+        wrong = {}
+        for location, record in stored.items():
+            is_closed = location in closed and self._find(location, record) is not None
+            if is_closed != ("port" in record.spec.marks):
+                wrong[location] = is_closed
+        return wrong
+
+    def _find(self, location: Location, record: InstanceRecord) -> _Watched | None:
+        """Return what is known about exactly this registration. During a cut, the host may know a later one."""
+        watched = self._watched.get(location)
+        if watched is None or _registration(watched.record) != _registration(record):
+            return None
+        return watched
+
+
+def _continued(known: _Watched | None, record: InstanceRecord, endpoints: frozenset[Endpoint]) -> _Watched:
+    if known is None or known.endpoints != endpoints or known.record.create_revision != record.create_revision:
+        return _Watched(record, endpoints)
+    if known.record.lease != record.lease:
+        known.new_leases += 1
+        known.held_until_s = -math.inf
+    known.record = record
+    return known

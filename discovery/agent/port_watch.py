@@ -1,0 +1,206 @@
+"""Watch the listening ports of the host's instances, and keep their marks in the registry up to date.
+
+:mod:`.closed_ports` makes the decisions. Each round compares them with the stored marks, so a request that is lost or
+late is corrected by the next one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Final
+
+from discovery import feature_levels, limits
+from discovery.agent.closed_ports import ClosedPorts, is_watchable
+from discovery.agent.entries import Location, location_of
+from discovery.agent.host import Host, State
+from discovery.command import PortState
+from discovery.conditions import Condition
+from discovery.errors import RegistryError
+from discovery.model import Group, InstanceRecord
+from discovery.reserved_keys.agents import stored_settings
+from discovery.store import Store
+from discovery.system import listeners, netlink
+from discovery.traffic.marks import host_of
+
+log: Final = logging.getLogger(__name__)
+
+POLL_S: Final = 0.2
+SLOW_POLL_S: Final = 2.0
+"""The interval for what rarely changes: the host's addresses, the setting and the feature level."""
+REPEAT_S: Final = 2.0
+"""How long the local store may take to show an acknowledged report."""
+RETRY_S: Final = 0.5
+UNDELIVERED_S: Final = 5.0
+
+
+class PortWatch:
+    """The ports of an agent's host. Run :meth:`watch` and :meth:`deliver` as tasks.
+
+    Args:
+        send: reports ports to the cluster. Raises RegistryError.
+    """
+
+    def __init__(self, host: Host, state: State, send: Callable[[tuple[PortState, ...]], Awaitable[object]]) -> None:
+        self._host: Final = host
+        self._state: Final = state
+        self._send: Final = send
+        self._ports: Final = ClosedPorts()
+        self._stored: dict[Location, InstanceRecord] = {}
+        self._has_candidates = False
+        self._addresses: set[str] = set()
+        self._read_s = -math.inf
+        self._closed: frozenset[Location] = frozenset()
+        self._reports: dict[PortState, float] = {}  # those that the store lacks, with the time to send each
+        self._has_changed: Final = asyncio.Event()
+        self._has_reports: Final = asyncio.Event()
+        self._kernel_error = ""
+        self._delivery_error = ""
+        self._failing_since_s = math.inf
+        state.waiting.catalog_listeners.append(self)
+        host.view.listeners.append(self._has_changed.set)
+
+    def conditions(self) -> Iterator[Condition]:
+        """Yield a condition if the host cannot see its ports, or cannot report them although it has a cluster."""
+        if self._kernel_error:
+            what = (
+                f"cannot watch its listening ports ({self._kernel_error}), "
+                "so a killed process gets calls until its lease or check fails"
+            )
+            remedy = "allow AF_NETLINK in the service's RestrictAddressFamilies, and load the kernel module tcp_diag"
+            yield Condition("ports", what, remedy, "advice")
+        if self._host.clock() - self._failing_since_s >= UNDELIVERED_S and not self._host.is_cut_off:
+            what = f"cannot report which of its ports have closed or reopened: {self._delivery_error}"
+            yield Condition("ports", what, "check its token, and that the nodes accept writes; it keeps trying")
+
+    # Change notifications
+
+    def applied(self, group: Group) -> None:
+        """Note whether a revision changes an instance of this host."""
+        if self._has_changed.is_set():
+            return
+        for change in group.changes:
+            record = change.record
+            is_here = isinstance(record, InstanceRecord) and host_of(record.spec) == self._host.record.agent
+            if is_here or (change.namespace, change.service, change.name) in self._stored:
+                self._has_changed.set()
+
+    def replaced(self) -> None:
+        """Read the instances again."""
+        self._has_changed.set()
+
+    # Watching
+
+    async def watch(self) -> None:
+        """Poll the ports while any instance has one on this host, until canceled."""
+        while True:
+            try:
+                await self._observe()
+            except OSError as error:
+                if not self._kernel_error:
+                    log.warning("cannot watch the listening ports of this host: %s", error)
+                self._kernel_error = error.strerror or str(error)
+                self._publish(ClosedPorts())  # a mark must not stay if nothing would notice the port's return
+                await asyncio.sleep(SLOW_POLL_S)
+                continue
+            self._kernel_error = ""
+            self._publish(self._ports)
+            await asyncio.sleep(POLL_S)
+            if not self._ports.endpoints and not self._reports:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(SLOW_POLL_S if self._has_candidates else None):
+                        await self._has_changed.wait()
+
+    async def _observe(self) -> None:
+        now = self._host.clock()
+        if self._has_changed.is_set() or now - self._read_s >= SLOW_POLL_S:
+            self._read_instances()
+            self._read_s = now
+        if not self._ports.endpoints:
+            return
+        due = self._ports.listed(listeners.listening(self._ports.endpoints), now)
+        if not due:
+            return
+        if _own_addresses() != self._addresses:  # a floating address may lead to another host by now
+            self._has_changed.set()
+            return
+        refusing = await listeners.refusing(list(frozenset().union(*due.values())))
+        self._ports.tried(due, refusing, now)
+
+    def _read_instances(self) -> None:
+        self._has_changed.clear()
+        view = self._host.view
+        self._stored = self._own_instances(self._state.store)
+        served = self._own_instances(view.store) if view.edition else self._stored
+        self._has_candidates = any(is_watchable(record.spec) for record in served.values())
+        if self._has_candidates and self._is_enabled:
+            self._addresses = _own_addresses()
+        else:
+            served = {}
+        self._ports.follow(served, self._addresses)
+        self._ports.adopt(self._stored)
+
+    def _own_instances(self, store: Store) -> dict[Location, InstanceRecord]:
+        return {location_of(record.spec): record for record in store.host_instances(self._host.record.agent)}
+
+    @property
+    def _is_enabled(self) -> bool:
+        has_older_nodes = 0 < self._state.level < feature_levels.MARKS  # an edge that starts in a cut knows no level
+        return not has_older_nodes and not self._host.is_duplicate() and stored_settings(self._state.store.key).suspects
+
+    def _publish(self, ports: ClosedPorts) -> None:
+        """Tell the host's own callers at once, and queue what the registry lacks."""
+        now = self._host.clock()
+        closed = ports.closed(now)
+        if closed != self._closed:
+            for location in sorted(closed - self._closed):
+                log.info("the ports of instance %s have closed", "/".join(location))
+            self._closed = closed
+            self._host.set_closed_ports(closed)
+        reports = [
+            PortState(*location, self._stored[location].mod_revision, is_closed)
+            for location, is_closed in ports.corrections(self._stored, now).items()
+        ]
+        self._reports = {report: self._reports.get(report, now) for report in reports}
+        if reports:
+            self._has_reports.set()
+        else:
+            self._failing_since_s = math.inf
+
+    # Delivery
+
+    async def deliver(self) -> None:
+        """Send the reports until canceled. A request that hangs does not delay the host's own view."""
+        while True:
+            await self._has_reports.wait()
+            self._has_reports.clear()
+            while batch := self._due_reports():
+                await self._send_batch(batch)
+
+    def _due_reports(self) -> tuple[PortState, ...]:
+        is_agent = self._host.record.is_alive_in(self._state.store) and not self._host.is_duplicate()
+        if not is_agent or self._state.level < feature_levels.MARKS:
+            return ()
+        now = self._host.clock()
+        due = [report for report, send_s in self._reports.items() if send_s <= now]
+        return tuple(due[: limits.PORT_REPORTS_MAX])
+
+    async def _send_batch(self, batch: tuple[PortState, ...]) -> None:
+        try:
+            await self._send(batch)
+        except RegistryError as error:
+            self._delivery_error = error.detail
+            if self._reports:
+                self._failing_since_s = min(self._failing_since_s, self._host.clock())
+            await asyncio.sleep(RETRY_S)
+            return
+        self._failing_since_s = math.inf
+        for report in self._reports.keys() & batch:
+            self._reports[report] = self._host.clock() + REPEAT_S
+
+
+def _own_addresses() -> set[str]:
+    return {address.ip for address in netlink.addresses()}

@@ -1,0 +1,155 @@
+"""An agent that watches a real socket, with a registry in memory."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import socket
+
+import pytest
+
+from discovery import feature_levels
+from discovery.agent import port_watch
+from discovery.command import MarkPorts
+from discovery.errors import NotApplied
+from discovery.system import listeners
+from harness.api.agent import Agent
+from harness.api.server import serving
+from harness.waiting import until
+
+WEB = ("default", "web", "a")
+PATH = "/api/v1/namespaces/default/services/web/instances/a"
+
+
+class Site(Agent):
+    """A host with one provider. Its clock advances with each list of the sockets."""
+
+    def __init__(self, registry, folder):
+        super().__init__(registry, folder)
+        self.watch = port_watch.PortWatch(self.host, registry, self.send)
+        self.reservation = socket.socket()  # keeps other tests from getting the port while it is closed
+        self.reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        self.reservation.bind(("127.0.0.1", 0))
+        self.sent = []
+        self.lists = 0
+        self.kernel_error = None
+        self.open()
+
+    def open(self):
+        self.server = socket.create_server(self.reservation.getsockname(), reuse_port=True)
+
+    async def send(self, ports):
+        self.sent.append(ports)
+        await self.registry.write(MarkPorts("n1", ports))
+
+    def listening(self, endpoints, real=listeners.listening):
+        self.lists += 1
+        self.now += 0.2
+        if self.kernel_error:
+            raise self.kernel_error
+        return real(endpoints)
+
+    async def rounds(self, count):
+        goal = self.lists + count
+        await until(lambda: self.lists >= goal)
+
+    async def wait_idle(self):
+        await until(lambda: not self.watch._ports.endpoints)
+
+    async def kill(self):
+        self.server.close()
+        await until(self.is_marked)
+
+    def is_marked(self):
+        return self.registry.store.instance(*WEB).spec.is_suspect
+
+    def conditions(self):
+        return list(self.watch.conditions())
+
+
+@pytest.fixture
+async def site(registry, agent_scope, tmp_path, monkeypatch):
+    for name in ("POLL_S", "SLOW_POLL_S", "RETRY_S"):
+        monkeypatch.setattr(port_watch, name, 0.001)
+    site = Site(registry, tmp_path)
+    monkeypatch.setattr(listeners, "listening", site.listening)
+    tasks = [asyncio.create_task(site.watch.watch()), asyncio.create_task(site.watch.deliver())]
+    async with serving(registry, agent=site.info, host=site.host) as site.client:
+        await site.register()
+        await site.run_for(3)
+        assert site.lists == 0, "a host without instances does no work"
+        await site.put(PATH, {"address": "127.0.0.1", "port": site.server.getsockname()[1], "ttl": 600})
+        await site.rounds(1)
+        yield site
+    site.server.close()
+    site.reservation.close()
+    for task in tasks:
+        assert task.cancel()
+
+
+async def test_closing_and_reopening_cost_one_write_each(site):
+    await site.kill()
+    await site.rounds(30)
+    site.open()
+    await until(lambda: not site.is_marked())
+    await site.rounds(30)
+    assert len(site.sent) == 2
+
+
+async def test_refused_report_is_a_condition_until_it_is_delivered(site):
+    site.registry.failure = NotApplied("the disk is full")
+    site.server.close()
+    (condition,) = await until(site.conditions)
+    assert "the disk is full" in condition.what
+    assert site.host.view.store.instance(*WEB).spec.is_suspect
+
+    site.heal()
+    await until(site.is_marked)
+    await until(lambda: not site.conditions())
+
+
+async def test_report_that_arrives_after_the_port_has_reopened_is_undone(site):
+    site.registry.failure = NotApplied("no leader")
+    site.server.close()
+    await until(lambda: site.sent)
+    site.open()
+    await site.rounds(2)
+    site.heal()
+
+    await site.send(site.sent[0])
+
+    await until(lambda: not site.sent[-1][0].is_closed)
+    await until(lambda: not site.is_marked())
+
+
+async def test_callers_on_a_cut_off_host_follow_the_port(site):
+    await site.kill()
+    site.cut()
+    site.open()
+    await until(lambda: not site.host.view.store.instance(*WEB).spec.is_suspect)
+    site.server.close()
+    await until(lambda: site.host.view.store.instance(*WEB).spec.is_suspect)
+
+
+async def test_host_that_cannot_list_its_ports_says_so_and_clears_its_marks(site):
+    await site.kill()
+    site.kernel_error = OSError(errno.EAFNOSUPPORT, "Address family not supported by protocol")
+    await until(lambda: not site.is_marked())
+    assert "AF_NETLINK" in site.conditions()[0].remedy
+
+    site.kernel_error = None
+    await until(site.is_marked)
+    assert not site.conditions()
+
+
+async def test_setting_ends_the_polling_and_the_hosts_own_mark(site):
+    await site.kill()
+    assert await site.put("/api/v1/settings", {"suspects": False}) == 200
+    await site.wait_idle()
+    await until(lambda: not site.host.view.store.instance(*WEB).spec.is_suspect)
+
+
+async def test_nothing_is_watched_in_a_cluster_with_older_nodes(site, monkeypatch):
+    monkeypatch.setattr(feature_levels, "MARKS", site.registry.level + 1)
+    await site.wait_idle()
+    assert not site.sent
