@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,10 +20,11 @@ from discovery.command import Meta, Register, StartHistory, encode
 from discovery.model import Instance, Port
 from discovery.store import Store
 from discovery.store.snapshot import backup
+from harness.cluster.cli import run_cli
 from harness.cluster.nodes import Cluster, Node, running_node
 from harness.cluster.processes import freeze
 from harness.cluster.requirements import require_npm
-from harness.waiting import eventually
+from harness.waiting import eventually, throughout
 
 pytestmark = pytest.mark.system
 
@@ -529,3 +531,20 @@ def test_token_prompt_names_the_missing_permission(blank_page: Any, tmp_path: Pa
         assert page.locator("#down").inner_text() == ""  # a drain is no outage
         page.goto("about:blank")
     page.expected_errors.append("Failed to load resource: the server responded")
+
+
+@pytest.mark.long
+def test_ui_and_command_line_show_a_closed_port(page: Any, node: Node) -> None:
+    node.register("marked", "open", "127.0.0.2", ttl=None)
+    page.evaluate("location.hash = 'default/marked'")
+    status = row(page, "closing").locator(".status")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        node.register("marked", "closing", "127.0.0.1", ports={"http": listener.getsockname()[1]}, ttl=None)
+        throughout(lambda: status.inner_text() == "ready", 2, "no mark while the host sees the open port")
+
+    status.filter(has_text="suspect").wait_for()
+    assert "its port has closed" in row(page, "closing").inner_text()
+    row(page, "closing").click()
+    page.locator("#instance-facts", has_text="It gets no traffic while others can take it").wait_for()
+    assert "is suspect, because its port has closed" in run_cli("instances", "marked", "--server", node.url).stdout
+    assert run_cli("resolve", "marked", "--server", node.url).stdout.split()[4:] == ["127.0.0.2"]

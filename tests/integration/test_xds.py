@@ -9,6 +9,7 @@ import contextlib
 import http.client
 import json
 import os
+import signal
 import socket
 import subprocess
 import threading
@@ -24,7 +25,7 @@ from harness.cluster.cli import run_cli
 from harness.cluster.nodes import HOST, free_port
 from harness.cluster.requirements import require_client
 from harness.cluster.secured import secured_cluster
-from harness.waiting import eventually
+from harness.waiting import eventually, throughout
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(400)]
 
@@ -368,3 +369,20 @@ def test_grpc_example_calls_the_service(mesh: Mesh) -> None:
     mesh.expect("web.default", "v1-a", on="gRPC on the node")
     example = mesh.run(require_client(), str(EXAMPLES / "grpc_xds_client.py"), GRPC_XDS_BOOTSTRAP=bootstrap)
     assert example.stdout.readline() == "v1-a\n"
+
+
+@pytest.mark.long
+def test_envoy_calls_neither_a_suspect_nor_a_standby(mesh: Mesh) -> None:
+    """The suspect keeps serving its open connections, so only the mark can take its calls away."""
+    backend = mesh.start_backends("closing")
+    mesh.register("marked", "closing", ports={"http": mesh.ports["closing"]["http"]})
+    mesh.register("marked", "v1-a")
+    mesh.register("marked", "v2-a", priority=1)
+    mesh.expect("marked.default", "closing", "v1-a", on="Envoy")
+    envoy = mesh.clients["Envoy on the edge"]
+    throughout(lambda: "closing" in envoy("marked.default", 20), 2, "calls while the host sees the open port")
+
+    backend.send_signal(signal.SIGUSR1)
+
+    mesh.expect("marked.default", "v1-a")
+    assert envoy("marked.default", 200) == {"v1-a": 200}

@@ -261,7 +261,7 @@ def edge_table(agents: Sequence[Mapping[str, Any]] | None) -> list[str]:
     rows = [
         (
             agent["name"],
-            "yes" if agent["status"] == "alive" else "no",
+            _liveness(agent),
             agent["address"],
             agent["lag_revisions"],
             last_contact(agent),
@@ -272,6 +272,12 @@ def edge_table(agents: Sequence[Mapping[str, Any]] | None) -> list[str]:
     ]
     headings = ("EDGE", "ALIVE", "ADDRESS", "LAG", "LAST CONTACT", "VERSION", *map(str.upper, extra))
     return [output.table(headings, rows)] if rows else []
+
+
+def _liveness(agent: Mapping[str, Any]) -> str:
+    if agent["status"] != "alive":
+        return "no"
+    return "suspect" if agent.get("suspect") else "yes"
 
 
 def last_contact(agent: Mapping[str, Any]) -> str | None:

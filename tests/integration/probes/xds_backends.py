@@ -1,10 +1,12 @@
 """Run one backend per argument. Each responds with its name over HTTP/1.1 and gRPC, and echoes after an upgrade.
 
-The first line of output has the ports of each backend as JSON.
+The first line of output has the ports of each backend as JSON. SIGUSR1 closes the last HTTP port, but keeps its
+connections.
 """
 
 import asyncio
 import json
+import signal
 import sys
 from concurrent import futures
 
@@ -41,6 +43,7 @@ async def main() -> None:
         ports[name] = {"http": http.sockets[0].getsockname()[1], "grpc": server.add_insecure_port("127.0.0.1:0")}
         server.start()
         servers += [http, server]
+    asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, http.close)
     print(json.dumps(ports), flush=True)
     await asyncio.to_thread(sys.stdin.read)
 

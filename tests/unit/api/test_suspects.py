@@ -9,6 +9,7 @@ import pytest
 from discovery.api.envoy.endpoints import assignment
 from discovery.api.eureka import listing
 from discovery.api.request import candidate_cache
+from discovery.cli.admin.cluster import edge_table
 from discovery.client import AsyncClient, http
 from discovery.command import MarkHost, SetService
 from discovery.explain.collect import Collector
@@ -87,6 +88,7 @@ async def expect(client, registry, expected):
         selected = await python.select("web")
         cached = (await python.watch("web")).select()
     found = {
+        "DNS": dns(registry.store),
         "selection": numbers(each["id"] for each in selection["groups"][0]["instances"]),
         "Consul": await consul(client),
         "prepared query": numbers(each["Service"]["Address"] for each in query["Nodes"]),
@@ -147,6 +149,7 @@ async def test_lists_stay_complete_and_show_the_mark(client, registry):
     agents = (await get(client, "/api/v1/agents"))["agents"]
     assert [each.get("suspect") for each in instances] == ["host", None, None, None]
     assert [each["name"] for each in agents if each["suspect"]] == ["h1"]
+    assert [row.split()[1] for row in edge_table(agents)[0].splitlines()] == ["ALIVE", "suspect", "yes", "yes", "yes"]
     assert await consul(client, "/v1/health/service/web") == ALL
     assert len(await get(client, "/api/v1/sd/prometheus")) == 4
     assert (await get(client, "/eureka/apps/WEB/i1"))["instance"]["status"] == "UP"

@@ -125,6 +125,7 @@ async def test_repeated_registration_and_heartbeats_write_nothing(client: Any, r
             "role": "edge",
             "id": FIRST,
             "in_maintenance": False,
+            "suspect": False,
             "address": "10.0.0.4",
             "locality": "",
             "meta": {"rack": "r1"},
