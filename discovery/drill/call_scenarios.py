@@ -90,10 +90,15 @@ async def container_death(context: DrillContext) -> None:
             await _wait_for_failover(context, service, "container-death")
 
 
-async def _host_address(context: DrillContext, name: str) -> str:
+async def _live_agents(context: DrillContext) -> dict[str, str]:
+    """Return the address of each live node and edge."""
     _, body = await context.target.request("GET", "/api/v1/agents")
     agents: Any = body.get("agents", ())
-    addresses = {agent["name"]: str(agent["address"]) for agent in agents if agent["status"] == "alive"}
+    return {agent["name"]: str(agent["address"]) for agent in agents if agent["status"] == "alive"}
+
+
+async def _host_address(context: DrillContext, name: str) -> str:
+    addresses = await _live_agents(context)
     if name not in addresses:
         raise ClusterError(f"{name} is not a live node or edge of this cluster: correct host.name in the --config file")
     if any(own.ip == addresses[name] for own in netlink.addresses()):
@@ -117,7 +122,8 @@ async def _lose_host(
     async def has_returned() -> bool:
         probe, now = context.probes.get(name), time.monotonic()
         serves_dns = probe is None or probe.has_answered(since=now - 1.0)
-        return serves_dns and await service.victim_endpoint() is not None
+        resolves = await service.victim_endpoint() is not None
+        return serves_dns and resolves and name in await _live_agents(context)
 
     try:
         async with contextlib.AsyncExitStack() as undo, service.calling():

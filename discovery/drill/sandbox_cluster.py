@@ -88,7 +88,8 @@ async def _is_ready(agents: int) -> bool:
 
 def _print_event(line: str) -> None:
     """Pass on a progress line without its time, which the outer drill adds."""
-    print("  sandbox:", line.partition("]")[2].strip(), file=sys.stderr, flush=True)
+    text = line.partition("]")[2].strip()
+    sys.stderr.write(f"  sandbox: {text}\n")
 
 
 async def _drill(job: Job) -> Result:

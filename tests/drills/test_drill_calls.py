@@ -7,11 +7,14 @@ import tomllib
 
 import pytest
 
+from harness.cluster import stand_ins
 from harness.cluster.engine_hosts import docker_on, hosts_with_engines
 from harness.cluster.light_drill import drill_command
+from harness.cluster.setup_hosts import join_commands, machines
 from harness.cluster.walkthrough import EDGE, operating
 from harness.containers.engine_base import IMAGE
 from harness.guides import Page
+from harness.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 DRILL = Page("drill.md")
@@ -43,9 +46,11 @@ def site(tmp_path_factory):
 def lose_host(site, name, **overrides):
     machine = site.machines[name]
     link = f"ip -n {machine.network.bridge} link set v{machine.number}"
-    provider = machine.argv("discovery drill --provide {port}")
+    [block] = DRILL.blocks("Lose a host", "toml")
+    example = tomllib.loads(block.text)["host"]
+    provider = machine.argv(example["provider"].removeprefix("ssh {id} "))
     commands = {"name": name, "provider": provider, "kill": f"{link} nomaster", "start": f"{link} master br0"}
-    return drill(site.host, "host-loss", "host", commands | overrides)
+    return drill(site.host, "host-loss", "host", example | commands | overrides)
 
 
 @pytest.mark.parametrize("name", [EDGE, "n1"])
@@ -71,20 +76,20 @@ def test_host_loss_fails_if_only_the_daemon_stops(site):
     assert "its kernel still responds" in result["failure"]
 
 
-def lose_quorum(site):
+def lose_quorum(node):
     commands = {action: f"ssh {{id}} systemctl {action} discovery" for action in ("stop", "start")}
-    return drill(site.host, "quorum-loss", "commands", commands)
+    return drill(node, "quorum-loss", "commands", commands)
 
 
 def test_quorum_loss_passes(site):
-    result = lose_quorum(site)
+    result = lose_quorum(site.host)
     assert result["verdict"] == "passed"
     assert result["calls"] > 0
     assert result["failed_calls"] == 0
     assert result["minority_writes"] == 0
 
 
-# Loaded by every Python process of a machine. It makes a DNS worker withhold its zone while it is stale.
+# Loaded by every Python process of a daemon. It makes a DNS worker withhold its zone while it is stale.
 BROKEN_DNS = """
 import sys
 if "discovery.dns.worker" in sys.orig_argv:
@@ -105,12 +110,14 @@ if "discovery.dns.worker" in sys.orig_argv:
 """
 
 
-def test_quorum_loss_fails_if_dns_needs_a_quorum(site, tmp_path):
+def test_quorum_loss_fails_if_dns_needs_a_quorum(tmp_path):
     (tmp_path / "sitecustomize.py").write_text(BROKEN_DNS)
-    for name in ("n1", "n2", "n3"):
-        site.run(f"PYTHONPATH={tmp_path} systemctl restart discovery", name)
-    site.expect("discovery status", "…healthy…")
-    result = lose_quorum(site)
+    with machines(tmp_path, ["n1", "n2", "n3"]) as nodes, stand_ins.installed(tmp_path, nodes):
+        join = join_commands(nodes[0].output(f"PYTHONPATH={tmp_path} discovery init"))[0]
+        for node in nodes[1:]:
+            node.output(f"PYTHONPATH={tmp_path} {join}")
+        eventually(lambda: nodes[0].output("discovery status"), 60, "a healthy cluster")
+        result = lose_quorum(nodes[0])
     assert result["verdict"] == "failed"
     assert result["unexpected_failed_calls"] > 0
 

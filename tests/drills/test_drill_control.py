@@ -52,6 +52,22 @@ def test_read_storm_removes_its_service_when_interrupted(procfile_cluster: Procf
     assert page["services"] == []
 
 
+@pytest.mark.long
+def test_ctrl_c_ends_the_processes_of_a_sandbox(procfile_cluster: ProcfileCluster) -> None:
+    drill = procfile_cluster.drill("host-loss", "--short", light=True)
+    assert drill.stderr is not None
+    assert any("silence the host" in line for line in drill.stderr)
+    processes = ProcessTable()
+    descendants = [drill.pid]
+    for parent in descendants:
+        descendants.extend(process.pid for process in processes.all() if process.parent == parent)
+    drill.send_signal(signal.SIGINT)
+    out, _ = drill.communicate(timeout=60)
+    assert "INTERRUPTED" in out
+    assert len(descendants) > 3
+    assert not any(map(processes.find, descendants))
+
+
 @pytest.mark.parametrize("scenario", ["node-kill", "read-storm"])
 def test_disruptive_scenario_requires_confirmation(procfile_cluster: ProcfileCluster, scenario: str) -> None:
     before = procfile_cluster.supervisors()
