@@ -10,7 +10,7 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from http import HTTPStatus
 from pathlib import Path
@@ -31,8 +31,8 @@ from discovery.model import OWN_SERVICE, STATUSES, is_instance_id, is_name
 from discovery.naming import sites
 from discovery.naming.zones import CONSUL_ZONE
 from discovery.reserved_keys import consul_names
-from discovery.syntax import inputs
-from discovery.system import user_files
+from discovery.syntax import inputs, resolv_conf
+from discovery.system import dns_probe, user_files
 from discovery.traffic import reach
 from discovery.traffic.selection import Position
 
@@ -50,7 +50,6 @@ _CONSUL_TYPES: Final = {
 }
 RESOLV_CONF: Final = Path("/etc/resolv.conf")
 LOOKUP_TIMEOUT_S: Final = 3.0
-_NDOTS_MAX: Final = 15
 
 Resolver = Callable[[str], Iterable[str]]
 """Returns the addresses of a name. Raises OSError."""
@@ -123,6 +122,7 @@ class Collector:
                 agents = self._list(http.path("agents"), "agents")
         hosts = [*agents, {**cluster, "name": cluster.get("node")}]
         self._facts.conditions = {host["name"]: host["conditions"] for host in hosts if host.get("conditions")}
+        self._facts.agents = agents
         self._facts.fleet = Fleet(agents)
 
     def _place_caller(self) -> None:
@@ -488,28 +488,6 @@ def system_resolver(name: str) -> list[str]:
     return [str(entry[4][0]) for entry in socket.getaddrinfo(name.encode(), None, type=socket.SOCK_STREAM)]
 
 
-def parse_resolv_conf(text: str, environment: Mapping[str, str]) -> Host:
-    """Parse ``resolv.conf`` and the variables that override it, as described in resolv.conf(5)."""
-    nameservers: list[str] = []
-    search: list[str] = []
-    options: list[str] = []
-    for line in text.splitlines():
-        keyword, *values = line.partition("#")[0].partition(";")[0].split() or [""]
-        if keyword == "nameserver":
-            nameservers += values[:1]
-        elif keyword in ("search", "domain"):
-            search = values
-        elif keyword == "options":
-            options += values
-    search = environment["LOCALDOMAIN"].split() if "LOCALDOMAIN" in environment else search
-    ndots = 1
-    for option in (*options, *environment.get("RES_OPTIONS", "").split()):
-        name, _, value = option.partition(":")
-        if name == "ndots" and value.isdecimal():
-            ndots = min(int(value[:9]), _NDOTS_MAX)
-    return Host(tuple(nameservers), tuple(domain.lower().removesuffix(".") for domain in search), ndots)
-
-
 def inspect_host(facts: Facts, resolver: Resolver, timeout_s: float = LOOKUP_TIMEOUT_S) -> Host:
     """Read the resolver's configuration, and look up the names that tell whether it reaches the cluster."""
     try:
@@ -527,11 +505,21 @@ def inspect_host(facts: Facts, resolver: Resolver, timeout_s: float = LOOKUP_TIM
         "control": "" if target.kind == "outside" else f"{control}.",
     }
     lookups = _look_up([name for name in names.values() if name], resolver, timeout_s)
-    return replace(
-        parse_resolv_conf(text, os.environ),
+    conf = resolv_conf.parse(text, os.environ)
+    control_lookup = lookups.get(names["control"])
+    has_failed = control_lookup is not None and not control_lookup.addresses
+    nodes = {node["id"] for node in facts.nodes}
+    servers = []
+    for server in dns_probe.name_servers(facts.agents):
+        may_be_behind_stub = server.is_local or server.host in nodes
+        if server.ip in conf.nameservers or (has_failed and may_be_behind_stub):
+            servers.append(server)
+    return Host(
+        *conf,
         name=lookups.get(names["name"]),
         short=lookups.get(names["short"]),
-        control=lookups.get(names["control"]),
+        control=control_lookup,
+        dns_failures=tuple(dns_probe.failures(servers, timeout_s).items()),
     )
 
 

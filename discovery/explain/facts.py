@@ -7,6 +7,7 @@ from typing import Any, Final, Literal
 
 from discovery.explain.obstacles import Fleet
 from discovery.explain.target import Target
+from discovery.traffic.name_servers import NameServer
 from discovery.traffic.reach import Viewpoint
 from discovery.traffic.selection import Position
 
@@ -57,6 +58,7 @@ class Host:
     Args:
         name, short: the lookups of the full name, and of the name as typed if that is shorter.
         control: the lookup of a name in the same zone that always resolves, that of the cluster's nodes.
+        dns_failures: the cluster's name servers that it may use and that do not answer, each with the reason.
     """
 
     nameservers: tuple[str, ...] = ()
@@ -65,6 +67,7 @@ class Host:
     name: Lookup | None = None
     short: Lookup | None = None
     control: Lookup | None = None
+    dns_failures: tuple[tuple[NameServer, str], ...] = ()
 
 
 @dataclass
@@ -130,6 +133,7 @@ class Facts:
     identity_refusal: str = ""
     conditions: dict[str, list[Json]] = field(default_factory=dict)
     refusal_note: str = ""
+    agents: list[Json] = field(default_factory=list)
     fleet: Fleet = field(default_factory=Fleet)
     viewpoint: Viewpoint | None = None
     is_answer_for_position: bool = False

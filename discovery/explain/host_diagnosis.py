@@ -29,6 +29,10 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
     host = facts.host
     if host is None or host.control is None or facts.consul_zone_served is False:
         return
+    for server, reason in host.dns_failures:
+        message = f"The name server {server.host} does not answer this host at {server.address}: {reason}."
+        remedy = f"Allow UDP and TCP port {server.port} in the firewalls, and run `discovery status` on {server.host}."
+        yield Finding("warning", "resolver_unanswered", message, remedy)
     zone = facts.target.consul_zone or facts.zone
     ours, theirs = _our_addresses(facts), _canonical(host.name.addresses if host.name else ())
     nodes = _canonical(address for node in facts.nodes for address in node["addresses"])

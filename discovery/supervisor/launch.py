@@ -312,6 +312,7 @@ class Launcher:
             log_level=self.config.log.level,
             ca_file=self._own_ca_file(),
             report_socket=str(self.directory / TRACKER_SOCKET),
+            dns_listen=self.config.dns.listen,
             overlay=containers.overlay,
             agent=self.config.id,
             data_dir=self.config.data_dir,

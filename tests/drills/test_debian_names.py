@@ -368,3 +368,48 @@ def test_host_resolves_names_with_the_printed_commands(tmp_path: Path) -> None:
         start(host, "connected", "--network first")
         host.output("podman network connect later connected; podman network disconnect first connected")
         assert call(host, "connected", "web", port=PORT) == {"web-0": 1}
+
+
+def wait_for_advice(host: Host, expected: dict[str, str]) -> None:
+    """Wait until `status` names exactly these containers, by the first word of what it says about them."""
+
+    def check() -> bool:
+        found = dict(re.findall(r"(?m)^advice .* has containers that (\w+) .*: (.+)$", host.output("discovery status")))
+        if found != expected:
+            raise OSError(found)
+        return True
+
+    eventually(check, TIMEOUT_S, f"the advice {expected}")
+
+
+@pytest.mark.parametrize("engine", [DOCKER_28, PODMAN], ids=["docker", "podman"])
+def test_status_names_the_containers_that_do_not_use_the_name_server(tmp_path: Path, engine) -> None:
+    with debian_hosts(tmp_path, ["n1"], [engine]) as (host,):
+        host.install()
+        import_images(host)
+        host.output(f"{host.engine} network create project")
+        for name, network in NETWORKS.items():
+            start(host, name, network, service="early")
+        host.output("discovery init --systemd")
+        eventually(lambda: "does not register them" in host.output("discovery status"), TIMEOUT_S, "the advice")
+
+        printed = host.output("discovery init --systemd --containers")
+        wait_for_advice(host, {"do": "default, host, project"})
+        assert call(host, "project", "early") == {NO_ADDRESS: 1}
+
+        host.output(f"{host.engine} kill {' '.join(NETWORKS)}")
+        follow_instructions(host, printed)
+        for name, network in NETWORKS.items():
+            start(host, f"new-{name}", network)
+        start(host, "own", f"--network project --dns {NETWORK}.253")
+        start(host, "old", "--network project --dns-search default.svc.cluster.local")
+        expected = {"do": "own", "lack": "old"}
+        wait_for_advice(host, expected)
+
+        if host.engine == "podman":
+            host.output("podman network create later; podman network connect later new-project")
+            wait_for_advice(host, expected | {"joined": "new-project"})
+            host.output("systemctl restart discovery")
+            wait_for_advice(host, expected | {"joined": "new-project"})
+            host.output("podman restart --time 0 new-project; systemctl restart discovery")
+            wait_for_advice(host, expected)

@@ -25,6 +25,7 @@ from discovery.client.http import API, Client, Response, Unreachable
 from discovery.explain import holds
 from discovery.explain.cluster import ClusterView, Finding, NodeReport, Samples, diagnose, summarize
 from discovery.explain.obstacles import Fleet
+from discovery.model import CONTAINER_ID
 from discovery.system import dns_probe
 
 PATH: Final = f"{API}cluster"
@@ -62,7 +63,7 @@ def status(as_json: bool, client: Client) -> None:
     view = _collect_view(
         response.json(), response.server, cast(str, client.token), min(client.timeout_s, NODE_TIMEOUT_S)
     )
-    findings = [*diagnose(view), *_advice_for_this_host(view)]
+    findings = [*diagnose(view), *_advice_for_this_host(view, client)]
     output.show(_to_json(view, findings), _format_status(view, findings), as_json)
     sys.exit(any(finding.kind == "problem" for finding in findings))
 
@@ -70,7 +71,7 @@ def status(as_json: bool, client: Client) -> None:
 # Collecting reports
 
 
-def _advice_for_this_host(view: ClusterView) -> list[Finding]:
+def _advice_for_this_host(view: ClusterView, client: Client) -> list[Finding]:
     """Return what only a command on a host of containers can see: the engines' settings and the firewall."""
     layout = default_layout(is_root=True, environ=os.environ)
     has_engine = shutil.which("docker") or shutil.which("podman")
@@ -78,8 +79,13 @@ def _advice_for_this_host(view: ClusterView) -> list[Finding]:
         return []
     from discovery.cli.setup import containers  # imported late, because it is slow to load
 
+    def is_registered(container: str) -> bool:
+        page = options.read_optional(client, f"{API}instances", meta=f"{CONTAINER_ID}={container}", limit=1)
+        return page is None or bool(page["instances"])  # a failed request is no evidence
+
     addresses = {agent["name"]: agent["address"] for agent in view.agents}
-    return [Finding(each.kind, host, each.what, each.remedy) for host, each in containers.advice(layout, addresses)]
+    advice = containers.advice(layout, addresses, is_registered)
+    return [Finding(each.kind, host, each.what, each.remedy) for host, each in advice]
 
 
 def _collect_view(cluster: Mapping[str, Any], server: str, token: str, timeout_s: float) -> ClusterView:

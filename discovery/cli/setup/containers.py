@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import shutil
-from collections.abc import Iterator, Mapping, Sequence
+import subprocess
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -29,6 +31,14 @@ from discovery.system import host, user_files
 
 DOCKER_SOCKET: Final = Path("/run/docker.sock")
 RETRY_WAIT_S: Final = 10.0
+LOOKUPS_MAX: Final = 5
+LIST_TIMEOUT_S: Final = 5.0
+_UNTRACKED: Final = Condition(
+    "tracker",
+    "runs containers with the label discovery.service, but does not register them",
+    "repeat its `init` or `join` command with --containers; a restore does not bring that option back",
+    "advice",
+)
 _UNIX: Final = "unix://"
 _NO_SECOND_SERVER: Final = """\
 No other node of this version forwards queries for this host on port 53, so its containers cannot resolve names while
@@ -183,22 +193,46 @@ def engine_settings(daemon: LocalDaemon, engines: Sequence[FoundEngine] = ()) ->
     return list(filter(None, paragraphs))
 
 
-def advice(layout: Layout, addresses: Mapping[str, str]) -> Iterator[tuple[str, Condition]]:
-    """Yield this host's name with each reason why its containers cannot resolve names.
+def advice(
+    layout: Layout, addresses: Mapping[str, str], is_registered: Callable[[str], bool]
+) -> Iterator[tuple[str, Condition]]:
+    """Yield this host's name with each reason why its containers cannot resolve names, or have none.
 
     A command must look for these, because the daemon's user may not read the firewall's rules.
 
     Args:
         addresses: those of a cluster's agents, by name. A host of another cluster gets no advice.
+        is_registered: returns whether the container with a short ID has an instance.
     """
     try:
         config = load(layout.config, {}, {})
     except ConfigError:
         return
-    if config.id not in addresses or not (server := name_servers.own(config, addresses[config.id])):
+    if config.id not in addresses:
+        return
+    if not config.containers.engines and os.geteuid() == 0:
+        labeled = _labeled_containers()
+        # Hooks or a separate tracker may register them.
+        if labeled and not any(map(is_registered, labeled[:LOOKUPS_MAX])):
+            yield config.id, _UNTRACKED
+    if not (server := name_servers.own(config, addresses[config.id])):
         return
     # Any other engine has its settings in an unknown place.
     usual = {DOCKER_SOCKET, runners.PODMAN_SOCKET}
     urls = [url for url in config.containers.engines if Path(url.removeprefix(_UNIX)).resolve() in usual]
     for condition in name_servers.advice(name_servers.engines_at(urls), server):
         yield config.id, condition
+
+
+def _labeled_containers() -> list[str]:
+    """Return the short IDs of this host's labeled containers. Without ``--containers``, Podman may have no socket."""
+    commands = [["podman"]]
+    if name_servers.DOCKER_PID_FILE.exists():  # a request would start a stopped Docker through its socket unit
+        commands.append(["docker", "--host", f"{_UNIX}{DOCKER_SOCKET}"])
+    ids: list[str] = []
+    for command in commands:
+        arguments = [*command, "ps", "--quiet", "--filter", "label=discovery.service"]
+        with contextlib.suppress(OSError, subprocess.SubprocessError):
+            result = subprocess.run(arguments, capture_output=True, timeout=LIST_TIMEOUT_S, check=True)  # noqa: S603
+            ids += result.stdout.decode(errors="replace").split()
+    return ids

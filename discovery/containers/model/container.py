@@ -89,6 +89,8 @@ class Container(msgspec.Struct, frozen=True):
         variables: its ``SERVICE_*`` variables, if requested; see :mod:`discovery.containers.model.environment`.
         network_owners: the ids of the containers through which it shares a network.
         published_by_owner: the bindings of the last of those, which publishes the ports of all.
+        name_servers: its ``--dns`` options. Podman also lists those of its own setting.
+        gateways: those of its networks.
     """
 
     engine: str
@@ -115,6 +117,8 @@ class Container(msgspec.Struct, frozen=True):
     variables: Mapping[str, str | None] = {}
     network_owners: tuple[str, ...] = ()
     published_by_owner: Mapping[str, tuple[Binding, ...]] = {}
+    name_servers: tuple[str, ...] = ()
+    gateways: tuple[str, ...] = ()
 
     @property
     def short_id(self) -> str:
@@ -146,6 +150,10 @@ class Container(msgspec.Struct, frozen=True):
     def has_health_check(self) -> bool:
         """Whether the engine runs a ``HEALTHCHECK`` for the container."""
         return self.health not in ("", "none")
+
+    def has_started_before(self, at: float) -> bool:
+        """Return whether this run began before a Unix timestamp on the engine's clock."""
+        return 0 < _timestamp(self.started_at) < at
 
     def bindings(self, port: Port) -> tuple[Binding, ...]:
         """Return the host addresses and ports at which a container port is published."""
@@ -231,6 +239,8 @@ def parse_inspection(engine: str, response: Any, *, variables: bool = False) -> 
         exposed=_exposed([*_as_dict(config.get("ExposedPorts")), *_as_dict(network.get("Ports"))]),
         runs_discovery=_DISCOVERY_COMMAND.search(" ".join(command)) is not None,
         variables=environment.service_variables(config.get("Env")) if variables else {},
+        name_servers=tuple(_words(host.get("Dns"))),
+        gateways=_gateways(network),
     )
 
 
@@ -323,6 +333,11 @@ def _networks(settings: dict[str, Any], *, swarm: bool) -> tuple[Network, ...]:
     ]
     fallback = Network("bridge", _as_str(settings.get("IPAddress")), _as_str(settings.get("GlobalIPv6Address")))
     return tuple(networks) if networks or not (fallback.ipv4 or fallback.ipv6) else (fallback,)
+
+
+def _gateways(settings: dict[str, Any]) -> tuple[str, ...]:
+    entries = map(_as_dict, _as_dict(settings.get("Networks")).values())
+    return tuple(filter(None, (_as_str(entry.get(key)) for entry in entries for key in ("Gateway", "IPv6Gateway"))))
 
 
 def _published(value: Any) -> dict[str, tuple[Binding, ...]]:

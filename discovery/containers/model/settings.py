@@ -29,6 +29,7 @@ class TrackerSettings(msgspec.Struct, frozen=True, omit_defaults=True):
         report_socket: where the daemon receives the tracker's conditions; empty for a tracker that runs on its own.
         overlay: the range of the overlay; empty without one.
         agent, data_dir: the name and the data directory of the daemon, for the overlay.
+        dns_listen: the DNS addresses of the daemon, which containers should use.
     """
 
     engines: tuple[str, ...]
@@ -54,3 +55,4 @@ class TrackerSettings(msgspec.Struct, frozen=True, omit_defaults=True):
     overlay: str = ""
     agent: str = ""
     data_dir: str = ""
+    dns_listen: tuple[str, ...] = ()

@@ -7,9 +7,11 @@ neither when the stream is established (which must happen before the first list 
 from __future__ import annotations
 
 import errno
+import io
 import json
 import os
 import stat
+import tarfile
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from types import TracebackType
@@ -28,6 +30,7 @@ from discovery.containers.model.container import Container, EngineNetwork
 REQUEST_TIMEOUT_S: Final = 5.0
 LINE_BYTES_MAX: Final = 1024 * 1024  # per event; an event's attributes include the container's labels
 CONNECTIONS_MAX: Final = 12
+ARCHIVE_BYTES_MAX: Final = 64 * 1024  # of a container's resolv.conf, which the container can write
 SHARED_NETWORK_DEPTH_MAX: Final = 4  # a container can share the network of a container that itself shares another's
 _UNIX, _TCP = "unix://", "tcp://"
 _NOT_RUNNING_STATES: Final = frozenset({"created", "exited", "dead", "configured", "initialized"})
@@ -82,7 +85,7 @@ def parse_event(line: bytes) -> Event | None:
         return None
     if kind == "network":
         id = attributes.get("container") or id  # Docker reports the network as the actor, Podman the container
-        return Event(f"network {action}", id, None) if id else None
+        return Event(f"network {action}", id, None, at=at) if id else None
     if kind != "container" or not id:
         return None
     return Event(action, id, attributes, container.signal_number(attributes.get("signal", "")), at)
@@ -229,11 +232,47 @@ class Engine:
             inspection = await response.json()
             return inspection["State"].get("StoppedByUser") is True
 
+    async def read_resolv_conf(self, id: str) -> str | None:
+        """Return a container's ``resolv.conf``, or ``None`` if it is not available. Raises :class:`EngineUnavailable`.
+
+        The engine must read it, because the daemon's user may not.
+        """
+        url = f"{self._client.docker_host}/{self._client.api_version}/containers/{id}/archive"
+        archive = b""
+        async with _translate_errors(), self._client.session.get(url, params={"path": "/etc/resolv.conf"}) as response:
+            if response.status != 200:  # a socket proxy may refuse it
+                return None
+            async for chunk in response.content.iter_any():
+                archive += chunk
+                if len(archive) > ARCHIVE_BYTES_MAX:
+                    return None
+        return _first_file(archive)
+
+    async def past_network_events(self) -> AsyncIterator[Event]:
+        """Yield the network events in Podman's log. Raises :class:`EngineUnavailable`."""
+        url = f"{self._client.docker_host}/{self._client.api_version}/events"
+        query = {"stream": "false", "since": "1", "filters": json.dumps({"type": ["network"]})}
+        async with _translate_errors(), self._client.session.get(url, params=query) as response:
+            async for event in _read_events(response):
+                yield event
+
     async def list_containers(self) -> list[Summary]:
         """Return all containers, including stopped ones. Raises :class:`EngineUnavailable`."""
         self._ingress_networks = None
         async with _translate_errors():
             return [_summary(entry) for entry in await self._client.containers.list(all=True)]
+
+
+def _first_file(archive: bytes) -> str | None:
+    """Return the text of the first entry of a tar archive, if that is a regular file."""
+    try:
+        with tarfile.open(fileobj=io.BytesIO(archive), mode="r:") as tar:
+            entry = tar.next()
+    except (tarfile.TarError, ValueError):
+        return None
+    if entry is None or not entry.isfile():
+        return None
+    return archive[entry.offset_data : entry.offset_data + entry.size].decode(errors="replace")
 
 
 def _summary(listed: DockerContainer) -> Summary:

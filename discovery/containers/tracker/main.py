@@ -23,7 +23,7 @@ from discovery import conditions
 from discovery.client.async_http import AsyncClient
 from discovery.client.login import Login
 from discovery.client.servers import to_list
-from discovery.containers.model import address, desired, overlay_files
+from discovery.containers.model import address, desired, overlay_files, resolvers
 from discovery.containers.model.selection import Sources
 from discovery.containers.model.settings import TrackerSettings
 from discovery.containers.tracker.cluster_addresses import ClusterAddresses, conditions_without_overlay
@@ -31,6 +31,7 @@ from discovery.containers.tracker.name_watcher import NameWatcher
 from discovery.containers.tracker.overlay_membership import OverlayMembership
 from discovery.containers.tracker.reconciler import Reconciler, backoff_s, describe_error
 from discovery.containers.tracker.registrar import REGISTRY_ERRORS
+from discovery.containers.tracker.resolver_watcher import ResolverWatcher
 from discovery.containers.tracker.sink import ClaimSink
 from discovery.containers.tracker.tasks import BackgroundTasks, wait_for_event
 from discovery.containers.tracker.telemetry import Telemetry
@@ -89,9 +90,15 @@ class Tracker:
             self._overlay_parts = [sink, OverlayMembership(self._client, directory, settings.agent, settings.overlay)]
         self._report_due = asyncio.Event()
         self._watchers: list[EngineWatcher] = []
+        self._resolvers: list[ResolverWatcher] = []
         for url in settings.engines:
-            names = NameWatcher(settings.data_dir, options, self._report_due.set) if settings.data_dir else None
-            watcher = EngineWatcher(url, sink, options, self._telemetry, self._tasks, self._on_resync, names=names)
+            self._resolvers.append(ResolverWatcher(settings.dns_listen, settings.host_address))
+            observers: list[NameWatcher | ResolverWatcher] = [self._resolvers[-1]]
+            if settings.data_dir:
+                observers.append(NameWatcher(settings.data_dir, options, self._report_due.set))
+            watcher = EngineWatcher(
+                url, sink, options, self._telemetry, self._tasks, self._on_resync, observers=observers
+            )
             self._watchers.append(watcher)
 
     async def run(self) -> None:
@@ -156,7 +163,8 @@ class Tracker:
             while True:
                 own = [*self._telemetry.conditions(), *resources.conditions()]
                 if own or self._swept_engines:
-                    raised = conditions.bounded([*own, *self._overlay_conditions()])
+                    flaws = (flaw for watcher in self._resolvers for flaw in watcher.flaws())
+                    raised = conditions.bounded([*own, *self._overlay_conditions(), *resolvers.conditions(flaws)])
                     with contextlib.suppress(OSError):  # the daemon's main process is restarting
                         sock.sendto(msgspec.json.encode(raised), self._settings.report_socket)
                 await wait_for_event(self._report_due, REPORT_INTERVAL_S)

@@ -18,7 +18,7 @@ import logging
 import math
 import random
 import signal
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Final
 
 from discovery.containers.linux import pidfd
@@ -30,6 +30,7 @@ from discovery.containers.tracker.engine import Engine, EngineUnavailable, Event
 from discovery.containers.tracker.name_watcher import NameWatcher
 from discovery.containers.tracker.plan import DIED, Cause
 from discovery.containers.tracker.reconciler import CRASHES_MAX, backoff_s
+from discovery.containers.tracker.resolver_watcher import ResolverWatcher
 from discovery.containers.tracker.sink import ClaimSink
 from discovery.containers.tracker.tasks import BackgroundTasks, wait_for_event
 from discovery.containers.tracker.telemetry import ID_TAKEN, INVALID_LABELS, REJECTED_BY_REGISTRY, Telemetry
@@ -66,7 +67,7 @@ class EngineWatcher:
         tasks: runs the per-container tasks.
         on_resync: called after each full resync.
         runs_checks: whether claims wait for their checks, and get their status from them.
-        names: follows the project names, if a daemon needs them.
+        observers: follow the project names and the containers' resolvers, if a daemon needs them.
     """
 
     def __init__(
@@ -79,7 +80,7 @@ class EngineWatcher:
         on_resync: Callable[[], None],
         *,
         runs_checks: bool = True,
-        names: NameWatcher | None = None,
+        observers: Sequence[NameWatcher | ResolverWatcher] = (),
     ) -> None:
         self.engine = Engine(url, variables=options.sources.registrator)
         self.running: dict[str, Container] = {}
@@ -88,7 +89,7 @@ class EngineWatcher:
         self._failures = 0
         self._checker = ClaimChecker(sink, options.host, telemetry, tasks) if runs_checks else sink
         self._sink = sink
-        self._names = names
+        self._observers = observers
         self._options = options
         self._telemetry = telemetry
         self._on_resync = on_resync
@@ -145,8 +146,8 @@ class EngineWatcher:
             await self._resync(first=True)
             self._telemetry.engine_status(self.engine.path, True, self.engine_name)
             self._failures = 0
-            if self._names is not None:
-                tasks.append(asyncio.create_task(self._names.run(self.engine, is_podman=self._is_podman)))
+            for observer in self._observers:
+                tasks.append(asyncio.create_task(observer.run(self.engine, is_podman=self._is_podman)))
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
                 task.result()
@@ -161,8 +162,8 @@ class EngineWatcher:
             async for event in events:
                 self._telemetry.engine_event(self.engine.path)
                 self._on_event(event)
-                if self._names is not None:
-                    self._names.on_event(event)
+                for observer in self._observers:
+                    observer.on_event(event)
 
     async def _ping_and_resync(self) -> None:
         """Ping the engine regularly, and resync when a resync is due or requested."""

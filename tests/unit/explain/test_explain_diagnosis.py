@@ -14,6 +14,7 @@ from discovery.explain.diagnosis import diagnose
 from discovery.explain.facts import Facts, Gap, Host, Lookup
 from discovery.explain.instances import why
 from discovery.model import STATUSES
+from discovery.syntax import resolv_conf
 
 ZONE = "cluster.local"
 WEB = f"web.default.svc.{ZONE}"
@@ -218,8 +219,8 @@ def test_cname_that_the_resolver_does_not_follow_is_reported():
 
 def test_resolv_conf_is_parsed_as_the_c_library_does():
     conf = "# c\nnameserver 10.0.0.1 # x\r\ndomain old\nsearch A.example. b\noptions rotate ndots:99\nnameserver\n"
-    assert collect.parse_resolv_conf(conf, {}) == Host(("10.0.0.1",), ("a.example", "b"), 15)
-    assert collect.parse_resolv_conf(conf, {"LOCALDOMAIN": "c", "RES_OPTIONS": "ndots:2"}) == Host(
+    assert resolv_conf.parse(conf, {}) == resolv_conf.ResolvConf(("10.0.0.1",), ("a.example", "b"), 15)
+    assert resolv_conf.parse(conf, {"LOCALDOMAIN": "c", "RES_OPTIONS": "ndots:2"}) == resolv_conf.ResolvConf(
         ("10.0.0.1",), ("c",), 2
     )
 

@@ -1,0 +1,84 @@
+"""Decide whether a running container resolves names through its host's daemon. No I/O.
+
+The evidence is the container's own ``resolv.conf``, because an engine's setting applies only to later containers.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Set
+from typing import Final, Literal
+
+from discovery.conditions import Condition
+from discovery.containers.model.container import Container
+from discovery.naming.private_names import SHORT_NAMES_DOMAIN
+from discovery.syntax import resolv_conf
+
+Flaw = Literal["servers", "search", "connected"]
+CONDITION: Final = "container_dns"
+NAMES_SHOWN_MAX: Final = 5
+_DOCKER_UPSTREAMS: Final = re.compile(r"(?m)^# ExtServers: \[(.*)\]$")  # since Docker 26
+_APPLY: Final = (
+    "unless that is intended, apply the engine's setting that `init` or `join` has printed "
+    "(docs/guides/containers.md), and create them again without"
+)
+_TEXTS: Final[dict[Flaw, tuple[str, str]]] = {
+    "servers": ("do not use its name server, so they may not resolve services", f"{_APPLY} --dns"),
+    "search": (
+        f"lack the search domain {SHORT_NAMES_DOMAIN}, so short names can fail or reach the wrong container",
+        f"{_APPLY} --dns-search",
+    ),
+    "connected": (
+        "joined a network while running, so Podman sends some of their queries to the host's resolver",
+        "run `podman restart NAME` for each",
+    ),
+}
+
+
+def needs_names(container: Container) -> bool:
+    """Return whether a container may call services."""
+    is_client = not (container.infra or container.runs_discovery)
+    return container.alive and is_client and container.network_mode != "none"
+
+
+def flaw(container: Container, text: str, own: Set[str]) -> Flaw | None:
+    """Return what is wrong with a container's ``resolv.conf``. ``own`` has the daemon's addresses with port 53."""
+    conf = resolv_conf.parse(text, {})
+    servers = _final_servers(container, conf.nameservers, text, own)
+    has_domain = SHORT_NAMES_DOMAIN in conf.search
+    if own.isdisjoint(servers):
+        # Behind a relay whose upstreams are unknown, only the search list shows whether the setting is in effect.
+        is_relayed = bool(servers) and all(_is_relay(container, server) for server in servers)
+        searches_cluster = has_domain or any("svc" in domain.split(".") for domain in conf.search)
+        if not (is_relayed and searches_cluster):
+            return "servers"
+    if has_domain or container.network_mode == "host":  # the host's network has no project names to protect
+        return None
+    return "search"
+
+
+def _final_servers(container: Container, listed: tuple[str, ...], text: str, own: Set[str]) -> tuple[str, ...]:
+    """Return the upstreams of the engine's resolver if a container uses that and they are known, or else ``listed``."""
+    if match := _DOCKER_UPSTREAMS.search(text):
+        return tuple(word.removeprefix("host(").removesuffix(")") for word in match[1].split())
+    if own.isdisjoint(listed) and any(_is_relay(container, server) for server in listed):
+        return container.name_servers or listed
+    return listed
+
+
+def _is_relay(container: Container, server: str) -> bool:
+    """Return whether a server is Docker's resolver or a host's stub, on loopback, or Podman's, on a gateway."""
+    return server.startswith("127.") or server == "::1" or server in container.gateways
+
+
+def conditions(flaws: Iterable[tuple[str, Flaw]]) -> Iterator[Condition]:
+    """Yield advice for each kind of flaw, given the containers' names. A container may not need the cluster."""
+    by_flaw: dict[Flaw, list[str]] = {}
+    for name, kind in sorted(flaws):
+        by_flaw.setdefault(kind, []).append(name)
+    for kind, names in by_flaw.items():
+        effect, remedy = _TEXTS[kind]
+        what = f"has containers that {effect}: {', '.join(names[:NAMES_SHOWN_MAX])}"
+        if len(names) > NAMES_SHOWN_MAX:
+            what += f" and {len(names) - NAMES_SHOWN_MAX:,} more"
+        yield Condition(CONDITION, what, remedy, "advice")
