@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import itertools
 import re
 import time
 from collections.abc import Sequence
@@ -20,7 +21,7 @@ from discovery.api.request.context import JSON, Call
 from discovery.api.request.pagination import SLICE
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, views
-from discovery.api.schema.responses import Cluster, Health, Member, Quota, Role
+from discovery.api.schema.responses import Cluster, Health, Member, Quota, Role, SuspectInstance, Suspects
 from discovery.conditions import Condition
 from discovery.errors import FieldError, Unavailable
 from discovery.model import Event
@@ -32,6 +33,7 @@ from discovery.registry.topics import index_of
 EVENTS_QUERY: Final = frozenset({"namespace", "service", "site", "since", "limit"})
 RESOLVE_QUERY: Final = frozenset({"name", "type", "client"})
 READY_FOR: Final = ("dns", "reads", "writes")
+SUSPECTS_LISTED_MAX: Final = 20
 METRICS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 _ROLES: Final[dict[str, Role]] = {"leader": "leader", "learner": "learner"}
@@ -83,6 +85,7 @@ async def cluster(call: Call) -> web.StreamResponse:
         "history": store.history,
         "level": status.level,
         "braked": len(store.braked_leases()),
+        "suspects": _suspects(call),
         "processes": [
             {"name": name, "starts": starts, "held": held} for name, starts, held in call.registry.hub.children
         ],
@@ -95,6 +98,18 @@ async def cluster(call: Call) -> web.StreamResponse:
         "systemd": call.app.is_unit,
     }
     return call.read_response(body, store.revision, store.revision)
+
+
+def _suspects(call: Call) -> Suspects:
+    """Summarize the suspect instances. The work is bounded, because clients poll this route."""
+    listed: list[SuspectInstance] = []
+    for namespace, service, id in sorted(itertools.islice(call.store.suspects, SLICE)):
+        record = call.store.instance(namespace, service, id)
+        if record is not None and record.spec.marks and call.can_read(namespace, service):
+            listed.append({"namespace": namespace, "service": service, "id": id, "suspect": record.spec.marks[0]})
+        if len(listed) == SUSPECTS_LISTED_MAX:
+            break
+    return {"count": len(call.store.suspects), "instances": listed}
 
 
 def readable_conditions(call: Call, conditions: Sequence[Condition]) -> list[Condition]:

@@ -273,6 +273,22 @@ class Member(TypedDict):
     version: str
 
 
+class SuspectInstance(TypedDict):
+    """An instance whose ``host`` does not respond, or whose ``port`` has closed."""
+
+    namespace: str
+    service: str
+    id: str
+    suspect: str
+
+
+class Suspects(TypedDict):
+    """The number of suspect instances, and a few of those that the client may read."""
+
+    count: int
+    instances: list[SuspectInstance]
+
+
 class Cluster(TypedDict):
     """The cluster as the responding node sees it.
 
@@ -291,6 +307,7 @@ class Cluster(TypedDict):
     history: str
     level: int
     braked: int
+    suspects: Suspects
     processes: list[Process]
     dns_workers: list[DnsWorker]
     members: list[Member]

@@ -25,6 +25,7 @@ from discovery import feature_levels, limits
 from discovery.agent import entries
 from discovery.agent.client_tokens import ClientTokens, Credentials
 from discovery.agent.declarations import Declaration, is_same_service, shared_results
+from discovery.agent.dropped_changes import DroppedChanges
 from discovery.agent.entries import Correction, Entry, Location, Name, Outcome
 from discovery.agent.record import ABSENCE_S, HostRecord
 from discovery.agent.record_file import RecordFile
@@ -174,6 +175,7 @@ class Host:
         self._saved_version = self.record.version
         self._saving: Final = asyncio.Lock()
         self._is_unsaved: Final = asyncio.Event()
+        self.dropped = DroppedChanges(lambda name: entries.read(self._state.store, self.record.agent, name))
         self._warned_full = False
         state.waiting.catalog_listeners.append(self)
         self._publish()
@@ -183,7 +185,8 @@ class Host:
         return replace(agent, record=self.record.id, boot=self.record.boot)
 
     def conditions(self) -> Iterator[Condition]:
-        """Yield a condition if the record cannot be saved."""
+        """Yield a condition if the record cannot be saved, or a change was dropped."""
+        yield from self.dropped.conditions(self.clock())
         if self._file.error:
             yield unsaved("the record of its services", self._file.error)
 
@@ -295,6 +298,7 @@ class Host:
             knows_token = store.revision >= declaration.revision  # not while the store is loading
             if knows_token and self.tokens.has_ended(declaration.token):
                 log.warning("dropping the undelivered change of %s: its token has expired or was revoked", name)
+                self.dropped.add(name, "its token has expired or was revoked", self.clock())
                 declarations.end(name)
         if self._declared_version != declarations.version:
             self._declared_version = declarations.version

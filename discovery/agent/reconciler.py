@@ -271,8 +271,10 @@ class Reconciler:
                 log.warning(
                     "correction refused, leaving it to the client: cannot %s %s: %s", correction.action, name, reason
                 )
+                host.dropped.add(name, reason, sent_s)
             host.corrected(correction, outcome, sent_s)
         if outcome == "full":
+            host.dropped.add(name, "a quota is exhausted", sent_s)
             self._over_quota[name] = now + REFUSAL_RETRY_S
         elif outcome == "done" and correction.action != "report":
             log.info("%s %s to match this host", "restored" if correction.action == "restore" else "removed", name)

@@ -677,6 +677,14 @@ def _check_edges(view: ClusterView) -> Iterator[Finding]:
             yield Finding("advice", name, f"is {lag} revisions behind", "check the load and the network of its host")
 
 
+def _check_suspect_hosts(view: ClusterView) -> Iterator[Finding]:
+    """Report suspect hosts as advice. One that stays away fails within seconds, which is a problem."""
+    for agent in view.agents:
+        if agent.get("suspect") and agent["status"] == "alive":
+            what = "is suspect: its host does not respond, so its instances get no traffic while others can take it"
+            yield Finding("advice", agent["name"], what, "check its power and network; this ends once it responds")
+
+
 def _edge_failure(edge: Mapping[str, Any]) -> tuple[str, str]:
     """Return the cause of an edge's failure, and its remedy.
 
@@ -731,6 +739,7 @@ RULES: Final[tuple[Callable[[ClusterView], Iterator[Finding]], ...]] = (
     _check_cluster_size,
     _check_replication_lag,
     _check_edges,
+    _check_suspect_hosts,
     _check_calls,
     _check_syncs,
     _check_quotas,

@@ -395,7 +395,7 @@ def test_status_names_the_containers_that_do_not_use_the_name_server(tmp_path: P
 
         printed = host.output("discovery init --systemd --containers")
         wait_for_advice(host, {"do": "default, host, project"})
-        assert call(host, "project", "early") == {NO_ADDRESS: 1}
+        assert all(result.startswith(ERROR) for result in call(host, "project", "early", protocol="lookup"))
 
         host.output(f"{host.engine} kill {' '.join(NETWORKS)}")
         follow_instructions(host, printed)

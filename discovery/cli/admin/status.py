@@ -31,6 +31,7 @@ from discovery.system import dns_probe
 PATH: Final = f"{API}cluster"
 NODE_TIMEOUT_S: Final = 3.0  # per request, so that a hung node does not delay the report
 OUTAGE_STATES: Final = ("down", "degraded", "drained")
+SUSPECT_REASONS: Final = {"host": "its host does not respond", "port": "its port has closed"}
 ROWS_MAX: Final = 20  # services or hosts in the text; --json has more
 INSTANCE_PAGES_MAX: Final = 10
 EPILOG: Final = """\
@@ -42,8 +43,8 @@ Sends a DNS query to each node and edge. No answer is a problem on the server's 
 Gives advice about containers that do not use their host's name server. Run as root on a host with containers, it also
 checks that host's engine setting and ufw rules, and looks for labeled containers that nothing registers.
 
-Also lists the services that are down, degraded or drained, and the hosts that have failed. Gives advice if calls
-cannot reach the containers of another host. Services do not affect the exit code.
+Also lists the services that are down, degraded or drained, the suspect instances, and the hosts that have failed.
+Gives advice if calls cannot reach the containers of another host. Services do not affect the exit code.
 
 Exit codes: 0 healthy, with or without advice; 1 there is a problem, or no server is reachable.
 
@@ -216,7 +217,8 @@ def _format_status(view: ClusterView, findings: Sequence[Finding]) -> str:
     pairs = [(name, cluster[name]) for name in ("node", "leader", "term", "revision", "history")]
     pairs += [("level", cluster.get("level")), ("backup", _newest_backup(view))]
     parts = [output.fields(pairs), _node_table(view)]
-    parts += [*edge_table(view.agents), *_format_outages(view), *_format_holds(view), *_format_failed_hosts(view)]
+    parts += [*edge_table(view.agents), *_format_outages(view), *_format_suspects(view)]
+    parts += [*_format_holds(view), *_format_failed_hosts(view)]
     if findings:
         parts.append("\n".join(map(_format_finding, findings)))
     verdict = summarize(view, findings)
@@ -258,6 +260,20 @@ def _format_outages(view: ClusterView) -> list[str]:
     if lost := next((name for name, each in zip(names, shown, strict=True) if each["lost"]), None):
         lines.append(output.row([f"-> if lost instances will not come back, run `discovery service dismiss {lost}`"]))
     return ["\n".join(lines), *notes]
+
+
+def _format_suspects(view: ClusterView) -> list[str]:
+    suspects = view.cluster.get("suspects")  # absent before release 0.10.0
+    if not (suspects and suspects["instances"]):
+        return []
+    shown = suspects["instances"]
+    rows = [(output.instance_name(each), SUSPECT_REASONS.get(each["suspect"], each["suspect"])) for each in shown]
+    lines = [f"suspect instances: {suspects['count']:,}", output.table(("INSTANCE", "REASON"), rows)]
+    if more := suspects["count"] - len(shown):
+        lines.append(f"and {more:,} more")
+    service = f"{shown[0]['namespace']}/{shown[0]['service']}"
+    lines.append(output.row([f"-> check the process or the host; `discovery explain {service}` shows the effect"]))
+    return ["\n".join(lines)]
 
 
 def _format_holds(view: ClusterView) -> list[str]:

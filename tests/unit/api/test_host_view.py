@@ -448,6 +448,8 @@ async def test_declared_instance_needs_its_token(agent: Agent) -> None:
     agent.registry.apply(DropToken("app"))
 
     await heal(agent)
+    [condition] = agent.host.conditions()
+    assert "revoked" in condition.what
 
 
 async def test_declared_containers_follow_their_tracker(agent: Agent) -> None:
@@ -1121,3 +1123,18 @@ async def test_declared_instance_is_explained_as_undelivered_until_the_cluster_h
     agent.heal()
     await agent.run_for(5)
     assert await cause() == ""
+
+
+@pytest.mark.parametrize("api", STARTS)
+async def test_declaration_over_the_quota_is_reported_until_it_is_repeated(agent: Agent, api: str, monkeypatch) -> None:
+    agent.cut()
+    await agent.client.request(*STARTS[api])
+
+    with monkeypatch.context() as patch:
+        patch.setattr(limits, "INSTANCES_MAX", 0)
+        await heal(agent)
+    [condition] = agent.host.conditions()
+    assert condition.name == "undelivered"
+
+    await agent.client.request(*STARTS[api])
+    assert not list(agent.host.conditions())

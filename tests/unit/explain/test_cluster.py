@@ -329,3 +329,9 @@ def test_name_servers_behind_a_firewall_are_one_piece_of_advice():
     assert finding.kind == "advice"
     assert "e4 (10.0.0.1:53) and 995 more" in finding.what
     assert "port 53" in finding.remedy
+
+
+def test_suspect_host_is_advice():
+    [finding] = diagnose_with(agents=[edge("e1", suspect=True), edge("e2", suspect=False)])
+    assert finding.kind == "advice"
+    assert finding.node == "e1"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import socket
 import threading
 from dataclasses import replace
 
@@ -15,6 +16,7 @@ from discovery.explain.facts import Facts, Gap, Host, Lookup
 from discovery.explain.instances import why
 from discovery.model import STATUSES
 from discovery.syntax import resolv_conf
+from discovery.system import netlink
 
 ZONE = "cluster.local"
 WEB = f"web.default.svc.{ZONE}"
@@ -350,3 +352,14 @@ def test_crash_loop_is_reported_while_the_name_resolves():
 def test_verdict_separates_its_reasons_with_periods():
     facts = facts_of(instance(status="not_ready"), cluster={"leader": None})
     assert "not_ready. " in diagnose(facts).verdict
+
+
+def test_failed_lookup_names_the_silent_name_server(monkeypatch):
+    monkeypatch.setattr(netlink, "addresses", list)
+    facts = facts_of(instance("i1"))
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent:
+        silent.bind(("127.0.0.1", 0))
+        network = {"name_servers": [f"127.0.0.1:{silent.getsockname()[1]}"]}
+        facts.agents = [{"name": "e1", "status": "alive", "network": network}]
+        facts.host = collect.inspect_host(facts, lambda name: [], timeout_s=0.05)
+    assert "resolver_unanswered" in [finding.code for finding in diagnose(facts).findings]

@@ -9,6 +9,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from discovery import feature_levels, limits
 from discovery.api.schema import views
+from discovery.command import MarkHost
+from discovery.model import Instance
 from discovery.registry.readiness import Problem
 
 WEB = "/api/v1/namespaces/default/services/web"
@@ -86,6 +88,7 @@ async def test_cluster_status_is_this_nodes_view(client: Any) -> None:
         "conditions": [],
         "systemd": False,
         "processes": [{"name": "node", "starts": 1, "held": 0.0}],
+        "suspects": {"count": 0, "instances": []},
         "dns_workers": [
             {"worker": 0, "revision": 0, "in_step": True},
             {"worker": 1, "revision": None, "in_step": False},
@@ -173,3 +176,16 @@ async def test_metrics_are_prometheus_text_with_bounded_labels(client: Any) -> N
     durations = families["discovery_http_request_duration_seconds"].samples
     assert {sample.labels["route"] for sample in durations} >= {"instance", "unmatched"}
     assert b"evil" not in response.body
+
+
+async def test_cluster_counts_all_suspects_and_lists_a_few(client: Any, registry: Any) -> None:
+    await client.request("PUT", "/api/v1/agents/h1", {"address": "10.0.0.1"})
+    for number in range(25):
+        registry.register(Instance("default", "web", f"i{number}", ("10.0.0.1",), (), host="h1"))
+    registry.apply(MarkHost("h1", True, registry.store.revision))
+
+    suspects = (await client.request("GET", "/api/v1/cluster")).json["suspects"]
+
+    assert suspects["count"] == 25
+    assert len(suspects["instances"]) == 20
+    assert suspects["instances"][0] == {"namespace": "default", "service": "web", "id": "i0", "suspect": "host"}

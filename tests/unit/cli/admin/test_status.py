@@ -191,3 +191,12 @@ def test_status_says_what_it_cannot_check_during_an_upgrade(cli, server, cluster
     server.respond_with(*probe, (200, {"agents": []}), (200, {"syncs": []}), outages)
 
     assert line in cli("status").stdout
+
+
+def test_suspect_instances_are_listed_and_keep_the_exit_code(cli, server, cluster_status):
+    suspect = {"namespace": "shop", "service": "web", "id": "a", "suspect": "port"}
+    alone = cluster_status | {"leader": "n1", "members": cluster_status["members"][:1]}
+    queue_probe(server, alone | {"suspects": {"count": 3, "instances": [suspect]}}, first=True)
+    result = cli("status")
+    assert result.exit_code == 0
+    assert "shop/web/a  its port has closed\nand 2 more\n" in result.stdout

@@ -1,0 +1,43 @@
+"""Which containers do not resolve names through their host's daemon."""
+
+import pytest
+
+from discovery.containers.model import resolvers
+from discovery.containers.model.container import parse_inspection
+
+OWN = "10.0.0.1"
+SEARCH = "search dns.discovery svc.cluster.local\n"
+OLD_SEARCH = "search default.svc.cluster.local svc.cluster.local\n"
+DOCKER = "nameserver 127.0.0.11\n"
+PODMAN = "nameserver 10.89.0.1\n"
+STUB = "nameserver 127.0.0.53\n"
+
+
+@pytest.mark.parametrize(
+    ("text", "host_config", "expected"),
+    [
+        (f"nameserver {OWN}\n{SEARCH}", {}, None),
+        (f"nameserver {OWN}\n{OLD_SEARCH}", {}, "search"),
+        (f"nameserver 192.0.2.1\n{SEARCH}", {}, "servers"),
+        ("", {}, "servers"),
+        (f"{DOCKER}{SEARCH}# ExtServers: [{OWN} 10.0.0.2]\n", {}, None),
+        (f"{DOCKER}{SEARCH}# ExtServers: [host(192.0.2.1)]\n", {}, "servers"),
+        (DOCKER + SEARCH, {}, None),
+        (DOCKER, {}, "servers"),
+        (DOCKER + SEARCH, {"Dns": ["192.0.2.1"]}, "servers"),
+        (PODMAN + SEARCH, {"Dns": [OWN]}, None),
+        (PODMAN + "search dns.podman", {}, "servers"),
+        (STUB + OLD_SEARCH, {"NetworkMode": "host"}, None),
+        (STUB, {"NetworkMode": "host"}, "servers"),
+    ],
+)
+def test_flaw_of_a_resolv_conf(text, host_config, expected):
+    networks = {"Networks": {"project": {"Gateway": "10.89.0.1"}}}
+    container = parse_inspection("engine", {"Id": "a", "HostConfig": host_config, "NetworkSettings": networks})
+    assert resolvers.flaw(container, text, {OWN}) == expected
+
+
+def test_many_containers_are_one_piece_of_advice():
+    [condition] = resolvers.conditions((f"c{number}", "servers") for number in range(7))
+    assert condition.kind == "advice"
+    assert condition.what.endswith(": c0, c1, c2, c3, c4 and 2 more")
