@@ -379,7 +379,7 @@ def wait_for_advice(host: Host, expected: dict[str, str]) -> None:
             raise OSError(found)
         return True
 
-    eventually(check, TIMEOUT_S, f"the advice {expected}")
+    eventually(check, TIMEOUT_S / 2, f"the advice {expected}")
 
 
 @pytest.mark.parametrize("engine", [DOCKER_28, PODMAN], ids=["docker", "podman"])
@@ -402,7 +402,14 @@ def test_status_names_the_containers_that_do_not_use_the_name_server(tmp_path: P
         for name, network in NETWORKS.items():
             start(host, f"new-{name}", network)
         start(host, "own", f"--network project --dns {NETWORK}.253")
-        start(host, "old", "--network project --dns-search default.svc.cluster.local")
+        if host.engine == "podman":  # its option only adds to the setting
+            setting = "/etc/containers/containers.conf.d/discovery.conf"
+            host.output(f"sed -i.new s/dns.discovery/default.svc.cluster.local/ {setting}")
+            start(host, "old", "--network project")
+            host.output(f"mv {setting}.new {setting}")
+        else:
+            start(host, "old", "--network project --dns-search default.svc.cluster.local")
+        assert "dns.discovery" not in host.output(f"{host.engine} exec old cat /etc/resolv.conf")
         expected = {"do": "own", "lack": "old"}
         wait_for_advice(host, expected)
 
