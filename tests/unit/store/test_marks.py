@@ -121,6 +121,18 @@ def test_check_result_keeps_marks_and_a_move_ends_them(log):
     assert log.store.host_instances("e1") == []
 
 
+def test_edge_follows_marks(log):
+    edge = Store.load(log.store.snapshot().chunks())
+    mark(log)
+    groups = log.store.changes_since(edge.revision)
+
+    edge.follow(groups, log.store.beside(groups))
+
+    assert edge.instance(*NAMES) == stored(log)
+    assert edge.suspects == {NAMES}
+    assert edge.suspect_hosts == log.store.suspect_hosts
+
+
 def test_registration_cannot_set_a_mark(log):
     log(register(marks=BOTH, tags=("v2",)))
 

@@ -187,7 +187,7 @@ class AgentWalker(Walker):
     def __init__(self, seed):
         super().__init__(seed)
         self.choices += [(self.agent, 4), (self.brake, 1), (self.report, 4), (self.unbrake, 1), (self.restore, 1)]
-        self.choices.append((self.relocate, 2))
+        self.choices += [(self.relocate, 2), (self.mark_host, 4), (self.mark_port, 4)]
         self.switch = None
 
     def command(self, store):
@@ -220,6 +220,13 @@ class AgentWalker(Walker):
         names, host = self.random.choice(NAMES), self.random.choice(self.AGENTS)
         return c.Relocate((c.Relocation(*names, store.index_of_instance(*names), host, "us/b"),))
 
+    def mark_host(self, store):
+        return c.MarkHost(self.random.choice(self.AGENTS), self.random.random() < 0.6, store.revision)
+
+    def mark_port(self, store):
+        ports = [c.PortState(*names, store.index_of_instance(*names), self.random.random() < 0.6) for names in NAMES]
+        return c.MarkPorts(self.random.choice(self.AGENTS), tuple(ports))
+
     def unbrake(self, store):
         return c.Unbrake(1, (self.lease(store),))
 
@@ -251,6 +258,8 @@ def test_reloaded_node_with_agents_matches_replayed_one(new_log, seed):
         assert alias_index(original.store) == alias_index(reloaded.store), (seed, command)
         for agent in walker.AGENTS:
             assert original.store.local_instances(agent) == reloaded.store.local_instances(agent), (seed, command)
+            assert original.store.host_instances(agent) == reloaded.store.host_instances(agent), (seed, command)
+        assert original.store.suspects == reloaded.store.suspects, (seed, command)
     assert original.store.digest() == reloaded.store.digest()
 
 

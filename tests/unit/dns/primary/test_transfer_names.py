@@ -46,6 +46,12 @@ def test_axfr_has_a_cname_for_each_allowed_alias_in_the_main_zone() -> None:
     assert transferred(zone, "_http._tcp.www.cluster.local", codes.CNAME) == [f"_http._tcp.{WEB}."]
 
 
+def test_transfer_ignores_marks() -> None:
+    zone = make_zone([Service("default", "web", policy=Policy(use_priority=True))])
+    change(zone, instance("web", "a", "10.0.0.1", marks=("host",)), instance("web", "b", "10.0.0.2"))
+    assert sorted(transferred(zone, WEB, codes.A)) == ["10.0.0.1", "10.0.0.2"]
+
+
 def test_ixfr_equals_axfr_under_random_policies_and_aliases() -> None:
     rng, zone = random.Random(1), make_zone()
     policies = [None, Policy(use_priority=True), Policy(split=(("v1", 10_000), ("v2", 0)))]
