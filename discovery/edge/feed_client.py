@@ -42,7 +42,8 @@ CLUSTER_PATH: Final = "/api/v1/cluster"
 CONNECT_TIMEOUT_S: Final = (1.5, 2.0)
 """It ends before the kernel slows its retransmission of SYN, and is random so that the edges of a site drift apart."""
 HEDGE_S: Final = 0.5  # a strong read also asks the next node after this time
-READ_TIMEOUT_S: Final = 3.0  # a node sends its state every second
+READ_TIMEOUT_S: Final = 2.5
+"""A node sends its state every second. If its host dies, the edge must learn that from another node within 3 s."""
 LATE_S: Final = 1.0  # a stale edge leaves a node whose frames are under way for this long
 TRANSFER_TIMEOUT_S: Final = 30.0  # while a snapshot or a backlog fills a slow link
 AVOID_S: Final = 3.0  # after the followed node has failed a write, the others get the writes first for this long
