@@ -317,7 +317,8 @@ class Host:
     def _may_differ_in_marks(self, group: Group) -> bool:
         """Return whether a revision may have changed the result of :meth:`_remarked`."""
         store = self._state.store
-        if self.view.edition or self.record.agent in store.suspect_hosts or (store.suspects and self.is_stale):
+        doubts_marks = bool(store.suspects) and (self.is_stale or self.record.agent in store.suspect_hosts)
+        if self.view.edition or doubts_marks:
             return True
         if not self._closed_ports:
             return False

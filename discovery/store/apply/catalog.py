@@ -57,7 +57,8 @@ def register(ctx: ApplyContext, command: Register) -> Result:
         spec, intent = _with_holds(ctx, spec, command.holder, replaces_status=replaces_status)
     elif lease[0] and (drain := ctx.tables.drains.after_registration(command, ctx.time_ms)):
         spec = msgspec.structs.replace(spec, status=drain.status)
-    spec = _with_marks(command, spec, record, lease[0])
+    if record is not None and record.spec.marks:
+        spec = _with_marks(command, spec, record, lease[0])
     if record is not None and _is_unchanged(ctx, record, spec, lease):
         result = _renew(ctx, ctx.put_marks(record, spec), lease)
     elif refusal := _quota_refusal(ctx, record, spec, lease[0]):
@@ -84,9 +85,9 @@ def _with_holds(ctx: ApplyContext, spec: Instance, holder: int, *, replaces_stat
     return ctx.tables.keys.holds.serve(spec, intent), intent
 
 
-def _with_marks(command: Register, spec: Instance, old: InstanceRecord | None, lease_id: int) -> Instance:
+def _with_marks(command: Register, spec: Instance, old: InstanceRecord, lease_id: int) -> Instance:
     """Return a registered instance with the marks that it keeps. Only a copy of a stored instance arrives with any."""
-    if old is None or not old.spec.marks or old.lease != lease_id:
+    if old.lease != lease_id:
         return spec
     return marks.after_registration(spec, old.spec, is_rewrite=command.instance.is_suspect)
 
@@ -127,7 +128,8 @@ def put_permanent(ctx: ApplyContext, command: Register) -> None:
         spec, intent = _with_holds(ctx, spec, 0, replaces_status=False)  # in a batch, the status is that of the checks
         if intent is not NO_INTENT:
             _save_intent(ctx, spec, intent)
-    spec = _with_marks(command, spec, record, 0)
+    if record is not None and record.spec.marks:
+        spec = _with_marks(command, spec, record, 0)
     if record is not None and _is_unchanged(ctx, record, spec, (0, 0, False)):
         ctx.put_marks(record, spec)
     else:
