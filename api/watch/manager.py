@@ -75,6 +75,7 @@ class WatchManager:
         self._busy: Final[dict[WatchGroup, None]] = {}
         self._paused: Final[dict[WatchGroup, asyncio.TimerHandle]] = {}
         self._feeds: Final[dict[str, dict[Watcher, None]]] = {}  # by the IP address of the edge
+        self._feed_addresses: frozenset[str] | None = None
         self._large_states = 0
         self._large_readers: Final[dict[Watcher, None]] = {}
         self._state_queue: Final[dict[Watcher, None]] = {}
@@ -107,6 +108,7 @@ class WatchManager:
         self.count += 1
         if format.feed:
             self._feeds.setdefault(address, {})[watcher] = None
+            self._feed_addresses = None
         self._schedule_tick()
         try:
             yield watcher
@@ -121,6 +123,7 @@ class WatchManager:
                 del self._feeds[address][watcher]
                 if not self._feeds[address]:
                     del self._feeds[address]
+                    self._feed_addresses = None
 
     def hurry(self, address: str | None) -> None:
         """Send the changes so far to the edge at an IP address at once, because one of its clients waits for them."""
@@ -132,8 +135,10 @@ class WatchManager:
                     self._schedule_work(watcher.group)
 
     def feed_addresses(self) -> frozenset[str]:
-        """Return the IP addresses of the edges that follow this node."""
-        return frozenset(self._feeds)
+        """Return the IP addresses of the edges that follow this node, as the same object until they change."""
+        if self._feed_addresses is None:
+            self._feed_addresses = frozenset(self._feeds)
+        return self._feed_addresses
 
     def feed_transports(self, address: str) -> list[asyncio.Transport]:
         """Return the connections of the feeds to an IP address."""

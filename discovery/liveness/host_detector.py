@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from discovery.conditions import Condition
-from discovery.liveness.host_probes import Endpoint, ProbeHistory, Response
+from discovery.liveness.host_probes import RECHECK_S, Endpoint, ProbeHistory, Response
 from discovery.reserved_keys.agents import is_loopback
 
 TICK_S: Final = 0.1
@@ -70,6 +70,8 @@ class HostDetector:
         self._by_address: dict[str, list[Endpoint]] = {}
         self._histories: dict[Endpoint, ProbeHistory] = {}
         self._missing: set[Endpoint] = set()
+        self._vouched: object = None  # what `_missing` was computed from
+        self._routine_at = -math.inf
         self._unlocated_since: dict[str, float] = {}
         self._doubts_until = -math.inf
         self._marked: frozenset[str] = frozenset()
@@ -120,10 +122,12 @@ class HostDetector:
             self._by_address.setdefault(endpoint.address, []).append(endpoint)
         self._histories = {endpoint: self._histories.get(endpoint) or ProbeHistory() for endpoint in self._names}
         self._missing.intersection_update(self._names)
+        self._vouched = None
+        self._routine_at = -math.inf
 
     def receive(self, node: str, report: Report, now: float) -> bool:
         """Take a node's report. Return false if the node must repeat it with its feeds."""
-        if report.feeds is not None and report.feeds != self._feeds.get(node):
+        if report.feeds is not None and report.feeds is not self._feeds.get(node):
             self._feeds[node] = report.feeds
             self.feeds_version += 1
         if node not in self._feeds:
@@ -162,8 +166,13 @@ class HostDetector:
         return {node: report for node, (report, at) in self._reports.items() if now - at < age_s}
 
     def _find_missing(self, now: float) -> None:
+        reports = self._recent_reports(VOUCH_S, now)
+        vouched = (self.feeds_version, {node: report.overdue for node, report in reports.items()})
+        if vouched == self._vouched:
+            return
+        self._vouched = vouched
         addresses = set(self._by_address)
-        for node, report in self._recent_reports(VOUCH_S, now).items():
+        for node, report in reports.items():
             addresses -= self._feeds[node] - report.overdue
             if node in self._endpoints:
                 addresses.discard(self._endpoints[node].address)
@@ -194,7 +203,11 @@ class HostDetector:
 
     def due(self, now: float) -> list[Endpoint]:
         """Return the endpoints to probe: the missing ones first, and among them those that have waited longest."""
-        due = [endpoint for endpoint, history in self._histories.items() if history.due_s <= now]
+        if now >= self._routine_at:  # routine probes can wait, so most ticks need not visit every host
+            self._routine_at = now + RECHECK_S
+            due = [endpoint for endpoint, history in self._histories.items() if history.due_s <= now]
+        else:
+            due = [endpoint for endpoint in sorted(self._missing) if self._histories[endpoint].due_s <= now]
         return sorted(due, key=lambda endpoint: (endpoint not in self._missing, self._histories[endpoint].due_s))
 
     def sent(self, endpoint: Endpoint, now: float) -> None:

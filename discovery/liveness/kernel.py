@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import heapq
 import math
 import select
 import socket
@@ -100,22 +101,26 @@ class Acknowledgments:
 
     def __init__(self, feeds: Feeds) -> None:
         self._feeds = feeds
-        self._look_at: dict[str, float] = {}
+        self._addresses: frozenset[str] = frozenset()
+        self._looks: list[tuple[float, str]] = []  # a heap of the next look at each address
         self._overdue: set[str] = set()
 
     def read(self, now: float) -> tuple[frozenset[str], frozenset[str]]:
         """Return the addresses of all feeds, and those from which no feed is acknowledged."""
         addresses = self._feeds.feed_addresses()
-        if addresses != self._look_at.keys():
-            self._look_at = {address: self._look_at.get(address, now) for address in addresses}
+        if addresses is not self._addresses:
+            planned = {address: at for at, address in self._looks}
+            self._looks = sorted((planned.get(address, now), address) for address in addresses)
+            self._addresses = addresses
             self._overdue &= addresses
-        for address in [address for address, at in self._look_at.items() if at <= now]:
+        while self._looks and self._looks[0][0] <= now:
+            _, address = self._looks[0]
             remaining_s = max(map(_until_overdue_s, self._feeds.feed_transports(address)), default=0.0)
             if remaining_s:
                 self._overdue.discard(address)
             else:
                 self._overdue.add(address)
-            self._look_at[address] = now + (remaining_s or LOOK_AGAIN_S)
+            heapq.heapreplace(self._looks, (now + (remaining_s or LOOK_AGAIN_S), address))
         return addresses, frozenset(self._overdue)
 
 
@@ -136,6 +141,6 @@ def _until_overdue_s(transport: asyncio.BaseTransport) -> float:
         return 0.0
     quiet_s: float = quiet_ms / 1000
     if quiet_s < OVERDUE_S:
-        return OVERDUE_S - quiet_s
+        return max(OVERDUE_S - quiet_s, 0.001)  # the kernel's resolution
     is_own_write_late = not unacknowledged and quiet_s < UNUSED_S
     return LOOK_AGAIN_S if is_own_write_late else 0.0

@@ -161,7 +161,7 @@ def test_host_behind_a_firewall_is_reported_and_not_marked(since_s):
     site = Site(0)
     site.run(since_s)
     site.filtered = {"e1"}
-    site.run(ROUTINE_S + 5)
+    site.run(ROUTINE_S + 7)
     [condition] = conditions(site)
     assert "cannot probe e1" in condition.what
     assert "port 8500" in condition.remedy
