@@ -25,6 +25,7 @@ OVERDUE_S: Final = 1.15  # a node writes to each feed every second
 UNUSED_S: Final = 3.0  # a feed that carries nothing, as to an edge that has stopped reading, proves nothing
 LOOK_AGAIN_S: Final = 0.15
 _TCP_INFO: Final = struct.Struct("=16xI4xI28xI")  # tcpi_snd_mss, tcpi_unacked and tcpi_last_ack_recv of linux/tcp.h
+_NONBLOCKING_STREAM: Final = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
 _RESET_ON_CLOSE: Final = struct.pack("ii", 1, 0)
 
 
@@ -45,7 +46,7 @@ class Prober:
         family = socket.AF_INET6 if ":" in endpoint.address else socket.AF_INET
         try:
             with contextlib.ExitStack() as on_error:
-                sock = on_error.enter_context(socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK))
+                sock = on_error.enter_context(socket.socket(family, _NONBLOCKING_STREAM))
                 with contextlib.suppress(OSError):
                     # A reset then replaces the last step of the handshake. The probe wakes no listener, and cannot
                     # fill the accept queue of a stalled one, whose kernel would ignore further probes.
@@ -133,8 +134,7 @@ def _until_overdue_s(transport: asyncio.BaseTransport) -> float:
     if sock is None:
         return 0.0
     try:
-        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-        segment_bytes, unacknowledged, quiet_ms = _TCP_INFO.unpack(info)
+        segment_bytes, unacknowledged, quiet_ms = _TCP_INFO.unpack(_tcp_info(sock.fileno()))
     except (OSError, ValueError, struct.error):
         return 0.0
     if not segment_bytes:
@@ -144,3 +144,12 @@ def _until_overdue_s(transport: asyncio.BaseTransport) -> float:
         return max(OVERDUE_S - quiet_s, 0.001)  # the kernel's resolution
     is_own_write_late = not unacknowledged and quiet_s < UNUSED_S
     return LOOK_AGAIN_S if is_own_write_late else 0.0
+
+
+def _tcp_info(descriptor: int) -> bytes:
+    # uvloop's own getsockopt builds a much heavier object for each call. The family does not matter for this option.
+    sock = socket.SocketType(socket.AF_INET, _NONBLOCKING_STREAM, 0, descriptor)
+    try:
+        return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+    finally:
+        sock.detach()

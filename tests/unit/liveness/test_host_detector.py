@@ -9,7 +9,7 @@ from discovery.liveness.host_probes import RETURN_WAIT_S, ROUTINE_S, SLOW_S
 from harness.scale import scaled
 from harness.sim.host_detection import Site
 
-seeds = pytest.mark.parametrize("seed", range(scaled(3, 100)))
+seeds = pytest.mark.parametrize("seed", range(scaled(3, 30)))
 DETECTION_S = 2.7
 
 

@@ -68,5 +68,6 @@ def test_one_acknowledged_feed_vouches_for_its_address():
 
 
 @pytest.mark.parametrize("result", [OSError(errno.ENOPROTOOPT, "Protocol not available"), bytes(60), bytes(8)])
-def test_feed_proves_nothing_in_a_sandbox_without_tcp_info(result):
-    assert overdue(Mock(getsockopt=Mock(side_effect=[result]))) == {"edge"}
+def test_feed_proves_nothing_in_a_sandbox_without_tcp_info(result, monkeypatch):
+    monkeypatch.setattr("discovery.liveness.kernel._tcp_info", Mock(side_effect=[result]))
+    assert overdue(Mock()) == {"edge"}
