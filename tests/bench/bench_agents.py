@@ -24,6 +24,7 @@ from harness.bench.agent_fleet import (
     STEP_S_MAX,
     Fleet,
     bystanders,
+    fleet_network,
     live_edges,
     measure_changes,
     running_fleet,
@@ -156,7 +157,7 @@ def main() -> None:
     report.table(CHANGES_TABLE, "edges", "transport", *delays, cpu, "elections", "evictions")
     columns = ("edges", "services", "all ready after", "elections", "instances evicted", "edges failed again")
     report.table(RETURN_TABLE, *columns)
-    with publishing("agents", report, options.page), tempfile.TemporaryDirectory() as folder:
+    with publishing("agents", report, options.page), tempfile.TemporaryDirectory() as folder, fleet_network():
         if any(map(options.selects, PLAIN_ROWS)):
             measure_plain(Path(folder, "plain"), options, report)
         if options.selects("tls"):

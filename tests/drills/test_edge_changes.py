@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from discovery.api.watch.pacing import WRITES_PER_S
-from harness.bench.agent_fleet import measure_changes, running_fleet
+from harness.bench.agent_fleet import fleet_network, measure_changes, running_fleet
 from harness.cluster.edges import running_edge
-from harness.cluster.nodes import Cluster
+from harness.cluster.nodes import running_cluster
 from harness.cluster.releases import EARLIER_RELEASES, running_from, source_of
 from harness.waiting import eventually
 
@@ -18,9 +18,9 @@ EDGES, CHANGES_PER_S, SECONDS, TTL_S = 150, 150, 4, 10
 
 
 @pytest.mark.long
-def test_every_edge_gets_every_revision_while_the_feeds_are_paced(cluster: Cluster, tmp_path: Path) -> None:
-    assert EDGES / len(cluster.nodes) * CHANGES_PER_S > WRITES_PER_S
-    with ExitStack() as stack:
+def test_every_edge_gets_every_revision_while_the_feeds_are_paced(tmp_path: Path) -> None:
+    with fleet_network(), running_cluster(tmp_path) as cluster, ExitStack() as stack:
+        assert EDGES / len(cluster.nodes) * CHANGES_PER_S > WRITES_PER_S
         edges = [stack.enter_context(running_edge(tmp_path, cluster.urls))]
         for number, release in enumerate(EARLIER_RELEASES):
             prefix = running_from(source_of(release))

@@ -19,8 +19,10 @@ from typing import Any, Final, NamedTuple
 from discovery.security.client_tls import CA_VARIABLE
 from harness.bench.cpu import CpuUsage, cpu_s
 from harness.bench.runner import progress
+from harness.cluster.hosts import hosts, run
 from harness.cluster.installations import Host
 from harness.cluster.nodes import Cluster, Node
+from harness.cluster.requirements import require_root
 
 BYSTANDERS: Final = 30
 BYSTANDER_BEAT_S: Final = 1.0
@@ -45,6 +47,15 @@ class Fleet:
         line = stdout.readline()
         assert line, f"the step {step} failed"
         return json.loads(line)
+
+
+@contextmanager
+def fleet_network() -> Iterator[None]:
+    """Run the block in a network namespace that has the edges' addresses. Nodes do not probe hosts on loopback."""
+    require_root()
+    with hosts(0) as network, network.inside():
+        run("ip", "route", "add", "local", "10.8.0.0/16", "dev", "lo")
+        yield
 
 
 @contextmanager

@@ -2,7 +2,7 @@
 
 Each edge runs the product's registration loop on connections of its own, and has a feed connection to the same node.
 It checks that the feed has every revision, but does not apply it. All edges share one replica, from which they build
-their requests.
+their requests. Each connects from the address that it registers, so it needs ``agent_fleet.fleet_network``.
 
 Each line on stdin is a JSON array with the name of a method of :class:`Steps` and its arguments. The process prints the
 result as a line of JSON. :mod:`harness.bench.agent_fleet` is the other end.
@@ -67,8 +67,7 @@ class SimulatedEdge:
         address = f"10.8.{number // 250}.{number % 250 + 1}"
         id = str(uuid.UUID(int=number + 1))
         agent = AgentInfo(f"sim{number}", address, "edge", id, record=f"{number:016x}", boot=f"{number + 1:016x}")
-        source = f"127.1.{number // 250}.{number % 250 + 1}"  # a node limits the connections per client
-        self._http = Connections(url, source, {"Authorization": f"Bearer {token}"} if token else {})
+        self._http = Connections(url, address, {"Authorization": f"Bearer {token}"} if token else {})
         self._name, self._url, self._replica = agent.name, url, replica
         self._services = [f"app{(number + n) % SERVICE_NAMES}" for n in range(SERVICES_PER_EDGE)]
         self._tasks: list[asyncio.Task[None]] = []
