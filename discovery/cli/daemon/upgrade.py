@@ -11,7 +11,6 @@ import contextlib
 import json
 import os
 import signal
-import sys
 import time
 from collections.abc import Callable, Iterator
 from http import HTTPStatus
@@ -36,7 +35,6 @@ from discovery.supervisor import upgrade_status
 from discovery.supervisor.upgrade_status import Daemon, Progress
 from discovery.text import printable
 
-EXIT_EVICTED: Final = 3
 POLL_INTERVAL_S: Final = 0.05
 FIND_TIMEOUT_S: Final = 3.0  # long enough for the supervisor to restart a node process that has just exited
 STEP_DESCRIPTIONS: Final = {  # by the step's name in the progress file
@@ -52,11 +50,10 @@ The command sends SIGUSR2 to the supervisor, which first runs a preflight check 
 the configuration. It then re-executes itself with the same process id, and loads a new node process and container
 tracker while the old ones serve. If a step fails so far, the old processes keep running. Otherwise they stop, and the
 new ones take over. The DNS workers are then replaced one at a time, each new worker starting before the old one stops,
-so that no query is lost.
+so that no query is lost. A warning names the instances and sessions that this host has lost meanwhile.
 
 Exit codes: 0 all processes were replaced; 1 the upgrade was rejected, failed or timed out (after a timeout it may still
-complete; check the log); 2 usage or configuration error; 3 all processes were replaced, but meanwhile an instance of
-this host was evicted or its agent failed."""
+complete; check the log); 2 usage or configuration error."""
 SESSION_LOSING_RELEASE: Final = "0.1.0"
 SESSION_TIMEOUT_S: Final = 15.0  # includes the start of the new node process
 _SESSIONS: Final = f"{API}kv/consul/session/"
@@ -89,12 +86,11 @@ def upgrade(config: Path | None, data_dir: str | None, wait_s: float, as_json: b
         output.fail(error.detail)
     elapsed_s = time.monotonic() - started
     text = f"done in {elapsed_s:.1f} s: switched from version {before.version} to {after.version}"
-    if lost := losses.describe():
-        text += f", but {printable(lost)}"
     output.show(_to_json(before, after, elapsed_s) | {"losses": msgspec.to_builtins(losses)}, text, as_json)
+    for warning in losses.warnings():
+        output.warn(printable(warning))
     if losses.has_evictions:
         output.hint("see `discovery events`; before you upgrade the next host, lower its load or raise short TTLs")
-        sys.exit(EXIT_EVICTED)
 
 
 def _upgrade(directory: Path, deadline: float, report: Callable[[str], None]) -> tuple[Progress, Progress, Losses]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote, urlsplit
@@ -40,18 +41,16 @@ class Losses(msgspec.Struct, frozen=True):
         """Whether a lease is known to have expired."""
         return bool(self.evicted) or self.agent_failed
 
-    def describe(self) -> str:
-        """Return a clause for the command's result, or an empty string if nothing was lost."""
-        parts = []
+    def warnings(self) -> Iterator[str]:
+        """Yield one message for each kind of loss."""
         if self.unchecked:
-            parts.append(f"could not check for evictions: {self.unchecked}")
+            yield f"could not check for evictions: {self.unchecked}"
         if self.agent_failed:
-            parts.append("this host's agent failed meanwhile, which took its Consul services out of DNS")
+            yield "this host's agent failed meanwhile, which took its Consul services out of DNS"
         if self.evicted:
-            parts.append(f"these instances were evicted meanwhile: {_listed(self.evicted)}")
+            yield f"these instances of this host were evicted meanwhile: {_listed(self.evicted)}"
         if self.ended_sessions:
-            parts.append(f"these sessions expired or were destroyed meanwhile: {_listed(self.ended_sessions)}")
-        return "; ".join(parts)
+            yield f"these sessions expired or were destroyed meanwhile: {_listed(self.ended_sessions)}"
 
 
 def _listed(names: tuple[str, ...]) -> str:
@@ -101,8 +100,7 @@ class Baseline:
         self._name = _get(client, f"{API}cluster")["node"]
         listing = _get(client, f"{API}instances", _Instances)
         self._revision = listing.revision
-        # One without a host, like all of release 0.1.0, may send its heartbeats here.
-        own = (each for each in listing.instances if (each.host or each.node) in (self._name, ""))
+        own = (each for each in listing.instances if (each.host or each.node) == self._name)
         self._instances = {f"{each.namespace}/{each.service}/{each.id}" for each in own}
         self._agent_lease = self._read_agent_lease(client)
         self._sessions = self._read_sessions(client)

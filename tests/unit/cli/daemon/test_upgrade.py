@@ -78,20 +78,20 @@ def test_rejected_or_failed_upgrade_exits_1_with_the_reason(
 
 
 @pytest.mark.parametrize(
-    ("losses", "code", "text"),
+    ("losses", "text"),
     [
-        (Losses(evicted=("default/web/a",) * 12), 3, "default/web/a and 2 more"),
-        (Losses(agent_failed=True), 3, "but this host's agent failed"),
-        (Losses(ended_sessions=("s1",)), 0, "destroyed meanwhile: s1"),
-        (Losses(unchecked="no leader"), 0, "but could not check for evictions: no leader"),
+        (Losses(evicted=("default/web/a",) * 12), "default/web/a and 2 more"),
+        (Losses(agent_failed=True), "this host's agent failed"),
+        (Losses(ended_sessions=("s1",)), "destroyed meanwhile: s1"),
+        (Losses(unchecked="no leader"), "could not check for evictions: no leader"),
     ],
 )
-def test_result_names_the_losses(supervisor, monkeypatch, losses, code, text):
+def test_completed_upgrade_exits_0_and_warns_of_losses(supervisor, monkeypatch, losses, text):
     supervisor.append(Progress("0.8", "steady", 1, node=20))
     report_losses(monkeypatch, losses)
     result = upgrade()
-    assert result.exit_code == code
-    assert text in result.stdout.splitlines()[-1]
+    assert result.exit_code == 0
+    assert text in result.stderr
 
 
 def test_timeout_names_the_current_step(supervisor: list[Any]) -> None:
