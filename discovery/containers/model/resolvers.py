@@ -46,9 +46,11 @@ def flaw(container: Container, text: str, own: Set[str]) -> Flaw | None:
     conf = resolv_conf.parse(text, {})
     servers = _final_servers(container, conf.nameservers, text, own)
     has_domain = SHORT_NAMES_DOMAIN in conf.search
-    if own.isdisjoint(servers):
+    # Only the first server counts: its NXDOMAIN ends a lookup, so the others are asked only while it is down.
+    direct = [server for server in servers if server in own or not _is_relay(container, server)]
+    if not direct or direct[0] not in own:
         # Behind a relay whose upstreams are unknown, only the search list shows whether the setting is in effect.
-        is_relayed = bool(servers) and all(_is_relay(container, server) for server in servers)
+        is_relayed = bool(servers) and not direct
         searches_cluster = has_domain or any("svc" in domain.split(".") for domain in conf.search)
         if not (is_relayed and searches_cluster):
             return "servers"
