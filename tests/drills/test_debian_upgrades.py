@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from discovery import feature_levels
 from harness.cluster.container_site import TIMEOUT_S, Site, no_container_lost
 from harness.cluster.debian_hosts import ENGINES, Host, code_blocks, debian_hosts
 from harness.cluster.releases import EARLIER_RELEASES
@@ -165,8 +166,10 @@ def test_cluster_with_containers_upgrades_without_a_failed_lookup(tmp_path: Path
         assert lookups["right"] > LOOKUPS_MIN
 
         status = json.loads(hosts[0].output("discovery status --json"))
-        assert status["verdict"] == "healthy"
-        assert status["level"] == 13
+        assert status["healthy"]
+        for finding in status["findings"]:  # Docker runs without the setting for name servers
+            assert "do not use its name server" in finding["what"]
+        assert status["level"] == feature_levels.LEVEL
         for host in site.node, site.edge:
             site.start(host, f"later-{host.name}")
             host.output(f"docker kill on-{host.name}")

@@ -139,8 +139,21 @@ class Watcher:
         self._model, self._guard, self._report = model, guard, report
         self._absent: dict[tuple[str, str], int] = {}  # by host and entry, the epoch in which it was seen dead
 
-    def observe(self, host: str, service: str, addresses: Collection[str], sent: float, pinned: set[str]) -> None:
-        """Check an answer. ``pinned`` has the entries that were pinned when the query was sent."""
+    def observe(
+        self,
+        host: str,
+        service: str,
+        addresses: Collection[str],
+        sent: float,
+        pinned: set[str],
+        hidden: Collection[str] = (),
+    ) -> None:
+        """Check an answer.
+
+        Args:
+            pinned: the entries that were pinned when the query was sent.
+            hidden: the dead entries that only a suspect mark keeps out of the answer. It may end before their lease.
+        """
         self.answers += 1
         for entry in self._model:
             if entry.service != service:
@@ -152,7 +165,7 @@ class Watcher:
                 self._absent.pop(key, None)
             elif present and self._absent.pop(key, None) == entry.epoch:
                 self._report(f"the dead entry {entry.id} reappeared in the DNS of {host}")
-            elif not present and entry.must_stay_dead(sent):
+            elif not present and entry.must_stay_dead(sent) and entry.id not in hidden:
                 self._absent[key] = entry.epoch
 
     def _check_loss(self, host: str, entry: Entry) -> None:
@@ -185,5 +198,14 @@ class Watcher:
                 sent, pinned = time.monotonic(), {entry.id for entry in self._model if entry.pinned}
             with contextlib.suppress(OSError):
                 addresses = resolve(host, f"{service}.{zone}", WATCH_TIMEOUT_S)
+                hidden = self._hidden(host, service, addresses, sent)
                 with self._guard:
-                    self.observe(host.name, service, addresses, sent, pinned)
+                    self.observe(host.name, service, addresses, sent, pinned, hidden)
+
+    def _hidden(self, host: Host, service: str, addresses: Collection[str], sent: float) -> set[str]:
+        """Return the dead entries that have just left an answer, but keep their own names, which no mark hides."""
+        with self._guard:
+            dead = [entry for entry in self._model if entry.service == service and entry.must_stay_dead(sent)]
+            unconfirmed = [entry for entry in dead if self._absent.get((host.name, entry.id)) != entry.epoch]
+        absent = [entry for entry in unconfirmed if entry.address not in addresses]
+        return {entry.id for entry in absent if resolve(host, f"{entry.id}.{service}.{ZONES[0]}", WATCH_TIMEOUT_S)}

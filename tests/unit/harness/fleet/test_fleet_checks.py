@@ -30,12 +30,12 @@ def act(entry, action, now=0):
 
 
 def violations(model, host, answers, start=100, copied=()):
-    """Show a watcher one answer a second: ``+`` with the entry, and ``-`` without it."""
+    """Show a watcher one answer a second: ``+`` with the entry, ``-`` without it, ``s`` if a mark hides it."""
     found = []
     watcher = Watcher(model, threading.RLock(), found.append)
     watcher.copied = copied
     for second, answer in enumerate(answers, start):
-        watcher.observe(host, "web", [ADDRESS] * (answer == "+"), second, {"a"})
+        watcher.observe(host, "web", [ADDRESS] * (answer == "+"), second, {"a"}, ["a"] * (answer == "s"))
     return found
 
 
@@ -77,7 +77,7 @@ def test_node_with_a_reverted_disk_is_the_only_faulty_node():
         assert FaultKind.REVERT not in kinds or len(kinds) == 1
 
 
-@pytest.mark.parametrize(("answers", "count"), [("++--", 0), ("+-+-", 1)])
+@pytest.mark.parametrize(("answers", "count"), [("++--", 0), ("+-+-", 1), ("+s+-", 0), ("+s-+", 1), ("-s+", 1)])
 def test_dead_entry_may_linger_but_not_reappear(answers, count):
     model, entry = registered(Kind.TCP)
     act(entry, Action.STOP)
