@@ -47,6 +47,7 @@ class SupervisorMessage(msgspec.Struct, frozen=True):
         reload: reload the certificates, and apply these DNS and log settings if there are any.
         children: the name, start count and restart delay in seconds of each child process.
         reload_error: why the configuration could not be reloaded. A supervisor of release 0.1.0 only logs it.
+        upgrade_error: why an upgrade could not load the new processes.
         records: the DNS settings, after only the static records have changed.
     """
 
@@ -54,6 +55,7 @@ class SupervisorMessage(msgspec.Struct, frozen=True):
     reload: dict[str, Any] | None = None
     children: ChildList = []
     reload_error: str = ""
+    upgrade_error: str = ""
     records: dict[str, Any] | None = None
 
 
@@ -76,6 +78,7 @@ class Control:
         self._supervisor = os.getppid()  # read now: the parent of an orphan is init
         self._reloaded = asyncio.Event()
         self._reload_error = ""
+        self._upgrade_error = ""
         self._reloading = asyncio.Lock()
         self._may_have_files = asyncio.Event()
         sock.settimeout(SEND_TIMEOUT_S)
@@ -137,7 +140,10 @@ class Control:
             await (asyncio.sleep(file_changes.POLL_INTERVAL_S) if saved else self._may_have_files.wait())
 
     def conditions(self) -> Iterator[Condition]:
-        """Yield a condition if the last reload has failed."""
+        """Yield a condition if the last upgrade or reload has failed."""
+        if self._upgrade_error:
+            what = f"could not complete an upgrade, and may be unable to restart its processes: {self._upgrade_error}"
+            yield Condition("upgrade", what, "fix the cause, and run `discovery upgrade` on its host", "advice")
         if self._reload_error:
             what = f"could not reload its configuration, and would not start with it: {self._reload_error}"
             yield Condition("reload", what, "correct the configuration, and reload the daemon again")
@@ -179,6 +185,7 @@ class Control:
         for line in lines:
             message = msgspec.json.decode(line, type=SupervisorMessage)
             self.children = message.children
+            self._upgrade_error = message.upgrade_error
             self._on_workers(message.workers)
             if message.reload is not None or message.reload_error:
                 self._reload_error = message.reload_error

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Final
 
 from discovery.retry.backoff import retry_delay_s
+from discovery.system import liveness
 
 logger: Final = logging.getLogger("discovery.supervisor")
 
@@ -29,6 +30,11 @@ class AdoptedProcess:
     def __init__(self, pid: int) -> None:
         self.pid = pid
         self.returncode: int | None = None
+        self._liveness_page = liveness.page_of(pid)
+
+    def silent_s(self, slot: int, now: float) -> float:
+        """Return the seconds since it last reported liveness, which it still does in the previous supervisor's page."""
+        return 0.0 if self._liveness_page is None else liveness.silent_s(self._liveness_page, slot, now)
 
     def wait(self) -> None:
         """Reap the process."""

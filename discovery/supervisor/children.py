@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from discovery import limits
 from discovery.supervisor import launch, upgrade
-from discovery.supervisor.child import Child
+from discovery.supervisor.child import AdoptedProcess, Child
 from discovery.supervisor.control import Channel
 from discovery.supervisor.successor import Successor
 from discovery.system.socket_keeper import Keeper
@@ -38,6 +38,7 @@ class Children:
         serves_dns: whether it feeds the DNS workers, which it also does without a quorum.
         serving: the pids of the workers that are serving on the DNS port.
         reload_error: why the last reload has failed; empty if it has not. A restarted node process learns it too.
+        upgrade_error: why the successors have failed to load; empty if they have not.
         control: the channel to the node process, if it is open.
         udp_keeper: keeps the UDP port open if the only worker dies. With more workers, the others take its queries.
 
@@ -62,6 +63,7 @@ class Children:
         self.ready = self.node_ready = self.serves_dns = False
         self.serving: list[int] = []
         self.reload_error = ""
+        self.upgrade_error = ""
         self.control: Channel | None = None
         self.udp_keeper: Final = Keeper()
 
@@ -81,13 +83,16 @@ class Children:
         return next((child for child in self.all() if child.pid == pid), None)
 
     def unresponsive(self, now: float) -> Sequence[Child]:
-        """Return the node process and workers that have missed their liveness deadline at the monotonic time ``now``.
+        """Return the node process and workers that have missed their liveness deadline at a monotonic time."""
+        slots = enumerate((self.node, *self.workers), launch.NODE_SLOT)
+        return [child for slot, child in slots if self._silent_s(child, slot, now) > limits.CHILD_SILENT_S_MAX]
 
-        Adopted children are skipped: they report to the previous supervisor's table and are about to be replaced.
-        """
-        watched = [(None, self.node), *enumerate(self.workers)]
-        spawned = [(index, child) for index, child in watched if isinstance(child.popen, subprocess.Popen)]
-        return [child for index, child in spawned if self._launch.silent_s(index, now) > limits.CHILD_SILENT_S_MAX]
+    def _silent_s(self, child: Child, slot: int, now: float) -> float:
+        if child.popen is None:
+            return 0.0
+        if isinstance(child.popen, AdoptedProcess):
+            return child.popen.silent_s(slot, now)
+        return self._launch.silent_s(slot, now)
 
     def start_due(self, now: float) -> None:
         """Start the children that are due."""
@@ -231,7 +236,12 @@ class Children:
         running = [(index, worker.pid) for index, worker in enumerate(self.workers) if worker.pid is not None]
         running += [(index, old.pid) for old, index in self.retiring.items() if old.pid is not None]
         statuses = [child.status(time.monotonic()) for child in (self.node, *self.workers, *self.helpers)]
-        news = {"reload": reload, "reload_error": self.reload_error or None, "records": records}
+        news = {
+            "reload": reload,
+            "reload_error": self.reload_error or None,
+            "upgrade_error": self.upgrade_error or None,
+            "records": records,
+        }
         present = {name: value for name, value in news.items() if value is not None}
         self.control.send({"workers": running, "children": statuses, **present})
 

@@ -281,9 +281,9 @@ class Launcher:
         self._liveness.clear(slot)
         return f"{self._liveness.fd}:{slot}"
 
-    def silent_s(self, worker: int | None, now: float) -> float:
-        """Return the seconds since a worker, or the node process if ``worker`` is ``None``, last reported liveness."""
-        return self._liveness.silent_s(NODE_SLOT if worker is None else NODE_SLOT + 1 + worker, now)
+    def silent_s(self, slot: int, now: float) -> float:
+        """Return the seconds since the process that was started with a slot last reported liveness."""
+        return self._liveness.silent_s(slot, now)
 
     def helpers(self) -> Mapping[str, CommandLine]:
         """Return the command lines of the helper processes by name, built from the current configuration."""

@@ -483,6 +483,10 @@ class Supervisor:
         self._children.cancel_successors()
         self._children.keep_old_workers()
         self._progress.give_up(reason)
+        self._children.upgrade_error = reason
+        if self._progress.version == "0.9.0":  # its node process can report only a failed reload
+            self._children.reload_error = f"an upgrade has failed: {reason}; run `discovery upgrade` again"
+        self._children.notify_node()
         self._notifier.ready(self._launcher.ready_line())
 
     # Children

@@ -58,7 +58,7 @@ class ProgressWriter:
 
     def __init__(self, directory: Path, version: str, counts: tuple[int, int, int]) -> None:
         self._path = directory / FILE
-        self._version = self._previous_version = version
+        self.version = self._previous_version = version
         with contextlib.suppress(OSError, msgspec.MsgspecError):
             self._previous_version = msgspec.json.decode(self._path.read_bytes(), type=Progress).version
         self._last_written: Progress | None = None
@@ -87,7 +87,7 @@ class ProgressWriter:
 
     def give_up(self, text: str) -> None:
         """Record that an upgrade failed after the re-execution, so that the children keep the previous version."""
-        self._version = self._previous_version
+        self.version = self._previous_version
         self.fail(text)
 
     def write(self, preflight: Child | None, rollout: object, node: Child, workers: Sequence[Child]) -> None:
@@ -98,7 +98,7 @@ class ProgressWriter:
         checking = preflight is not None and preflight.popen
         step = STEP_PREFLIGHT if checking else STEP_IDLE if rollout is None else STEP_REPLACING
         pids = tuple(worker.pid or 0 for worker in workers)
-        progress = Progress(self._version, step, *self.counts, self._last_error, node=node.pid or 0, workers=pids)
+        progress = Progress(self.version, step, *self.counts, self._last_error, node=node.pid or 0, workers=pids)
         if progress == self._last_written:
             return
         self._last_written = progress

@@ -7,6 +7,7 @@ so nothing can block.
 
 from __future__ import annotations
 
+import contextlib
 import mmap
 import os
 import struct
@@ -16,6 +17,7 @@ from typing import Final
 from discovery.system import syscalls
 
 INTERVAL_S: Final = 1.0  # how often a child updates its slot
+_NAME: Final = "pulses"  # the same in all releases, as is the layout of the page
 _SLOT: Final = struct.Struct("=d")
 SLOTS: Final = mmap.PAGESIZE // _SLOT.size
 
@@ -24,7 +26,7 @@ class LivenessTable:
     """The parent's view of the page. Children inherit ``fd``."""
 
     def __init__(self) -> None:
-        self.fd = syscalls.memfd_create("pulses")
+        self.fd = syscalls.memfd_create(_NAME)
         os.ftruncate(self.fd, mmap.PAGESIZE)
         self._page = mmap.mmap(self.fd, mmap.PAGESIZE)
 
@@ -34,8 +36,27 @@ class LivenessTable:
 
     def silent_s(self, slot: int, now: float) -> float:
         """Return the seconds since a slot was updated, or 0 if it never was."""
-        updated_at: float = _SLOT.unpack_from(self._page, slot * _SLOT.size)[0]
-        return max(0.0, now - updated_at) if updated_at else 0.0
+        return silent_s(self._page, slot, now)
+
+
+def silent_s(page: mmap.mmap, slot: int, now: float) -> float:
+    """Return the seconds since a slot of a page was updated, or 0 if it never was."""
+    updated_at: float = _SLOT.unpack_from(page, slot * _SLOT.size)[0]
+    return max(0.0, now - updated_at) if updated_at else 0.0
+
+
+def page_of(pid: int) -> mmap.mmap | None:
+    """Map the page to which a child writes. Return ``None`` if it has exited or cannot be inspected.
+
+    A supervisor loses its own mapping when it executes itself again, but each child's mapping keeps a descriptor.
+    """
+    with contextlib.suppress(OSError), os.scandir(f"/proc/{pid}/fd") as descriptors:
+        for descriptor in descriptors:
+            with contextlib.suppress(FileNotFoundError):  # the child has just closed this one
+                if os.readlink(descriptor).startswith(f"/memfd:{_NAME}"):
+                    with open(descriptor, "rb") as file:
+                        return mmap.mmap(file.fileno(), mmap.PAGESIZE, access=mmap.ACCESS_READ)
+    return None
 
 
 class LivenessSlot:

@@ -8,21 +8,29 @@ import json
 import os
 import signal
 import subprocess
+import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
 from discovery.agent.declarations import SILENCE_S_MIN
+from discovery.reserved_keys.agents import TTL_MS
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import querying, running_node
 from harness.cluster.processes import alive, children
+from harness.cluster.releases import install, source_of
+from harness.cluster.requirements import PIP_PROGRAM
 from harness.containers.samples import ID, inspection
+from harness.dev.tree import ROOT
 from harness.fakes.container_engine import FakeEngine
 from harness.waiting import eventually
 
 pytestmark = pytest.mark.long
 
+SHORT_DEADLINE = Path(__file__).with_name("stand_ins") / "short_deadline.py"
 TRACKER = "discovery.containers"
 SITECUSTOMIZE = """
 import os, pathlib, sys, time
@@ -44,6 +52,7 @@ class Imports:
     def __init__(self, folder):
         folder.mkdir()
         (folder / "sitecustomize.py").write_text(SITECUSTOMIZE)
+        self.folder = folder
         self.prefix = ("env", f"PYTHONPATH={folder}")
         self.order = folder / "order"
         self._pid = folder / "pid"
@@ -96,8 +105,30 @@ def finish(command, code=0):
     return output
 
 
+def conditions(host):
+    return {each["name"]: each["what"] for each in host.request("GET", "cluster").json()["conditions"]}
+
+
 def addresses(host):
     return host.query("web.default").addresses
+
+
+def test_load_that_outlasts_the_leases_evicts_nothing(tmp_path, imports, engine):
+    settings = {"prefix": imports.prefix, "options": ["--containers-engine", engine.url]}
+    with running_node(tmp_path) as node, running_edge(tmp_path, [node.url], **settings) as edge:
+        engine.start()
+        [address] = eventually(lambda: addresses(node), 60)
+        session = edge.request("PUT", "/v1/session/create", {}).json()["ID"]
+        imports.order.write_text("hold discovery.edge")
+
+        with querying(node, "web.default") as answers, upgrading(edge) as command:
+            imports.held_process()
+            time.sleep(2 * TTL_MS / 1000)  # also longer than the container's lease
+            imports.order.unlink()
+            finish(command)
+
+        assert set(answers) == {address}
+        assert [each["ID"] for each in node.request("GET", "/v1/session/list").json()] == [session]
 
 
 @pytest.mark.parametrize("module", ["discovery.node", "discovery.edge", TRACKER])
@@ -128,7 +159,7 @@ def test_old_processes_serve_until_every_successor_has_loaded(tmp_path, imports,
             output = finish(command)
 
         assert [query.result().status for query in queries] == [200, 200]
-        assert ", but " not in output
+        assert "warning" not in output
         assert successor in children(host.supervisor)
         assert not any(map(alive, old))
         assert len(host.request("GET", "/v1/session/list").json()) == 1
@@ -147,11 +178,32 @@ def test_successor_that_fails_to_load_leaves_the_old_processes(tmp_path, imports
         eventually(lambda: set(children(node.supervisor)) == old)
         assert node.register("web", "a", "10.1.2.3", ttl=None).status == 201
         assert addresses(node) == ["10.1.2.3"]
+        assert "failed to load" in conditions(node)["upgrade"]
 
         imports.order.unlink()
         with upgrading(node) as command:
             finish(command)
         assert not any(map(alive, old))
+        assert "upgrade" not in conditions(node)
+
+
+def test_previous_release_reports_a_failed_load_and_is_replaced_if_it_hangs(tmp_path, imports):
+    install(source_of("0.9.0"), imports.folder)
+    prefix = (*imports.prefix, sys.executable, "-P", str(SHORT_DEADLINE))
+    with running_node(tmp_path, prefix=prefix, program=PIP_PROGRAM) as node:
+        old = node.node_process()
+        install(ROOT, imports.folder)
+        imports.order.write_text("break discovery.node")
+        with upgrading(node) as command:
+            finish(command, code=1)
+        imports.order.unlink()
+        assert alive(old)
+        assert "an upgrade has failed" in conditions(node)["reload"]
+
+        os.kill(old, signal.SIGSTOP)
+
+        eventually(lambda: not alive(old), 45, "the end of the hung process")
+        eventually(lambda: node.request("GET", "/readyz").status == 200, 60)
 
 
 def test_stop_while_a_successor_loads_ends_it(tmp_path, imports):
@@ -170,6 +222,7 @@ def test_command_names_what_an_edge_has_lost(tmp_path, imports):
         session = edge.request("PUT", "/v1/session/create", {}).json()["ID"]
         assert edge.register("web", "here", "10.1.2.3", ttl=15).status == 201
         assert node.register("web", "elsewhere", "10.1.2.4", ttl=15).status == 201
+        assert node.register("web", "nowhere", "10.1.2.5", ttl=15, host="").status == 201
         old = edge.node_process()
         imports.order.write_text("hold discovery.edge")
 
@@ -179,8 +232,9 @@ def test_command_names_what_an_edge_has_lost(tmp_path, imports):
             eventually(lambda: not node.request("GET", "/v1/session/list").json(), 60)
             eventually(lambda: not addresses(node), 60)
             imports.order.unlink()
-            losses = json.loads(finish(command, code=3))["losses"]
+            output = finish(command)
 
+        losses = json.loads(output.partition("warning")[0])["losses"]
         assert losses["evicted"] == ["default/web/here"]
         assert losses["agent_failed"]
         assert losses["ended_sessions"] == [session]
