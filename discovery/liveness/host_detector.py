@@ -212,7 +212,7 @@ class HostDetector:
 
     def sent(self, endpoint: Endpoint, now: float) -> None:
         """Note a probe that has left this host."""
-        self._histories[endpoint].sent(now)
+        self._histories[endpoint].sent(len(self._marked), now)
 
     # Results
 

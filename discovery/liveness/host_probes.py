@@ -16,7 +16,9 @@ RESPONSE_S: Final = 0.4  # the wait for the last probe's response, beyond the kn
 ROUND_TRIP_S_MAX: Final = 1.0
 RECHECK_S: Final = 0.8
 SILENCE_S: Final = (PROBES - 1) * INTERVAL_S + RESPONSE_S
-RETURN_WAIT_S: Final = 60.0  # a host that stays silent or without its daemon for longer is probed every SLOW_S
+RETURN_WAIT_S: Final = 60.0  # a host that stays silent or without its daemon for longer is probed less often
+RETURN_S: Final = 0.5  # so that the mark of such a host still ends within a second of its return
+RETURN_PROBES_PER_S: Final = 50  # for all such hosts together, because a fleet that has shrunk leaves hundreds
 SLOW_S: Final = 5.0
 ROUTINE_S: Final = 30.0
 _EARLY_S: Final = 0.02  # a timer that fires slightly early must not cost a whole tick
@@ -68,8 +70,8 @@ class ProbeHistory:
         else:
             self.due_s = min(self.due_s, now + RECHECK_S)
 
-    def sent(self, now: float) -> None:
-        """Note a probe that has left this host."""
+    def sent(self, suspect_hosts: int, now: float) -> None:
+        """Note a probe that has left this host, given how many hosts have a mark."""
         if not self._is_missing:
             self._routine_misses += 1
             if self.is_filtered:
@@ -78,7 +80,10 @@ class ProbeHistory:
         elif self.is_reachable:
             if len(self._unanswered) < PROBES:
                 self._unanswered.append(now)
-            interval_s = INTERVAL_S if now - self._unanswered[0] < RETURN_WAIT_S else SLOW_S
+            if now - self._unanswered[0] < RETURN_WAIT_S:
+                interval_s = INTERVAL_S
+            else:
+                interval_s = min(max(RETURN_S, suspect_hosts / RETURN_PROBES_PER_S), SLOW_S)
         else:
             interval_s = SLOW_S
         self.due_s = now + interval_s - _EARLY_S

@@ -232,3 +232,25 @@ def test_restarted_node_asks_for_the_feeds_of_its_peer():
     assert not detector.receive("n1", Report(), 0)
     assert detector.receive("n1", Report(frozenset()), 0)
     assert detector.receive("n1", Report(), 0)
+
+
+@seeds
+def test_mark_of_a_long_dead_host_ends_within_a_second(seed):
+    site = settled(seed)
+    site.dead = {"e0"}
+    site.run(RETURN_WAIT_S + SLOW_S * site.random.uniform(1, 2))
+    assert site.marked == {"e0"}
+
+    site.dead = set()
+    site.run(0.8)
+    assert not site.marked
+
+
+def test_long_dead_hosts_share_a_rate_of_probes(monkeypatch):
+    monkeypatch.setattr("discovery.liveness.host_probes.RETURN_PROBES_PER_S", 2)
+    site = settled(nodes=1, edges=8)
+    site.dead = {"e0", "e1", "e2", "e3"}
+    site.run(RETURN_WAIT_S + SLOW_S)
+    site.probes.clear()
+    site.run(10)
+    assert 16 <= len(site.probes) <= 24
