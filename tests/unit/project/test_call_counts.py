@@ -14,7 +14,7 @@ BUDGETS = {
     "heartbeat": 177,
     "list": 72,
     "key write": 358,
-    "registration": 650,
+    "registration": 640,
     "Consul health list": 79,
     "Consul KV put": 405,
     "Consul TTL update": 521,
