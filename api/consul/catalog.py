@@ -168,10 +168,10 @@ async def list_service(
         selected = [item async for item in in_slices(selected) if predicate(msgspec.json.decode(item.json))]
     if has_suspects:
         counts = Counter([item.profile for item in selected])
-        hidden = suspects.hidden(counts, store.min_healthy_ppm(request.namespace, label))
+        hidden = suspects.hidden(counts, suspects.min_healthy_ppm(call, request.namespace, label))
         selected = [item for item in selected if item.profile not in hidden]
     body = _json_array([item.json for item in selected])
-    # A cached response would outlast a change to the members, or to the cluster's default for min_healthy.
+    # A cached response would outlast a change to the members, to staleness, or to the default for min_healthy.
     is_cacheable = label != SERVER_SERVICE and not has_suspects
     is_current = call.store is store and store.revision == revision and lists.viewpoint == call.viewpoint
     if is_current and instances and is_cacheable and lists.is_complete(label, instances):

@@ -385,7 +385,7 @@ def _results(
     ordered = nearness.nearest_first(entries, origin, lambda entry: entry.position)
     candidates: Iterator[ServiceEntry | None] = map(candidate, ordered)
     if suspects.exist(store, request.namespace, label):
-        candidates = _without_suspects(candidates, store.min_healthy_ppm(request.namespace, label))
+        candidates = _without_suspects(candidates, suspects.min_healthy_ppm(request.call, request.namespace, label))
     count = 0
     for entry in candidates:
         if entry is None:

@@ -24,6 +24,7 @@ from discovery.api.envoy.endpoints.assignment import EncodedAssignment, cache_of
 from discovery.api.envoy.endpoints.groups import Chunks, Encoding, digest
 from discovery.api.envoy.endpoints.resources import TYPE, ResourceName, parse
 from discovery.api.http import read_budget
+from discovery.api.request import suspects
 from discovery.api.request.coalescing import ResponseReady
 from discovery.api.request.context import JSON, Call
 from discovery.api.request.pagination import in_slices
@@ -69,7 +70,8 @@ async def _response(call: Call, request: _Request) -> web.Response:
     store = call.store
     if not store.history:  # empty until the node has the cluster's state
         raise Unavailable("this node has no cluster state yet; keep the current endpoints and retry")
-    resources = await _resources(store, await _parse_names(call, request.resource_names), call.app.agent.position)
+    names = await _parse_names(call, request.resource_names)
+    resources = await _resources(store, names, call.app.agent.position, suspects.are_ignored(call))
     version = f"{digest(codec.encode([resource.digest for resource in resources])):016x}"
     if version == request.version_info:
         return call.app.respond(304, None, JSON)
@@ -95,12 +97,14 @@ async def _parse_names(call: Call, names: list[str]) -> dict[ResourceName, str]:
     return resources
 
 
-async def _resources(store: Store, names: dict[ResourceName, str], position: Position) -> list[EncodedAssignment]:
+async def _resources(
+    store: Store, names: dict[ResourceName, str], position: Position, ignores_marks: bool
+) -> list[EncodedAssignment]:
     """Encode the assignments one at a time, so that an oversized request fails before all of them are built."""
     encoded: list[EncodedAssignment] = []
     cache, size = cache_of(store), 0
     async for resource, name in in_slices(names.items()):
-        encoded.append(await cache.encode(store, name, resource, ENCODING, position))
+        encoded.append(await cache.encode(store, name, resource, ENCODING, position, ignores_marks=ignores_marks))
         size += encoded[-1].size
         if len(encoded) > 1 and size > limits.ENVOY_ANSWER_BYTES_MAX:
             raise TooLarge(f"the response would exceed {limits.ENVOY_ANSWER_BYTES_MAX} bytes; request fewer services")

@@ -74,7 +74,8 @@ class _Caches:
             viewpoint = call.viewpoint
             if (host := call.app.agents.hosts.of_caller(call.source)) is not None:
                 await listing.follow_viewpoint(host.name, viewpoint, time.monotonic())
-            key = (build, *call.parameters.values(), view, viewpoint, follows_view, call.edition, is_xml, is_compressed)
+            audience = (view, viewpoint, follows_view, call.edition, suspects.are_ignored(call))
+            key = (build, *call.parameters.values(), audience, is_xml, is_compressed)
             cached = self._responses.get(key)
             if cached is None or (cached.stamp is not listing.stamp and time.monotonic() >= cached.reuse_until_s):
                 cached = await self._finish(request, listing, await build(call, listing, is_xml))
@@ -115,7 +116,7 @@ async def _readable(call: Call, listing: Listing, services: Iterable[str]) -> li
             seen = [entry.seen_from(viewpoint) async for entry in in_slices(entries)]
             entries = [entry for entry in seen if entry.action != DELETED]
         if service in with_suspects:
-            entries = await _without_suspects(entries, call.store.min_healthy_ppm(namespace, service))
+            entries = await _without_suspects(entries, suspects.min_healthy_ppm(call, namespace, service))
         found += entries
     return found
 

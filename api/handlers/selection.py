@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from discovery import validation
 from discovery.api.handlers import instances, topics
 from discovery.api.http import read_budget
-from discovery.api.request import candidate_cache
+from discovery.api.request import candidate_cache, suspects
 from discovery.api.request.candidate_cache import Candidates
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, SLICE, Page, in_slices, page_of, take_page
@@ -35,6 +35,7 @@ from discovery.traffic.selection import Decision, Group, Position, Profile, Step
 from discovery.traffic.selection_outcome import outcomes
 
 QUERY: Final = PAGE_QUERY | {"tag", "meta", "port", "host", "locality", "id", "site", "split", "weight"}
+_STALE_STEP: Final = selection.Step("suspect", "No suspect instance is left out, because this server is stale.")
 _INLINE_PROFILES_MAX: Final = 500  # a decision among this many takes about a millisecond
 _CHANGES_MAX: Final = 10_000  # of the change log, read without a pause
 _ID: Final = attrgetter("spec.id")
@@ -75,14 +76,18 @@ async def get(call: Call) -> web.StreamResponse:
     weight = _weight(call)
     source = await _source(call, service, position)
     candidates = source.candidates
-    min_healthy_ppm = store.min_healthy_ppm(service.namespace, service.name)
+    ignores_marks = suspects.are_ignored(call)
+    min_healthy_ppm = suspects.min_healthy_ppm(call, service.namespace, service.name)
     decision = await _decide(candidates.counts, service.policy, position, min_healthy_ppm)
+    steps = [*source.steps, *decision.steps]
+    if ignores_marks:
+        steps = [_STALE_STEP if step.rule == "suspect" else step for step in steps]
     body: Selection = {
         "position": {"host": position.agent, "locality": position.locality},
         "site": source.site or None,
         "stale": source.is_stale,
         "groups": [await _group_view(call, candidates, decision, group, page) for group in decision.groups],
-        "steps": [{"rule": step.rule, "detail": step.detail} for step in (*source.steps, *decision.steps)],
+        "steps": [{"rule": step.rule, "detail": step.detail} for step in steps],
         "revision": revision,
     }
     if ids := _ids(call):

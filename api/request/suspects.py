@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from discovery import limits
+from discovery.api.request import local_reads
+from discovery.api.request.context import Call
 from discovery.model import Instance
 from discovery.store import Store
 from discovery.traffic import selection
@@ -18,6 +21,21 @@ def exist(store: Store, namespace: str, service: str) -> bool:
     if len(instances) < len(store.suspects):
         return any(record.spec.is_suspect for record in instances.values())
     return any(names[:2] == (namespace, service) for names in store.suspects)
+
+
+def are_ignored(call: Call) -> bool:
+    """Return whether a request must hide nothing, because this server would not learn that a mark has ended.
+
+    A caller on this host reads the host's view instead, which has only the marks that still count.
+    """
+    if not call.store.suspects or call.registry.staleness_ms() < limits.STALE_AFTER_S * 1000:
+        return False
+    return not local_reads.follows_view(call)
+
+
+def min_healthy_ppm(call: Call, namespace: str, service: str) -> int:
+    """Return the share of a service's group that marks must leave in the response to a request."""
+    return selection.KEEP_ALL_PPM if are_ignored(call) else call.store.min_healthy_ppm(namespace, service)
 
 
 def profile(spec: Instance) -> Profile:

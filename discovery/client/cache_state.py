@@ -9,6 +9,7 @@ reports feature level 12, because a resumed watch would not report the list unti
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
@@ -30,6 +31,7 @@ from discovery.traffic.reach import Viewpoint
 from discovery.traffic.selection import Position
 
 _MESH_LEVEL: Final = 12  # feature_levels.MESH; that module would load the errors of the server
+_OWN_AGENT_S: Final = 30.0  # long enough for a round of attempts at servers that do not respond
 
 
 class CacheState(WatchState):
@@ -51,6 +53,8 @@ class CacheState(WatchState):
         self._position = Position()  # of the agent that serves the current stream
         self._viewpoint: Viewpoint | None = None
         self._default_min_healthy_ppm = 0
+        self._own_agent = ""  # that of the client's host
+        self._own_agent_heard_at = -math.inf
         self._server_has_callers = False
         self._with_sites = False
         self._is_local = not sites.is_mirror(namespace)
@@ -73,9 +77,22 @@ class CacheState(WatchState):
         self._position = parse_position(headers)
         self._viewpoint = parse_viewpoint(headers)
         self._default_min_healthy_ppm = parse_default_min_healthy(headers)
+        if "x-registry-view" in headers:
+            self._own_agent = headers.get("x-registry-node", "")
+            self._own_agent_heard_at = self._operations.clock()
         level = headers.get("x-registry-level", "")
         self._server_has_callers = level.isdecimal() and int(level) >= _MESH_LEVEL
         return super()._on_headers(headers)
+
+    def _on_stale(self) -> None:
+        state = self._as_stale(self.current)
+        if state is not self.current:
+            self.current = state
+            self._on_change()
+
+    def _as_stale(self, state: ServiceState) -> ServiceState:
+        has_own_agent = self._operations.clock() - self._own_agent_heard_at < _OWN_AGENT_S
+        return state.as_stale(self._own_agent if has_own_agent else "")
 
     def _on_group(self, group: Group) -> None:
         for _, message in group:
@@ -120,6 +137,7 @@ class CacheState(WatchState):
         others = Sites({site: items for site, items in self._sorted.items() if site}, frozenset(self._stale))
         local = self._sorted.get("", ())
         settings = self._settings.with_default(self._default_min_healthy_ppm)
-        self.current = ServiceState(self.service, local, settings, self._position, others, self._viewpoint)
+        state = ServiceState(self.service, local, settings, self._position, others, self._viewpoint)
+        self.current = state if self._node_is_current else self._as_stale(state)
         self._operations.servers.keeps_position |= self.current.depends_on_position
         self._confirm()

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Generic, NamedTuple, Protocol, Self
 
+from discovery import limits
 from discovery.client import errors
 from discovery.client.instance import Instance
 from discovery.client.problem import format_problem
@@ -35,7 +36,7 @@ from discovery.client.service_state import (
 )
 from discovery.naming import sites
 from discovery.retry.backoff import retry_delay_s
-from discovery.retry.server_list import ServerList
+from discovery.retry.server_list import ServerList, staleness_s
 from discovery.traffic import selection
 
 SERVER_TIMEOUT_S: Final = 3.0  # with several servers, the next one is tried after this time
@@ -175,6 +176,8 @@ class Operations:
         position = parse_position(response.headers)
         state = ServiceState(service, instances, settings, position, viewpoint=parse_viewpoint(response.headers))
         self.servers.keeps_position |= state.depends_on_position
+        if staleness_s(response.headers) > limits.STALE_AFTER_S:
+            return state.as_stale(position.agent)
         return state
 
     def service_with_failover(

@@ -8,7 +8,7 @@ from __future__ import annotations
 import bisect
 import itertools
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, NamedTuple, Self
 
 from discovery import limits
@@ -192,6 +192,18 @@ class ServiceState:
     def with_sites(self, sites: Sites) -> ServiceState:
         """Return this state with the instances of other sites."""
         return ServiceState(self._name, self.instances, self.settings, self._position, sites, self._viewpoint)
+
+    def as_stale(self, agent: str) -> ServiceState:
+        """Return this state without marks, whose end it would miss. ``agent`` still reports its own closed ports."""
+
+        def believed(instance: Instance) -> Instance:
+            is_watched = instance.suspect == "port" and bool(agent) and instance.host == agent
+            return replace(instance, suspect="") if instance.is_suspect and not is_watched else instance
+
+        instances = tuple(map(believed, self.instances))
+        if instances == self.instances:
+            return self
+        return ServiceState(self._name, instances, self.settings, self._position, self._sites, self._viewpoint)
 
     def candidates(self, site: str = "") -> list[Instance]:
         """Return the instances of this site, or of another, whose status allows them to be picked."""

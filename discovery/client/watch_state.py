@@ -76,6 +76,9 @@ class WatchState(abc.ABC):
         """Switch to a query that a server of an earlier release accepts, and return whether there is one."""
         return False
 
+    def _on_stale(self) -> None:  # noqa: B027 -- optional
+        """Drop what counts only in a current copy. This is called after each failed attempt while it is stale."""
+
     def successor(self, on_loaded: Callable[[], object]) -> Self:
         """Return a cache that has the contents of this one until it has loaded its own."""
         state = copy.copy(self)
@@ -110,6 +113,8 @@ class WatchState(abc.ABC):
             else:
                 failures = 1 if self._listens and self._synced else failures + 1
                 self.connected, self.error, self.failed_at = False, error, self._operations.clock()
+                if self.staleness_s > limits.STALE_AFTER_S:
+                    self._on_stale()
                 if isinstance(error, errors.RequestRejected) and not self.loaded:
                     self._on_loaded()
             yield Sleep(retry_delay_s(max(failures, 1)))

@@ -97,7 +97,14 @@ class _Assignment:
     """
 
     def __init__(
-        self, store: Store, name: str, query: ResourceName, encoding: Encoding, position: Position, namespace: str
+        self,
+        store: Store,
+        name: str,
+        query: ResourceName,
+        encoding: Encoding,
+        position: Position,
+        namespace: str,
+        min_healthy_ppm: int,
     ) -> None:
         self._name: Final = name
         self._query: Final = query
@@ -106,7 +113,7 @@ class _Assignment:
         self._history: Final = store.history
         self._settings = _settings(store, query)
         self._selector: Final = Selector(query, self._settings, is_mirror=sites.is_mirror(namespace))
-        self._min_healthy_ppm: Final = store.min_healthy_ppm(*self._service)
+        self._min_healthy_ppm: Final = min_healthy_ppm
         self._layout: Final[_Layout[Any]] = (
             PolicyLayout(self._selector, encoding, position, self._min_healthy_ppm)
             if self._needs_plan(store)
@@ -127,14 +134,14 @@ class _Assignment:
             return True
         return not self._selector.is_virtual and suspects.exist(store, *self._service)
 
-    def adopt_settings(self, store: Store) -> bool:
+    def adopt_settings(self, store: Store, min_healthy_ppm: int) -> bool:
         """Adopt the store's settings if at most the shares of a split have changed. Else the object is obsolete."""
         settings = _settings(store, self._query)
         if store.history != self._history or _without_shares(settings) != _without_shares(self._settings):
             return False
         if self._needs_plan(store) != isinstance(self._layout, PolicyLayout):
             return False
-        if store.min_healthy_ppm(*self._service) != self._min_healthy_ppm:  # it can be the cluster's default
+        if min_healthy_ppm != self._min_healthy_ppm:
             return False
         if settings and settings != self._settings and isinstance(self._layout, PolicyLayout) and self._layout.policy:
             self._layout.policy, self._encoded = settings.policy, None
@@ -249,30 +256,43 @@ class AssignmentCache(SizedCache[_Key, _Entry]):
         super().__init__(limits.ENVOY_CACHE_BYTES_MAX, limits.ENVOY_CACHE_COPIES_MAX)
 
     async def encode(
-        self, store: Store, name: str, query: ResourceName, encoding: Encoding, position: Position
+        self,
+        store: Store,
+        name: str,
+        query: ResourceName,
+        encoding: Encoding,
+        position: Position,
+        *,
+        ignores_marks: bool = False,
     ) -> EncodedAssignment:
         """Return an assignment that reflects one revision, which is not older than the call."""
-        local = await self._encode(store, (name, query, encoding, position, query.namespace))
+        local = await self._encode(store, (name, query, encoding, position, query.namespace), ignores_marks)
         if local.fails_over and (settings := _settings(store, query)) is not None and settings.type != "external":
             mirrored = store.service_sites(query.namespace, query.service)
             for site in selection.failover_order(settings.failover, mirrored, store.stale_sites):
                 namespace = sites.mirror_namespace(query.namespace, site)
-                remote = await self._encode(store, (name, query, encoding, position, namespace))
+                remote = await self._encode(store, (name, query, encoding, position, namespace), ignores_marks)
                 if not remote.fails_over:
                     return remote
         return local
 
-    async def _encode(self, store: Store, key: _Key) -> EncodedAssignment:
+    async def _encode(self, store: Store, key: _Key, ignores_marks: bool) -> EncodedAssignment:
         _, query, _, _, namespace = key
+
+        def min_healthy_ppm() -> int:  # it can change during the wait for the lock
+            if ignores_marks and suspects.exist(store, namespace, query.service):
+                return selection.KEEP_ALL_PPM
+            return store.min_healthy_ppm(namespace, query.service)
+
         if len(store.instances(namespace, query.service)) < CACHED_INSTANCES_MIN:
             self.drop(key)
-            return await _Assignment(store, *key).update(store)
+            return await _Assignment(store, *key, min_healthy_ppm()).update(store)
         if (entry := self.get(key)) is None:
             self.put(key, entry := _Entry(), 0)
         async with entry.lock:
             assignment, entry.assignment = entry.assignment, None  # an interrupted update leaves it unusable
-            if assignment is None or not assignment.adopt_settings(store):
-                assignment = _Assignment(store, *key)
+            if assignment is None or not assignment.adopt_settings(store, min_healthy_ppm()):
+                assignment = _Assignment(store, *key, min_healthy_ppm())
             try:
                 encoded = await assignment.update(store)
             except BaseException:

@@ -227,6 +227,7 @@ class ResourceCache:
         self.alias_subscribers: Final[dict[Subscriber, None]] = {}
         self._changed_services: Final[dict[Service, None]] = {}
         self._settings_changed = False
+        self._ignores_marks = False
         self._scheduled = False
         self._replacements = 0
         self._encoding: Final = asyncio.Lock()
@@ -327,7 +328,12 @@ class ResourceCache:
             changes = resource.changes
             store = self.store
             encoded = await cache_of(store).encode(
-                store, resource.name, resource.query, messages.ENCODING, self._position
+                store,
+                resource.name,
+                resource.query,
+                messages.ENCODING,
+                self._position,
+                ignores_marks=self._ignores_marks,
             )
             if changes == resource.changes:
                 resource.encoded = encoded
@@ -374,8 +380,18 @@ class ResourceCache:
             else:
                 changed[change.namespace, change.service] = None
         if DEFAULTS_SERVICE in changed:  # its min_healthy decides whether suspects are left out
-            changed.update(dict.fromkeys(names[:2] for names in self.store.suspects))
+            changed.update(self._services_with_suspects())
         return changed | {service: None for service in indirect if has_failover(self.store, service)}
+
+    def _services_with_suspects(self) -> dict[Service, None]:
+        return dict.fromkeys(names[:2] for names in self.store.suspects)
+
+    def review_marks(self) -> None:
+        """Ignore the marks while this node is stale, because it would not learn of their end."""
+        is_stale = self._node.staleness_ms() >= limits.STALE_AFTER_S * 1000
+        if is_stale != self._ignores_marks:
+            self._ignores_marks = is_stale
+            self._queue_changes(self._services_with_suspects())
 
     def replaced(self) -> None:
         """Invalidate everything after the store was replaced, or the view has a new edition."""

@@ -278,6 +278,7 @@ class Server:
         """Periodically end unacknowledged streams, streams on a stale node, and idle or dead connections."""
         while True:
             await asyncio.sleep(TICK_S)
+            self.cache.review_marks()  # the host's view does that for local clients
             now = self.now()
             for call, stream in list(self._streams.items()):
                 if self._registry.removal:

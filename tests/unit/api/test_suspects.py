@@ -8,7 +8,7 @@ import pytest
 
 from discovery.api.envoy.endpoints import assignment
 from discovery.api.eureka import listing
-from discovery.api.request import candidate_cache
+from discovery.api.request import candidate_cache, local_reads
 from discovery.cli.admin.cluster import edge_table
 from discovery.client import AsyncClient, http
 from discovery.command import MarkHost, SetService
@@ -80,15 +80,14 @@ def dns(store):
     return numbers(group)
 
 
-async def expect(client, registry, expected):
+async def chosen_over_http(client):
     selection = await get(client, f"{SERVICE}/selection")
     query = await get(client, "/v1/query/web/execute")
     eureka = await get(client, "/eureka/apps/WEB")
     async with AsyncClient(f"http://127.0.0.1:{client.port}") as python:
         selected = await python.select("web")
         cached = (await python.watch("web")).select()
-    found = {
-        "DNS": dns(registry.store),
+    return {
         "selection": numbers(each["id"] for each in selection["groups"][0]["instances"]),
         "Consul": await consul(client),
         "prepared query": numbers(each["Service"]["Address"] for each in query["Nodes"]),
@@ -98,6 +97,10 @@ async def expect(client, registry, expected):
         "Python": numbers(each.id for each in selected.groups[0].instances),
         "Python's cache": numbers(each.id for each in cached.groups[0].instances),
     }
+
+
+async def expect(client, registry, expected):
+    found = await chosen_over_http(client) | {"DNS": dns(registry.store)}
     assert found == dict.fromkeys(found, expected)
 
 
@@ -234,3 +237,18 @@ async def test_explain_says_why_suspects_are_still_served(client, registry):
     explanation = await explain(client, "web")
     assert all(report.in_dns for report in explanation.instances)
     assert "more than half" in explanation.selection.steps[0]["detail"]
+
+
+async def test_stale_server_hides_nothing_from_remote_callers(client, registry, monkeypatch):
+    monkeypatch.setattr(local_reads, "follows_view", lambda call: False)
+    mark(registry, 1)
+    await expect(client, registry, {2, 3, 4})
+
+    registry.stale_ms = 5_000
+    found = await chosen_over_http(client)
+    assert found == dict.fromkeys(found, ALL)
+    [step] = (await get(client, f"{SERVICE}/selection"))["steps"]
+    assert "stale" in step["detail"]
+
+    registry.stale_ms = 0
+    await expect(client, registry, {2, 3, 4})

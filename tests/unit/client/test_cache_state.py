@@ -6,10 +6,14 @@ import json
 import math
 from typing import Any
 
+import msgspec
+
+from discovery.api.schema import views
 from discovery.client import Client
 from discovery.client.cache_state import CacheState
 from discovery.client.operations import Operations
 from discovery.client.protocol import Response, Sleep, Stream
+from discovery.model import Instance, InstanceRecord
 
 SYNCED = {"kind": "synced", "revision": 1}
 
@@ -146,3 +150,42 @@ def test_cache_without_a_current_server_listens_to_its_own_agent() -> None:
     assert cache.stream.on_line(json.dumps(SYNCED).encode() + b"\n")
     assert not cache.state.connected
     assert not cache.stream.on_line(json.dumps(settings()).encode() + b"\n")  # the agent has a leader again
+
+
+def suspect(host: str, mark: str) -> dict[str, Any]:
+    spec = Instance("default", "web", host, ("10.0.0.1",), host=host, marks=(mark,))
+    view = msgspec.to_builtins(views.instance(InstanceRecord(spec, 0, 1, 1, 1), None, None, "cluster.local"))
+    return {"kind": "put", "revision": 1, "resource": "instance", "id": host, "instance": view}
+
+
+def suspects(cache: Cache) -> set[str]:
+    return {instance.id for instance in cache.state.current.instances if instance.is_suspect}
+
+
+def test_cache_ignores_marks_while_it_is_stale() -> None:
+    cache = Cache()
+    cache.serve(suspect("h1", "host"), suspect("h2", "port"), SYNCED)
+    cache.serve(status=503)
+    assert suspects(cache) == {"h1", "h2"}
+
+    cache.now += 3
+    cache.serve(status=503)
+    assert not suspects(cache)
+
+    cache.serve(SYNCED)
+    assert suspects(cache) == {"h1", "h2"}
+
+
+def test_stale_cache_keeps_the_closed_ports_of_its_host_while_its_agent_responds() -> None:
+    own_agent = {"x-registry-node": "h1", "x-registry-view": "0"}
+    cache = Cache()
+    cache.serve(suspect("h1", "port"), suspect("h2", "port"), SYNCED, headers=own_agent)
+
+    cache.now += 60
+    cache.serve(SYNCED, headers=own_agent | {"x-registry-staleness-ms": "60000"})
+    cache.serve(status=503)
+    assert suspects(cache) == {"h1"}
+
+    cache.now += 60
+    cache.serve(status=503)
+    assert not suspects(cache)
