@@ -12,6 +12,7 @@ from discovery import feature_levels
 from discovery.agent import port_watch
 from discovery.command import MarkPorts
 from discovery.errors import NotApplied
+from discovery.reserved_keys.agents import liveness_key
 from discovery.system import listeners
 from harness.api.agent import Agent
 from harness.api.server import serving
@@ -129,6 +130,15 @@ async def test_callers_on_a_cut_off_host_follow_the_port(site):
     await until(lambda: not site.host.view.store.instance(*WEB).spec.is_suspect)
     site.server.close()
     await until(lambda: site.host.view.store.instance(*WEB).spec.is_suspect)
+
+
+async def test_mark_that_ended_with_a_failed_agent_returns_with_it(site):
+    await site.kill()
+    await site.expire(site.registry.store.key(liveness_key("n1")).lease)
+    assert not site.is_marked()
+
+    await site.register()
+    await until(site.is_marked)
 
 
 async def test_host_that_cannot_list_its_ports_says_so_and_clears_its_marks(site):
