@@ -44,6 +44,7 @@ CONNECT_TIMEOUT_S: Final = (1.5, 2.0)
 HEDGE_S: Final = 0.5  # a strong read also asks the next node after this time
 READ_TIMEOUT_S: Final = 2.5
 """A node sends its state every second. If its host dies, the edge must learn that from another node within 3 s."""
+LEAVE_STALE_S: Final = 3.0  # an edge that leaves its node during an election may turn to the dead leader
 LATE_S: Final = 1.0  # a stale edge leaves a node whose frames are under way for this long
 TRANSFER_TIMEOUT_S: Final = 30.0  # while a snapshot or a backlog fills a slow link
 AVOID_S: Final = 3.0  # after the followed node has failed a write, the others get the writes first for this long
@@ -315,7 +316,7 @@ class FeedClient:
             self.servers.learn(self._replica.store.history, random.sample(urls, len(urls)))
             if not self.following:
                 self.servers.served(self.url)
-        must_leave = state.stale_ms >= READ_TIMEOUT_S * 1000 and len(self.servers.urls) > 1
+        must_leave = state.stale_ms >= LEAVE_STALE_S * 1000 and len(self.servers.urls) > 1
         if not self.following:
             self.following = self._made_contact = True
             self._refused_histories.pop(self.url, None)

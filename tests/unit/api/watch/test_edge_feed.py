@@ -215,6 +215,13 @@ async def test_edge_leaves_a_leaderless_node_and_reports_its_staleness(registry)
             assert {"reads", "writes"} in [problem.areas for problem in edge.replica.readiness()]
 
 
+async def test_edge_stays_at_a_node_during_a_slow_election(registry) -> None:
+    registry.stale_ms = 2_700
+    async with serving(registry) as first, serving(registry) as second, following(first, second) as edge:
+        await until(lambda: edge.follower.following or edge.follower.switches)
+        assert not edge.follower.switches
+
+
 async def test_edge_does_not_log_each_turn_among_leaderless_nodes(registry, caplog) -> None:
     caplog.set_level("INFO")
     registry.stale_ms = 60_000
