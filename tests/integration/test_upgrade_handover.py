@@ -10,7 +10,6 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -123,7 +122,9 @@ def test_load_that_outlasts_the_leases_evicts_nothing(tmp_path, imports, engine)
 
         with querying(node, "web.default") as answers, upgrading(edge) as command:
             imports.held_process()
-            time.sleep(2 * TTL_MS / 1000)  # also longer than the container's lease
+            # This lease outlasts the agent's and the container's, unless those are renewed.
+            assert node.register("timer", "a", "10.1.2.3", ttl=2 * TTL_MS // 1000).status == 201
+            eventually(lambda: not node.query("timer.default").addresses, 60, "the expiry of the longest lease")
             imports.order.unlink()
             finish(command)
 
