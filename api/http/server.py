@@ -266,6 +266,8 @@ class Connection(web.RequestHandler):
         self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
     ) -> tuple[web.StreamResponse, bool]:
         """Send the response. Return a response for aiohttp's keep-alive decision, and whether the client is gone."""
+        if self.server.is_draining and request.keep_alive:  # it arrived earlier, like a blocking query
+            resp = _as_last_response(resp)
         if not request.content.is_eof():
             resp.force_close()  # the rest of the body must not be taken for the next request
         elif type(resp) is RawResponse and resp.keep_alive and hdrs.UPGRADE not in request.headers:
@@ -386,6 +388,18 @@ def _error_of(status: int, exc: BaseException | None, message: str | None) -> Re
     return internal_error(exc if isinstance(exc, Exception) else RuntimeError())
 
 
+def _as_last_response(response: web.StreamResponse) -> web.StreamResponse:
+    """Return a response with ``Connection: close``, unless its head was already sent."""
+    if isinstance(response, RawResponse):
+        if not response.data:
+            return response
+        response = RawResponse(response.data.replace(b"\r\n", b"\r\nConnection: close\r\n", 1), response.status)
+    elif response.prepared:
+        return response
+    response.force_close()
+    return response
+
+
 class _LastRequest(web.BaseRequest):
     """A request that is treated as if it had ``Connection: close``."""
 
@@ -431,7 +445,7 @@ class Server(web.Server):
         self.refused = 0
         self.certificate: Callable[[], CertificateStatus | None] = lambda: None
         self.on_shutdown: Final[list[Callable[[], Awaitable[None]]]] = []
-        self._request_class = web.BaseRequest
+        self.is_draining = False
         self._sweeper: asyncio.TimerHandle | None = None
 
     def __call__(self) -> Connection:
@@ -441,7 +455,8 @@ class Server(web.Server):
     def _new_request(
         self, message: Any, body: StreamReader, connection: Any, writer: Any, task: asyncio.Task[None]
     ) -> web.BaseRequest:
-        request = self._request_class(message, body, connection, writer, task, self.loop)
+        request_class = _LastRequest if self.is_draining else web.BaseRequest
+        request = request_class(message, body, connection, writer, task, self.loop)
         connection.start_request(request, body)
         return request
 
@@ -570,11 +585,11 @@ class Server(web.Server):
     # Shutdown
 
     def start_draining(self) -> None:
-        """Respond to the next request on each connection with ``Connection: close`` (RFC 9112 section 9.6).
+        """Send the next response on each connection with ``Connection: close`` (RFC 9112 section 9.6).
 
         Busy clients then move to another node before shutdown closes their connection in the middle of a request.
         """
-        self._request_class = _LastRequest
+        self.is_draining = True
 
     def pre_shutdown(self) -> None:
         """Let aiohttp close each connection after its current request. It would not wait for a deferred response."""

@@ -166,6 +166,18 @@ async def test_shutdown_ends_a_blocking_query_like_a_timeout(client, registry, p
 
 
 @pytest.mark.parametrize("path", WAITING_PATHS)
+async def test_shutdown_tells_waiting_clients_not_to_reuse_their_connections(client, registry, path):
+    await client.request("PUT", "/api/v1/kv/a", b"1")
+    query = blocked(client, path, registry.store.revision)
+    await until(lambda: registry.waiting._topics)
+
+    client.server.start_draining()
+    registry.waiting.close()
+
+    assert (await query).headers.get("Connection") == "close"
+
+
+@pytest.mark.parametrize("path", WAITING_PATHS)
 async def test_removal_fails_a_blocking_query(client, registry, path):
     await client.request("PUT", "/api/v1/kv/a", b"1")
     query = blocked(client, path, registry.store.revision)
