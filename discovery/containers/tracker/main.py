@@ -198,6 +198,7 @@ class Tracker:
                 await self._reconciler.sweep(
                     paths, [container.short_id for watcher in synced for container in watcher.running.values()]
                 )
+                self._telemetry.registry_reachable()  # without containers, no heartbeat would show it
                 swept.update(paths)
                 self._swept_engines = len(paths)
                 failures = 0

@@ -22,6 +22,7 @@ from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
 from harness.containers.samples import ID, inspection
 from harness.fakes.container_engine import FakeEngine
+from harness.waiting import until
 
 
 @pytest.fixture
@@ -82,6 +83,19 @@ async def test_tracker_of_a_daemon_registers_before_it_obeys_an_early_stop(
         await tracker.run()
 
     assert len(list(registry.store.all_instances())) == 1
+
+
+async def test_tracker_without_containers_notices_that_the_registry_is_back(tmp_path):
+    async with FakeEngine(tmp_path / "engine.sock") as engine, serving(MemoryRegistry()) as api:
+        tracker = Tracker(TrackerSettings((engine.url,), (f"http://127.0.0.1:{api.port}",), "h1", listen="127.0.0.1:0"))
+        tracker._telemetry.registry_unreachable("timed out")
+        task = asyncio.create_task(tracker.run())
+        await until(lambda: tracker._swept_engines and tracker.listen_address)
+        metrics = await get(tracker, "/metrics")
+        signal.raise_signal(signal.SIGTERM)
+        await task
+
+    assert "discovery_containers_registry_up 1.0" in metrics
 
 
 async def test_background_task_exception_terminates_agent(tmp_path: Path) -> None:
