@@ -170,6 +170,7 @@ class Host:
         self._has_overrides = True
         self._hidden: set[Location] = set()
         self._closed_ports: frozenset[Location] = frozenset()
+        self._has_seen_ports = False
         self._was_stale = False  # at the last call of `_publish`
         self._is_publishing = False
         self._saved_version = self.record.version
@@ -310,7 +311,8 @@ class Host:
 
     def set_closed_ports(self, locations: frozenset[Location]) -> None:
         """Make these instances suspect on this host at once, in place of those from the previous call."""
-        if locations != self._closed_ports:
+        if locations != self._closed_ports or not self._has_seen_ports:
+            self._has_seen_ports = True
             self._closed_ports = locations
             self._publish()
 
@@ -341,10 +343,19 @@ class Host:
     def _believed(self, record: InstanceRecord) -> InstanceRecord:
         """Return an instance with the marks that count on this host. It is the same object if they are the same."""
         spec = marks.believed(record.spec, self.record.agent, is_stale=self._was_stale)
-        is_closed = entries.location_of(spec) in self._closed_ports
+        is_closed = self._is_closed(entries.location_of(spec))
         if is_closed or self._was_stale:
             spec = marks.with_mark(spec, "port", is_set=is_closed)
         return record if spec is record.spec else replace(record, spec=spec)
+
+    def _is_closed(self, location: Location) -> bool:
+        """Return whether this host saw an instance's ports close. A new process starts from the stored marks."""
+        if self._has_seen_ports:
+            return location in self._closed_ports
+        stored = self._state.store.instance(*location)
+        if stored is None or marks.host_of(stored.spec) != self.record.agent:
+            return False
+        return "port" in stored.spec.marks
 
     # Background tasks
 

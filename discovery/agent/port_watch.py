@@ -155,11 +155,10 @@ class PortWatch:
         """Tell the host's own callers at once, and queue what the registry lacks."""
         now = self._host.clock()
         closed = ports.closed(now)
-        if closed != self._closed:
-            for location in sorted(closed - self._closed):
-                log.info("the ports of instance %s have closed", "/".join(location))
-            self._closed = closed
-            self._host.set_closed_ports(closed)
+        for location in sorted(closed - self._closed):
+            log.info("the ports of instance %s have closed", "/".join(location))
+        self._closed = closed
+        self._host.set_closed_ports(closed)
         reports = [
             PortState(*location, self._stored[location].mod_revision, is_closed)
             for location, is_closed in ports.corrections(self._stored, now).items()

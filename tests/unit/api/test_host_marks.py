@@ -78,6 +78,20 @@ async def test_own_ports_count_at_once_during_a_cut(agent):
     assert agent.host.view.store.suspects == {OWN}
 
 
+async def test_stale_agent_keeps_its_stored_marks_until_it_has_seen_its_ports(agent):
+    view = agent.host.view
+    revision = agent.registry.store.instance(*OWN).mod_revision
+    await agent.registry.write(MarkPorts("n1", (PortState(*OWN, revision, True),)))
+    await mark_host(agent, "e2")
+
+    agent.cut()
+    await until(lambda: FAR not in view.store.suspects)
+    assert view.store.suspects == {OWN}
+
+    agent.host.set_closed_ports(frozenset())
+    assert not view.store.suspects
+
+
 async def test_marks_are_neither_recorded_nor_corrected(agent):
     await close_port(agent)
     await mark_host(agent, "n1")
