@@ -252,7 +252,10 @@ class HostDetector:
             if self._histories[endpoint].is_filtered:
                 filtered.setdefault(endpoint.port, []).append(name)
         for port, names in filtered.items():
-            remedy = f"allow TCP port {port} from the nodes in their firewalls; nothing needs to listen there"
+            remedy = (
+                f"allow TCP port {port} from the nodes in their firewalls, for example with "
+                f"`ufw allow from NODE to any port {port} proto tcp`; nothing needs to listen there"
+            )
             yield Condition("host_probes", f"cannot probe {_some(names)}, {effect}", remedy, "advice")
         if names := [name for name, since in self._unlocated_since.items() if now - since >= UNLOCATED_S]:
             what = f"knows of no connection from an address of {_some(names)}, {effect}"
