@@ -157,6 +157,8 @@ class TargetCluster:
             await self.get(address.url, "/readyz")
             async with dns_client(*address.dns) as client:
                 reply = await client.query(f"dns-version.{self.zone}", "TXT")
+        except TimeoutError:
+            return f"{node} at {address.url} does not respond in time: check its log and the load of its host"
         except API_ERRORS as error:
             return f"{node} at {address.url}: {str(error) or type(error).__name__}"
         if not reply.is_answer:
