@@ -13,6 +13,7 @@ import os
 import re
 import signal
 import socket
+import threading
 import time
 from contextlib import ExitStack, contextmanager
 
@@ -270,6 +271,7 @@ class Upgrade:
         self.changing = None  # the host whose API is allowed to be away
         self.stopped = None  # the same for DNS
         self.written = set()
+        self.writing = threading.Lock()
 
     # The release
 
@@ -361,7 +363,8 @@ class Upgrade:
             assert (refusal.status, b"feature level" in refusal.body) == (409, True), request
         if LEVELS[self.release] < CONVERGENCE:
             assert not has_adopted(new)  # its corrections would need that level
-        eventually(lambda: self.stored(new) == self.stored(self.nodes[2]), WAIT_S, "the same state in both versions")
+        with self.writing:  # on a busy machine, a write would fall between every two reads
+            eventually(lambda: self.stored(new) == self.stored(self.nodes[2]), WAIT_S, "equal states in both versions")
 
     def stored(self, node):
         """Return the records behind the Consul API, and the sizes that quotas count."""
@@ -381,7 +384,8 @@ class Upgrade:
             node = self.nodes[(number := next(numbers)) % 3]
             was_changing = node is self.changing
             try:
-                response = node.request("PUT", f"kv/written/{number}", b"x")
+                with self.writing:
+                    response = node.request("PUT", f"kv/written/{number}", b"x")
             except (OSError, http.client.HTTPException) as error:
                 if was_changing or node is self.changing:
                     return

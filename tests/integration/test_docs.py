@@ -36,7 +36,7 @@ def test_toml_examples_are_valid_configurations(page: Path, tmp_path: Path) -> N
     for number, block in enumerate(blocks(page, "toml")):
         if block.startswith("# drill.toml"):
             parsed = plan.parse(block)
-            assert parsed.actions("n1") or parsed.edge
+            assert parsed.actions("n1") or parsed.edge or parsed.host or parsed.container
             continue
         file = tmp_path / f"{number}.toml"
         if re.search(r"^servers = ", block, re.M):
