@@ -53,15 +53,15 @@ def blank_page(window: Any) -> Iterator[Any]:
 
 @pytest.fixture(params=["quick", pytest.param("thorough", marks=pytest.mark.long)])
 def audit(request: pytest.FixtureRequest, blank_page: Any, tmp_path: Path) -> Callable[[str], None]:
-    """Assert that the page has no horizontal overflow in any look, and no axe violation.
+    """Assert that the page has no horizontal overflow in any look.
 
-    The quick variant runs axe only in the light look. The thorough one runs it in all looks, and saves screenshots.
+    The thorough variant also checks each look with axe, which is slow, and saves a screenshot.
     """
     page, axe = blank_page, Path(require_npm("axe-core/axe.min.js")).read_text()
     is_thorough = request.param == "thorough"
 
     def run(name: str) -> None:
-        if page.evaluate("typeof axe") == "undefined":
+        if is_thorough and page.evaluate("typeof axe") == "undefined":
             page.evaluate(axe)
         for look, (width, scheme) in LOOKS.items():
             page.set_viewport_size({"width": width, "height": 800})
@@ -69,7 +69,6 @@ def audit(request: pytest.FixtureRequest, blank_page: Any, tmp_path: Path) -> Ca
             assert page.evaluate(OVERFLOWING) == [], f"{name}, {look}"
             if is_thorough:
                 page.screenshot(path=tmp_path / f"{name}-{look}.png")
-            if is_thorough or look == "light":
                 found = page.evaluate("axe.run({resultTypes: ['violations']}).then((results) => results.violations)")
                 assert [f"{item['id']}: {each['html']}" for item in found for each in item["nodes"]] == [], (
                     f"{name}, {look}"
