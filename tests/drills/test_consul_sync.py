@@ -138,6 +138,7 @@ def test_catalog_is_mirrored_with_node_id_and_health(pair: Pair) -> None:
         wait(lambda: not pair.mirrored(label), "the removal")
 
 
+@pytest.mark.long
 def test_killed_sync_resumes_in_both_directions(pair: Pair) -> None:
     for id in ("kept", "gone"):
         pair.register("host-c", "My.Cart", id)

@@ -155,6 +155,7 @@ def test_restarts_of_daemons_and_the_engine_remove_no_container(hosts):
     eventually(lambda: not n1.findings(), TIMEOUT_S, "a healthy cluster")
 
 
+@pytest.mark.long
 def test_status_explain_and_metrics_show_the_stopped_engine_of_an_edge(hosts):
     n1, *_, worker = hosts
 

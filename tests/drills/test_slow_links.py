@@ -248,6 +248,7 @@ def test_write_that_waits_for_the_end_of_a_cut_is_refused_if_its_token_was_revok
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.long
 def test_follower_with_a_reverted_disk_repairs_itself(site, tmp_path):
     host, name = follower_with_an_edge(site), next(_names)
     leader, token = leader_of(site), site.create_token(name, ["read"])

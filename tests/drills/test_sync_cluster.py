@@ -278,6 +278,7 @@ def test_site_of_a_frozen_sync_is_tried_last_until_the_sync_resumes(east: Node, 
         eventually(lambda: observed() == current, WAIT_S, "the first site again")
 
 
+@pytest.mark.long
 def test_killed_sync_catches_up_on_a_service_of_several_pages(east: Node, west: Node, log: Path) -> None:
     expected = {f"i{number:04}": f"10.1.{number >> 8}.{number & 255}" for number in range(1050)}
     items = [

@@ -120,6 +120,7 @@ def held_by(node: Node, key: str) -> str | None:
     return response.json()[0].get("Session") if response.status == 200 else None
 
 
+@pytest.mark.long
 def test_follower_grants_a_lock_at_the_first_attempt_after_a_short_delay(nodes: Cluster) -> None:
     """Patroni requests a 1 ms lock delay, and waits a whole cycle if its first attempt fails."""
     first, second = nodes.start().followers()

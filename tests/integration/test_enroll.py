@@ -230,6 +230,7 @@ def test_node_renews_an_expired_certificate_at_start_and_reports_failures(hosts:
     assert "cannot renew the certificate" in n1.log()
 
 
+@pytest.mark.long
 def test_leases_do_not_expire_while_the_https_certificate_is_expired(hosts: Hosts) -> None:
     n1 = hosts.create("n1", renews=False).start().wait_ready()
     status, problem = hosts.call(n1, "GET", "/api/v1/join/ca")

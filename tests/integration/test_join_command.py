@@ -178,6 +178,7 @@ def test_edge_joins_from_a_pasted_command_and_resumes_from_a_variable(first: Hos
     assert "already set up as an edge" in new.set_up("join", first.token()).stderr
 
 
+@pytest.mark.long
 def test_interrupted_join_resumes_and_a_voter_needs_no_valid_token(first: Host, new: Host, tmp_path: Path) -> None:
     token, file = first.token(), tmp_path / "join.token"
     file.write_text(token)
@@ -195,6 +196,7 @@ def test_interrupted_join_resumes_and_a_voter_needs_no_valid_token(first: Host, 
 
 
 @pytest.mark.system
+@pytest.mark.long
 def test_ca_can_be_replaced_as_documented(new: Host, tmp_path: Path) -> None:
     succeeded(new.set_up("init"))
     layout, certs = new.layout, tmp_path / "certs"

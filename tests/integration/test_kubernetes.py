@@ -169,6 +169,7 @@ def test_restart_keeps_leases_and_removes_deleted_pods(node: Node, api: ApiServe
     assert (after["revision"], after["lease"]["id"]) == (before["revision"], before["lease"]["id"])
 
 
+@pytest.mark.long
 def test_instances_and_virtual_services_expire_when_sync_dies(
     node: Node, api: ApiServer, ns: str, start: Start
 ) -> None:

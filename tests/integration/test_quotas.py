@@ -50,6 +50,7 @@ def fill(write: Callable[[int], HttpResponse], attempts: int) -> str:
     pytest.fail(f"all {attempts} writes were accepted")
 
 
+@pytest.mark.long
 def test_token_that_floods_the_idempotency_table_can_be_found_and_revoked(start: Callable[[], Node]) -> None:
     node = start()
     team = bearer(node.create_token("team-a", "register:team-a"))

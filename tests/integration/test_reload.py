@@ -119,6 +119,7 @@ def wait_until_importing(daemon: Node) -> None:
 
 
 @pytest.mark.parametrize("role", ["node", "edge"])
+@pytest.mark.long
 def test_sighup_ends_no_process_during_the_start_or_an_upgrade(role: str, open_node: Node, tmp_path: Path) -> None:
     with contextlib.closing(
         Node("n1", tmp_path) if role == "node" else Edge("e1", tmp_path, follow=[open_node.url])

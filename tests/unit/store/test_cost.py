@@ -62,6 +62,7 @@ class Timed:
         assert elapsed < self.limit_s
 
 
+@pytest.mark.long
 def test_instance_takes_at_most_648_bytes(commands):
     """This covers record, lease and indexes. The bounded logs are measured separately, since they do not scale."""
     gc.collect()
