@@ -132,8 +132,8 @@ def test_only_a_dead_host_is_hidden(site):
     hosts = victims(site)
     with saturated_cpu(), Lookups(site).running() as lookups:
         while time.monotonic() < deadline:
+            time.sleep(CALM_S)  # first, because a node that is killed right after a write may restart without it
             restart(site, next(hosts))
-            time.sleep(CALM_S)
 
     print(*dict.fromkeys(lookups.gaps), sep="\n")
     print(f"{len(lookups.gaps)} of {lookups.answers.total()} answers lacked a live instance")
