@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import random
 import signal
 import statistics
 import sys
@@ -174,10 +175,13 @@ def damage_to(calls: list[Outcome], started: float) -> Damage:
 
 def measure(traffic: Traffic, event: str, victim: Provider) -> dict[str, Damage]:
     """Cause an event, and return its damage to each way of calling."""
+    time.sleep(random.uniform(0, DNS_TTL_S))  # rounds of equal length would meet the resolver's cache at one age
     started = time.monotonic()
     EVENTS[event](traffic, victim)
     time.sleep(SETTLE_S)
     outcomes, damages = traffic.since(started), {}
+    if EVENTS[event] is lose_host:  # its agents return with their old state, unlike those of a host that boots
+        outcomes = [outcome for outcome in outcomes if outcome.started < started + FAULT_S]
     for way in WAYS:
         damages[way] = damage_to([outcome for outcome in outcomes if outcome.way == way], started)
         progress(f"{event} {victim.host.name}", f"{way}: {damages[way]}")
