@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any, Self, Unpack
 
 from discovery.client import async_http, base, default_stop, stop_signal
 from discovery.client.adapters import for_aiohttp
+from discovery.client.adapters.hosts import ZONE, Services
 from discovery.client.async_runner import AsyncRunner
-from discovery.client.balancer import ZONE, Call, Services
+from discovery.client.balancer import Call
 from discovery.client.base import Duration, InstanceSpec, RegisterOptions
 from discovery.client.cache_state import CacheState
 from discovery.client.forks import Owned, PerProcess

@@ -1,17 +1,15 @@
-"""Which URLs are services, which instance gets a call, and when a failed call is repeated. Free of I/O."""
+"""Which instance gets a call, and when a failed call is repeated. Free of I/O."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
-from discovery.client.errors import InvalidArgument, NoInstances
+from discovery.client.errors import NoInstances
 from discovery.client.instance import Instance
 from discovery.client.protocol import Clock
 from discovery.client.service_state import Excluded, ServiceState, excluded
 
-ZONE: Final = "cluster.local"
 IDEMPOTENT: Final = frozenset({"GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE"})  # RFC 9110, section 9.2.2
 ATTEMPTS_MAX: Final = 10
 DELIVERIES_MAX: Final = 3  # a request that crashes its server must not reach all instances
@@ -19,27 +17,6 @@ AVOID_S: Final = 5.0
 AVOID_SILENT_S: Final = 30.0  # longer than the default TTL, so that a frozen instance costs one timeout
 SILENT_AFTER_S: Final = 1.0  # an attempt that its caller cancels later than this has timed out
 BUFFERED_BYTES_MAX: Final = 64 * 1024
-_NAME: Final = re.compile(r"([a-z0-9-]+)(?:\.([a-z0-9-]+))?")  # SERVICE or SERVICE.NAMESPACE
-
-
-class Services:
-    """The host names that stand for services: the listed ones, and those in the zone."""
-
-    def __init__(self, names: str | Iterable[str], namespace: str, zone: str) -> None:
-        self.listed: Final = frozenset(map(str.lower, [names] if isinstance(names, str) else names))
-        self.suffix: Final = f".svc.{zone.lower().strip('.')}"
-        self._namespace = namespace
-        for name in self.listed:
-            if not _NAME.fullmatch(name):
-                raise InvalidArgument(f"{name!r} is not the name of a service: write SERVICE or SERVICE.NAMESPACE")
-
-    def find(self, host: str) -> tuple[str, str] | None:
-        """Return the namespace and the service of a URL's host, or ``None`` if it is an ordinary host."""
-        host = host.lower().removesuffix(".")
-        name = _NAME.fullmatch(host.removesuffix(self.suffix))
-        if name and (host in self.listed or (host.endswith(self.suffix) and name[2])):
-            return name[2] or self._namespace, name[1]
-        return None
 
 
 class Balancer:

@@ -10,7 +10,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Self, Unpack
 
 from discovery.client import base, default_stop, errors, http, stop_signal
-from discovery.client.balancer import ZONE, Call, Services
+from discovery.client.adapters.hosts import ZONE, Services
+from discovery.client.balancer import Call
 from discovery.client.base import Duration, InstanceSpec, RegisterOptions
 from discovery.client.cache_state import CacheState
 from discovery.client.forks import PerProcess

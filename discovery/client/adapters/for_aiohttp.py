@@ -9,7 +9,8 @@ from typing import Final
 import aiohttp
 from aiohttp import hdrs
 
-from discovery.client.balancer import IDEMPOTENT, Call, Services
+from discovery.client.adapters.hosts import Services
+from discovery.client.balancer import IDEMPOTENT, Call
 from discovery.client.errors import DiscoveryError
 
 _UNSENT: Final = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)

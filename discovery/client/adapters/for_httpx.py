@@ -10,7 +10,8 @@ from typing import Any, Final, cast
 
 import httpx
 
-from discovery.client.balancer import IDEMPOTENT, Call, Services
+from discovery.client.adapters.hosts import Services
+from discovery.client.balancer import IDEMPOTENT, Call
 from discovery.client.errors import DiscoveryError, InvalidArgument
 
 _UNSENT: Final = (httpx.ConnectError, httpx.ConnectTimeout)

@@ -12,7 +12,8 @@ import urllib3.exceptions
 from requests import PreparedRequest, Response, exceptions
 from requests.adapters import DEFAULT_POOLSIZE, BaseAdapter, HTTPAdapter
 
-from discovery.client.balancer import IDEMPOTENT, Call, Services
+from discovery.client.adapters.hosts import Services
+from discovery.client.balancer import IDEMPOTENT, Call
 from discovery.client.errors import DiscoveryError, InvalidArgument
 from discovery.syntax import inputs
 

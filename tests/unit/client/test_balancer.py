@@ -1,4 +1,4 @@
-"""Which hosts are services, and which instances the attempts of a call go to."""
+"""Which instances the attempts of a call go to."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from discovery.client import Instance, InvalidArgument, balancer
-from discovery.client.balancer import Balancer, Call, Services
+from discovery.client import Instance, balancer
+from discovery.client.balancer import Balancer, Call
 from discovery.client.service_state import ServiceSettings, ServiceState
 from discovery.traffic.selection import Position
 
@@ -28,30 +28,6 @@ def service(*instances, **settings):
 
 def target(call):
     return call.endpoint("http", None)[0]
-
-
-@pytest.mark.parametrize(
-    ("host", "expected"),
-    [
-        ("orders", ("own", "orders")),
-        ("Orders.", ("own", "orders")),
-        ("cart.shop", ("shop", "cart")),
-        ("any.other.svc.example.org", ("other", "any")),
-        ("cart", None),
-        ("orders.com", None),
-        ("orders.svc.example.org", None),
-        ("id.any.other.svc.example.org", None),
-        ("any.other.svc.example.org.com", None),
-    ],
-)
-def test_only_listed_names_and_those_of_the_zone_are_services(host, expected):
-    assert Services(["orders", "cart.shop"], "own", "example.org.").find(host) == expected
-
-
-@pytest.mark.parametrize("name", ["", "http://orders", "orders:80", "a.b.c", "a,b"])
-def test_invalid_name_is_refused(name):
-    with pytest.raises(InvalidArgument, match="not the name of a service"):
-        Services([name], "default", "cluster.local")
 
 
 def test_port_is_that_of_the_url_or_the_scheme_or_the_instance():
