@@ -1,7 +1,7 @@
 """Client for the API of a container engine (Docker or Podman) on a Unix socket or behind a TCP proxy.
 
-aiodocker provides the connection and negotiates the API version. Its event subscription is not used, because it reports
-neither when the stream is established (which must happen before the first list request) nor why it ended.
+aiodocker provides the connection. Its event subscription is not used, because it reports neither when the stream is
+established (which must happen before the first list request) nor why it ended.
 """
 
 from __future__ import annotations
@@ -28,6 +28,9 @@ from discovery.containers.model import compose, container
 from discovery.containers.model.container import Container, EngineNetwork
 
 REQUEST_TIMEOUT_S: Final = 5.0
+# Podman asks the package manager for the versions of its helpers. That takes long on a busy host, and Podman does not
+# abandon the work when a request times out, so early retries would slow each other down.
+VERSION_TIMEOUT_S: Final = 60.0
 LINE_BYTES_MAX: Final = 1024 * 1024  # per event; an event's attributes include the container's labels
 CONNECTIONS_MAX: Final = 12
 ARCHIVE_BYTES_MAX: Final = 64 * 1024  # of a container's resolv.conf, which the container can write
@@ -142,14 +145,26 @@ class Engine:
     async def version(self) -> str:
         """Return the engine's name and version, and negotiate the API version. Raises :class:`EngineUnavailable`."""
         try:
-            async with _translate_errors():
-                info = await self._client.version()
-                components = info.get("Components") or [{}]
-                return f"{components[0].get('Name', 'engine')} {info.get('Version', '')}".strip()
+            await self.ping()  # a frozen engine must not get the long timeout
+            return await self._request_version()
         except EngineUnavailable:
             if self.is_socket and (problem := _permission_problem(self.path)):
                 raise EngineUnavailable(problem) from None
             raise
+
+    async def _request_version(self) -> str:
+        docker = self._client
+        timeout = aiohttp.ClientTimeout(total=VERSION_TIMEOUT_S)
+        async with (
+            _translate_errors(),
+            docker.session.get(f"{docker.docker_host}/version", timeout=timeout) as response,
+        ):
+            if response.status != 200:
+                raise EngineUnavailable(f"the request for the version failed with status {response.status}")
+            info = await response.json()
+            docker.api_version = f"v{info['ApiVersion']}"
+            components = info.get("Components") or [{}]
+            return f"{components[0].get('Name', 'engine')} {info.get('Version', '')}".strip()
 
     @asynccontextmanager
     async def events(self) -> AsyncIterator[AsyncIterator[Event]]:

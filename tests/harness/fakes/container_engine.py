@@ -24,6 +24,7 @@ class FakeEngine:
         responsive: while it is cleared, all requests hang.
         inspections_released: while it is cleared, inspections read the state but delay their response.
         subscriptions_released: while it is cleared, subscriptions get no response headers and miss all events.
+        version_delay_s: how long the response to a request for the version takes.
         tcp_url: the URL of the same API on a loopback port.
         error_statuses: the error status to return, by path.
         overrides: the JSON body to return instead of the normal one, by path.
@@ -42,6 +43,7 @@ class FakeEngine:
         self.inspections_released.set()
         self.subscriptions_released = asyncio.Event()
         self.subscriptions_released.set()
+        self.version_delay_s = 0.0
         self.tcp_url = ""
         self._streams: dict[web.StreamResponse, asyncio.Event] = {}
         self._runner: web.AppRunner | None = None
@@ -86,6 +88,7 @@ class FakeEngine:
         return web.Response(text="OK")
 
     async def _version(self, request: web.Request) -> web.Response:
+        await asyncio.sleep(self.version_delay_s)
         return web.json_response({"Version": "1", "ApiVersion": "1.41", "Components": [{"Name": "Fake"}]})
 
     async def _list(self, request: web.Request) -> web.Response:

@@ -420,6 +420,22 @@ async def test_failed_inspection_is_retried_soon(env: WatcherEnv, monkeypatch: p
     await env.wait_for_state("ready")
 
 
+async def test_engine_that_is_slow_to_tell_its_version_is_tracked(env, monkeypatch):
+    monkeypatch.setattr(engine, "REQUEST_TIMEOUT_S", 0.3)
+    env.engine.version_delay_s = 0.6
+    env.add_container()
+
+    await env.start()
+
+    await env.wait_for_state("ready")
+
+
+async def test_version_is_requested_once(env):
+    await env.start()
+
+    assert env.engine.requests.count("/version") == 1
+
+
 @pytest.mark.parametrize("path", ["/events", "/containers/json", "/version"])
 async def test_engine_error_status_is_retried_as_unavailable(env: WatcherEnv, path: str) -> None:
     """A proxy in front of the socket can return 403."""
