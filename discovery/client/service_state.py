@@ -21,8 +21,10 @@ from discovery.traffic.selection import Position, Step
 FILTERS_MAX: Final = 32  # combinations of tags and metadata whose result a state remembers
 _PPM: Final = 1_000_000
 ASK_FOR_VIEWPOINT: Final[Mapping[str, str]] = {reach.HEADER: "true"}
-Excluded = frozenset[tuple[str, str]]
-"""The namespaces and ids of instances that count as absent, so that the policy turns to others."""
+Key = tuple[str, str, str]
+"""The namespace, service and id of an instance."""
+Excluded = frozenset[Key]
+"""The instances that count as absent, so that the policy turns to others."""
 _Filter = tuple[frozenset[str], frozenset[tuple[str, str]], Excluded]
 
 
@@ -112,12 +114,17 @@ class ServiceSettings(NamedTuple):
         return self._replace(min_healthy_ppm=min_healthy_ppm)
 
 
+def key_of(instance: Instance) -> Key:
+    """Return what identifies an instance while its other fields change."""
+    return instance.namespace, instance.service, instance.id
+
+
 def excluded(instances: Instance | Iterable[Instance]) -> Excluded:
     """Return the keys of one or several instances. Raises :class:`InvalidArgument`."""
     listed = [instances] if isinstance(instances, Instance) else list(instances)
     if not all(isinstance(instance, Instance) for instance in listed):
         raise InvalidArgument("exclude must be an Instance or several, as pick() returns them")
-    return frozenset((instance.namespace, instance.id) for instance in listed)
+    return frozenset(map(key_of, listed))
 
 
 def parse_position(headers: Mapping[str, str]) -> Position:
@@ -149,12 +156,52 @@ class Sites(NamedTuple):
 NO_SITES: Final = Sites({}, ())
 
 
+class Share:
+    """One group's share of the calls, and the instances among which it is divided.
+
+    These are the group's instances with the lowest priority, in proportion to their weights (RFC 2782).
+
+    Attributes:
+        weight: its size, relative to the other shares.
+    """
+
+    def __init__(self, weight: int, group: Sequence[Instance]) -> None:
+        priority = min(instance.priority for instance in group)
+        best = [instance for instance in group if instance.priority == priority]
+        weights = selection.effective_weights([instance.weight for instance in best])
+        self.weight: Final = weight
+        self.instances: Final = tuple(itertools.compress(best, weights))
+        self.keys: Final = frozenset(map(key_of, self.instances))
+        self._bounds: Final = list(itertools.accumulate(filter(None, weights)))
+
+    def without(self, keys: Collection[Key]) -> Share | None:
+        """Return the same share for the other instances, or ``None`` if there is no other."""
+        if self.keys.isdisjoint(keys):
+            return self
+        others = [instance for instance in self.instances if key_of(instance) not in keys]
+        return Share(self.weight, others) if others else None
+
+    def pick(self, fraction: float) -> Instance:
+        """Choose an instance by weight, given a random number from 0 to 1."""
+        bounds = self._bounds
+        return self.instances[bisect.bisect(bounds, fraction * bounds[-1], hi=len(bounds) - 1)]
+
+
+def draw(shares: Sequence[Share], fraction: float) -> Instance:
+    """Choose a share by its weight, and then one of its instances, given a random number from 0 to 1."""
+    point = fraction * sum(share.weight for share in shares)
+    for share in shares[:-1]:
+        if point < share.weight:
+            return share.pick(point / share.weight)
+        point -= share.weight
+    return shares[-1].pick(point / shares[-1].weight)
+
+
 class _Result(NamedTuple):
-    """A selection, the instances that can be picked from it, and their cumulative probabilities."""
+    """A selection, and the share of each of its groups."""
 
     selection: Selection
-    choices: Sequence[Instance]
-    bounds: Sequence[float]
+    shares: Sequence[Share]
 
 
 class ServiceState:
@@ -232,11 +279,19 @@ class ServiceState:
         Raises:
             NoInstances: no instance matches.
         """
-        _, choices, bounds = self._result(tags, meta, exclude)
-        if not choices:
-            name = self._name
-            raise NoInstances(f"no ready instance of {name} matches; run `discovery explain {name}` to see why")
-        return choices[bisect.bisect(bounds, fraction * bounds[-1], hi=len(bounds) - 1)]
+        shares = self._result(tags, meta, exclude).shares
+        if not shares:
+            raise self.no_instances()
+        return draw(shares, fraction)
+
+    def shares(self, exclude: Excluded) -> Sequence[Share]:
+        """Apply the policy to all instances, and return the share of each group."""
+        return self._result((), None, exclude).shares
+
+    def no_instances(self) -> NoInstances:
+        """Return the error for a choice that found no instance."""
+        name = self._name
+        return NoInstances(f"no ready instance of {name} matches; run `discovery explain {name}` to see why")
 
     def _result(self, tags: str | Iterable[str], meta: Mapping[str, str] | None, exclude: Excluded) -> _Result:
         key = tag_set(tags), frozenset((meta or {}).items()), exclude
@@ -251,7 +306,7 @@ class ServiceState:
         def matching(site: str) -> list[Instance]:
             reachable = seen_from(self._viewpoint, select(self.candidates(site), None, tags, meta))
             found = _without_successors(reachable)
-            return [instance for instance in found if (instance.namespace, instance.id) not in exclude]
+            return [instance for instance in found if key_of(instance) not in exclude]
 
         candidates, site, stale = matching(""), "", False
         steps: tuple[Step, ...] = ()
@@ -263,16 +318,12 @@ class ServiceState:
         decision, members = selection.select(candidates, self._policy, self._position, min_healthy_ppm)
         total = sum(group.weight for group in decision.groups)
         groups: list[SelectionGroup] = []
-        odds: list[tuple[Instance, float]] = []
+        shares: list[Share] = []
         for group, instances in zip(decision.groups, members, strict=True):
             percent = selection.percent(group.weight, total)
             groups.append(SelectionGroup(group.tag or None, percent, group.tier or None, instances))
-            odds += _divide(group.weight / total, instances)
-        return _Result(
-            Selection(tuple(groups), steps + decision.steps, *self._position, site, stale),
-            [instance for instance, _ in odds],
-            list(itertools.accumulate([probability for _, probability in odds])),
-        )
+            shares.append(Share(group.weight, instances))
+        return _Result(Selection(tuple(groups), steps + decision.steps, *self._position, site, stale), shares)
 
 
 def _without_successors(instances: list[Instance]) -> list[Instance]:
@@ -285,12 +336,3 @@ def _without_successors(instances: list[Instance]) -> list[Instance]:
 
 def _sockets(instance: Instance) -> Iterable[tuple[str, int | None]]:
     return itertools.product(instance.addresses, {instance.port, *instance.ports.values()})
-
-
-def _divide(share: float, instances: Sequence[Instance]) -> list[tuple[Instance, float]]:
-    """Divide a share among the instances with the lowest priority, in proportion to their weights (RFC 2782)."""
-    priority = min(instance.priority for instance in instances)
-    best = [instance for instance in instances if instance.priority == priority]
-    weights = selection.effective_weights([instance.weight for instance in best])
-    unit = share / sum(weights)
-    return [(instance, weight * unit) for instance, weight in zip(best, weights, strict=True) if weight]
