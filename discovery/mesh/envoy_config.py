@@ -10,10 +10,12 @@ it would also eject a healthy instance that denies the caller. When the probes f
 to that instance, but not its HTTP connections, so those have ``TCP_USER_TIMEOUT``. The others do not, because that
 option also ends a connection whose server merely stops reading.
 
-Retries. A request is repeated only if no command has received it, or if its method is idempotent. When a command
-refuses the connection, its sidecar adds the header ``discovery-undelivered`` to the error response, and the caller's
-sidecar tries another instance. Both sidecars remove that header from all other responses. Otherwise a command that
-relays such a response could receive its request twice.
+Retries. A request is repeated only if no command has received it, or if its method is idempotent. The server's sidecar
+delivers it at most once, so that the caller's sidecar alone counts the deliveries. It adds a header to its error
+response: ``discovery-undelivered`` if the command refuses the connection, and ``discovery-interrupted`` if the command
+ends it without a response. Both sidecars remove these headers from all other responses. Otherwise a command that relays
+such a response could receive its request twice. Envoy has one limit for all reasons to retry, so an idempotent request
+gets three attempts in all, even if some were not delivered.
 
 Distrusted CAs. ``discovery certs distrust`` must end the connections that an old CA has authenticated, but Envoy cannot
 tell which those are. The filter chains and the upstream clusters therefore have the name of the last distrusted CA in
@@ -52,13 +54,24 @@ _ADMIN: Final = {"pipe": {"path": ADMIN_SOCKET}}
 _ADMIN_CLUSTER: Final = "envoy/admin"  # the clusters of the command are named after its ports, which have no slash
 _CALLER: Final = "Discovery-Caller"
 _UNDELIVERED: Final = "discovery-undelivered"
-_MARK_UNDELIVERED: Final = {
-    "filter": {"response_flag_filter": {"flags": ["UF"]}},  # the connection was never established
-    "headers_to_add": [{"header": {"key": _UNDELIVERED, "value": "1"}}],
+_INTERRUPTED: Final = "discovery-interrupted"
+_FAILURE_FLAGS: Final = {  # Envoy's response flags, by the header that reports them
+    _INTERRUPTED: ["UC", "UR"],  # the command has closed the connection, or reset the stream
+    _UNDELIVERED: ["UF"],  # the connection was never established
 }
+_MARK_FAILURES: Final = [
+    {"filter": {"response_flag_filter": {"flags": flags}}, "headers_to_add": [{"header": {"key": name, "value": "1"}}]}
+    for name, flags in _FAILURE_FLAGS.items()
+]
 _REMOTE_RETRIES: Final = documents.RETRIES | {
     "retry_on": f"{documents.RETRIES['retry_on']},retriable-headers",
     "retriable_headers": [{"name": _UNDELIVERED, "present_match": True}],
+}
+_IDEMPOTENT_RETRIES: Final = _REMOTE_RETRIES | {
+    "retry_on": f"{_REMOTE_RETRIES['retry_on']},reset",
+    "retriable_headers": [{"name": name, "present_match": True} for name in _FAILURE_FLAGS],
+    "num_retries": 2,  # a request that crashes its server must not reach all instances
+    "host_selection_retry_max_attempts": 100,  # do not spend them on a failed instance that has most of the weight
 }
 _LOCAL_RETRIES: Final = {"retry_on": "refused-stream,reset-before-request", "num_retries": 2}
 _IDEMPOTENT: Final = {"name": ":method", "string_match": {"safe_regex": {"regex": "GET|HEAD|OPTIONS|TRACE|PUT|DELETE"}}}
@@ -250,19 +263,13 @@ def _tcp_filter(prefix: str, cluster: str, **fields: Any) -> Document:
 
 
 def _http_filter(plan: Plan, prefix: str, routes: Sequence[Document], **fields: Any) -> Document:
-    host = {"name": "all", "domains": ["*"], "routes": routes, "response_headers_to_remove": [_UNDELIVERED]}
+    host = {"name": "all", "domains": ["*"], "routes": routes, "response_headers_to_remove": [*_FAILURE_FLAGS]}
     fields |= {"route_config": {"virtual_hosts": [host]}, "stream_idle_timeout": "0s", "generate_request_id": False}
     return documents.http_manager(prefix, plan.envoy, **fields)
 
 
-def _routes(cluster: str, retries: Document) -> list[Document]:
-    """Return the routes of all requests. An idempotent one is also repeated if its connection ends without a reply."""
-    route = {"cluster": cluster, "timeout": "0s", "retry_policy": retries}
-    repeating = route | {"retry_policy": retries | {"retry_on": f"{retries['retry_on']},reset"}}
-    return [
-        {"match": {"prefix": "/", "headers": [_IDEMPOTENT]}, "route": repeating},
-        {"match": {"prefix": "/"}, "route": route},
-    ]
+def _route(cluster: str, retries: Document, **match: Any) -> Document:
+    return {"match": {"prefix": "/", **match}, "route": {"cluster": cluster, "timeout": "0s", "retry_policy": retries}}
 
 
 def _protocols(port: str) -> Document:
@@ -325,8 +332,8 @@ def _inbound_filter(plan: Plan, port: str, prefix: str) -> Document:
         for name, value in added.items()
     ]
     headers = extension("caller", "http.early_header_mutation.header_mutation.v3.HeaderMutation", mutations=mutations)
-    fields = {"early_header_mutation_extensions": [headers], "local_reply_config": {"mappers": [_MARK_UNDELIVERED]}}
-    proxy = _http_filter(plan, f"{prefix}.tcp", _routes(port, _LOCAL_RETRIES), **fields)
+    fields = {"early_header_mutation_extensions": [headers], "local_reply_config": {"mappers": _MARK_FAILURES}}
+    proxy = _http_filter(plan, f"{prefix}.tcp", [_route(port, _LOCAL_RETRIES)], **fields)
     if plan.envoy >= (1, 36):  # a caller could forge the header in a trailer, which some servers merge with headers
         message, trailers = "filters.http.header_mutation.v3.HeaderMutation", {"request_trailers_mutations": forged}
         proxy["typed_config"]["http_filters"].insert(0, extension("trailers", message, mutations=trailers))
@@ -357,7 +364,8 @@ def _label(upstream: Upstream) -> str:
 
 def _outbound_listener(plan: Plan, local: int, upstream: Upstream) -> Document:
     if upstream.port in _HTTP_PORTS and not (local in plan.unnamed and str(upstream.service) in plan.raw):
-        proxy = _http_filter(plan, _label(upstream), _routes(upstream.resource, _REMOTE_RETRIES))
+        idempotent = _route(upstream.resource, _IDEMPOTENT_RETRIES, headers=[_IDEMPOTENT])
+        proxy = _http_filter(plan, _label(upstream), [idempotent, _route(upstream.resource, _REMOTE_RETRIES)])
     else:
         proxy = _tcp_filter(_label(upstream), upstream.resource, max_connect_attempts=5)
     # MODIFY_ONLY exempts this listener from the drain at shutdown, during which the command may still call upstreams.

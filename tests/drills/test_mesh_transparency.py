@@ -342,10 +342,16 @@ def test_connect_is_refused_and_a_reserved_header_is_removed(mesh):
     assert b"By=gateway" not in exchange(web.host, 9191, request("GET /", "X-Forwarded-Client-Cert: By=gateway"))[2]
 
 
-def test_get_is_repeated_when_its_connection_ends_without_a_response(mesh, tmp_path):
-    _, web = pair(mesh, "--port http=8080", f"{MIRROR} {tmp_path}/log")
-    assert get(web.host, 9191, "/drop").status == 503
-    assert (tmp_path / "log").read_text().splitlines() == ["GET /drop"] * 3
+@pytest.mark.parametrize("version", ["newest", "1.32"])
+def test_get_is_repeated_only_when_its_connection_ends_without_a_response(mesh, tmp_path, version):
+    prefix = with_envoy(mesh, version)
+    _, web = pair(mesh, "--port http=8080", f"{MIRROR} {tmp_path}/log", server=prefix, caller=prefix)
+    for path in ("/interrupted", "/drop"):
+        asking = request(f"GET {path}", "X-Forwarded-For: 10.0.0.1", "X-Envoy-Retry-On: 5xx", "X-Envoy-Max-Retries: 5")
+        statuses, headers, _, _ = exchange(web.host, 9191, asking)
+        assert statuses == [b"503 Service Unavailable"]
+        assert [name for name, _ in headers if name.lower().startswith("discovery")] == []
+    assert (tmp_path / "log").read_text().splitlines() == ["GET /interrupted"] + ["GET /drop"] * 3
 
 
 APPLICATIONS = """

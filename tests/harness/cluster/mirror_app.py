@@ -1,15 +1,19 @@
 """A lenient HTTP/1.1 server on port 8080 that reports each request as it arrived: ``python mirror_app.py [LOG]``.
 
 The paths in :data:`RESPONSES` get those bytes instead. ``/drop`` closes the connection without a response, and
-``/quit`` closes the port but keeps the process. The request lines are appended to ``LOG``.
+``/reset`` resets it. ``/quit`` closes the port but keeps the process, and ``/exit`` ends the process. The request lines
+are appended to ``LOG``. The variable ``PORT`` selects another port.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
+import os
 import signal
+import socket
 import socketserver
+import struct
 import sys
 from pathlib import Path
 from typing import Any, Final
@@ -29,6 +33,7 @@ RESPONSES: Final = {
     "/304": b'HTTP/1.1 304 Not Modified\r\nETag: "1"\r\n\r\n',
     "/503": b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\n" + _EMPTY,
     "/undelivered": b"HTTP/1.1 503 Service Unavailable\r\nDiscovery-Undelivered: 1\r\n" + _EMPTY,
+    "/interrupted": b"HTTP/1.1 503 Service Unavailable\r\nDiscovery-Interrupted: 1\r\n" + _EMPTY,
     "/chunked-204": b"HTTP/1.1 204 No Content\r\n" + _CHUNKED + b"\r\n",
     "/chunked-twice": _OK + _CHUNKED * 2 + b"\r\n0\r\n\r\n",
 }
@@ -66,6 +71,12 @@ class _Mirror(socketserver.StreamRequestHandler):
             body, trailers = read_body(self.rfile, headers)
             if target == "/drop":
                 return
+            if target == "/reset":
+                self.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                os.close(self.connection.detach())
+                return
+            if target == "/exit":
+                os._exit(1)
             if target == "/quit":
                 self.server.shutdown()
                 self.server.socket.close()  # type: ignore[attr-defined]
@@ -96,5 +107,5 @@ class _Server(socketserver.ThreadingTCPServer):
 
 
 if __name__ == "__main__":
-    _Server(("127.0.0.1", 8080), _Mirror).serve_forever(0.05)
+    _Server(("127.0.0.1", int(os.environ.get("PORT", "8080"))), _Mirror).serve_forever(0.05)
     signal.pause()
