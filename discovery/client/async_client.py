@@ -5,6 +5,7 @@ from __future__ import annotations
 import abc
 import asyncio
 import contextlib
+import weakref
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Self, Unpack
 
@@ -19,8 +20,9 @@ from discovery.client.forks import Owned, PerProcess
 from discovery.client.group_state import GroupState
 from discovery.client.instance import Instance, Status, tag_set
 from discovery.client.lock_state import LockState
+from discovery.client.login import Login
 from discovery.client.operations import Fence, KeyValue, Operations
-from discovery.client.protocol import Operation, T
+from discovery.client.protocol import CONNECT_TIMEOUT_S, Operation, T
 from discovery.client.service_state import Selection, excluded
 from discovery.client.watch_state import KeyState
 
@@ -52,6 +54,7 @@ class AsyncClient(base.BaseClient):
     def _setup(self) -> None:
         self._requests = _Requests(self._runner)
         self._closers: PerProcess[list[Callable[[], Awaitable[None]]]] = PerProcess(list)
+        self._registrations: PerProcess[weakref.WeakSet[AsyncServiceRegistration]] = PerProcess(weakref.WeakSet)
         self.kv = AsyncKV(self._operations, self._requests)
         self.kv._client = self
         self._called: PerProcess[dict[tuple[str, str], AsyncInstanceCache]] = PerProcess(dict)
@@ -99,7 +102,7 @@ class AsyncClient(base.BaseClient):
         """Return a cache of the instances of a service, which starts with ``async with`` or ``await``.
 
         Args:
-            on_change: called with the ready instances, at first and whenever they change. It is not awaited.
+            on_change: called with the ready instances, at first and whenever they change. It cannot be async.
         """
         return AsyncInstanceCache(
             self, namespace or self.namespace, base.valid_name("service", service), wait, on_change
@@ -122,13 +125,16 @@ class AsyncClient(base.BaseClient):
         self, name: str, *, ttl: Duration = base.LOCK_TTL_S, timeout: Duration | None = None,
         on_lost: Callable[[], object] | None = None,
     ) -> AsyncLock:  # fmt: skip
-        """Return a lock, to be acquired by ``async with`` or :meth:`AsyncLock.acquire`. ``on_lost`` is not awaited."""
+        """Return a lock, to be acquired by ``async with`` or :meth:`AsyncLock.acquire`. ``on_lost`` cannot be async."""
         return AsyncLock(self, name, ttl, timeout, on_lost)
 
     async def close(self) -> None:
-        """Deregister, release all locks and end all tasks. Calls in other tasks raise :class:`ClientClosed`."""
+        """Deregister, release locks, end tasks and log out. Calls in other tasks raise :class:`ClientClosed`."""
         self._closed = True
+        for registration in self._registrations.get():  # so that they drain at the same time
+            registration._leave(registration._runner.wake)
         async with contextlib.AsyncExitStack() as stack:
+            stack.push_async_callback(self._log_out_async)  # the stack runs it last
             for closer in (*self._closers.get(), self._requests.runner().stop):
                 stack.push_async_callback(closer)
 
@@ -151,8 +157,13 @@ class AsyncClient(base.BaseClient):
 
     def _runner(self) -> AsyncRunner:
         token_file = str(self._token_file or "")
-        transport = async_http.AsyncClient(self._servers, self._token, token_file, self._tls_context)
+        transport = async_http.AsyncClient(self._servers, self._token, token_file, self._tls_context, CONNECT_TIMEOUT_S)
         return AsyncRunner(transport)
+
+    async def _log_out_async(self) -> None:
+        if isinstance(self._token, Login):
+            async with async_http.AsyncClient(self._servers, tls_context=self._tls_context) as transport:
+                await AsyncRunner(transport).run(self._token.log_out())
 
     def _adopt(self, closer: Callable[[], Awaitable[None]]) -> None:
         self._require_open()
@@ -252,7 +263,9 @@ class AsyncServiceRegistration(base.BaseRegistration, _Background):
     async def _start(self) -> None:
         if self._plan.wait:
             await self._runner.run(self._state.register_first(self._client._operations))
-        self._task = self._runner.start("discovery-registration", self._state.keep(base.clock, self._plan.drain_s))
+        keep = self._state.keep(base.clock, self._plan.drain_s)
+        self._task = self._runner.start("discovery-registration", keep, on_failure=self._state.fail)
+        self._client._registrations.get().add(self)
         self._guard_stop(_exit(self._state.leave, self._runner.wake, self._task))
 
     def set_status(self, status: Status) -> None:
@@ -262,8 +275,7 @@ class AsyncServiceRegistration(base.BaseRegistration, _Background):
         self._runner.wake()
 
     async def _stop(self) -> None:
-        self._leave()
-        self._runner.wake()
+        self._leave(self._runner.wake)
         try:
             self._task = self._task or self._runner.start("discovery-registration", self._state.remove())
             await asyncio.wait([self._task], timeout=stop_signal.remaining_s())
@@ -284,7 +296,7 @@ class AsyncRegistrationGroup(base.BaseGroup, _Background):
 
     async def _start(self) -> None:
         await self._runner.run(self._state.register_first())
-        self._task = self._runner.start("discovery-group", self._state.keep())
+        self._task = self._runner.start("discovery-group", self._state.keep(), on_failure=self._state.fail)
         default_stop.add(self, _exit(self._state.leave, self._runner.wake, self._task))
 
     async def _stop(self) -> None:
@@ -303,13 +315,14 @@ class _Watch(base.BaseWatch[base.W], _Background):
 
     def __init__(self, client: AsyncClient, wait: bool, on_change: Callable[[Any], object] | None) -> None:
         self._settled = asyncio.Event()
-        self._on_change = on_change
+        self._on_change = base.valid_callback("on_change", on_change)
         self._client = client
         self._runner = client._runner()
         self._wait = wait
 
     async def _start(self) -> None:
-        self._runner.start("discovery-watch", self._state.follow(), self._settled.set)
+        follow = self._state.follow(base.logger.log)
+        self._runner.start("discovery-watch", follow, self._settled.set, on_failure=self._state.fail)
         if self._wait:
             await self._wait_until_loaded()
 
@@ -377,9 +390,14 @@ class AsyncLock(base.BaseLock):
         state = self._state = self._client._lock_state(self.name, self._ttl_s)
         runner = self._runner = self._client._runner()
         try:
-            runner.start("discovery-lock", state.keep(), runner.wake)
+            runner.start("discovery-lock", state.keep(), runner.wake, on_failure=state.fail)
             await runner.run(state.acquire(self._timeout_s))
-            runner.start("discovery-lock-monitor", state.monitor(), lambda: self._report_loss(state, self.lost.set))
+            runner.start(
+                "discovery-lock-monitor",
+                state.monitor(),
+                lambda: self._report_loss(state, self.lost.set),
+                on_failure=state.fail,
+            )
         except BaseException:
             await self._release(state)
             raise

@@ -22,6 +22,7 @@ from yarl import URL
 
 from discovery.client import protocol
 from discovery.client.login import Login
+from discovery.client.protocol import FAILOVER_STATUSES as FAILOVER_STATUSES
 from discovery.client.protocol import Request, Sleep, Stream
 from discovery.client.protocol import Unreachable as Unreachable
 from discovery.client.servers import to_list
@@ -31,7 +32,7 @@ from discovery.security import client_tls
 CONNECT_TIMEOUT_S: Final = 1.0
 TIMEOUT_S: Final = 12.0  # with a single server; longer than the server's 10 s write timeout
 FAILOVER_TIMEOUT_S: Final = 3.0  # with several servers; the next one is tried while the outcome is still unknown
-FAILOVER_STATUSES: Final = frozenset({429, 502, 503, 504})
+LOOP_TURNS: Final = 20  # of the event loop; enough for a request on a new TLS connection
 PAGE_SIZE: Final = 1000
 
 
@@ -80,6 +81,14 @@ def _decode(response: protocol.Response) -> Response:
     return Response(response.status, value, response.server)
 
 
+async def _loop_delay_s() -> float:
+    """Estimate how long other tasks will delay a request by blocking the event loop. That is no fault of a server."""
+    loop = asyncio.get_running_loop()
+    started = loop.time()
+    await asyncio.sleep(0)
+    return min(LOOP_TURNS * (loop.time() - started), TIMEOUT_S)
+
+
 async def _read_lines(response: aiohttp.ClientResponse, stream: Stream) -> None:
     """Pass on the lines of a response until the reader stops, or the stream ends, fails or is quiet for too long."""
     rest = b""
@@ -100,12 +109,18 @@ class AsyncClient:
         token: a bearer token, a login that provides one, or empty.
         token_file: a token file that is read for every request, or empty.
         tls_context: returns the TLS context, once.
+        connect_timeout_s: for TCP and TLS together.
     """
 
     def __init__(
-        self, servers: Sequence[str] | ServerList, token: str | Login = "", token_file: str = "",
+        self,
+        servers: Sequence[str] | ServerList,
+        token: str | Login = "",
+        token_file: str = "",
         tls_context: Callable[[], ssl.SSLContext] = client_tls.context,
-    ) -> None:  # fmt: skip
+        connect_timeout_s: float = CONNECT_TIMEOUT_S,
+    ) -> None:
+        self._connect_timeout_s = connect_timeout_s
         self._servers = to_list(servers)
         self._token, self._token_file = token, token_file
         self._tls_context = tls_context
@@ -220,10 +235,11 @@ class AsyncClient:
         """Send a request to ``url`` on behalf of ``server``. aiohttp follows no redirect: it would drop the token."""
         timeout_s = request.timeout_s or (FAILOVER_TIMEOUT_S if len(self._servers.regular) > 1 else TIMEOUT_S)
         plain = request if isinstance(request, Request) else Request("GET", request.path, headers=request.headers)
-        async with asyncio.timeout(timeout_s) as timeout, self._open().request(
+        delay_s = await _loop_delay_s()
+        async with asyncio.timeout(timeout_s + delay_s) as timeout, self._open().request(
             plain.method, URL(url + plain.path, encoded=True), data=plain.body, allow_redirects=False,
             headers={**plain.headers, **self._headers(token)},
-            timeout=aiohttp.ClientTimeout(sock_connect=min(CONNECT_TIMEOUT_S, timeout_s)),
+            timeout=aiohttp.ClientTimeout(sock_connect=min(self._connect_timeout_s, timeout_s) + delay_s),
         ) as response:  # fmt: skip
             headers = {name.lower(): value for name, value in response.headers.items()}
             self._servers.admit(url, response.status, headers)

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from discovery.client.async_http import AsyncClient
 from discovery.client.errors import ClientClosed
 from discovery.client.protocol import Operation, Request, Response, Sleep, Stream, T, drive_async
+from discovery.client.threads import report_failure
 
 
 class AsyncRunner:
@@ -20,20 +21,44 @@ class AsyncRunner:
         self._stopped = False
         self._tasks: set[asyncio.Task[object]] = set()
 
-    def start(self, name: str, operation: Operation[T], then: Callable[[], object] = lambda: None) -> asyncio.Task[T]:
-        """Run an operation in a new task, and call ``then`` when it ends or is stopped."""
+    def start(
+        self,
+        name: str,
+        operation: Operation[T],
+        then: Callable[[], object] = lambda: None,
+        *,
+        on_failure: Callable[[str], object] = lambda _: None,
+    ) -> asyncio.Task[T]:
+        """Run an operation in a new task, and call ``then`` when it ends or is stopped.
+
+        Args:
+            on_failure: receives the reason if the operation raises, or if the application cancels the task.
+        """
+
+        def finish(task: asyncio.Task[T]) -> None:
+            try:
+                task.result()
+            except BaseException as error:
+                if not (self._stopped and task.cancelled()):
+                    report_failure(name, error, on_failure)
+            then()
+
+        task = self._create_task(name, operation)
+        task.add_done_callback(finish)
+        return task
+
+    def _create_task(self, name: str, operation: Operation[T]) -> asyncio.Task[T]:
         if self._stopped:
             raise ClientClosed("the client is closed")
         task = asyncio.create_task(drive_async(operation, self._perform), name=name)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        task.add_done_callback(lambda _: then())
         return task
 
     async def run(self, operation: Operation[T]) -> T:
         """Run an operation and return its result. Raises :class:`ClientClosed` if the runner is stopped."""
         try:
-            return await self.start("discovery-request", operation)
+            return await self._create_task("discovery-request", operation)
         except asyncio.CancelledError:
             caller = asyncio.current_task()
             if self._stopped and caller is not None and not caller.cancelling():

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import functools
+import inspect
 import json
 import logging
 import os
@@ -12,25 +14,28 @@ import socket
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Final, Generic, Required, TypeAlias, TypedDict, TypeVar, cast, get_args
 
 from discovery import limits
-from discovery.client import bulk, default_stop, errors, follower, profile
+from discovery.client import bulk, default_stop, errors, follower, http, profile
 from discovery.client.balancer import Balancer
 from discovery.client.cache_state import CacheState
 from discovery.client.forks import Owned
 from discovery.client.group_state import GroupState
 from discovery.client.instance import Instance, Status, select, unique_id
 from discovery.client.lock_state import LockState
+from discovery.client.login import Login
 from discovery.client.operations import SERVER_TIMEOUT_S, KeyValue, Operations
 from discovery.client.protocol import instance_path
 from discovery.client.registration_state import Phase
+from discovery.client.runner import Runner
 from discovery.client.servers import split_servers, to_list
 from discovery.client.service_state import Excluded, Selection, ServiceState, excluded
-from discovery.client.stop_signal import Guard
+from discovery.client.stop_signal import Guard, warn_under_uwsgi
 from discovery.client.watch_state import KeyState, WatchState
 from discovery.client.worker_file import WorkerFile
 from discovery.client.worker_state import WorkerState
@@ -42,12 +47,21 @@ logger: Final = logging.getLogger("discovery.client")
 
 Duration: TypeAlias = float | str | timedelta
 W = TypeVar("W", bound=WatchState)
+C = TypeVar("C", bound=Callable[..., object])
 TIMEOUT_S: Final = 10.0
 TIMEOUT_S_MAX: Final = 300.0  # retries must end well before the servers forget an idempotency key
 CALLED_SERVICES_MAX: Final = 256  # each has a cache, with a connection
 LOCK_TTL_S: Final = 15.0
 GROUP_TTL_S: Final = limits.LEASE_TTL_MS_DEFAULT / 1000
 _BOOT_CLOCK: Final[int | None] = getattr(time, "CLOCK_BOOTTIME", None)
+_NOT_AWAITED: Final = "is not awaited; pass a plain function, which may start a task or set an event"
+_clients: Final[weakref.WeakSet[BaseClient]] = weakref.WeakSet()
+
+
+@atexit.register  # at the import, so that it runs after the handlers that deregister
+def _log_out_all() -> None:
+    for client in list(_clients):
+        client._log_out()
 
 
 def clock() -> float:
@@ -80,6 +94,23 @@ def valid_name(name: str, value: str) -> str:
     if not isinstance(value, str) or not value:
         raise errors.InvalidArgument(f"{name} must be a string that is not empty")
     return value
+
+
+def valid_callback(name: str, callback: C | None) -> C | None:
+    """Return ``callback`` unless calling it would not run it. Raises :class:`InvalidArgument`."""
+    if callback is not None and not callable(callback):
+        raise errors.InvalidArgument(f"{name} must be a function")
+    if inspect.iscoroutinefunction(callback):
+        raise errors.InvalidArgument(f"{name} cannot be an async function, because it {_NOT_AWAITED}")
+    return callback
+
+
+def _call_back(callback: Callable[..., object], *arguments: object) -> None:
+    """Call the application. Raises TypeError if an async function was hidden, as in a lambda."""
+    result = callback(*arguments)
+    if inspect.iscoroutine(result):
+        result.close()
+        raise TypeError(f"the callback returned a coroutine, which {_NOT_AWAITED}")
 
 
 def matching(
@@ -255,20 +286,29 @@ class BaseClient:
         self._closed = False
         if settings.login_profile is not None:
             follower.shared(settings.login_profile.absolute()).follow(self)
+        _clients.add(self)
         self._setup()
 
     def _setup(self) -> None:
         """Create the state of a subclass."""
+
+    def _log_out(self) -> None:
+        """Revoke the tokens of a login, with blocking I/O."""
+        if isinstance(self._token, Login):
+            with http.Client(self._servers, tls_context=self._tls_context) as transport:
+                Runner(transport).run(self._token.log_out())
 
     def _require_open(self) -> None:
         if self._closed:
             raise errors.ClientClosed("the client is closed")
 
     def _registration_state(self, plan: RegistrationPlan) -> WorkerState:
+        warn_under_uwsgi()
         workers = WorkerFile([self._cluster_name, plan.key, plan.body.get("addresses"), plan.ports], plan.ports)
         return WorkerState(plan.path, plan.body, plan.ttl_s, plan.log, workers, host.has_address)
 
     def _group_state(self, specs: Iterable[InstanceSpec], ttl: Duration) -> GroupState:
+        warn_under_uwsgi()
         items: dict[tuple[str, str, str], bulk.Item] = {}
         ports: set[int] = set()
         for spec in specs:
@@ -293,6 +333,7 @@ class BaseRegistration(Owned):
         self.id = plan.id
         self._plan = plan
         self._guard: Guard | None = None
+        self._is_leaving = False
         self._state = state
         if plan.status is not None:
             state.set_status(plan.status)
@@ -303,12 +344,16 @@ class BaseRegistration(Owned):
         else:
             self._guard = Guard(self._state, self._plan.drain_s, exit.wake)
 
-    def _leave(self) -> None:
+    def _leave(self, wake: Callable[[], object]) -> None:
+        """Start to drain and deregister, without waiting for that."""
         if self._guard is not None:
             self._guard.close()
         # Without a main thread the interpreter is exiting, and has printed any uncaught exception.
         error = sys.exception() if threading.main_thread().is_alive() else getattr(sys, "last_value", None)
         self._state.leave(failure=type(error).__name__ if isinstance(error, Exception) else "")
+        if not self._is_leaving:  # a second wake-up would cut a pause short
+            self._is_leaving = True
+            wake()
 
     @property
     def state(self) -> Phase:
@@ -317,7 +362,7 @@ class BaseRegistration(Owned):
 
     @property
     def error(self) -> str | None:
-        """The reason why the state is ``retrying`` or ``superseded``."""
+        """The reason why the state is ``retrying`` or ``superseded``, or has become ``closed`` by itself."""
         return str(self._fork_error()) if self._is_inherited else self._state.error or None
 
     @property
@@ -391,7 +436,7 @@ class BaseWatch(Owned, Generic[W]):
         if self._on_change is not None and (current := tuple(contents())) != self._reported:
             self._reported = current
             try:
-                self._on_change(list(current))
+                _call_back(self._on_change, list(current))
             except Exception:
                 logger.exception("the on_change callback for %s failed", self._state.subject)
 
@@ -446,7 +491,7 @@ class BaseLock(Owned):
         if not limits.LEASE_TTL_MS_MIN <= self._ttl_s * 1000 <= limits.LEASE_TTL_MS_MAX:
             raise errors.InvalidArgument("ttl must be between 1 second and 24 hours")
         self._timeout_s = None if timeout is None else seconds("timeout", timeout)
-        self._on_lost = on_lost
+        self._on_lost = valid_callback("on_lost", on_lost)
         self._state: LockState | None = None
 
     @property
@@ -490,7 +535,7 @@ class BaseLock(Owned):
         signal()
         try:
             if self._on_lost is not None:
-                self._on_lost()
+                _call_back(self._on_lost)
         except Exception:
             logger.exception("the on_lost callback of lock %r failed", self.name)
         logger.warning("lock %r may have been lost: %s", self.name, state.loss)

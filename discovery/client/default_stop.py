@@ -10,14 +10,13 @@ import contextlib
 import os
 import signal
 import sys
-import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from types import FrameType
 from typing import Final
 
-from discovery.client import stop_signal
+from discovery.client import stop_signal, threads
 from discovery.client.forks import PerProcess
 from discovery.client.registration_state import DEREGISTER_TIMEOUT_S
 
@@ -103,9 +102,10 @@ def _on_signal(number: int, _: FrameType | None) -> None:
         return
     process.is_leaving = True
     # The interrupted code may hold a lock that waking a registration needs.
-    thread = threading.Thread(target=_leave, args=[exits], name="discovery-stop", daemon=True)
-    thread.start()
-    if not any(exit.needs_loop for exit in exits):
+    thread = threads.Thread("discovery-stop", lambda: _leave(exits))
+    thread.start(native=True)
+    may_be_in_loop = threads.under_gevent() or any(exit.needs_loop for exit in exits)
+    if not may_be_in_loop:
         thread.join(DEREGISTER_TIMEOUT_S)
         stop_signal.die(number)
 

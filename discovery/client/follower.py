@@ -26,11 +26,20 @@ logger: Final = logging.getLogger("discovery.client")
 INTERVAL_S: Final = 30.0
 CHECK_S: Final = 1.0  # how soon a change of members that a client has learned causes an update
 TIMEOUT_S: Final = 2.0
+_POLL_S: Final = 0.01
 
 # A fork waits for an update, because the child would inherit the locks that OpenSSL and the resolver hold.
 _updating: Final = threading.Lock()
+
+
+def _begin_update() -> None:
+    # If gevent patches after this import, blocking on the lock would also stop the greenlet that holds it.
+    while not _updating.acquire(blocking=False):
+        time.sleep(_POLL_S)
+
+
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=_updating.acquire, after_in_parent=_updating.release, after_in_child=_updating.release)
+    os.register_at_fork(before=_begin_update, after_in_parent=_updating.release, after_in_child=_updating.release)
 
 
 class User(Protocol):
@@ -94,13 +103,17 @@ class Follower:
 
     def update(self) -> None:
         """Ask the cluster for its CAs and members, and store them. Blocks, and only logs a failure."""
+        _begin_update()
         try:
-            with _updating:
-                self._update(profile.read(self._path))
+            self._update(profile.read(self._path))
             self.is_lost = False
         except (Unreachable, OSError, ValueError, KeyError, TypeError) as error:
             self.is_lost = isinstance(error, Unreachable)
             logger.debug("cannot update the profile %s: %s", self._path, error)
+        except Exception:
+            logger.exception("cannot update the profile %s", self._path)
+        finally:
+            _updating.release()
 
     def _update(self, current: profile.Profile) -> None:
         self._listed = self._listed.union(current.servers)

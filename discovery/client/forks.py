@@ -7,6 +7,7 @@ that fork in C do not run it.
 from __future__ import annotations
 
 import contextlib
+import io
 import os
 import socket
 import weakref
@@ -54,6 +55,39 @@ class Owned:
     def _require_own(self) -> None:
         if self._is_inherited:
             raise self._fork_error()
+
+
+class Share:
+    """A process's share in something that its forked children inherit, such as a token.
+
+    It is the writing end of a pipe, so the kernel counts the holders, also those that are killed or fork in C.
+    """
+
+    def __init__(self) -> None:
+        self._ends: dict[int, os.stat_result] = {}
+        if hasattr(os, "fork"):
+            with contextlib.suppress(OSError):  # without descriptors, this process never counts as the last
+                self._ends = {end: os.fstat(end) for end in os.pipe()}
+        weakref.finalize(self, _close_pipe, self._ends).atexit = False
+
+    def release(self) -> bool:
+        """Give up the share, and return whether it is known that no other process has one."""
+        return _close_pipe(self._ends) or not hasattr(os, "fork")
+
+
+def _close_pipe(open_ends: dict[int, os.stat_result]) -> bool:
+    """Close a pipe once, and return whether that has ended its last writer."""
+    ends = dict(open_ends)
+    open_ends.clear()
+    with contextlib.suppress(OSError):
+        # A program that becomes a daemon closes all descriptors, and their numbers are then used again.
+        if ends and all(os.path.samestat(os.fstat(end), status) for end, status in ends.items()):
+            reader, writer = ends
+            io.FileIO(writer, "w").close()  # gevent's os.close may take effect later
+            with io.FileIO(reader) as pipe:
+                os.set_blocking(reader, False)
+                return pipe.read(1) == b""
+    return False
 
 
 def close_in_children(sock: socket.socket) -> None:

@@ -20,11 +20,12 @@ from discovery.client import bulk, errors
 from discovery.client.instance import Instance
 from discovery.client.operations import Operations
 from discovery.client.problem import format_problem
-from discovery.client.protocol import Operation, Request, Response, Sleep, Unreachable, path
+from discovery.client.protocol import Operation, Request, Response, Sleep, Unreachable, failing_over_until, path
 from discovery.client.registration_state import LEAVE_TIMEOUT_S
 from discovery.client.renewal import ChosenAddresses, Renewal
 from discovery.client.worker_file import Record, WorkerFile
 from discovery.client.worker_state import TURN_RETRY_S, leave_as_last
+from discovery.retry.server_list import ServerList
 
 logger: Final = logging.getLogger("discovery.client")
 
@@ -57,6 +58,10 @@ class GroupState(Renewal):
         """Make :meth:`keep` deregister and end. Thread-safe."""
         self._leaving = True
 
+    def fail(self, reason: str) -> None:
+        """Record why :meth:`keep` has ended unexpectedly."""
+        self.error = reason
+
     def register_first(self) -> Operation[None]:
         """Register every item, and drop those that are refused. Raises RequestRejected, Unavailable."""
         responses = yield from self._register(self._items, self._operations.timeout_s)
@@ -85,7 +90,8 @@ class GroupState(Renewal):
                 yield Sleep(self.due_at - now)
                 continue
             try:
-                error = yield from self._heartbeat()
+                # In an outage, trying every server takes longer than a stopping process has.
+                error = (yield from failing_over_until(lambda: self._leaving, self._heartbeat())) or ""
             except (Unreachable, errors.DiscoveryError) as failure:
                 error = str(failure)
             if error and error != self.error:
@@ -99,7 +105,7 @@ class GroupState(Renewal):
         try:
             is_last = yield from leave_as_last(self._workers)
             if is_last and (lease := self._workers.read().lease or self.lease):
-                yield Request("DELETE", path("leases", lease), timeout_s=LEAVE_TIMEOUT_S)
+                yield Request("DELETE", path("leases", lease), timeout_s=LEAVE_TIMEOUT_S, route=ServerList.local_first)
         except Unreachable as error:
             logger.warning("cannot deregister %d instances, which will expire: %s", len(self._items), error)
         finally:  # a server's next worker needs the record to keep an operator's drain

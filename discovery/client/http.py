@@ -1,6 +1,6 @@
 """A blocking client of the HTTP API, built on :mod:`http.client`, with keep-alive and failover between servers.
 
-A request moves to the next server after a connection error or status 502, 503 or 504. Writes carry an
+A request moves to the next server after a connection error or status 429, 502, 503 or 504. Writes carry an
 ``Idempotency-Key``, so retrying after an unknown outcome is safe (guarantee 7 in docs/guarantees.md). If an edge
 (a read-only replica) redirects a request to a node with 307, the request is repeated there, with the token. A
 redirect from HTTPS to HTTP is refused.
@@ -8,6 +8,7 @@ redirect from HTTPS to HTTP is refused.
 
 from __future__ import annotations
 
+import _socket
 import contextlib
 import functools
 import http.client
@@ -24,8 +25,9 @@ from urllib.parse import urlsplit
 from discovery.client import forks
 from discovery.client.login import Login
 from discovery.client.protocol import API as API
+from discovery.client.protocol import CONNECT_TIMEOUT_S, Request, Route, Sleep, content_type, drive, new_idempotency_key
 from discovery.client.protocol import ENCODING_ERRORS as ENCODING_ERRORS
-from discovery.client.protocol import Request, Route, Sleep, content_type, drive, new_idempotency_key
+from discovery.client.protocol import FAILOVER_STATUSES as FAILOVER_STATUSES
 from discovery.client.protocol import Response as Response
 from discovery.client.protocol import Unreachable as Unreachable
 from discovery.client.protocol import path as path
@@ -36,9 +38,7 @@ from discovery.client.servers import to_list
 from discovery.retry.server_list import ServerList, redirect_origin, server_url
 from discovery.security import client_tls
 
-CONNECT_TIMEOUT_S: Final = 2.0
 TIMEOUT_S: Final = 15.0  # longer than the server's 10 s write timeout
-FAILOVER_STATUSES: Final = frozenset({502, 503, 504})
 
 Body = bytes | BinaryIO | None
 BodyReader = Callable[[http.client.HTTPResponse], bytes]
@@ -66,7 +66,8 @@ class Connection:
         self._aborted = True
         if (sock := self._socket) is not None:
             with contextlib.suppress(OSError):
-                socket.socket.shutdown(sock, socket.SHUT_RDWR)  # SSLSocket.shutdown would also switch TLS off
+                # SSLSocket.shutdown would also switch TLS off. gevent's wrapper works only in its own thread.
+                _socket.socket.shutdown(getattr(sock, "_sock", sock), socket.SHUT_RDWR)
 
     def set_read_timeout(self, timeout_s: float) -> None:
         """Change the timeout for the rest of the current response."""

@@ -6,8 +6,7 @@ import hashlib
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from types import MappingProxyType
-from typing import Any, Literal, Self, TypeAlias
+from typing import Any, Literal, NoReturn, Self, TypeAlias
 
 from discovery import limits
 from discovery.client.errors import InvalidArgument
@@ -16,6 +15,20 @@ from discovery.syntax import inputs
 from discovery.traffic import reach
 
 Status: TypeAlias = Literal["ready", "not_ready", "draining", "maintenance"]
+
+
+class ReadOnlyDict(dict[str, Any]):
+    """A dict that refuses changes. Unlike a ``MappingProxyType``, it can be copied, pickled and dumped as JSON."""
+
+    __slots__ = ()
+
+    def _refuse(self, *_: object, **__: object) -> NoReturn:
+        raise TypeError("this mapping is read-only, because callers share it; change a copy that dict() makes")
+
+    __setitem__ = __delitem__ = __ior__ = clear = pop = popitem = setdefault = update = _refuse
+
+    def __reduce__(self) -> tuple[type[Self], tuple[dict[str, Any]]]:
+        return type(self), (dict(self),)
 
 
 @dataclass(frozen=True)
@@ -79,10 +92,10 @@ class Instance:
             id=view["id"],
             addresses=tuple(view["addresses"]),
             port=ports[0]["port"] if ports else None,
-            ports=MappingProxyType({port["name"]: port["port"] for port in reversed(ports) if port.get("name")}),
+            ports=ReadOnlyDict({port["name"]: port["port"] for port in reversed(ports) if port.get("name")}),
             status=view["status"],
             tags=tuple(view["tags"]),
-            meta=MappingProxyType(dict(view["meta"])),
+            meta=ReadOnlyDict(view["meta"]),
             weight=view["weight"],
             priority=view["priority"],
             host=view.get("host", ""),

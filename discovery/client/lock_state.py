@@ -90,6 +90,8 @@ class LockState:
                 yield Sleep(min(retry_delay_s(failures), deadline - self._clock()))
             if self.token:
                 return
+            if self._loss:
+                raise errors.LockLost(f"cannot wait for lock {self.name!r}: {self._loss}")
             if self._clock() >= deadline:
                 cause = reason if failures else "another client holds it"
                 raise errors.LockTimeout(f"timed out waiting for lock {self.name!r}: {cause}")
@@ -178,6 +180,10 @@ class LockState:
         """Return as soon as the lock is not held. It sends no request, so a server that hangs cannot delay it."""
         while self.held:
             yield Sleep(min(self._remaining_s, CLOCK_CHECK_S))
+
+    def fail(self, reason: str) -> None:
+        """Give up the lock, because :meth:`keep` or :meth:`monitor` has ended unexpectedly."""
+        self._loss = self.loss or reason
 
     def stop(self) -> None:
         """Stop holding the lock. A loss up to this moment stays recorded."""

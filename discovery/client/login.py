@@ -1,4 +1,4 @@
-"""Exchange a platform's JWT for a token, and renew that token. The transports perform the requests.
+"""Exchange a platform's JWT for a token, renew that token, and revoke it. The transports perform the requests.
 
 A login precedes the request that needs it, so there is no thread or task to restart after a fork. All times are
 intervals on the monotonic clock. If that clock stands still while the host is suspended, a 401 causes the login.
@@ -11,13 +11,14 @@ import json
 import math
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Generator
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final
 
 from discovery.client import errors, forks
-from discovery.client.protocol import Clock, Request, Response, Sleep, Unreachable, path
+from discovery.client.protocol import Clock, Operation, Request, Response, Sleep, Unreachable, failing_over_until, path
 from discovery.retry.backoff import retry_delay_s
 from discovery.system import user_files
 from discovery.text import printable
@@ -27,6 +28,8 @@ TIMEOUT_S_MAX: Final = 15.0
 REFUSED_RETRY_S_MIN: Final = 1.0
 REFUSED_RETRY_S_MAX: Final = 10.0
 POLL_S: Final = 0.02  # while another thread or task logs in
+LOGOUT_TIMEOUT_S: Final = 1.0  # for each server, and no further one is tried after this time
+HELD_TOKENS_MAX: Final = 4  # older ones are left to expire
 
 
 def read_jwt(file: Path) -> str:
@@ -49,7 +52,9 @@ class Login:
         self.log = log
         self.token = ""
         self._clock: Final = clock
-        self._busy: Final = forks.PerProcess(threading.Lock)
+        self._busy = forks.PerProcess(threading.Lock)
+        self._busy_since = math.inf
+        self._held: deque[tuple[str, forks.Share]] = deque(maxlen=HELD_TOKENS_MAX)  # includes replaced tokens
         self._renew_at = self._retry_at = -math.inf
         self._failure: Response | str = ""  # of the last login: a refusal, or the reason why there was no decision
         self._failures = 0
@@ -77,20 +82,39 @@ class Login:
             raise Unreachable(failure)
         return failure
 
+    def log_out(self) -> Operation[None]:
+        """Revoke the tokens that no forked process still has. Run it on a transport without a token.
+
+        A failure is only logged, because the tokens expire.
+        """
+        held = list(self._held)
+        self._held.clear()
+        unused = [token for token, share in reversed(held) if share.release()]
+        deadline = self._clock() + LOGOUT_TIMEOUT_S
+        for token in unused:
+            if not (yield from failing_over_until(lambda: self._clock() >= deadline, _revoke(token))):
+                self.log("cannot log out, because no server confirmed it; the token stays valid until it expires")
+                return
+
     def _refresh(self, timeout_s: float, rejected: str = "") -> Generator[Request | Sleep, Any, None]:
         """Log in if that is due. A caller with a usable token neither waits for another's login nor beyond its timeout.
 
         Args:
             rejected: a token that a server has just refused.
         """
-        busy = self._busy.get()
         while self._clock() >= (self._retry_at if rejected == self.token else self._renew_at):
             is_usable = rejected != self.token
             limit_s = min(timeout_s, TIMEOUT_S) if is_usable else min(max(timeout_s, TIMEOUT_S), TIMEOUT_S_MAX)
+            if self._clock() - self._busy_since > TIMEOUT_S_MAX:  # a greenlet in gunicorn's master may never resume
+                self._busy_since = math.inf
+                self._busy = forks.PerProcess(threading.Lock)
+            busy = self._busy.get()
             if busy.acquire(blocking=False):
+                self._busy_since = self._clock()
                 try:
                     return (yield from self._log_in(limit_s, rejected))
                 finally:
+                    self._busy_since = math.inf
                     busy.release()
             if is_usable:
                 return
@@ -107,7 +131,10 @@ class Login:
                 return self._fail(reason, "" if errors.is_temporary(response) else response.server)
             with errors.parsing(response):
                 grant = response.json()
-                self.token, self._renew_at = str(grant["token"]), started + float(grant["renew_after"])
+                token = str(grant["token"])
+                if token != self.token:
+                    self._held.append((token, forks.Share()))
+                self.token, self._renew_at = token, started + float(grant["renew_after"])
         except (Unreachable, user_files.InvalidFile, errors.UnexpectedResponse) as error:
             return self._fail(str(error).replace(jwt, "[redacted]") if jwt else str(error))
         if self._failure:
@@ -126,6 +153,15 @@ class Login:
         self._failure, self._failures = failure, self._failures + 1
         delay_s = _refusal_delay_s(self._failures) if refused_by else retry_delay_s(self._failures)
         self._renew_at = self._retry_at = self._clock() + delay_s
+
+
+def _revoke(token: str) -> Operation[bool]:
+    """Return whether the token is gone. A server refuses one that has expired or was revoked."""
+    try:
+        response = yield Request("POST", "/v1/acl/logout", None, {"Authorization": f"Bearer {token}"}, LOGOUT_TIMEOUT_S)
+    except Unreachable:
+        return False
+    return not errors.is_temporary(response)
 
 
 def _refusal_delay_s(count: int) -> float:

@@ -21,6 +21,9 @@ COMMITTED: Final = {"X-Registry-View": "off"}
 """The headers of a read that must not show what only the server's own host knows."""
 API: Final = "/api/v1/"
 ENCODING_ERRORS: Final = "surrogateescape"  # send non-UTF-8 arguments unchanged, and let the server validate them
+FAILOVER_STATUSES: Final = frozenset({429, 502, 503, 504})
+"""A request moves to the next server after these statuses, a connection error or a timeout."""
+CONNECT_TIMEOUT_S: Final = 2.0
 HEARTBEATS_PER_TTL: Final = 3
 LINE_BYTES_MAX: Final = 4 * 1024 * 1024  # of one line in a stream; a value of 512 KiB takes about 700 KiB
 _CLIENT_NAME: Final = uuid.uuid4().hex[:12]

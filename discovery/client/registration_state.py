@@ -117,6 +117,11 @@ class RegistrationState(Renewal):
         self._skip_drain |= skip_drain
         self._leaving = True
 
+    def fail(self, reason: str) -> None:
+        """Record why :meth:`keep` has ended unexpectedly."""
+        self.error = reason
+        self.phase = "closed"
+
     def register_first(self, operations: Operations) -> Operation[None]:
         """Register for the first time. Raises RequestRejected, or Unavailable after the client's timeout."""
         clock = operations.clock

@@ -7,13 +7,16 @@ import http.client
 import threading
 from collections.abc import Callable
 
+from discovery.client import threads
 from discovery.client.errors import ClientClosed
 from discovery.client.http import Client
 from discovery.client.protocol import LINE_BYTES_MAX, Operation, Request, Response, Sleep, Stream, T, Unreachable
 from discovery.client.protocol import drive as drive
 
 
-def perform(client: Client, wakeup: threading.Event, step: Request | Stream | Sleep) -> Response | None:
+def perform(
+    client: Client, wakeup: threading.Event | threads.NativeEvent, step: Request | Stream | Sleep
+) -> Response | None:
     """Perform a request, or a pause that ``wakeup`` ends early."""
     if isinstance(step, Request):
         return client.send(step.method, step.path, step.body, step.headers, timeout_s=step.timeout_s, route=step.route)
@@ -28,26 +31,42 @@ class Runner:
 
     def __init__(self, transport: Client) -> None:
         self._transport = transport
-        self._wakeup = threading.Event()
+        self._wakeup: threading.Event | threads.NativeEvent = threading.Event()
         self._stopped = False
-        self._thread: threading.Thread | None = None
+        self._thread: threads.Thread | None = None
 
     def run(self, operation: Operation[T]) -> T:
         """Run an operation in the calling thread. Raises :class:`ClientClosed` if the runner is stopped."""
         return drive(operation, self._perform)
 
-    def start(self, name: str, operation: Operation[None], then: Callable[[], object] = lambda: None) -> None:
-        """Run an operation in a new thread. When it ends or is stopped, close the connections and call ``then``."""
+    def start(
+        self,
+        name: str,
+        operation: Operation[None],
+        then: Callable[[], object] = lambda: None,
+        *,
+        on_failure: Callable[[str], object] = lambda _: None,
+        native: bool = False,
+    ) -> None:
+        """Run an operation in a new :class:`threads.Thread`. When it ends or is stopped, close the connections."""
 
         def work() -> None:
-            try:
-                with contextlib.suppress(ClientClosed), self._transport:
-                    self.run(operation)
-            finally:
-                then()
+            with contextlib.suppress(ClientClosed), self._transport:
+                self.run(operation)
 
-        self._thread = threading.Thread(target=work, name=name, daemon=True)
-        self._thread.start()
+        if native:
+            self._wakeup = threads.NativeEvent()
+        self._thread = threads.Thread(name, work, on_failure, then)
+        self._thread.start(native=native)
+
+    def has_ended(self) -> bool:
+        """Return whether the thread has ended."""
+        return self._thread is not None and self._thread.has_ended
+
+    def join(self, timeout_s: float | None = None) -> None:
+        """Wait for the thread if there is one."""
+        if self._thread is not None:
+            self._thread.join(timeout_s)
 
     def wake(self) -> None:
         """End the current or the next pause."""
@@ -58,8 +77,7 @@ class Runner:
         self._stopped = True
         self._wakeup.set()
         self._transport.abort()
-        if self._thread is not None and self._thread is not threading.current_thread():
-            self._thread.join()
+        self.join()
 
     def close(self) -> None:
         """Close the connections. No operation may be running."""

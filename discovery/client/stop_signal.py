@@ -13,7 +13,6 @@ import _signal  # type: ignore[import-not-found]
 import contextlib
 import logging
 import os
-import queue
 import signal
 import sys
 import threading
@@ -23,6 +22,7 @@ from dataclasses import dataclass, field
 from types import FrameType
 from typing import Final, NoReturn
 
+from discovery.client import threads
 from discovery.client.forks import PerProcess
 from discovery.client.registration_state import DEREGISTER_TIMEOUT_S, RegistrationState
 
@@ -54,23 +54,23 @@ def remaining_s() -> float | None:
     return None if deadline is None else max(0.0, deadline - time.monotonic())
 
 
-class Guard(threading.Thread):
+class Guard:
     """A thread that makes one registration leave on SIGTERM. It starts at once. ``wake`` must be thread-safe."""
 
     def __init__(self, state: RegistrationState, drain_s: float, wake: Callable[[], object]) -> None:
-        super().__init__(name="discovery-stop", daemon=True)
         self.drain_s, self._state, self._wake = drain_s, state, wake
-        self.events: queue.SimpleQueue[None] = queue.SimpleQueue()  # unlike an Event, it is safe in a handler
+        self.wakeup = threads.NativeEvent()
         if not (stop := _stop()).guards:
             stop.deadline = None  # the process has outlived an earlier signal
         stop.guards.add(self)
-        if threading.current_thread() is threading.main_thread():
+        with contextlib.suppress(ValueError):  # only the main thread, with its greenlets, may set a handler
             _wrap()
             if os.name == "posix" and signal.getsignal(signal.SIGURG) == signal.SIG_DFL:
                 signal.signal(signal.SIGURG, _wrap)
-        self.start()
+        self._thread = threads.Thread("discovery-stop", self._run)
+        self._thread.start(native=True)
 
-    def run(self) -> None:
+    def _run(self) -> None:
         stop = _stop()
         try:
             self._keep_wrapped()
@@ -88,8 +88,8 @@ class Guard(threading.Thread):
         """Have each new handler wrapped, until the signal arrives or the guard is closed."""
         attempts = 0
         while _stop().deadline is None:
-            with contextlib.suppress(queue.Empty):
-                return self.events.get(timeout=CHECK_S)
+            if self.wakeup.wait(CHECK_S):
+                return
             attempts = 0 if isinstance(signal.getsignal(signal.SIGTERM), _Handler) else attempts + 1
             if attempts == WRAP_ATTEMPTS:
                 logger.warning(
@@ -97,16 +97,32 @@ class Guard(threading.Thread):
                     "register in the main thread, or use 'discovery run --drain'"
                 )
             elif 0 < attempts < WRAP_ATTEMPTS and os.name == "posix" and signal.getsignal(signal.SIGURG) is _wrap:
-                signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGURG)
+                _interrupt_main_thread()
 
     def close(self) -> None:
         """End the thread, and restore the handler after the last one. A deferred signal is still passed on."""
-        self.events.put(None)
+        self.wakeup.set()
         if _stop().deadline is None:
-            self.join()
+            self._thread.join()
         handler, is_main = signal.getsignal(signal.SIGTERM), threading.current_thread() is threading.main_thread()
         if is_main and isinstance(handler, _Handler) and not _stop().guards:
             signal.signal(signal.SIGTERM, handler.previous)
+
+
+def _interrupt_main_thread() -> None:
+    if threads.under_gevent():  # the ident is a greenlet's, on which pthread_kill would crash
+        os.kill(os.getpid(), signal.SIGURG)
+    else:
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGURG)
+
+
+def warn_under_uwsgi() -> None:
+    """Warn if the server is uWSGI. It replaces the handler in C, while Python still reports the old one."""
+    if "uwsgi" in sys.modules:
+        logger.warning(
+            "uWSGI handles SIGTERM itself, so a stop closes the port while the instance is still registered; "
+            "instead of registering here, start it with 'discovery run --drain' (docs/guides/python.md)"
+        )
 
 
 @dataclass
@@ -120,7 +136,7 @@ class _Handler:
         if (guards := list(stop.guards)) and stop.deadline is None:
             stop.deadline = time.monotonic() + max(guard.drain_s for guard in guards) + DEREGISTER_TIMEOUT_S
         for guard in guards:
-            guard.events.put(None)
+            guard.wakeup.set()
         if stop.guards:
             return
         if callable(self.previous):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import threading
+import weakref
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Self, Unpack
@@ -39,6 +40,7 @@ class _Work:
     idle: list[Runner] = field(default_factory=list)
     busy: set[Runner] = field(default_factory=set)
     closers: list[Callable[[], None]] = field(default_factory=list)
+    registrations: weakref.WeakSet[ServiceRegistration] = field(default_factory=weakref.WeakSet)
 
 
 class _Closing:
@@ -163,7 +165,7 @@ class Client(base.BaseClient, _Closing):
         return Lock(self, name, ttl, timeout, on_lost)
 
     def close(self) -> None:
-        """Deregister, release all locks and stop all threads. Calls in other threads raise :class:`ClientClosed`."""
+        """Deregister, release locks, stop threads and log out. Calls in other threads raise :class:`ClientClosed`."""
         work = self._work()
         with work.mutex:
             self._closed = True
@@ -172,8 +174,11 @@ class Client(base.BaseClient, _Closing):
                 runner.stop()
         for runner in idle:
             runner.close()
+        for registration in list(work.registrations):  # so that they drain at the same time
+            registration._leave(registration._runner.wake)
         for closer in closers:
             closer()
+        self._log_out()
 
     def _call(self, service: tuple[str, str]) -> Call:
         """Start a call to a namespace's service. The first one starts its cache. Raises DiscoveryError."""
@@ -272,18 +277,21 @@ class ServiceRegistration(base.BaseRegistration, _Closing):
         super().__init__(plan, state)
         self._client = client
         self._runner = client._runner()
-        self._ended = threading.Event()
         self._own()
         try:
             if plan.wait:
                 client._run(state.register_first(client._operations))
-            keep = state.keep(base.clock, plan.drain_s)
-            client._adopt(lambda: self._runner.start("discovery-registration", keep, self._ended.set), self.close)
+            client._adopt(self._start, self.close)
         except BaseException:
             with contextlib.closing(self._runner), contextlib.closing(state.workers):
                 self._runner.run(state.remove())
             raise
-        self._guard_stop(default_stop.Exit(state.leave, self._runner.wake, self._ended.is_set))
+        self._guard_stop(default_stop.Exit(state.leave, self._runner.wake, self._runner.has_ended))
+
+    def _start(self) -> None:
+        keep = self._state.keep(base.clock, self._plan.drain_s)
+        self._runner.start("discovery-registration", keep, on_failure=self._state.fail, native=True)
+        self._client._work().registrations.add(self)
 
     def set_status(self, status: Status) -> None:
         """Report a status in the background. It does not end an operator's drain."""
@@ -295,9 +303,8 @@ class ServiceRegistration(base.BaseRegistration, _Closing):
         """Drain if that was requested, and deregister. If no server responds, the instance expires after its TTL."""
         if self._is_inherited:
             return
-        self._leave()
-        self._runner.wake()
-        self._ended.wait(stop_signal.remaining_s())
+        self._leave(self._runner.wake)
+        self._runner.join(stop_signal.remaining_s())
         default_stop.discard(self)
         self._runner.stop()
         self._client._forget(self.close)
@@ -310,16 +317,18 @@ class RegistrationGroup(base.BaseGroup, _Closing):
         super().__init__(state)
         self._client = client
         self._runner = client._runner()
-        self._ended = threading.Event()
         self._own()
         try:
             client._run(state.register_first())
-            client._adopt(lambda: self._runner.start("discovery-group", state.keep(), self._ended.set), self.close)
+            client._adopt(
+                lambda: self._runner.start("discovery-group", state.keep(), on_failure=state.fail, native=True),
+                self.close,
+            )
         except BaseException:
             with contextlib.closing(self._runner):
                 self._runner.run(state.remove())
             raise
-        default_stop.add(self, default_stop.Exit(state.leave, self._runner.wake, self._ended.is_set))
+        default_stop.add(self, default_stop.Exit(state.leave, self._runner.wake, self._runner.has_ended))
 
     def close(self) -> None:
         """Deregister the instances. If no server responds, they expire after the TTL."""
@@ -327,7 +336,7 @@ class RegistrationGroup(base.BaseGroup, _Closing):
             return
         self._state.leave()
         self._runner.wake()
-        self._ended.wait()
+        self._runner.join()
         default_stop.discard(self)
         self._client._forget(self.close)
 
@@ -358,8 +367,9 @@ class _Watch(base.BaseWatch[base.W], _Closing):
 
     def _start(self) -> None:
         runner = self._runner = self._client._runner()
+        follow = self._state.follow(base.logger.log)
         self._client._adopt(
-            lambda: runner.start("discovery-watch", self._state.follow(), self._settled.set), self.close
+            lambda: runner.start("discovery-watch", follow, self._settled.set, on_failure=self._state.fail), self.close
         )
         self._own()
 
@@ -395,7 +405,8 @@ class InstanceCache(_Watch[CacheState], base.BaseCache):
         self, client: Client, namespace: str, service: str, wait: bool,
         on_change: Callable[[list[Instance]], object] | None = None,
     ) -> None:  # fmt: skip
-        self._settled, self._on_change = threading.Event(), on_change
+        self._settled = threading.Event()
+        self._on_change = base.valid_callback("on_change", on_change)
         self._open(client, CacheState(client._operations, namespace, service, self._settled.set, self._changed), wait)
 
 
@@ -405,7 +416,8 @@ class KeyCache(_Watch[KeyState], base.BaseKeyCache):
     def __init__(
         self, client: Client, prefix: str, wait: bool, on_change: Callable[[list[KeyValue]], object] | None
     ) -> None:
-        self._settled, self._on_change = threading.Event(), on_change
+        self._settled = threading.Event()
+        self._on_change = base.valid_callback("on_change", on_change)
         self._open(client, KeyState(client._operations, prefix, self._settled.set, self._changed), wait)
 
 
@@ -440,7 +452,7 @@ class Lock(base.BaseLock):
             self.lost.clear()
             self._own()
             self._state, self._runners = state, runners
-            keeper.start("discovery-lock", state.keep(), monitor.wake)
+            keeper.start("discovery-lock", state.keep(), monitor.wake, on_failure=state.fail)
 
         client._adopt(start, self.release)
         try:
@@ -449,7 +461,10 @@ class Lock(base.BaseLock):
                 if self._runners is not runners:
                     raise errors.ClientClosed(f"lock {self.name!r} was released while it was being acquired")
                 monitor.start(
-                    "discovery-lock-monitor", state.monitor(), lambda: self._report_loss(state, self._lost.set)
+                    "discovery-lock-monitor",
+                    state.monitor(),
+                    lambda: self._report_loss(state, self._lost.set),
+                    on_failure=state.fail,
                 )
         except BaseException:
             self._release(state)

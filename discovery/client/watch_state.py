@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import abc
 import copy
+import logging
 import math
 from collections.abc import Callable, Mapping
 from typing import Final, Self
@@ -25,6 +26,7 @@ from discovery.retry import server_list
 from discovery.retry.backoff import RETRY_S_MAX, retry_delay_s
 
 QUIET_S: Final = 10.0
+WARN_AFTER_S: Final = QUIET_S + limits.STALE_AFTER_S  # a quiet cache is confirmed only every QUIET_S
 
 
 class WatchState(abc.ABC):
@@ -65,6 +67,8 @@ class WatchState(abc.ABC):
         self._view_agent: str | None = None  # whose view of its host that state is, if any
         self._stream_view_agent: str | None = None
         self._listens = False
+        self._log: Callable[[int, str], object] = lambda *_: None
+        self._has_warned = False
         self._synced = False  # the current stream has caught up
         self._restart()
 
@@ -103,8 +107,15 @@ class WatchState(abc.ABC):
     def _node_is_current(self) -> bool:
         return self._node_staleness_s <= limits.STALE_AFTER_S
 
-    def follow(self) -> Operation[None]:
-        """Follow the service forever."""
+    def fail(self, reason: str) -> None:
+        """Record why :meth:`follow` has ended unexpectedly."""
+        self.connected = False
+        self.error = errors.DiscoveryError(reason)
+
+    def follow(self, log: Callable[[int, str], object] = lambda *_: None) -> Operation[None]:
+        """Follow the service forever. ``log`` gets a level and a message when the copy becomes stale or recovers."""
+        self._log = log
+        started = self._operations.clock()
         failures = 0
         while True:
             error = yield from self._watch()
@@ -115,6 +126,10 @@ class WatchState(abc.ABC):
                 self.connected, self.error, self.failed_at = False, error, self._operations.clock()
                 if self.staleness_s > limits.STALE_AFTER_S:
                     self._on_stale()
+                unconfirmed_s = self.failed_at - max(self._confirmed_at, started)
+                if unconfirmed_s > WARN_AFTER_S and not self._has_warned:
+                    self._has_warned = True
+                    log(logging.WARNING, f"the cache of {self.subject} is stale; retrying: {error}")
                 if isinstance(error, errors.RequestRejected) and not self.loaded:
                     self._on_loaded()
             yield Sleep(retry_delay_s(max(failures, 1)))
@@ -190,6 +205,9 @@ class WatchState(abc.ABC):
         self._confirmed_at = max(self._confirmed_at, self._operations.clock() - self._node_staleness_s)
         if self._node_is_current:
             self.connected, self.error = True, None
+            if self._has_warned:
+                self._has_warned = False
+                self._log(logging.INFO, f"the cache of {self.subject} is current again")
         self._on_change()
         if not self.loaded:
             self.loaded = True

@@ -6,6 +6,7 @@ the check runs at the end of the handshake, before any data is sent or read.
 
 from __future__ import annotations
 
+import functools
 import ssl
 from typing import Any, Final
 
@@ -16,7 +17,8 @@ IS_SERVICE: Final = 50
 
 def refuse_services(context: ssl.SSLContext) -> ssl.SSLContext:
     """Make the context's handshakes fail if the verified peer is a service, and return the context."""
-    context.sslobject_class, context.sslsocket_class = _Object, _Socket
+    context.sslobject_class = _Object
+    context.sslsocket_class = _checking(type(context).sslsocket_class)
     return context
 
 
@@ -26,18 +28,25 @@ class _Object(ssl.SSLObject):
         _check(self.getpeercert())
 
 
-class _Socket(ssl.SSLSocket):
-    def do_handshake(self, block: bool = False) -> None:
-        super().do_handshake(block)
-        _check(self.getpeercert())
+@functools.cache
+def _checking(base: type[ssl.SSLSocket]) -> type[ssl.SSLSocket]:
+    """Return a subclass that checks the peer. gevent's contexts have their own class, with other signatures."""
 
-    def recv(self, buflen: int = 1024, flags: int = 0) -> bytes:
-        try:
-            return super().recv(buflen, flags)
-        except ConnectionError:
-            if self.version() is None:  # older Pythons leak a socket that was reset before ``wrap_socket`` (gh-113280)
-                self.close()
-            raise
+    class Socket(base):  # type: ignore[valid-type,misc]
+        def do_handshake(self, *args: Any, **kwargs: Any) -> None:
+            super().do_handshake(*args, **kwargs)
+            _check(self.getpeercert())
+
+        def recv(self, *args: Any, **kwargs: Any) -> Any:
+            try:
+                return super().recv(*args, **kwargs)
+            except ConnectionError:
+                # Older Pythons leak a socket that was reset before ``wrap_socket`` (gh-113280).
+                if self.version() is None:
+                    self.close()
+                raise
+
+    return Socket
 
 
 def _check(certificate: dict[str, Any] | None) -> None:
