@@ -11,6 +11,7 @@ from typing import Final
 
 # Names and values
 LABEL_CHARS_MAX: Final = 63
+NAME_PATTERN: Final = "[a-z0-9](?:[a-z0-9_-]{0,61}[a-z0-9_])?"  # of a service or a namespace
 PORT_NAME_CHARS_MAX: Final = 15  # RFC 6335 section 5.1; the limit below feature level 9
 PORT_LABEL_CHARS_MAX: Final = 62  # the SRV label adds an underscore
 SRV_NAMES_CHARS_MAX: Final = 172  # port name, service name and namespace together; DNS-SD names then fit any zone

@@ -45,7 +45,7 @@ CHECK_TYPES: Final[tuple[CheckType, ...]] = ("http", "tcp", "grpc", "https", "al
 ON_FAILURE: Final[tuple[OnFailure, ...]] = ("not_ready", "deregister")
 
 LABEL: Final = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
-NAME: Final = re.compile(r"[a-z0-9](?:[a-z0-9_-]{0,61}[a-z0-9_])?")
+NAME: Final = re.compile(limits.NAME_PATTERN)
 PORT_NAME: Final = re.compile(r"(?=[a-z0-9-]*[a-z])[a-z0-9](?:(?:-?[a-z0-9])*)?")
 INSTANCE_ID: Final = re.compile(rf"[A-Za-z0-9._:-]{{1,{limits.INSTANCE_ID_CHARS_MAX}}}")
 

@@ -15,7 +15,7 @@ from discovery import feature_levels
 from discovery.api.handlers import watch
 from discovery.api.http import read_budget
 from discovery.api.http.chunked import aborting_on_error
-from discovery.api.request.context import REVISION, Call
+from discovery.api.request.context import REVISION, ZONE, Call
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec
 from discovery.api.watch.edge_feed import OLD_EDGE
@@ -26,7 +26,6 @@ from discovery.registry import topics
 from discovery.reserved_keys import edge_keys
 
 QUERY: Final = frozenset({"since", "history"})
-ZONE: Final = "X-Registry-Zone"
 
 
 async def get(call: Call) -> web.StreamResponse:

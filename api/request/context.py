@@ -72,6 +72,7 @@ VIEW: Final = istr("X-Registry-View")
 VISIBLE: Final = istr("X-Registry-Visible")
 MISSING: Final = istr("X-Registry-Missing")
 POSITION: Final = istr("X-Registry-Position")
+ZONE: Final = istr("X-Registry-Zone")
 DEFAULT_MIN_HEALTHY: Final = istr("X-Registry-Default-Min-Healthy")
 SITE_STALE: Final = istr("X-Registry-Site-Stale")
 """Whether the site of the mirror namespace in the path is unreachable."""
@@ -523,7 +524,7 @@ class Call:
 
     def selection_headers(self) -> dict[str, str]:
         """Return what clients need besides a service's settings to apply the selection rules themselves."""
-        headers: dict[str, str] = {POSITION: " ".join(self.app.agent.position).rstrip()}
+        headers: dict[str, str] = {POSITION: " ".join(self.app.agent.position).rstrip(), ZONE: self.app.zone}
         if default_ppm := self.store.min_healthy_ppm(*DEFAULTS_SERVICE):
             headers[DEFAULT_MIN_HEALTHY] = f"{default_ppm / views.PPM:f}"
         return headers

@@ -7,15 +7,15 @@ import asyncio
 import contextlib
 import weakref
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Self, Unpack
+from typing import Any, Self, Unpack
 
 from discovery.client import async_http, base, default_stop, stop_signal
-from discovery.client.adapters import for_aiohttp
-from discovery.client.adapters.hosts import ZONE, Services
+from discovery.client.adapters import for_aiohttp, for_httpx
+from discovery.client.adapters.router import Router
 from discovery.client.async_runner import AsyncRunner
-from discovery.client.balancer import Call
 from discovery.client.base import Duration, InstanceSpec, RegisterOptions
 from discovery.client.cache_state import CacheState
+from discovery.client.errors import InvalidArgument
 from discovery.client.forks import Owned, PerProcess
 from discovery.client.group_state import GroupState
 from discovery.client.instance import Instance, Status, tag_set
@@ -23,11 +23,9 @@ from discovery.client.lock_state import LockState
 from discovery.client.login import Login
 from discovery.client.operations import Fence, KeyValue, Operations
 from discovery.client.protocol import CONNECT_TIMEOUT_S, Operation, T
+from discovery.client.service_names import Service
 from discovery.client.service_state import Selection, excluded
 from discovery.client.watch_state import KeyState
-
-if TYPE_CHECKING:
-    import httpx
 
 
 class _Requests:
@@ -57,7 +55,8 @@ class AsyncClient(base.BaseClient):
         self._registrations: PerProcess[weakref.WeakSet[AsyncServiceRegistration]] = PerProcess(weakref.WeakSet)
         self.kv = AsyncKV(self._operations, self._requests)
         self.kv._client = self
-        self._called: PerProcess[dict[tuple[str, str], AsyncInstanceCache]] = PerProcess(dict)
+        self._called: PerProcess[dict[Service, AsyncInstanceCache]] = PerProcess(dict)
+        self._evictions: set[asyncio.Task[None]] = set()
 
     def register(self, service: str, **options: Unpack[RegisterOptions]) -> AsyncServiceRegistration:
         """Return a registration, which starts with ``async with`` or ``await``."""
@@ -108,18 +107,26 @@ class AsyncClient(base.BaseClient):
             self, namespace or self.namespace, base.valid_name("service", service), wait, on_change
         )
 
-    def aiohttp_middleware(self, services: str | Iterable[str] = (), *, zone: str = ZONE) -> for_aiohttp.Middleware:
-        """Return a middleware for an ``aiohttp.ClientSession``, like :meth:`discovery.client.Client.mount`."""
-        return for_aiohttp.Middleware(Services(services, self.namespace, zone), self._call)
+    def mount(self, session: object, services: str | Iterable[str] = (), *, zone: str | None = None) -> None:
+        """Make an ``AsyncClient`` of httpx or httpx2 call services, like :meth:`discovery.client.Client.mount`."""
+        if for_httpx.library_of(session, "AsyncClient") is None:
+            raise InvalidArgument(
+                "AsyncClient.mount needs an httpx.AsyncClient; use aiohttp_middleware for aiohttp, "
+                "and Client for a blocking session"
+            )
+        for_httpx.mount(session, self._router(services, zone))
+
+    def aiohttp_middleware(
+        self, services: str | Iterable[str] = (), *, zone: str | None = None
+    ) -> for_aiohttp.Middleware:
+        """Return a middleware for an ``aiohttp.ClientSession``, like :meth:`mount`. List it last."""
+        return for_aiohttp.Middleware(self._router(services, zone))
 
     def httpx_mounts(
-        self, services: str | Iterable[str] = (), *, zone: str = ZONE, **options: Any
-    ) -> dict[str, httpx.AsyncBaseTransport]:
-        """Return ``mounts`` for an ``httpx.AsyncClient``. ``options`` are for ``AsyncHTTPTransport``."""
-        from discovery.client.adapters import for_httpx
-
-        names = Services(services, self.namespace, zone)
-        return dict.fromkeys(for_httpx.patterns(names), for_httpx.AsyncTransport(names, self._call, options))
+        self, services: str | Iterable[str] = (), *, zone: str | None = None, **options: Any
+    ) -> dict[str, Any]:
+        """Return ``mounts`` for an ``httpx.AsyncClient``, with a separate transport that gets ``options``."""
+        return for_httpx.mounts(self._router(services, zone), options, is_async=True)
 
     def lock(
         self, name: str, *, ttl: Duration = base.LOCK_TTL_S, timeout: Duration | None = None,
@@ -144,16 +151,31 @@ class AsyncClient(base.BaseClient):
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    async def _call(self, service: tuple[str, str]) -> Call:
-        """Start a call to a namespace's service. The first one starts its cache. Raises DiscoveryError."""
+    def _router(self, services: str | Iterable[str], zone: str | None) -> Router:
+        router = Router(self, services, zone)
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            return router  # its first call starts the caches
+        router.start_caches()
+        return router
+
+    def _cache(self, service: Service) -> AsyncInstanceCache:
+        """Return the cache that the adapters use for a service, and start it if needed. Raises ClientClosed."""
         self._require_open()
         called = self._called.get()
-        cache = called.pop(service) if service in called else await AsyncInstanceCache(self, *service, wait=False)
+        cache = called.pop(service, None)
+        if cache is None:
+            cache = AsyncInstanceCache(self, *service, wait=False)
+            self._adopt(cache.close)
+            cache._own()
+            cache._follow()
         called[service] = cache  # the last one is the most recently used
         if len(called) > base.CALLED_SERVICES_MAX:
-            await called.pop(next(iter(called))).close()
-        await cache._wait_until_loaded()
-        return Call(self._balancer, lambda: cache._followed().current)
+            eviction = asyncio.create_task(called.pop(next(iter(called))).close())
+            self._evictions.add(eviction)
+            eviction.add_done_callback(self._evictions.discard)
+        return cache
 
     def _runner(self) -> AsyncRunner:
         token_file = str(self._token_file or "")
@@ -320,9 +342,12 @@ class _Watch(base.BaseWatch[base.W], _Background):
         self._runner = client._runner()
         self._wait = wait
 
-    async def _start(self) -> None:
+    def _follow(self) -> None:
         follow = self._state.follow(base.logger.log)
         self._runner.start("discovery-watch", follow, self._settled.set, on_failure=self._state.fail)
+
+    async def _start(self) -> None:
+        self._follow()
         if self._wait:
             await self._wait_until_loaded()
 

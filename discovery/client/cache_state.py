@@ -39,6 +39,7 @@ class CacheState(WatchState):
 
     Attributes:
         current: the last complete state, at the position of the agent that last confirmed it.
+        zone: the cluster's DNS zone. Servers up to release 0.9.0 do not report it.
     """
 
     _request_headers = ASK_FOR_VIEWPOINT
@@ -48,6 +49,7 @@ class CacheState(WatchState):
         on_change: Callable[[], object] = lambda: None,
     ) -> None:  # fmt: skip
         self.service = service
+        self.zone = ""
         self.current = ServiceState(service, (), ServiceSettings(), Position())
         self._query = {"namespace": namespace, "service": service}
         self._position = Position()  # of the agent that serves the current stream
@@ -74,6 +76,7 @@ class CacheState(WatchState):
         return had_sites
 
     def _on_headers(self, headers: Mapping[str, str]) -> bool:
+        self.zone = headers.get("x-registry-zone", "")
         self._position = parse_position(headers)
         self._viewpoint = parse_viewpoint(headers)
         self._default_min_healthy_ppm = parse_default_min_healthy(headers)

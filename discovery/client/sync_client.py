@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Self, Unpack
+from typing import Any, Final, Self, Unpack
 
 from discovery.client import base, default_stop, errors, http, stop_signal
-from discovery.client.adapters.hosts import ZONE, Services
-from discovery.client.balancer import Call
+from discovery.client.adapters.router import Router
 from discovery.client.base import Duration, InstanceSpec, RegisterOptions
 from discovery.client.cache_state import CacheState
 from discovery.client.forks import PerProcess
@@ -22,12 +22,9 @@ from discovery.client.lock_state import LockState
 from discovery.client.operations import SERVER_TIMEOUT_S, Fence, KeyValue, Operations
 from discovery.client.protocol import Operation, T
 from discovery.client.runner import Runner
+from discovery.client.service_names import Service
 from discovery.client.service_state import Selection, excluded
 from discovery.client.watch_state import KeyState
-
-if TYPE_CHECKING:
-    import httpx
-    import requests
 
 IDLE_RUNNERS_MAX: Final = 8
 
@@ -68,7 +65,7 @@ class Client(base.BaseClient, _Closing):
     def _setup(self) -> None:
         self.kv = KV(self._operations, self)
         self._work = PerProcess(_Work).get
-        self._called: dict[tuple[str, str], InstanceCache] = {}
+        self._called: dict[Service, InstanceCache] = {}
 
     def register(self, service: str, **options: Unpack[RegisterOptions]) -> ServiceRegistration:
         """Register an instance and keep it registered until the result or the client is closed.
@@ -131,25 +128,38 @@ class Client(base.BaseClient, _Closing):
         """
         return InstanceCache(self, namespace or self.namespace, base.valid_name("service", service), wait, on_change)
 
-    def mount(self, session: requests.Session, services: str | Iterable[str] = (), *, zone: str = ZONE) -> None:
-        """Make a session of requests send URLs such as ``http://orders/`` to the instances of those services.
+    def mount(self, session: object, services: str | Iterable[str] = (), *, zone: str | None = None) -> None:
+        """Make a session send URLs such as ``http://orders/`` to the instances of those services.
 
         Args:
+            session: a ``requests.Session``, or a ``Client`` of httpx or httpx2. It keeps its settings.
             services: the host names that are services, each ``SERVICE`` or ``SERVICE.NAMESPACE``.
-            zone: ``SERVICE.NAMESPACE.svc.ZONE`` is a service too.
+            zone: ``SERVICE.NAMESPACE.svc.ZONE`` is a service too, if it has instances. By default, the cluster's zone.
         """
-        from discovery.client.adapters import for_requests
+        router = Router(self, services, zone)
+        if isinstance(session, getattr(sys.modules.get("requests"), "Session", ())):
+            from discovery.client.adapters import for_requests
 
-        for_requests.mount(session, Services(services, self.namespace, zone), self._call)
+            for_requests.mount(session, router)  # type: ignore[arg-type]
+        else:
+            from discovery.client.adapters import for_httpx
+
+            if for_httpx.library_of(session, "Client") is None:
+                raise errors.InvalidArgument(
+                    "Client.mount needs a requests.Session or an httpx.Client; with asyncio, use AsyncClient"
+                )
+            for_httpx.mount(session, router)
+        router.start_caches()
 
     def httpx_mounts(
-        self, services: str | Iterable[str] = (), *, zone: str = ZONE, **options: Any
-    ) -> dict[str, httpx.BaseTransport]:
-        """Like :meth:`mount`, return ``mounts`` for an ``httpx.Client``. ``options`` are for ``HTTPTransport``."""
+        self, services: str | Iterable[str] = (), *, zone: str | None = None, **options: Any
+    ) -> dict[str, Any]:
+        """Return ``mounts`` for an ``httpx.Client``, with a separate ``HTTPTransport`` that gets ``options``."""
         from discovery.client.adapters import for_httpx
 
-        names = Services(services, self.namespace, zone)
-        return dict.fromkeys(for_httpx.patterns(names), for_httpx.Transport(names, self._call, options))
+        router = Router(self, services, zone)
+        router.start_caches()
+        return for_httpx.mounts(router, options, is_async=False)
 
     def lock(
         self, name: str, *, ttl: Duration = base.LOCK_TTL_S, timeout: Duration | None = None,
@@ -180,8 +190,8 @@ class Client(base.BaseClient, _Closing):
             closer()
         self._log_out()
 
-    def _call(self, service: tuple[str, str]) -> Call:
-        """Start a call to a namespace's service. The first one starts its cache. Raises DiscoveryError."""
+    def _cache(self, service: Service) -> InstanceCache:
+        """Return the cache that the adapters use for a service, and start it if needed. Raises ClientClosed."""
         with self._work().mutex:
             self._require_open()
             cache = self._called.pop(service, None) or InstanceCache(self, *service, wait=False)
@@ -190,8 +200,7 @@ class Client(base.BaseClient, _Closing):
             unused = self._called.pop(next(iter(self._called))) if is_full else None
         if unused is not None:
             unused.close()
-        cache._wait_until_loaded()
-        return Call(self._balancer, lambda: cache._followed().current)
+        return cache
 
     def _transport(self) -> http.Client:
         return http.Client(self._servers, self._token, token_file=self._token_file, tls_context=self._tls_context)

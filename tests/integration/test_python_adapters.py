@@ -76,8 +76,9 @@ def provide(node, name):
                 threading.Thread(target=server.serve_forever, args=(0.01,)).start()
                 stack.callback(server.shutdown)
                 stack.callback(server.stopped.set)
-            id, priority = f"i{server.server_port}", 0 if fault else 1
-            assert node.register(service, id, HOST, port=server.server_port, priority=priority, ttl=None).status == 201
+            id = f"i{server.server_port}"
+            weight = 65535 if fault else 1
+            assert node.register(service, id, HOST, port=server.server_port, weight=weight, ttl=None).status == 201
             return server
 
         yield start
@@ -185,8 +186,10 @@ async def test_total_timeout_of_aiohttp_makes_it_avoid_a_frozen_instance(name, p
 
 def test_setup_for_the_wrong_library_or_client_names_the_right_one(name, secured):
     with Client() as client, httpx.Client() as http:
-        with pytest.raises(InvalidArgument, match="for httpx, use httpx_mounts"):
-            client.mount(http, [name])
+        with pytest.raises(InvalidArgument, match="with asyncio, use AsyncClient"):
+            client.mount(httpx.AsyncClient(), [name])
+        with pytest.raises(InvalidArgument, match="Client for a blocking session"):
+            AsyncClient().mount(http, [name])
         with pytest.raises(InvalidArgument, match=r"httpx\.AsyncClient needs the mounts of an AsyncClient"):
             asyncio.run(httpx.AsyncClient(mounts=client.httpx_mounts([name])).get(f"http://{name}/"))
 

@@ -1,1 +1,5 @@
-"""Call services by name with other HTTP libraries. Each module translates between one and :mod:`..balancer`."""
+"""Call services by name with other HTTP libraries.
+
+An adapter acts below the application's own settings and layers, where the library would resolve the host name.
+:mod:`.router` is common to all, and each ``for_*`` module translates between it and one library.
+"""

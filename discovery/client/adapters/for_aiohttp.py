@@ -3,54 +3,111 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+import traceback
+from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import Final
 
 import aiohttp
 from aiohttp import hdrs
 
-from discovery.client.adapters.hosts import Services
-from discovery.client.balancer import IDEMPOTENT, Call
+from discovery.client.adapters.router import Route, Router, find_route, wait_async
+from discovery.client.balancer import DELIVERIES_MAX, IDEMPOTENT, Call
 from discovery.client.errors import DiscoveryError
 
 _UNSENT: Final = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 
 
+@dataclass
+class _Attempt:
+    """One attempt of the application. After a broken connection, aiohttp passes it to the middlewares once more."""
+
+    request: aiohttp.ClientRequest
+    route: Route
+    deliveries: int = 0
+    error: Exception | None = None
+
+    def is_repeated_by(self, request: aiohttp.ClientRequest) -> bool:
+        """Return whether a request is aiohttp's own retry. An outer middleware would send the same object again."""
+        # Nothing public ties the two requests together, but each call of a session has one timer.
+        timer = getattr(request, "_timer", None)
+        is_same_call = timer is not None and timer is self.request._timer
+        return is_same_call and request is not self.request and request.host == self.request.host
+
+
+_failed: Final[ContextVar[_Attempt | None]] = ContextVar("discovery_failed_attempt", default=None)
+
+
 class Middleware:
     """A middleware that sends a request to an instance of its service."""
 
-    def __init__(self, services: Services, start: Callable[[tuple[str, str]], Awaitable[Call]]) -> None:
-        self._services, self._start = services, start
+    def __init__(self, router: Router) -> None:
+        self._router = router
 
     async def __call__(self, request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
         """Return the response of the first instance that gives one."""
-        url = request.url
-        if (service := self._services.find(request.host)) is None:
-            return await send(request)
+        timeout = request.session.timeout  # aiohttp itself enforces `total`
+        timeout_s = timeout.connect or timeout.sock_connect or timeout.sock_read
+        attempt = _failed.get()
+        if attempt is None or not attempt.is_repeated_by(request):
+            route = await wait_async(find_route([self._router], request.host, timeout_s))
+            if route is None:
+                return await send(request)
+            attempt = _Attempt(request, route)
+        elif attempt.error is not None and attempt.deliveries >= DELIVERIES_MAX:
+            raise attempt.error
+        _failed.set(None)
         try:
-            call = await self._start(service)
+            call = await wait_async(attempt.route.start_attempt(timeout_s))
         except DiscoveryError as error:
             raise aiohttp.ClientConnectionError(str(error)) from error
-        call.may_repeat = request.method in IDEMPOTENT and isinstance(request.body, bytes | aiohttp.BytesPayload)
-        request.proxy = None
-        if request.is_ssl() and not request.server_hostname:
-            request.server_hostname = request.host.removesuffix(".")
-        while True:
-            host, port = call.endpoint(url.scheme, url.explicit_port)
-            request.url = url.with_host(host).with_port(port)
-            try:
-                return await _attempt(request, send, call)
-            except (aiohttp.ClientConnectionError, aiohttp.ClientPayloadError) as error:
-                if not call.retry(was_sent=not isinstance(error, _UNSENT), timed_out=isinstance(error, TimeoutError)):
-                    raise
-            except (TimeoutError, asyncio.CancelledError) as error:  # the whole request has no time left
-                call.abandon(timed_out=isinstance(error, TimeoutError))
+        try:
+            return await _balance(request, send, call, attempt)
+        except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
+            attempt.error = error
+            _failed.set(attempt)
+            raise
+
+
+async def _balance(
+    request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType, call: Call, attempt: _Attempt
+) -> aiohttp.ClientResponse:
+    url = request.url
+    call.may_repeat = request.method in IDEMPOTENT and isinstance(request.body, bytes | aiohttp.BytesPayload)
+    request.proxy = None
+    if request.is_ssl() and not request.server_hostname:
+        request.server_hostname = attempt.route.host
+    while True:
+        host, port = call.endpoint(url.scheme, url.explicit_port)
+        request.url = url.with_host(host).with_port(port)
+        try:
+            return await _receive(request, send, call)
+        except (aiohttp.ClientConnectionError, aiohttp.ClientPayloadError) as error:
+            if _waited_for_pool(error):
                 raise
-            finally:
-                request.url = url  # an outer middleware may send it again
+            was_sent = not isinstance(error, _UNSENT)
+            if was_sent:
+                attempt.deliveries += 1
+            has_next = call.retry(was_sent=was_sent, timed_out=isinstance(error, TimeoutError))
+            if not has_next or attempt.deliveries >= DELIVERIES_MAX:
+                raise
+        except (TimeoutError, asyncio.CancelledError) as error:  # the whole request has no time left
+            if not _waited_for_pool(error):
+                call.abandon(timed_out=isinstance(error, TimeoutError))
+            raise
+        finally:
+            request.url = url  # an outer middleware may send it again
 
 
-async def _attempt(
+def _waited_for_pool(error: BaseException) -> bool:
+    """Return whether the time ran out in the application's full pool. aiohttp has no separate exception for that."""
+    while error.__cause__ is not None:
+        error = error.__cause__
+    functions = [frame.f_code.co_name for frame, _ in traceback.walk_tb(error.__traceback__)]
+    return "_wait_for_available_connection" in functions
+
+
+async def _receive(
     request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType, call: Call
 ) -> aiohttp.ClientResponse:
     response = await send(request)

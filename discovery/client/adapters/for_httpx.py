@@ -1,128 +1,255 @@
-"""The blocking and the asyncio transport for httpx."""
+"""The adapter for httpx and httpx2, blocking and asyncio. It imports neither, and uses the one of each request.
+
+httpx has no public way to reach the transports of an existing client. :func:`mount` therefore uses private attributes,
+all in :class:`_TransportForUrl`. :func:`mounts` uses none, but cannot see the client's settings.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterator, Mapping
-from typing import Any, Final, cast
+import copy
+import functools
+import itertools
+import sys
+import urllib.request
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Self
 
-import httpx
-
-from discovery.client.adapters.hosts import Services
+from discovery.client.adapters import hosts, layers
+from discovery.client.adapters.router import Route, Router, Waiting, find_route, wait, wait_async
 from discovery.client.balancer import IDEMPOTENT, Call
 from discovery.client.errors import DiscoveryError, InvalidArgument
 
-_UNSENT: Final = (httpx.ConnectError, httpx.ConnectTimeout)
-_FAILURES: Final = (*_UNSENT, httpx.NetworkError, httpx.ReadTimeout, httpx.WriteTimeout, httpx.RemoteProtocolError)
+
+def library_of(value: object, class_name: str) -> Any:
+    """Return the module, httpx or httpx2, whose named class a value is an instance of, or else ``None``."""
+    for name in ("httpx", "httpx2"):
+        library = sys.modules.get(name)
+        if isinstance(value, getattr(library, class_name, ())):
+            return library
+    return None
 
 
-def patterns(services: Services) -> list[str]:
-    """Return the keys of ``mounts``. Other URLs keep the client's own transport, and its proxies."""
-    return [f"all://{host}{dot}" for host in (*services.listed, f"*{services.suffix}") for dot in ("", ".")]
+def mount(session: Any, router: Router) -> None:
+    """Make a client of httpx call services with its own transports."""
+    if not (hasattr(session, "_transport_for_url") and hasattr(session, "_transport")):
+        raise InvalidArgument("mount does not support this version of httpx; use httpx_mounts")
+    if not isinstance(session._transport_for_url, _TransportForUrl):
+        session._transport_for_url = _TransportForUrl(session)
+    session._transport_for_url.routers.insert(0, router)
 
 
-class Transport(httpx.BaseTransport):
-    """A transport that sends a request to an instance of its service."""
+class _TransportForUrl:
+    """The method by which a client chooses a transport. Unlike a key of ``mounts``, it outranks ``NO_PROXY``."""
 
-    def __init__(
-        self, services: Services, start: Callable[[tuple[str, str]], Call], options: Mapping[str, Any]
-    ) -> None:
-        self._services, self._start = services, start
-        self._pools = defaultdict(lambda: httpx.HTTPTransport(**options), {"": httpx.HTTPTransport(**options)})
+    def __init__(self, session: Any) -> None:
+        self.routers: list[Router] = []
+        self._session = session
 
-    def handle_request(self, request: httpx.Request) -> httpx.Response:
-        """Return the response of the first instance that gives one."""
-        if (service := self._services.find(request.url.host)) is None:
-            return self._pools[""].handle_request(request)
-        with _as_connect_error(request):
-            call = self._start(service)
-        while True:
-            with _retrying(call, request):
-                response = self._pools[_tls_name(request)].handle_request(_attempt(request, call))
-                if call.should_buffer(response.headers):
-                    with contextlib.closing(cast(httpx.SyncByteStream, response.stream)) as body:
-                        response.stream = httpx.ByteStream(b"".join(body))
-                return response
+    def __call__(self, url: Any) -> Any:
+        usual = type(self._session)._transport_for_url(self._session, url)
+        routers = [router for router in self.routers if router.may_serve(url.host)]
+        if not routers:
+            return usual
+        is_proxy = hasattr(getattr(usual, "_pool", None), "_proxy_url")
+        return _ServiceTransport(routers, usual, self._session._transport if is_proxy else usual)
 
-    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
-        """Refuse a request of the wrong kind of client."""
-        raise InvalidArgument("httpx.AsyncClient needs the mounts of an AsyncClient, not those of a Client")
+
+def mounts(router: Router, options: Mapping[str, Any], *, is_async: bool) -> dict[str, Any]:
+    """Return ``mounts`` with a transport of their own. Other URLs keep the client's transport, and its proxies."""
+    suffix = f".svc.{router.zone or hosts.DEFAULT_ZONE}"
+    names = {*router.listed, f"*{suffix}"}
+    ports = {""}
+    # httpx turns NO_PROXY into keys too. A key with a port wins, then the longest host, then the one with a scheme.
+    for entry in urllib.request.getproxies().get("no", "").split(","):
+        host, _, port = entry.strip().rpartition("://")[2].partition(":")
+        host = hosts.normalize(host)
+        if host in router.listed or host.endswith(suffix):
+            names.add(f"*{host}")
+        if port.isdecimal():
+            ports.add(f":{port}")
+    keys = itertools.product(("http://", "https://"), sorted(names), ("", "."), sorted(ports))
+    return dict.fromkeys(map("".join, keys), _OwnTransport(router, options, is_async))
+
+
+class _OwnTransport:
+    """The transport of :func:`mounts`. Only its first request tells it which library to use."""
+
+    def __init__(self, router: Router, options: Mapping[str, Any], is_async: bool) -> None:
+        self._router = router
+        self._options = options
+        self._is_async = is_async
+        self._by_class: dict[type, Any] = {}
+
+    def _with(self, kind: type) -> _ServiceTransport:
+        transport = self._by_class.get(kind) or self._by_class.setdefault(kind, kind(**self._options))
+        return _ServiceTransport([self._router], transport, transport)
+
+    def handle_request(self, request: Any) -> Any:
+        """Send a request of a blocking client."""
+        if self._is_async:
+            raise InvalidArgument("httpx.Client needs the mounts of a Client, not those of an AsyncClient")
+        return self._with(_library(request).HTTPTransport).handle_request(request)
+
+    async def handle_async_request(self, request: Any) -> Any:
+        """Send a request of an asyncio client."""
+        if not self._is_async:
+            raise InvalidArgument("httpx.AsyncClient needs the mounts of an AsyncClient, not those of a Client")
+        return await self._with(_library(request).AsyncHTTPTransport).handle_async_request(request)
 
     def close(self) -> None:
-        """Close all connections."""
-        for pool in self._pools.values():
-            pool.close()
-
-
-class AsyncTransport(httpx.AsyncBaseTransport):
-    """The asyncio form of :class:`Transport`."""
-
-    def __init__(
-        self, services: Services, start: Callable[[tuple[str, str]], Awaitable[Call]], options: Mapping[str, Any]
-    ) -> None:
-        self._services, self._start = services, start
-        plain = httpx.AsyncHTTPTransport(**options)
-        self._pools = defaultdict(lambda: httpx.AsyncHTTPTransport(**options), {"": plain})
-
-    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
-        """Return the response of the first instance that gives one."""
-        if (service := self._services.find(request.url.host)) is None:
-            return await self._pools[""].handle_async_request(request)
-        with _as_connect_error(request):
-            call = await self._start(service)
-        while True:
-            with _retrying(call, request):
-                response = await self._pools[_tls_name(request)].handle_async_request(_attempt(request, call))
-                if call.should_buffer(response.headers):
-                    async with contextlib.aclosing(cast(httpx.AsyncByteStream, response.stream)) as body:
-                        response.stream = httpx.ByteStream(b"".join([chunk async for chunk in body]))
-                return response
-
-    def handle_request(self, request: httpx.Request) -> httpx.Response:
-        """Refuse a request of the wrong kind of client."""
-        raise InvalidArgument("httpx.Client needs the mounts of a Client, not those of an AsyncClient")
+        """Close the connections of a blocking client."""
+        for transport in self._by_class.values():
+            transport.close()
 
     async def aclose(self) -> None:
-        """Close all connections."""
-        for pool in self._pools.values():
-            await pool.aclose()
+        """Close the connections of an asyncio client."""
+        for transport in self._by_class.values():
+            await transport.aclose()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
 
 
-@contextlib.contextmanager
-def _as_connect_error(request: httpx.Request) -> Iterator[None]:
+class _ServiceTransport:
+    """The upper part of the adapter (see :mod:`.layers`). Services get ``direct``, and other hosts ``usual``."""
+
+    def __init__(self, routers: Sequence[Router], usual: Any, direct: Any) -> None:
+        self._routers = routers
+        self._usual = usual
+        self._direct = direct
+
+    def handle_request(self, request: Any) -> Any:
+        """Send a request with the application's blocking transport."""
+        route = wait(find_route(self._routers, request.url.host, _connect_timeout_s(request)))
+        if route is None:
+            return self._usual.handle_request(request)
+        self._add_lower_part(_library(request).HTTPTransport, "handle_request", _send)
+        with layers.following(route):
+            return self._direct.handle_request(request)
+
+    async def handle_async_request(self, request: Any) -> Any:
+        """Send a request with the application's asyncio transport."""
+        route = await wait_async(find_route(self._routers, request.url.host, _connect_timeout_s(request)))
+        if route is None:
+            return await self._usual.handle_async_request(request)
+        self._add_lower_part(_library(request).AsyncHTTPTransport, "handle_async_request", _send_async)
+        with layers.following(route):
+            return await self._direct.handle_async_request(request)
+
+    def _add_lower_part(self, kind: type[object], method: str, send: Callable[..., Any]) -> None:
+        for transport in layers.transports(self._direct, kind, method):
+            original = getattr(transport, method)
+            if getattr(original, "func", None) is not send:
+                setattr(transport, method, functools.partial(send, original))
+
+
+def _send(original: Callable[[Any], Any], request: Any) -> Any:
+    """Return the response of the first instance that gives one. This is the lower part of the adapter."""
+    route = layers.route_to(request.url.host)
+    if route is None:
+        return original(request)
+    call = wait(_start_attempt(route, request))
+    while True:
+        with _retrying(call, request):
+            response = original(_to_instance(request, call))
+            if call.should_buffer(response.headers) and not response.is_stream_consumed:
+                with contextlib.closing(response.stream) as body:
+                    response.stream = _library(request).ByteStream(b"".join(body))
+            return response
+
+
+async def _send_async(original: Callable[[Any], Any], request: Any) -> Any:
+    route = layers.route_to(request.url.host)
+    if route is None:
+        return await original(request)
+    call = await wait_async(_start_attempt(route, request))
+    while True:
+        with _retrying(call, request):
+            response = await original(_to_instance(request, call))
+            if call.should_buffer(response.headers) and not response.is_stream_consumed:
+                async with contextlib.aclosing(response.stream) as body:
+                    response.stream = _library(request).ByteStream(b"".join([chunk async for chunk in body]))
+            return response
+
+
+def _library(request: Any) -> Any:
+    return library_of(request, "Request")
+
+
+def _connect_timeout_s(request: Any) -> float | None:
+    timeouts: Mapping[str, float | None] = request.extensions.get("timeout", {})
+    return timeouts.get("connect")
+
+
+def _start_attempt(route: Route, request: Any) -> Waiting[Call]:
+    httpx = _library(request)
     try:
-        yield
+        call = yield from route.start_attempt(_connect_timeout_s(request))
     except DiscoveryError as error:
         raise httpx.ConnectError(str(error), request=request) from error
+    call.may_repeat = request.method in IDEMPOTENT and isinstance(request.stream, httpx.ByteStream)
+    return call
 
 
 @contextlib.contextmanager
-def _retrying(call: Call, request: httpx.Request) -> Iterator[None]:
-    """Suppress the failure of an attempt if another one is to follow."""
-    call.may_repeat = request.method in IDEMPOTENT and isinstance(request.stream, httpx.ByteStream)
+def _retrying(call: Call, request: Any) -> Iterator[None]:
+    """Suppress the failure of an instance if another one is to get the request."""
+    httpx = _library(request)
+    unsent = (httpx.ConnectError, httpx.ConnectTimeout)
+    failures = (*unsent, httpx.NetworkError, httpx.ReadTimeout, httpx.WriteTimeout, httpx.RemoteProtocolError)
     try:
         yield
-    except _FAILURES as error:
-        if not call.retry(was_sent=not isinstance(error, _UNSENT), timed_out=isinstance(error, httpx.TimeoutException)):
+    except failures as error:
+        if not call.retry(was_sent=not isinstance(error, unsent), timed_out=isinstance(error, httpx.TimeoutException)):
             raise
     except asyncio.CancelledError:
         call.abandon()
         raise
 
 
-def _tls_name(request: httpx.Request) -> str:
-    """Return the key of a pool. A pool knows only addresses, and would reuse a connection for another service."""
-    return request.url.host if request.url.scheme == "https" else ""
-
-
-def _attempt(request: httpx.Request, call: Call) -> httpx.Request:
+def _to_instance(request: Any, call: Call) -> Any:
+    """Return a copy of a request with the address of the call's instance."""
     host, port = call.endpoint(request.url.scheme, request.url.port)
-    return httpx.Request(
-        request.method,
-        request.url.copy_with(host=host, port=port),
-        headers=request.headers,
-        stream=request.stream,
-        extensions={"sni_hostname": request.url.host.removesuffix("."), **request.extensions},
-    )
+    result = copy.copy(request)
+    vars(result).update(vars(request))  # copy() omits the body's stream and the extensions
+    result.url = request.url.copy_with(host=host, port=port)
+    if request.url.scheme == "https":
+        result.extensions = {"sni_hostname": hosts.normalize(request.url.host), **request.extensions}
+        address = _TlsAddress(result.url.raw_host)
+        address.name = result.extensions["sni_hostname"]
+        result.url = _with_settable_host(_library(request).URL)(result.url)
+        result.url.raw_host = address
+    return result
+
+
+class _TlsAddress(bytes):
+    """An address that equals only one with the same TLS name.
+
+    A pool finds connections by address. It would otherwise use one for a name that its certificate is not valid for.
+    """
+
+    name: str
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _TlsAddress) and self.name == other.name and bytes.__eq__(self, other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    __hash__ = bytes.__hash__
+
+
+@functools.cache
+def _with_settable_host(url_class: type) -> type:
+    return type("URL", (url_class,), {"raw_host": b""})

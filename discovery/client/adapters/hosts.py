@@ -1,4 +1,4 @@
-"""Which hosts of URLs are services. Free of I/O."""
+"""Which hosts of URLs may be services. Free of I/O."""
 
 from __future__ import annotations
 
@@ -6,27 +6,34 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
+from discovery import limits
 from discovery.client.errors import InvalidArgument
+from discovery.client.service_names import Service
 
-ZONE: Final = "cluster.local"
-_NAME: Final = re.compile(r"([a-z0-9-]+)(?:\.([a-z0-9-]+))?")  # SERVICE or SERVICE.NAMESPACE
+DEFAULT_ZONE: Final = "cluster.local"
+_SHORT_NAME: Final = re.compile(rf"({limits.NAME_PATTERN})(?:\.({limits.NAME_PATTERN}))?")
+_FULL_NAME: Final = re.compile(rf"({limits.NAME_PATTERN})\.({limits.NAME_PATTERN})\.svc\.(.+)")
 
 
-class Services:
-    """The host names that stand for services: the listed ones, and those in the zone."""
+def normalize(host: str) -> str:
+    """Return a host in the form in which hosts are compared."""
+    return host.lower().removesuffix(".")
 
-    def __init__(self, names: str | Iterable[str], namespace: str, zone: str) -> None:
-        self.listed: Final = frozenset(map(str.lower, [names] if isinstance(names, str) else names))
-        self.suffix: Final = f".svc.{zone.lower().strip('.')}"
-        self._namespace = namespace
-        for name in self.listed:
-            if not _NAME.fullmatch(name):
-                raise InvalidArgument(f"{name!r} is not the name of a service: write SERVICE or SERVICE.NAMESPACE")
 
-    def find(self, host: str) -> tuple[str, str] | None:
-        """Return the namespace and the service of a URL's host, or ``None`` if it is an ordinary host."""
-        host = host.lower().removesuffix(".")
-        name = _NAME.fullmatch(host.removesuffix(self.suffix))
-        if name and (host in self.listed or (host.endswith(self.suffix) and name[2])):
-            return name[2] or self._namespace, name[1]
+def parse_listed(names: str | Iterable[str], namespace: str) -> dict[str, Service]:
+    """Return the service of each ``SERVICE`` or ``SERVICE.NAMESPACE``, by host. Raises :class:`InvalidArgument`."""
+    listed = {}
+    for name in [names] if isinstance(names, str) else names:
+        match = _SHORT_NAME.fullmatch(normalize(name))
+        if match is None:
+            raise InvalidArgument(f"{name!r} is not the name of a service: write SERVICE or SERVICE.NAMESPACE")
+        listed[match[0]] = Service(match[2] or namespace, match[1])
+    return listed
+
+
+def parse_full_name(host: str) -> tuple[Service, str] | None:
+    """Return the service and the zone of ``SERVICE.NAMESPACE.svc.ZONE``, or ``None`` for any other host."""
+    match = _FULL_NAME.fullmatch(normalize(host))
+    if match is None:
         return None
+    return Service(match[2], match[1]), match[3]

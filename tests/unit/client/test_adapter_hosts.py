@@ -5,28 +5,32 @@ from __future__ import annotations
 import pytest
 
 from discovery.client import InvalidArgument
-from discovery.client.adapters.hosts import Services
+from discovery.client.adapters import hosts
+from discovery.client.service_names import Service
+
+
+def test_listed_names_have_the_grammar_of_the_server():
+    assert hosts.parse_listed(["Order_Service", "cart.my_shop"], "own") == {
+        "order_service": Service("own", "order_service"),
+        "cart.my_shop": Service("my_shop", "cart"),
+    }
 
 
 @pytest.mark.parametrize(
     ("host", "expected"),
     [
-        ("orders", ("own", "orders")),
-        ("Orders.", ("own", "orders")),
-        ("cart.shop", ("shop", "cart")),
-        ("any.other.svc.example.org", ("other", "any")),
-        ("cart", None),
+        ("Any_1.other.svc.example.org.", (Service("other", "any_1"), "example.org")),
         ("orders.com", None),
         ("orders.svc.example.org", None),
         ("id.any.other.svc.example.org", None),
-        ("any.other.svc.example.org.com", None),
+        ("kubernetes.default.svc", None),
     ],
 )
-def test_only_listed_names_and_those_of_the_zone_are_services(host, expected):
-    assert Services(["orders", "cart.shop"], "own", "example.org.").find(host) == expected
+def test_full_name_has_a_service_a_namespace_and_a_zone(host, expected):
+    assert hosts.parse_full_name(host) == expected
 
 
-@pytest.mark.parametrize("name", ["", "http://orders", "orders:80", "a.b.c", "a,b"])
+@pytest.mark.parametrize("name", ["", "http://orders", "orders:80", "a.b.c", "a,b", "-a", "a" * 64])
 def test_invalid_name_is_refused(name):
     with pytest.raises(InvalidArgument, match="not the name of a service"):
-        Services([name], "default", "cluster.local")
+        hosts.parse_listed([name], "default")
