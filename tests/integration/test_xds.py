@@ -12,6 +12,7 @@ import os
 import signal
 import socket
 import subprocess
+import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
@@ -21,6 +22,7 @@ from typing import Any
 
 import pytest
 
+from harness.cluster import mirror_app
 from harness.cluster.cli import run_cli
 from harness.cluster.nodes import HOST, free_port
 from harness.cluster.requirements import require_client
@@ -260,6 +262,24 @@ def test_dead_canary_fails_no_request_while_still_registered(mesh: Mesh) -> None
         assert outcomes == {"v1-a": 160}, f"{description}, with concurrent requests"
 
     mesh.each(check)
+
+
+def test_envoy_neither_repeats_a_dropped_request_nor_turns_to_the_standby(mesh: Mesh, tmp_path: Path) -> None:
+    port, log = free_port(), tmp_path / "log"
+    mesh.run(sys.executable, "-S", mirror_app.__file__, str(log), PORT=str(port))
+    mesh.write("PUT", "fragile", {"use_priority": True})
+    mesh.register("fragile", "v1-a", ports={"http": port})
+    mesh.register("fragile", "v1-b", priority=1)
+
+    def status(path: str) -> int:
+        with contextlib.closing(http.client.HTTPConnection(HOST, mesh.envoy_ports["node"], WAIT_S)) as connection:
+            connection.request("GET", path, headers={"Host": "fragile.default"})
+            return connection.getresponse().status
+
+    eventually(lambda: status("/204") == 204, WAIT_S)  # the standby responds with 200
+    assert [status("/drop") for _ in range(10)] == [503] * 10
+    assert log.read_text().count("GET /drop") == 10
+    assert status("/204") == 204
 
 
 def test_clients_use_their_zone_and_fail_over(mesh: Mesh) -> None:
