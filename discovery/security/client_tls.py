@@ -36,6 +36,15 @@ def read_token(file: str | Path, previous: str) -> str:
     return previous
 
 
+def verifying_context(*, cafile: user_files.UserPath | None = None, cadata: str | None = None) -> ssl.SSLContext:
+    """Return a context that trusts the given CAs, or else the system's, alike in every Python. Raises OSError."""
+    ssl_context = ssl.create_default_context(cafile=cafile, cadata=cadata)
+    ssl_context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    # Python 3.13 sets this flag. It rejects CAs without a key usage or key identifiers, which curl accepts.
+    ssl_context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return ssl_context
+
+
 def unverified_context() -> ssl.SSLContext:
     """Return a context that does not verify the server. Use it only for requests that carry no secrets."""
     ssl_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -100,15 +109,13 @@ class PemFiles(NamedTuple):
         culprit = f"{self.ca_label}{self.ca}"
         try:
             with normalized(self.ca) if self.ca else contextlib.nullcontext() as ca:
-                ssl_context = refuse_services(ssl.create_default_context(cafile=ca))
+                ssl_context = refuse_services(verifying_context(cafile=ca))
             if self.cert:
                 culprit = f"{self.cert_label}{self.cert}"
                 with normalized(self.cert) as cert, normalized(self.key or self.cert) as key:
                     ssl_context.load_cert_chain(cert, key, self.password)
         except OSError as error:
             raise OSError(f"{culprit}: {error.strerror or error}") from error
-        ssl_context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-        ssl_context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # set from Python 3.13; rejects CAs without key identifiers
         return ssl_context
 
 

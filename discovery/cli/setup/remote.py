@@ -32,9 +32,7 @@ CA_BYTES_MAX: Final = 262_144
 
 def trusting(ca: str) -> ssl.SSLContext:
     """Return a context that trusts only the CA certificates in a PEM text, and checks the host name."""
-    context = refuse_services(ssl.create_default_context(cadata=ca))
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    return context
+    return refuse_services(client_tls.verifying_context(cadata=ca))
 
 
 def fetch_pinned_ca(token: JoinToken) -> tuple[str, str]:

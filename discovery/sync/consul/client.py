@@ -106,7 +106,7 @@ class ConsulClient:
 
     def __init__(
         self, urls: Sequence[str], token: Callable[[], str] = lambda: "",
-        tls: Callable[[], ssl.SSLContext] = ssl.create_default_context,
+        tls: Callable[[], ssl.SSLContext] = client_tls.verifying_context,
     ) -> None:  # fmt: skip
         self.identity: SourceIdentity | None = None
         self._servers = ServerList([url.rstrip("/") for url in urls], time.monotonic)

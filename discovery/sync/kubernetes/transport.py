@@ -17,7 +17,7 @@ import httpx2
 import msgspec
 
 from discovery import __version__, limits
-from discovery.security import pem_files
+from discovery.security import client_tls, pem_files
 from discovery.sync.kubernetes.credentials import Credential, CredentialError, CredentialSource, StoredCredentials
 from discovery.system import user_files
 
@@ -73,9 +73,7 @@ def tls_context(ca: str | None, certificate: str = "", key: str = "") -> ssl.SSL
         ssl.SSLError: ``ca`` contains no certificate.
         CredentialError: the client certificate or its key is invalid.
     """
-    context = ssl.create_default_context(cadata=ca)
-    # Python 3.13 and later set this flag. It rejects the certificates of older clusters, which lack key identifiers.
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    context = client_tls.verifying_context(cadata=ca)
     if certificate or key:
         try:
             with pem_files.in_memory(f"{certificate}\n{key}".encode()) as path:
