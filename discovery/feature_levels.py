@@ -99,6 +99,8 @@ HOLDS: Final = 14
 """Drains, maintenance and weights that operators set are records of their own, for an instance or a host."""
 MARKS: Final = 14
 """An instance is suspect while its host acknowledges no packet or its port is closed."""
+LOGIN_RULES: Final = 14
+"""An issuer's rule can map a service's name as the Consul API does, and quote the value of a condition."""
 LEVEL: Final = 14
 """The highest level that this version supports."""
 

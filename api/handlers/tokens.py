@@ -24,6 +24,7 @@ from discovery.errors import Conflict, InvalidInput, NotApplied, NotFound, Preco
 from discovery.lease.leadership import require_level
 from discovery.model import Token
 from discovery.registry.clocks import cluster_time
+from discovery.reserved_keys import consul_names
 from discovery.security import tokens
 
 ATTEMPTS_MAX: Final = 8
@@ -32,9 +33,10 @@ OVERLAP_MS_DEFAULT: Final = 3_600_000
 
 def _rule(field: str, value: object) -> str:
     text = codec.text(field, value)
-    if acl.parse_rule(text) is None:
+    rule = consul_names.mapped_rule(text)
+    if acl.parse_rule(rule) is None:
         codec.reject(field, acl.RULE_SYNTAX, text)
-    return text
+    return rule
 
 
 def _secret(field: str, value: object) -> str:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import importlib
+import logging
 import secrets
 import sys
 import time
 from collections import Counter
+from collections.abc import Iterator
+from itertools import compress
 from typing import Final, Protocol, cast
 from urllib.parse import quote
 
@@ -21,18 +24,23 @@ from discovery.api.http.request_guard import RateLimiter
 from discovery.api.http.server import client_of
 from discovery.api.login import issuers, jwts, rules
 from discovery.api.login.issuers import Issuer
-from discovery.api.login.key_urls import KeyUrls
+from discovery.api.login.key_urls import RETRY_S, KeyUrls
 from discovery.api.request.context import Call, ServedRegistry
 from discovery.command import DropToken, PutToken, ReplaceToken
-from discovery.errors import NotApplied, PreconditionFailed, TooLarge, TooManyRequests, Unauthorized
+from discovery.conditions import Condition
+from discovery.errors import Forbidden, NotApplied, PreconditionFailed, TooLarge, TooManyRequests, Unauthorized
 from discovery.model import Token
 from discovery.registry import audit
 from discovery.registry.clocks import cluster_time
 from discovery.security import tokens
 
+log: Final = logging.getLogger("discovery.audit")
+
 _NOMAD_CLAIM: Final = "nomad_allocation_id"
 _SUBJECT_CHARS_MAX: Final = 256  # in the audit trail
 _RETRY_AFTER_S: Final = 60
+_REASONS_MAX: Final = 5  # in one refusal
+_REPORTED_SUBJECTS_MAX: Final = 3  # so that they do not displace the host's other conditions
 
 
 class App(Protocol):
@@ -60,8 +68,8 @@ class Logins:
         self.key_urls: Final = KeyUrls(registry)
         registry.conditions.append(self.key_urls.conditions)
         self._limiter: Final = RateLimiter(limits.LOGINS_MAX)
-        self._hour = 0
-        self._created: Counter[str] = Counter()  # in that hour, by the prefix of the names
+        self._quota: Final = _Quota(registry)
+        registry.conditions.append(self._quota.conditions)
 
     async def log_in(self, call: Call, jwt: str, *, current: str = "", method: str | None = None) -> tuple[str, Token]:
         """Return the text and the record of a token for a JWT. Raises RegistryError.
@@ -74,10 +82,10 @@ class Logins:
         if len(jwt) > limits.JWT_CHARS_MAX:
             raise TooLarge(f"cannot log in: the JWT has more than {limits.JWT_CHARS_MAX} characters")
         await call.registry.barrier()
-        issuer, claims = await self._verify(call, jwt.strip(), method)
-        subject = quote(claims["sub"], safe=":/@", errors="replace")[:_SUBJECT_CHARS_MAX]
-        act_as(call, f"{issuer.name}:{subject}")  # names the subject in the log of refusals
-        permissions, prefix = rules.permissions(issuer.allow, claims), issuers.token_prefix(issuer, claims["sub"])
+        issuer, claims, grant = await self._admit(call, jwt.strip(), method)
+        subject = _subject(claims)
+        permissions = grant.permissions
+        prefix = issuers.token_prefix(issuer, claims["sub"])
         now_ms = round(cluster_time(call.registry) * 1000)
         # Nomad logs in once for an allocation, never renews the token, and logs out when the allocation stops.
         expires_ms = 0 if method is not None and _NOMAD_CLAIM in claims else now_ms + issuer.ttl_ms
@@ -88,52 +96,156 @@ class Logins:
             renewed = replace(old, rules=permissions, expires_ms=expires_ms, renewed_ms=now_ms)
             return current, await _renew(call, issuer, old, renewed)
 
-        self._check_quota(call, prefix, now_ms)
+        self._quota.take(prefix, issuer.name, subject)
         text, token = tokens.generate(prefix + secrets.token_hex(4), permissions, expires_ms)
         token = replace(token, voucher_key=tokens.new_key(), renewed_ms=expires_ms and now_ms)
         await _create(call, issuer, token)
         actor = act_as(call, f"{issuer.name}:{subject}")
         await audit.note(call.registry, actor, "identity", "login", token.name, f"issuer {issuer.name}; sub {subject}")
+        if grant.unfit:
+            fields = {"issuer": issuer.name, "subject": subject, "reason": _summary(grant.unfit)}
+            log.info("skipping rules in a login", extra=fields)
         return text, token
 
-    async def _verify(self, call: Call, jwt: str, method: str | None) -> tuple[Issuer, rules.Claims]:
-        """Return the issuer that signed a JWT, and its claims. Several can have the same ``iss``."""
-        trusted = [issuer for issuer in issuers.find_all(call.store) if method in (None, issuer.name)]
-        if trusted and "jwt" not in sys.modules:
-            await asyncio.to_thread(importlib.import_module, "jwt")
-        claimed = jwts.peek(jwt)[1] if trusted else None
-        candidates = [issuer for issuer in trusted if issuer.issuer == claimed]
-        refusal = None
+    async def _admit(self, call: Call, jwt: str, method: str | None) -> tuple[Issuer, rules.Claims, rules.Grant]:
+        """Return the first issuer that verifies a JWT and has a rule for it. Several can have the same ``iss``."""
+        undecided = await _candidates(call, jwt, method)
+        refusal = Unauthorized(jwts.UNKNOWN_KEY)
+        empty_grants = []
+        with_current_keys: set[str] = set()
+        signer_urls = set()  # of the issuers that have the JWT's key; empty text stands for a file
         for lacks_key in (False, True):
-            await asyncio.gather(*(self.key_urls.refresh(issuer, lacks_key=lacks_key) for issuer in candidates))
-            for issuer in filter(None, (issuers.find(call.store, each.name) for each in candidates)):
+            names = [issuer.name for issuer in undecided]
+            are_current = await asyncio.gather(
+                *(self.key_urls.refresh(each, lacks_key=lacks_key) for each in undecided)
+            )
+            with_current_keys.update(compress(names, are_current))
+            undecided = []
+            for issuer in filter(None, (issuers.find(call.store, name) for name in names)):
                 try:
-                    return issuer, jwts.verify(
-                        jwt, issuer.keys, issuer.issuer, issuer.audience, cluster_time(call.registry)
-                    )
+                    claims = jwts.verify(jwt, issuer.keys, issuer.issuer, issuer.audience, cluster_time(call.registry))
+                except jwts.UnknownKey:
+                    undecided.append(issuer)
+                    continue
                 except Unauthorized as error:
-                    refusal = error if refusal is None or isinstance(refusal, jwts.UnknownKey) else refusal
-            if not isinstance(refusal, jwts.UnknownKey):
-                break
-        where = "" if method is None else " under the name of this auth method"
-        raise refusal or Unauthorized(
-            f"cannot log in: the JWT's issuer is not trusted{where}; ask an operator to run `discovery issuers add`"
-        )
+                    refusal = error
+                else:
+                    act_as(call, f"{issuer.name}:{_subject(claims)}")  # names the subject in the log of refusals
+                    grant = rules.grant(issuer.allow, claims)
+                    if grant.permissions:
+                        return issuer, claims, grant
+                    empty_grants.append(grant)
+                signer_urls.add(issuer.keys_url)
 
-    def _check_quota(self, call: Call, prefix: str, now_ms: int) -> None:
-        """Count a new token. Raises TooManyRequests if it would take the room of other subjects or of operators."""
-        if (hour := int(time.monotonic() // 3600)) != self._hour:
-            self._hour, self._created = hour, Counter()
-        valid = [
-            name for name, token in call.store.token_table.items() if not token_lifecycle.is_expired(token, now_ms)
-        ]
-        if max(self._created[prefix], sum(name.startswith(prefix) for name in valid)) >= limits.LOGIN_TOKENS_MAX:
+        for issuer in undecided:
+            may_get_key = not signer_urls or issuer.keys_url in signer_urls
+            if may_get_key and issuer.name not in with_current_keys:
+                raise _key_not_fetched()
+        raise _no_rule_applies(empty_grants) if empty_grants else refusal
+
+
+async def _candidates(call: Call, jwt: str, method: str | None) -> list[Issuer]:
+    """Return the issuers that a JWT claims to be from. Raises Unauthorized if there are none."""
+    if trusted := [issuer for issuer in issuers.find_all(call.store) if method in (None, issuer.name)]:
+        if "jwt" not in sys.modules:
+            await asyncio.to_thread(importlib.import_module, "jwt")
+        _, claimed = jwts.peek(jwt)
+        if candidates := [issuer for issuer in trusted if issuer.issuer == claimed]:
+            return candidates
+    where = "" if method is None else " under the name of this auth method"
+    raise Unauthorized(
+        f"cannot log in: the JWT's issuer is not trusted{where}; ask an operator to run `discovery issuers add`"
+    )
+
+
+def _subject(claims: rules.Claims) -> str:
+    return quote(claims["sub"], safe=":/@", errors="replace")[:_SUBJECT_CHARS_MAX]
+
+
+def _summary(reasons: list[str]) -> str:
+    return "; ".join(list(dict.fromkeys(reasons))[:_REASONS_MAX])
+
+
+def _no_rule_applies(grants: list[rules.Grant]) -> Forbidden:
+    unfit = [reason for grant in grants for reason in grant.unfit]
+    unmet = [reason for grant in grants for reason in grant.unmet]
+    return Forbidden(
+        f"cannot log in: the JWT is valid, but no rule applies to its claims ({_summary(unfit + unmet)}); "
+        "ask an operator to compare them with `discovery issuers list`"
+    )
+
+
+def _key_not_fetched() -> TooManyRequests:
+    """Return a temporary error. With a 503, anybody could make edges take the node for failed, and raise an alert."""
+    return TooManyRequests(
+        "cannot log in: the JWT's key is not among those last fetched from its issuer; try again, and see "
+        "`discovery status` if this continues",
+        retry_after_s=round(RETRY_S),
+    )
+
+
+class _Quota:
+    """The limits that keep logins from taking the room of other subjects or of operators."""
+
+    def __init__(self, registry: ServedRegistry) -> None:
+        self._registry: Final = registry
+        self._hour = 0
+        self._created: Counter[str] = Counter()  # in that hour, by the prefix of the names
+        self._at_limit: Final[dict[str, tuple[str, str]]] = {}  # prefix -> issuer and subject; they may have recovered
+
+    def take(self, prefix: str, issuer: str, subject: str) -> None:
+        """Count a new token of a subject. Raises TooManyRequests."""
+        valid = self._valid_names()
+        room = self._room(prefix, valid)
+        if room <= 1:
+            self._at_limit[prefix] = issuer, subject
+            if len(self._at_limit) > _REPORTED_SUBJECTS_MAX:
+                del self._at_limit[next(iter(self._at_limit))]
+        if room <= 0:
             detail = f"a subject gets at most {limits.LOGIN_TOKENS_MAX} tokens at a time and per hour; renew the token"
             raise TooManyRequests(f"cannot log in: {detail} instead of getting new ones", (), _RETRY_AFTER_S)
-        if len(valid) >= limits.TOKENS_MAX - limits.LOGIN_RESERVED_TOKENS:
+        if _is_full(len(valid)):
             detail = "the cluster has too many tokens; ask an operator to check `discovery tokens list`"
             raise TooManyRequests(f"cannot log in: {detail}", (), _RETRY_AFTER_S)
         self._created[prefix] += 1
+
+    def conditions(self) -> Iterator[Condition]:
+        """Yield the limits that refuse logins now."""
+        store = self._registry.store
+        if not self._at_limit and not _is_full(len(store.token_table)):
+            return
+        valid = self._valid_names()
+        if _is_full(len(valid)) and issuers.find_all(store):
+            remedy = "revoke unused tokens from `discovery tokens list`, or give the issuers a shorter --ttl"
+            yield Condition("login_limit", "refuses all new logins, because the cluster has too many tokens", remedy)
+        for prefix, (issuer, subject) in list(self._at_limit.items()):
+            if self._room(prefix, valid) > 0 or issuers.find(store, issuer) is None:
+                del self._at_limit[prefix]
+                continue
+            yield Condition(
+                "login_limit",
+                f"refuses new logins of the subject {subject} of the issuer {issuer}, which has reached its limit of "
+                f"{limits.LOGIN_TOKENS_MAX} tokens at a time or per hour",
+                "make the workload keep one client and close it at the end, or give the issuer a shorter --ttl; "
+                f"`discovery tokens list` shows its tokens as {prefix}*",
+            )
+
+    def _valid_names(self) -> list[str]:
+        now_ms = round(cluster_time(self._registry) * 1000)
+        stored = self._registry.store.token_table
+        return [name for name, token in stored.items() if not token_lifecycle.is_expired(token, now_ms)]
+
+    def _room(self, prefix: str, valid: list[str]) -> int:
+        """Return how many more tokens a subject can get now."""
+        if (hour := int(time.monotonic() // 3600)) != self._hour:
+            self._hour = hour
+            self._created.clear()
+        held = sum(name.startswith(prefix) for name in valid)
+        return limits.LOGIN_TOKENS_MAX - max(self._created[prefix], held)
+
+
+def _is_full(token_count: int) -> bool:
+    return token_count >= limits.TOKENS_MAX - limits.LOGIN_RESERVED_TOKENS
 
 
 async def _create(call: Call, issuer: Issuer, token: Token) -> None:

@@ -31,6 +31,7 @@ class Issuer(msgspec.Struct, frozen=True):
     Args:
         issuer: the claim ``iss`` of its JWTs.
         keys: see :func:`.jwts.public_keys`. With ``keys_url``, they are the last ones that a node fetched.
+        level: see :func:`.rules.level`. A backup needs it too, so that an earlier release does not restore the issuer.
     """
 
     name: str
@@ -41,6 +42,7 @@ class Issuer(msgspec.Struct, frozen=True):
     keys: str = "[]"
     keys_url: str = ""
     keys_ca: str = ""
+    level: int = 0
 
 
 _decode: Final = msgspec.json.Decoder(Issuer).decode

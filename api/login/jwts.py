@@ -5,6 +5,7 @@ PyJWT loads ``cryptography``, so it is imported on first use. No error repeats a
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import json
 import re
@@ -14,9 +15,11 @@ from typing import Any, Final, NamedTuple
 
 from discovery import limits
 from discovery.errors import Unauthorized
+from discovery.syntax.inputs import BOM
 
 SKEW_S: Final = 60  # how far the issuer's clock may be ahead
 RSA_BITS_MIN: Final = 2048
+UNKNOWN_KEY: Final = "cannot log in: the JWT's signature is not from a trusted key of its issuer"
 _ALGORITHMS: Final = {
     "RSA": ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512"),
     "P-256": ("ES256",),
@@ -25,7 +28,11 @@ _ALGORITHMS: Final = {
     "Ed25519": ("EdDSA",),
 }
 _PUBLIC_FIELDS: Final = ("kty", "kid", "alg", "crv", "n", "e", "x", "y")
-_PEM: Final = re.compile(r"-----BEGIN [A-Z ]*PUBLIC KEY-----[^-]+-----END [A-Z ]*PUBLIC KEY-----")
+_SIGNING_USES: Final = ("sig", "jwt-svid")  # the second is that of SPIFFE bundles
+_PEM: Final = re.compile(r"-----BEGIN ([A-Z ]*PUBLIC KEY|CERTIFICATE)-----([^-]*)")
+_REASONS_MAX: Final = 10
+_URL_CHARS_MAX: Final = 300
+_UNSUPPORTED: Final = "is not an RSA, ECDSA (P-256, P-384, P-521) or Ed25519 key"
 _MALFORMED: Final = (ValueError, TypeError, LookupError, OverflowError, RecursionError)
 
 
@@ -39,49 +46,120 @@ class _Key(NamedTuple):
     public: Any
 
 
-def public_keys(text: str) -> str:
-    """Return the usable signing keys in a JWKS or in PEM, as a JSON list of public JWKs. Raises ValueError."""
-    try:
-        found = json.loads(text)["keys"] if text.lstrip().startswith("{") else list(_from_pem(text))
-        is_private = "PRIVATE KEY" in text or any("d" in jwk for jwk in found)
-        signing = [jwk for jwk in found if jwk.get("use", "sig") == "sig"]
-    except (*_MALFORMED, AttributeError):
-        raise ValueError("it is not a valid JWKS") from None
-    if is_private:
+class KeySet(NamedTuple):
+    """The signing keys in a file as a JSON list of public JWKs, and why its other keys were left out."""
+
+    keys: str
+    ignored: tuple[str, ...] = ()
+
+
+def public_keys(text: str) -> KeySet:
+    """Read a JWKS, a JWK, a SPIFFE bundle, or public keys and certificates in PEM. Raises ValueError."""
+    text = text.replace(BOM, "").strip()
+    if "PRIVATE KEY" in text:
         raise ValueError("it contains a private key")
-    usable = [{name: jwk[name] for name in _PUBLIC_FIELDS if name in jwk} for jwk in signing if _load(jwk)]
-    if not 0 < len(usable) <= limits.ISSUER_KEYS_MAX:
-        kinds = f"RSA with at least {RSA_BITS_MIN} bits, ECDSA or Ed25519"
-        raise ValueError(f"it must have 1 to {limits.ISSUER_KEYS_MAX} public signing keys ({kinds})")
-    return json.dumps(sorted(usable, key=str))
+    found = _from_json(text) if text.startswith(("{", "[")) else _from_pem(text)
+    usable, ignored = [], []
+    for number, jwk in enumerate(found, 1):
+        if isinstance(jwk, str):
+            ignored.append(f"key {number} {jwk}")
+        elif isinstance(reason := _load(jwk), str):
+            ignored.append(f"key {number} {reason}")
+        else:
+            usable.append({name: jwk[name] for name in _PUBLIC_FIELDS if name in jwk})
+    del ignored[_REASONS_MAX:]
+    if not usable:
+        reasons = "; ".join(ignored) or "pass a JWKS, or public keys or certificates in PEM"
+        raise ValueError(f"it has no public signing key: {reasons}")
+    if len(usable) > limits.ISSUER_KEYS_MAX:
+        raise ValueError(f"it has more than {limits.ISSUER_KEYS_MAX} keys")
+    return KeySet(json.dumps(sorted(usable, key=str)), tuple(ignored))
 
 
-def _from_pem(text: str) -> Iterator[dict[str, Any]]:
+def _from_json(text: str) -> list[dict[str, Any]]:
+    try:
+        document = json.loads(text)
+    except json.JSONDecodeError as error:
+        raise ValueError(f"it is not valid JSON: {error}") from None
+    except _MALFORMED:
+        document = None
+    match document:
+        case {"keys": list(found)} if all(isinstance(jwk, dict) for jwk in found):
+            pass
+        case {"kty": _}:
+            found = [document]
+        case {"jwks_uri": str(url)}:
+            raise ValueError(f"it is an OpenID discovery document; use its jwks_uri, {url[:_URL_CHARS_MAX]!r}")
+        case _:
+            raise ValueError('it is not a valid JWKS, which has the form {"keys": [{"kty": ...}]}')
+    if any("d" in jwk for jwk in found):
+        raise ValueError("it contains a private key")
+    return found
+
+
+def _from_pem(text: str) -> Iterator[dict[str, Any] | str]:
+    """Yield a JWK for each block, or the reason why it has none."""
+    from cryptography import x509
+    from cryptography.exceptions import UnsupportedAlgorithm
+    from cryptography.hazmat.primitives.serialization import load_der_public_key
+
+    blocks: list[tuple[object, x509.Name | None]] = []  # a key, and the subject of its certificate
+    authorities = set()
+    for kind, body in _PEM.findall(text):
+        try:
+            data = base64.b64decode(body)
+            if kind == "CERTIFICATE":
+                certificate = x509.load_der_x509_certificate(data)
+                if certificate.issuer != certificate.subject:
+                    authorities.add(certificate.issuer)
+                blocks.append((certificate.public_key(), certificate.subject))
+            else:
+                blocks.append((load_der_public_key(data), None))
+        except (UnsupportedAlgorithm, x509.InvalidVersion, *_MALFORMED):
+            blocks.append((None, None))
+    for public, subject in blocks:
+        if public is None:
+            yield "is malformed"
+        elif subject in authorities:  # the rest of a chain must not be able to sign JWTs
+            yield "belongs to the CA of another certificate"
+        else:
+            yield _to_jwk(public) or _UNSUPPORTED
+
+
+def _to_jwk(public: object) -> dict[str, Any] | None:
     import jwt
 
-    for block in _PEM.findall(text):
-        for names in _ALGORITHMS.values():
-            algorithm = jwt.get_algorithm_by_name(names[0])
-            with contextlib.suppress(jwt.PyJWTError, *_MALFORMED):
-                yield algorithm.to_jwk(algorithm.prepare_key(block), as_dict=True)
-                break
-
-
-def _load(jwk: dict[str, Any]) -> _Key | None:
-    import jwt
-
-    with contextlib.suppress(jwt.PyJWTError, *_MALFORMED):
-        kind = jwk.get("crv", jwk["kty"])
-        algorithms = tuple(name for name in _ALGORITHMS[kind] if jwk.get("alg", name) == name)
-        public = jwt.PyJWK(jwk, algorithms[0]).key
-        if kind != "RSA" or public.key_size >= RSA_BITS_MIN:
-            return _Key(jwk.get("kid"), algorithms, public)
+    for names in _ALGORITHMS.values():
+        algorithm = jwt.get_algorithm_by_name(names[0])
+        with contextlib.suppress(jwt.PyJWTError, *_MALFORMED):
+            return algorithm.to_jwk(algorithm.prepare_key(public), as_dict=True)
     return None
+
+
+def _load(jwk: dict[str, Any]) -> _Key | str:
+    """Return a key, or the reason why it cannot verify JWTs."""
+    import jwt
+
+    if jwk.get("use", "sig") not in _SIGNING_USES:
+        return "is not for signing JWTs, according to its field use"
+    kind = jwk.get("crv", jwk.get("kty"))
+    if not isinstance(kind, str) or kind not in _ALGORITHMS:
+        return _UNSUPPORTED
+    algorithms = tuple(name for name in _ALGORITHMS[kind] if jwk.get("alg", name) == name)
+    if not algorithms:
+        return f"has an alg other than {', '.join(_ALGORITHMS[kind])}"
+    try:
+        public = jwt.PyJWK(jwk, algorithms[0]).key
+    except (jwt.PyJWTError, *_MALFORMED):
+        return "is malformed"
+    if kind == "RSA" and public.key_size < RSA_BITS_MIN:
+        return f"has {public.key_size} bits, but RSA needs at least {RSA_BITS_MIN}"
+    return _Key(jwk.get("kid"), algorithms, public)
 
 
 @lru_cache(maxsize=limits.ISSUERS_MAX)
 def _load_all(keys: str) -> list[_Key]:
-    return list(filter(None, map(_load, json.loads(keys))))
+    return [key for key in map(_load, json.loads(keys)) if isinstance(key, _Key)]
 
 
 def peek(text: str) -> tuple[dict[str, Any], object]:
@@ -122,7 +200,7 @@ def verify(text: str, keys: str, issuer: str, audience: str, now_s: float) -> di
             continue
         except (jwt.PyJWTError, *_MALFORMED) as error:
             raise Unauthorized(f"cannot log in: the JWT {_reason(error)}") from None
-    raise UnknownKey("cannot log in: the JWT's signature is not from a trusted key of its issuer")
+    raise UnknownKey(UNKNOWN_KEY)
 
 
 def _reason(error: Exception) -> str:

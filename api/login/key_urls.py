@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ssl
 import time
 from collections.abc import Iterator
 from typing import Final
@@ -19,17 +18,22 @@ from discovery.api.request.context import ServedRegistry
 from discovery.command import Put
 from discovery.conditions import Condition
 from discovery.errors import RegistryError
+from discovery.security import client_tls
 
 TIMEOUT_S: Final = 2.0
 RETRY_S: Final = 10.0  # the shortest time between two fetches for one issuer
 MAX_AGE_S: Final = 300.0  # so that a key that the issuer withdraws stops working
 
 
-async def fetch(issuer: Issuer) -> str:
+async def fetch(issuer: Issuer) -> jwts.KeySet:
     """Return the keys at an issuer's URL. Raises ValueError with the reason."""
-    body, ca = b"", issuer.keys_ca.encode("ascii", "ignore").decode()  # ssl rejects other characters, even in comments
+    body = b""
+    ca = issuer.keys_ca.encode("ascii", "ignore").decode()  # ssl rejects other characters, even in comments
+    ca = "\n".join(filter(None, map(str.strip, ca.splitlines())))
+    if issuer.keys_ca and "CERTIFICATE-----" not in ca:  # with an empty text, ssl would trust the system's CAs
+        raise ValueError("keys_ca has no certificate in PEM")
     try:
-        context = await asyncio.to_thread(ssl.create_default_context, cadata=ca if issuer.keys_ca else None)
+        context = await asyncio.to_thread(client_tls.verifying_context, cadata=ca or None)
         async with (
             asyncio.timeout(TIMEOUT_S),
             aiohttp.ClientSession() as session,
@@ -56,21 +60,28 @@ class KeyUrls:
         self._fetched_at: Final[dict[str, float]] = {}
         self._errors: Final[dict[str, str]] = {}
 
-    async def refresh(self, issuer: Issuer, *, lacks_key: bool) -> None:
-        """Store the current keys if that is due. During an outage, only the first logins wait."""
+    async def refresh(self, issuer: Issuer, *, lacks_key: bool) -> bool:
+        """Store the current keys if that is due. During an outage, only the first logins wait.
+
+        Returns whether the stored keys are certain to include every key that the issuer had before this call.
+        """
+        if not issuer.keys_url:
+            return True
         name = issuer.name
         age_s = time.monotonic() - self._fetched_at.get(name, float("-inf"))
-        if issuer.keys_url and name not in self._tasks and age_s >= (RETRY_S if lacks_key else MAX_AGE_S):
+        is_due = name not in self._tasks and age_s >= (RETRY_S if lacks_key else MAX_AGE_S)
+        if is_due:
             tried = asyncio.Event()
             self._tasks[name] = asyncio.create_task(self._run(name, tried), name="issuer keys"), tried
         if name in self._tasks:
             await self._tasks[name][1].wait()
+        return is_due and name not in self._errors
 
     async def _run(self, name: str, tried: asyncio.Event) -> None:
         try:
             while (issuer := issuers.find(self._registry.store, name)) and issuer.keys_url:
                 try:
-                    await self._store(issuer, await fetch(issuer))
+                    await self._store(issuer, (await fetch(issuer)).keys)
                     self._fetched_at[name] = time.monotonic()
                     return
                 except ValueError as error:

@@ -76,6 +76,7 @@ class IssuerView(msgspec.Struct):
     key_ids: list[str | None]
     keys_url: str | None
     revoked: int | msgspec.UnsetType = msgspec.UNSET  # in the response to a change
+    ignored_keys: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET  # likewise: why keys were left out
 
 
 class Issuers(msgspec.Struct):
@@ -119,7 +120,6 @@ def _read_issuer(call: Call) -> Issuer:
     for field in ("issuer", "audience", "allow"):
         if not getattr(issuer, field):
             codec.reject(field, "must not be empty")
-    codec.reject_all(codec.field_error("allow", fault, rule) for rule in issuer.allow if (fault := rules.fault(rule)))
     if not limits.LEASE_TTL_MS_MIN <= issuer.ttl_ms <= limits.LOGIN_TTL_MS_MAX:
         codec.reject("ttl", "must be 1s..24h", codec.seconds(issuer.ttl_ms))
     if ("keys" in fields) == ("keys_url" in fields):
@@ -128,16 +128,23 @@ def _read_issuer(call: Call) -> Issuer:
         codec.reject("keys_url", "must be an https:// URL without credentials")
     if issuer.keys_ca and (not issuer.keys_url or "PRIVATE KEY" in issuer.keys_ca):
         codec.reject("keys_ca", "must hold only certificates, and needs keys_url")
-    return issuer
+    return msgspec.structs.replace(issuer, level=rules.level(issuer.allow))
 
 
-async def _keys(new: Issuer, old: Issuer | None) -> str:
+def _check_rules(new: Issuer, old: Issuer | None) -> None:
+    """Raise InvalidInput for a bad rule. Stored ones pass, because a rotation of the keys has to repeat them."""
+    added = [rule for rule in new.allow if old is None or rule not in old.allow]
+    faults = {rule: rules.fault(rule, new.issuer) for rule in added}
+    codec.reject_all(codec.field_error("allow", fault, rule) for rule, fault in faults.items() if fault)
+
+
+async def _keys(new: Issuer, old: Issuer | None) -> jwts.KeySet:
     """Return the keys to store. An outage of the issuer does not keep an operator from changing its rules."""
     try:
         return await (key_urls.fetch(new) if new.keys_url else asyncio.to_thread(jwts.public_keys, new.keys))
     except ValueError as error:
         if old is not None and new.keys_url and (old.keys_url, old.keys_ca) == (new.keys_url, new.keys_ca):
-            return old.keys
+            return jwts.KeySet(old.keys)
         codec.reject("keys_url" if new.keys_url else "keys", f"cannot be used: {error}")
 
 
@@ -148,8 +155,10 @@ async def put_issuer(call: Call) -> web.StreamResponse:
         if header in call.request.headers:
             codec.reject(str(header), "is not supported here")
     await call.registry.barrier()
-    require_level(call.registry.status(), feature_levels.CONVERGENCE)
-    new = msgspec.structs.replace(new, keys=await _keys(new, issuers.find(call.store, new.name)))
+    _check_rules(new, issuers.find(call.store, new.name))
+    require_level(call.registry.status(), max(feature_levels.CONVERGENCE, new.level))
+    key_set = await _keys(new, issuers.find(call.store, new.name))
+    new = msgspec.structs.replace(new, keys=key_set.keys)
     if (old := issuers.find(call.store, new.name)) is None and len(issuers.find_all(call.store)) >= limits.ISSUERS_MAX:
         raise Conflict(f"the cluster already trusts {limits.ISSUERS_MAX} issuers; remove one first")
     withdrawn = issuers.withdrawn(old, new) if old else ()
@@ -160,7 +169,8 @@ async def put_issuer(call: Call) -> web.StreamResponse:
     await audit.note(
         call.registry, call.actor, "setting", "changed" if old else "created", f"issuer {new.name}", detail
     )
-    return await call.write_response(result, 200 if old else 201, msgspec.structs.replace(_view(new), revoked=revoked))
+    view = msgspec.structs.replace(_view(new), revoked=revoked, ignored_keys=key_set.ignored)
+    return await call.write_response(result, 200 if old else 201, view)
 
 
 async def delete_issuer(call: Call) -> web.StreamResponse:

@@ -1,47 +1,177 @@
 """The rules that turn the claims of a JWT into permissions. No I/O.
 
-A rule is ``PERMISSION [if CLAIM=VALUE [and CLAIM=VALUE]...]``, and ``{CLAIM}`` in its permission stands for the value
-of that claim. A claim is a JSON Pointer (RFC 6901) without the first slash, so its names can contain dots.
+A rule is ``PERMISSION [as consul] [if CONDITION [and CONDITION]...]``, and ``{CLAIM}`` in its permission stands for the
+value of that claim. A claim is a JSON Pointer (RFC 6901) without the first slash, so its names can contain dots.
+A condition is ``CLAIM=VALUE`` or ``CLAIM is "VALUE"``, and a ``*`` at its end matches any suffix.
+
+Rules are stored as text, and in ``CLAIM=VALUE`` every other character is literal. New syntax must therefore be invalid
+in all earlier releases, as words between spaces are.
 """
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Mapping
-from typing import Any, Final
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import combinations
+from typing import Any, Final, NamedTuple
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.access import acl
-from discovery.errors import Forbidden
 from discovery.model import NAME, is_name
 from discovery.reserved_keys import consul_names, sync_keys
 from discovery.reserved_keys.agents import PERMISSION_TARGET
+from discovery.reserved_keys.consul_names import AS_CONSUL
 
 Claims = Mapping[str, Any]
 
 _PLACEHOLDER: Final = re.compile(r"\{([^{}\s]+)\}")
-_CONDITION: Final = re.compile(r"[^=\s]+=\S+")
+_CONDITION: Final = re.compile(
+    r'(?P<claim>[^=\s]+)(?:=(?P<plain>\S+)| is "(?P<quoted>(?:[^"\\]|\\["\\])*)"(?P<star>\*)?)(?: and (?=.)|\Z)'
+)
+_BEFORE_SERVICE: Final = re.compile(r"(?:\{[^{}]*\}|[^{/])*/?")  # a slash in a claim does not end the namespace
 _RESERVED_KEYS: Final = (consul_names.ALL, sync_keys.ALL, "drill/")
+_SINGLE_CLAIMS: Final = ("iss", "sub")  # any other claim may be a list, and so meet two conditions
+_QUOTES: Final = "\"'\u201c\u201d\u2018\u2019"
+_SYNTAX: Final = (
+    "must be PERMISSION or PERMISSION if CLAIM=VALUE and CLAIM=VALUE, with claims in the form {CLAIM}; "
+    'write a value with spaces as CLAIM is "VALUE"'
+)
 
 
-def _split(rule: str) -> tuple[str, list[str]]:
-    template, separator, conditions = rule.partition(" if ")
-    return template, conditions.split(" and ") if separator else []
+class Grant(NamedTuple):
+    """What the rules of an issuer give a JWT. The reasons name claims, but never their values.
+
+    Attributes:
+        unfit: why rules were skipped although the JWT has their claims and meets their conditions.
+        unmet: why the other rules do not apply.
+    """
+
+    permissions: tuple[str, ...]
+    unfit: list[str]
+    unmet: list[str]
 
 
-def fault(rule: str) -> str:
-    """Return what is wrong with the text of a rule, or an empty string."""
-    template, conditions = _split(rule)
+class _Condition(NamedTuple):
+    claim: str
+    value: str
+    is_prefix: bool = False
+    is_quoted: bool = False
+
+    def matches(self, text: str) -> bool:
+        return text.startswith(self.value) if self.is_prefix else text == self.value
+
+
+class _UnfitClaim(Exception):
+    """A claim's value cannot be part of a permission."""
+
+
+def _parse(rule: str) -> tuple[str, list[_Condition]] | None:
+    """Return the template of a rule's permission and its conditions, or ``None`` if the conditions are malformed."""
+    template, separator, rest = rule.partition(" if ")
+    conditions = []
+    while match := _CONDITION.match(rest):
+        if plain := match["plain"]:
+            conditions.append(_Condition(match["claim"], plain.removesuffix("*"), is_prefix=plain.endswith("*")))
+        else:
+            value = re.sub(r"\\(.)", r"\1", match["quoted"])
+            conditions.append(_Condition(match["claim"], value, is_prefix=bool(match["star"]), is_quoted=True))
+        rest = rest[match.end() :]
+    if rest or (separator and not conditions):
+        return None
+    return template, conditions
+
+
+def _split_mapped(template: str) -> tuple[str, str]:
+    """Split a template before the service name that it maps. The second part is empty if it maps none."""
+    if template.endswith(AS_CONSUL) and (scope := _BEFORE_SERVICE.match(template)):
+        return scope[0], template[scope.end() :].removesuffix(AS_CONSUL)
+    return template, ""
+
+
+# Checking new rules
+
+
+def level(rules: Iterable[str]) -> int:
+    """Return the feature level at which every node reads these rules correctly, or 0 if every release does."""
+    for template, conditions in filter(None, map(_parse, rules)):
+        if template.endswith(AS_CONSUL) or any(condition.is_quoted for condition in conditions):
+            return feature_levels.LOGIN_RULES
+    return 0
+
+
+def fault(rule: str, iss: str) -> str:
+    """Return what is wrong with a new rule of the issuer ``iss``, or an empty string. Stored rules need not pass."""
+    if (parsed := _parse(rule)) is None:
+        return _SYNTAX
+    if len(rule) > limits.TOKEN_RULE_CHARS_MAX:
+        return f"must have at most {limits.TOKEN_RULE_CHARS_MAX} characters"
+    template, conditions = parsed
+    claims = _PLACEHOLDER.findall(template) + [condition.claim for condition in conditions]
+    faults = (
+        _template_fault(template),
+        *map(_condition_fault, conditions),
+        *map(_claim_fault, claims),
+        *_contradictions([_Condition("iss", iss), *conditions]),
+    )
+    return next(filter(None, faults), "")
+
+
+def _template_fault(template: str) -> str:
     sample = _PLACEHOLDER.sub("x", template)
-    parsed = acl.parse_rule(sample)
-    if re.search(r"[{}\s]", sample) or not all(map(_CONDITION.fullmatch, conditions)):
-        return "must be PERMISSION or PERMISSION if CLAIM=VALUE and CLAIM=VALUE, with claims in the form {CLAIM}"
-    if parsed is None or parsed.containers or len(rule) > limits.TOKEN_RULE_CHARS_MAX:
+    if re.search(r"[{}\s]", sample.removesuffix(AS_CONSUL)):
+        return _SYNTAX
+    permission = consul_names.mapped_rule(sample)
+    if permission.endswith(AS_CONSUL):
+        return "can map only the name of one service, without *, as in register:default/{CLAIM} as consul"
+    parsed = acl.parse_rule(permission)
+    if parsed is None or parsed.containers:
         return acl.RULE_SYNTAX
     if sample != template and _is_reserved(parsed, template):
         return "must not substitute a claim into a scope that includes the namespace system or the reserved keys"
     return ""
+
+
+def _condition_fault(condition: _Condition) -> str:
+    """Recognize the syntax of other systems, which would be compared literally."""
+    claim, value = condition.claim, condition.value
+    if condition.is_quoted:
+        return ""
+    if claim.endswith(tuple("!<>~^$*")) or value.startswith(tuple("=~!")):
+        return 'has an unsupported operator; write a rule with CLAIM=VALUE or CLAIM is "VALUE" for each value to allow'
+    if (unquoted := value.strip(_QUOTES)) != value:
+        star = "*" if condition.is_prefix or unquoted.endswith("*") else ""
+        return f'has quotes that would be part of the value; write {claim} is "{unquoted.removesuffix("*")}"{star}'
+    if "*" in value:
+        return (
+            "can have * only at the end of a value; test several claims, as in repository=acme/* and "
+            'ref=refs/heads/main, or write CLAIM is "VALUE" for a literal *'
+        )
+    return ""
+
+
+def _claim_fault(claim: str) -> str:
+    if "|" in claim:
+        return "has a filter, which is not supported; to map a name, write register:default/{CLAIM} as consul"
+    if "://" in claim:
+        return f"has a claim whose slashes would select nested claims; write {claim.replace('/', '~1')}"
+    names = [name.strip(_QUOTES) for name in claim.split("/")]
+    if (corrected := "/".join(filter(None, names))) != claim:
+        return f"has a claim with an extra slash or quotes; write {corrected or 'its name'}"
+    if braced := _PLACEHOLDER.fullmatch(claim):
+        return f"has braces around the claim of a condition; write {braced[1]}"
+    return ""
+
+
+def _contradictions(conditions: list[_Condition]) -> Iterator[str]:
+    for first, second in combinations(conditions, 2):
+        overlaps = first.matches(second.value) or second.matches(first.value)
+        if first.claim == second.claim and first.claim in _SINGLE_CLAIMS and not overlaps:
+            remedy = "remove the condition" if first.claim == "iss" else "write a rule for each"
+            yield f"can never apply, because the claim {first.claim} would need two values; {remedy}"
+
+
+# Applying rules
 
 
 def _is_reserved(rule: acl.Rule, template: str) -> bool:
@@ -62,42 +192,68 @@ def _claim(claims: Claims, path: str) -> Any:
     return value
 
 
-def _holds(condition: str, claims: Claims) -> bool:
-    """Return whether a claim, or an item of it, has a value. A trailing ``*`` matches any suffix."""
-    path, _, pattern = condition.partition("=")
-    value = _claim(claims, path)
+def _holds(condition: _Condition, claims: Claims) -> bool:
+    """Return whether a claim, or an item of it, meets a condition."""
+    value = _claim(claims, condition.claim)
     items = value if isinstance(value, list) else [value]
     texts = (item if isinstance(item, str) else json.dumps(item) for item in items if isinstance(item, str | int))
-    return any(text.startswith(pattern[:-1]) if pattern.endswith("*") else text == pattern for text in texts)
+    return any(map(condition.matches, texts))
 
 
-def _substitute(template: str, claims: Claims) -> str | None:
-    """Return the permission, or ``None`` if a claim is missing. Raises Forbidden if one has a forbidden value."""
+def _why_unmet(template: str, conditions: list[_Condition], claims: Claims) -> str:
+    """Return why a rule is not meant for a JWT, or an empty string if it is."""
+    for path in [condition.claim for condition in conditions] + _PLACEHOLDER.findall(template):
+        if _claim(claims, path) is None:
+            return f"the claim {path} is missing"
+    for condition in conditions:
+        if not _holds(condition, claims):
+            return f"the claim {condition.claim} does not meet a condition"
+    return ""
+
+
+def _substitute(template: str, claims: Claims) -> str:
+    """Return the permission of a template whose claims all exist. Raises _UnfitClaim."""
     values = {path: _claim(claims, path) for path in _PLACEHOLDER.findall(template)}
-    if None in values.values():
-        return None
-    if not all(type(value) in (str, int) and is_name(str(value)) for value in values.values()):
-        raise Forbidden("cannot log in: a claim of the JWT is not a valid name of lower-case letters, digits, - and _")
-    permission = _PLACEHOLDER.sub(lambda match: str(values[match[1]]), template)
+    unmapped = _PLACEHOLDER.findall(_split_mapped(template)[0])
+    for path, value in values.items():
+        text = str(value) if type(value) in (str, int) else ""
+        if path in unmapped and not is_name(text):
+            raise _UnfitClaim(f"the claim {path} is not a valid name of lower-case letters, digits, - and _")
+        if not text or "*" in text or not text.isprintable():
+            raise _UnfitClaim(f"the claim {path} is not a valid name of one Consul service")
+    permission = consul_names.mapped_rule(_PLACEHOLDER.sub(lambda match: str(values[match[1]]), template))
     rule = acl.parse_rule(permission)
     if rule is None or len(permission) > limits.TOKEN_RULE_CHARS_MAX or (values and _is_reserved(rule, template)):
-        raise Forbidden("cannot log in: a claim of the JWT selects a name that is reserved or too long")
+        raise _UnfitClaim(f"the claim {' or '.join(values)} selects a name that is reserved or too long")
     return permission
 
 
-def permissions(rules: Iterable[str], claims: Claims) -> tuple[str, ...]:
-    """Return the permissions of all rules that apply. Raises Forbidden if none does."""
-    templates = (template for template, tests in map(_split, rules) if all(_holds(test, claims) for test in tests))
-    granted = tuple(dict.fromkeys(filter(None, (_substitute(template, claims) for template in templates))))
-    if not granted:
-        raise Forbidden(
-            "cannot log in: the JWT is valid, but no rule applies to its claims; "
-            "ask an operator to compare them with `discovery issuers list`"
-        )
-    return granted
+def grant(rules: Iterable[str], claims: Claims) -> Grant:
+    """Return the permissions of all rules that apply, and why the others do not."""
+    permissions, unfit, unmet = [], [], []
+    for template, conditions in filter(None, map(_parse, rules)):
+        if reason := _why_unmet(template, conditions, claims):
+            unmet.append(reason)
+            continue
+        try:
+            permissions.append(_substitute(template, claims))
+        except _UnfitClaim as error:
+            unfit.append(str(error))
+    return Grant(tuple(dict.fromkeys(permissions)), unfit, unmet)
 
 
 def may_have_granted(rule: str, permission: str) -> bool:
-    """Return whether a rule yields a permission for some claims."""
-    literals = _PLACEHOLDER.split(_split(rule)[0])[::2]
-    return re.fullmatch(f"(?:{NAME.pattern})".join(map(re.escape, literals)), permission) is not None
+    """Return whether a rule may yield a permission for some claims."""
+    unmapped, service = _split_mapped(rule.partition(" if ")[0])
+    pattern = _pattern(unmapped, f"(?:{NAME.pattern})")
+    if _PLACEHOLDER.search(service):
+        # A label with a digest may have lost any part of the name.
+        pattern += f"(?:{_pattern(service.lower(), '.+')}|.+-[0-9a-f]{{8}})"
+    elif service:
+        pattern += consul_names.label(service)
+    return re.fullmatch(pattern, permission) is not None
+
+
+def _pattern(template: str, claim_pattern: str) -> str:
+    literals = _PLACEHOLDER.split(template)[::2]
+    return claim_pattern.join(map(re.escape, literals))

@@ -37,7 +37,7 @@ INHERIT: Final = "inherit"
 RULE_SYNTAX: Final = (
     "must be read, register or operate, optionally with a scope: read:NAMESPACE, register:NAMESPACE/SERVICE, "
     "register:NAMESPACE@SITE, read:key:KEY; a name may end in *; for aliases, use operate:alias:NAME or "
-    "operate:alias:*.SUFFIX in lower case"
+    "operate:alias:*.SUFFIX in lower case; for one Consul service with any name, use 'register:default/NAME as consul'"
 )
 CONTAINERS_PREFIX: Final = "register:containers:"
 _ALIAS_PREFIX: Final = "alias:"

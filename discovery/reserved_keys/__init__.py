@@ -3,4 +3,5 @@
 - Consul clients: :mod:`.consul_names`, :mod:`.consul_records`, :mod:`.kv_entry` and :mod:`.prepared_queries`.
 - Agents and the cluster settings: :mod:`.agents`. :mod:`.edge_keys` says which keys stay off edges.
 - Syncs: :mod:`.sync_keys`. :mod:`.mirrored` describes their instances in Consul's terms.
+- Issuers of JWTs: :mod:`.issuer_level`.
 """

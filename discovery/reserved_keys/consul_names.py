@@ -27,6 +27,8 @@ SERVER_SERVICE: Final = "consul"
 """The name of the service that lists Consul's servers. Here it lists the cluster members."""
 SPELLING_META: Final = "container.service"
 """The metadata key with the Consul name of a native instance whose service name is a :func:`label` with a digest."""
+AS_CONSUL: Final = " as consul"
+"""Ends a rule whose service has the name that Consul clients use; see :func:`mapped_rule`."""
 
 
 # Key prefixes. They are a stored format; :mod:`.consul_records` describes the values.
@@ -58,6 +60,7 @@ SETTINGS: Final = "consul/settings"  # a single key with the cluster settings
 _DIGEST_CHARS: Final = 8
 _INVALID_LABEL_CHARS: Final = re.compile(r"[^a-z0-9]+")
 _INVALID_ID_CHARS: Final = re.compile(r"[^A-Za-z0-9._:-]+")
+_RULE_TO_MAP: Final = re.compile(rf"(?P<scope>\w+:[^:/]+)/(?P<service>[^*]+){AS_CONSUL}")
 
 
 _ESCAPE_SEQUENCE: Final = re.compile(r"%(25|2F|00|2E)")
@@ -241,6 +244,17 @@ def delay_key(stored: str) -> str:
 
 
 # Permissions
+
+
+def mapped_rule(rule: str) -> str:
+    """Turn ``PERMISSION:NAMESPACE/NAME as consul`` into the rule for the :func:`label` of that name.
+
+    Any other text is returned unchanged. That includes a name with a wildcard, which has no label.
+    """
+    match = _RULE_TO_MAP.fullmatch(rule)
+    if match is None or not rule.isprintable():
+        return rule
+    return f"{match['scope']}/{label(match['service'])}"
 
 
 def is_internal(key: str, prefix: bool) -> bool:

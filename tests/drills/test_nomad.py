@@ -119,7 +119,7 @@ def test_job_with_an_identity_logs_in_outlives_the_lifetime_and_logs_out(tmp_pat
         trust = f"{code_blocks(LOGIN_GUIDE, 'Nomad')[0].strip()} --ttl {LIFETIME_S}"
         host.output(f"set -e; export DISCOVERY_TOKEN_FILE={node.folder}/etc/discovery/operator.token\n{trust}")
 
-        nomad.run("shop")
+        nomad.run("Shop")  # the guide's rule must map the name
         wait_for_dns([node], shop=True)
         (token,) = login_tokens(node)
         assert token["allow"] == ["register:default/shop"]
@@ -129,11 +129,11 @@ def test_job_with_an_identity_logs_in_outlives_the_lifetime_and_logs_out(tmp_pat
         node.output(f"discovery deregister shop {instance['id']}")
         wait_for_dns([node], shop=True)  # Nomad registers it again, with the job's token
         for is_healthy in (False, True):
-            nomad.set_health("shop", is_healthy=is_healthy)
+            nomad.set_health("Shop", is_healthy=is_healthy)
             wait_for_dns([node], shop=is_healthy)
         assert [each["name"] for each in login_tokens(node)] == [token["name"]]
 
-        nomad.command("job stop -detach shop")
+        nomad.command("job stop -detach Shop")
         eventually(lambda: not login_tokens(node), WAIT_S, "the logout")
         eventually(lambda: not json.loads(node.output("discovery instances shop --json"))["instances"], WAIT_S)
         assert not re.findall(r".*\[(?:WARN|ERROR)\].*consul.*", nomad.log())

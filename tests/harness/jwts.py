@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import datetime
 import json
 import time
 from typing import Any
 
 import jwt
-from cryptography.hazmat.primitives import serialization
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 ISSUER = "https://issuer.example"
@@ -43,6 +45,19 @@ class Signer:
         """The public key in PEM."""
         public = self.key.public_key()
         return public.public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo).decode()
+
+    def certificate(self, authority: Signer | None = None) -> str:
+        """Return the public key as a certificate in PEM, which is self-signed without an ``authority``."""
+        authority, now = authority or self, datetime.datetime.now(datetime.UTC)
+        builder = x509.CertificateBuilder(
+            issuer_name=x509.Name.from_rfc4514_string(f"CN={authority.key_id}"),
+            subject_name=x509.Name.from_rfc4514_string(f"CN={self.key_id}"),
+            public_key=self.key.public_key(),
+            serial_number=1,
+            not_valid_before=now,
+            not_valid_after=now + datetime.timedelta(days=1),
+        )
+        return builder.sign(authority.key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM).decode()
 
     def sign(self, headers: dict[str, Any] | None = None, **claims: Any) -> str:
         """Return a JWT for the subject ``web`` that is valid for ten minutes. A claim of ``None`` is left out."""

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import IO, Any
+from typing import Any
 
 import click
 
 from discovery import limits
+from discovery.cli.admin.tokens import note_lasting_identities
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Group
 from discovery.client import http
+from discovery.system import user_files
 
 
 @click.group(
@@ -32,20 +34,26 @@ def issuers() -> None:
 @click.argument("name")
 @click.option("--issuer", required=True, metavar="ISS", help="Value of the claim iss")
 @click.option("--audience", required=True, metavar="AUD", help="Value that the claim aud must have")
-@click.option("--keys", type=click.File(errors="replace"), metavar="FILE", help="Public keys, as a JWKS or in PEM")
+@click.option(
+    "--keys", type=options.UserPath(allow_dash=True), metavar="FILE", help="JWKS, or public keys or certificates in PEM"
+)
 @click.option("--keys-url", metavar="URL", help="HTTPS URL from which the nodes fetch the JWKS")
 @click.option(
-    "--keys-ca", type=click.File(errors="replace"), metavar="FILE", help="CA of that URL  [default: the system's CAs]"
+    "--keys-ca",
+    type=options.UserPath(allow_dash=True),
+    metavar="FILE",
+    help="CA of that URL  [default: the system's CAs]",
 )
 @click.option(
     "--allow", multiple=True, required=True, metavar="RULE",
     help="Permission to grant (repeatable), as for a token. {CLAIM} stands for the value of a claim, and {A/B} for a "
-         "nested one. Append 'if CLAIM=VALUE and CLAIM=VALUE' to limit it to some JWTs",
+         "nested one. Append 'as consul' to map the service's name as the Consul API does, and "
+         "'if CLAIM=VALUE and CLAIM is \"SOME VALUE\"' to limit the rule to some JWTs",
 )  # fmt: skip
 @click.option("--ttl", type=options.Duration(), default="1h", show_default=True, metavar="TIME", help="Token lifetime")
 @options.client
 def add(
-    name: str, issuer: str, audience: str, keys: IO[str] | None, keys_url: str | None, keys_ca: IO[str] | None,
+    name: str, issuer: str, audience: str, keys: str | None, keys_url: str | None, keys_ca: str | None,
     allow: Sequence[str], ttl: float, as_json: bool, client: http.Client,
 ) -> None:  # fmt: skip
     """Trust an issuer, or replace its settings.
@@ -56,16 +64,34 @@ def add(
         raise click.UsageError("pass either --keys or --keys-url")
     body: dict[str, Any] = {"issuer": issuer, "audience": audience, "allow": list(allow), "ttl": ttl}
     body |= {"keys_url": keys_url} if keys_url is not None else {}
-    for field, file in (("keys", keys), ("keys_ca", keys_ca)):
-        if file is not None and "PRIVATE KEY" in body.setdefault(field, file.read(limits.ISSUER_KEYS_BYTES_MAX)):
-            raise click.UsageError(f"{file.name} contains a private key; pass only the public part")
+    if keys is not None:
+        body["keys"] = _read_public(keys, "--keys")
+    if keys_ca is not None:
+        body["keys_ca"] = _read_public(keys_ca, "--keys-ca")
     view = options.write(client, "PUT", http.path("issuers", name), body)
     output.show(view, f"trusted the issuer {view['name']}", as_json)
+    for reason in view.get("ignored_keys", ()):  # nodes of release 0.9.0 report none
+        output.warn(f"ignoring a key: {reason}")
     for rule in allow:
         if rule.startswith("operate") and " if " not in rule:
             output.warn(f"the rule {rule} makes every JWT for this audience an operator; add 'if CLAIM=VALUE' to it")
     if view["revoked"]:
         output.warn(f"tokens revoked by this change: {view['revoked']}; restart the Nomad jobs that held them")
+
+
+def _read_public(file: str, option: str) -> str:
+    """Return the text of a file with public keys or certificates. Comments in PEM may be in any encoding."""
+    try:
+        text = user_files.read_text(
+            file, stdin=True, max_bytes=limits.ISSUER_KEYS_BYTES_MAX, errors="replace", utf16=True
+        )
+    except user_files.InvalidFile as error:
+        raise click.BadParameter(str(error), param_hint=option) from error
+    if not text.strip():
+        raise click.BadParameter(f"{file} is empty", param_hint=option)
+    if "PRIVATE KEY" in text:
+        raise click.UsageError(f"{file} contains a private key; pass only the public part")
+    return text
 
 
 @issuers.command("list")
@@ -91,3 +117,5 @@ def remove(name: str, as_json: bool, client: http.Client) -> None:
     """Stop trusting an issuer, and revoke its tokens."""
     body = options.write(client, "DELETE", http.path("issuers", name))
     output.show(body, f"removed the issuer {name}; tokens revoked: {body['revoked']}", as_json)
+    if body["revoked"]:
+        note_lasting_identities()

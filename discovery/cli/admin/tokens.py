@@ -22,7 +22,9 @@ from discovery.cli.setup.layout import Layout, default_layout, rewrite
 from discovery.client import http, profile
 from discovery.client.http import API, Client, Response, Unreachable
 from discovery.errors import InvalidInput, RegistryError
+from discovery.reserved_keys import consul_names
 from discovery.reserved_keys.agents import PERMISSION_TARGET
+from discovery.security import identity
 from discovery.supervisor import upgrade_status
 from discovery.syntax import inputs
 from discovery.system import user_files
@@ -42,6 +44,7 @@ allow_option = click.option(
     "--allow", multiple=True, metavar="RULE",
     help="Permission to grant (repeatable): read, register or operate. Limit it to services with "
          "register:NAMESPACE/SERVICE or to keys with read:key:KEY; a trailing * is a wildcard. "
+         "'register:default/NAME as consul' maps the name as the Consul API does. "
          "operate:alias:NAME or operate:alias:*.SUFFIX allows adding these aliases",
 )  # fmt: skip
 ttl_option = click.option(
@@ -177,12 +180,26 @@ def create(
             raise click.BadParameter(str(error), param_hint="--secret-file") from error
     cluster = join_tokens.invitation(client) if login else None
     response = _post(client, body, NOT_APPLIED)
+    if response.ok:
+        _hint_at_consul_names(allow)
     if secret_file is None:
         _print_token(response, as_json, cluster)
         return
     token = output.require_success(response).json()
     del token["token"]  # the caller has the secret, and the output may go to a log
     output.show(token, f"imported token {token['name']}", as_json)
+
+
+def _hint_at_consul_names(allow: Sequence[str]) -> None:
+    """Point out the rules for a name such as ``my_db``, which the Consul API stores under another one."""
+    granted = set(map(consul_names.mapped_rule, allow))
+    for text in allow:
+        rule = acl.parse_rule(text)
+        if rule is None or rule.namespace != consul_names.NAMESPACE or rule.service.endswith("*"):
+            continue
+        for_consul = text + consul_names.AS_CONSUL
+        if consul_names.mapped_rule(for_consul) not in granted:
+            output.hint(f"if {rule.service} registers through the Consul API, the token needs --allow '{for_consul}'")
 
 
 @tokens.command()
@@ -354,7 +371,8 @@ def revoke(name: str, as_json: bool, client: Client) -> None:
     """Revoke a token.
 
     NAME is a name from `discovery tokens list`, or the value of a token, a join token or a login token. Hosts that have
-    joined are not affected.
+    joined are not affected. Mesh identities that the token obtained stay valid for up to 72 hours, so after a leak,
+    also remove its services from the allow_from of others.
     """
     prefixes = ("discovery-node-", "discovery-edge-", "discovery-login-", "discovery join", "discovery login")
     if name.strip().startswith(prefixes) and len(name) > NAME_CHARS_MAX:
@@ -369,6 +387,15 @@ def revoke(name: str, as_json: bool, client: Client) -> None:
         output.note(f"revoked the token {name}" if name else "the token is revoked")
     if as_json:
         output.print_json({"revoked": name})
+    note_lasting_identities()
+
+
+def note_lasting_identities() -> None:
+    """Say what the revocation of a token does not end."""
+    output.hint(
+        f"mesh identities that a revoked token obtained stay valid for up to {identity.LIFETIME_S / 3600:g} hours. "
+        "After a leak, remove its services from the allow_from of others: `discovery service set NAME --allow-from ...`"
+    )
 
 
 def _is_name(client: Client, text: str) -> bool:

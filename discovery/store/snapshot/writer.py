@@ -34,6 +34,7 @@ from discovery.model import (
 )
 from discovery.naming import sites
 from discovery.reserved_keys import consul_names, edge_keys
+from discovery.reserved_keys.issuer_level import issuer_level
 from discovery.store.tables.agent_records import is_own_key
 from discovery.store.tables.arrivals import Arrival
 from discovery.store.tables.audit import AuditRecord, by_id
@@ -191,6 +192,7 @@ class Snapshot:
         self._audit = tables.audit.rows()
         self._has_holds = bool(tables.keys.holds.instances or tables.keys.holds.hosts)
         self._has_suspect_hosts = bool(tables.keys.suspect_hosts)
+        self._issuers = [tables.keys.records[key].value for key in tables.keys.with_prefix(consul_names.ISSUERS)]
         self._drains = tables.drains.rows()
         self._departures = tables.departures.rows()
         self._losses = list(tables.losses.services.values())
@@ -268,6 +270,8 @@ class Snapshot:
         """Return the feature level required to restore the content, or 0. The cases go from the highest level down."""
         rule_levels = set(map(validation.token_level, self._tokens))
         settings = [service[3].spec for service in self._services if service[3] is not None]
+        if feature_levels.LOGIN_RULES in map(issuer_level, self._issuers):
+            return feature_levels.LOGIN_RULES
         if self._has_suspect_hosts:  # a lower level would restore their keys
             return feature_levels.MARKS
         if self._has_holds or any(spec.declared or spec.status_is_reported for spec in self._specs()):

@@ -16,10 +16,10 @@ from aiohttp import web
 from cryptography.hazmat.primitives import serialization
 from msgspec.structs import replace
 
-from discovery import limits
+from discovery import feature_levels, limits
 from discovery.access import token_lifecycle
 from discovery.api.login import exchange, issuers, key_urls
-from discovery.command import Delete, PutToken, ReplaceToken, Stage, Switch
+from discovery.command import Delete, Put, PutToken, ReplaceToken, Stage, Switch
 from discovery.security import tokens
 from harness.api.server import Client, bound_socket, serving
 from harness.cluster import certificates
@@ -73,6 +73,10 @@ def restore(registry, saved):
     registry.apply(Stage(5, 0, b"".join(saved.content()), saved.level(), True))
     registry.apply(Switch(5, 1, "restored", saved.head.revision, 0, True))
     assert registry.store.history == "restored"
+
+
+def conditions(registry, name="issuer_keys"):
+    return [condition for source in registry.conditions for condition in source() if condition.name == name]
 
 
 def token_names(registry):
@@ -221,6 +225,153 @@ async def test_only_an_operator_can_write_an_issuer(node, operator, registry):
     assert (await writer.request("DELETE", f"/api/v1/kv/{issuers.PREFIX}ci")).status == 403
 
 
+async def test_first_issuer_whose_rules_apply_grants_the_token(node, operator):
+    await trust(operator, allow=["read:blog if repository=acme/blog"])
+    await trust(operator, "shop", allow=["read:shop if repository=acme/*"])
+    assert (await log_in(node, SIGNER.sign(repository="acme/blog"))).json["allow"] == ["read:blog"]
+    assert (await log_in(node, SIGNER.sign(repository="acme/shop"))).json["allow"] == ["read:shop"]
+    assert (await log_in(node, SIGNER.sign(repository="other/shop"))).status == 403
+    assert (await consul_login(node, SIGNER.sign(repository="acme/shop"), "ci")).status == 403
+
+
+# Names and conditions
+
+
+async def consul_register(node, token, name):
+    body = {"Name": name, "Address": "10.0.0.7"}
+    return (await node.request("PUT", "/v1/agent/service/register", body, bearer(token))).status
+
+
+@pytest.mark.parametrize("name", ["web", "Billing-API", "my_db", "web.v2", "a" * 70])
+async def test_mapped_claim_registers_its_consul_service_until_the_rule_is_removed(node, operator, name):
+    assert (await trust(operator, allow=["register:default/{nomad_service} as consul"])).status == 200
+    token = (await consul_login(node, SIGNER.sign(nomad_service=name, nomad_allocation_id="1"))).json["SecretID"]
+    assert await consul_register(node, token, name) == 200
+    assert await consul_register(node, token, "other") == 403
+    assert (await trust(operator)).json["revoked"] == 1
+
+
+@pytest.mark.parametrize(("scope", "status"), [("my_db as consul", 200), ("my_db", 403)])
+async def test_static_token_covers_a_consul_name_only_if_it_asks(node, operator, scope, status):
+    created = await operator.request("POST", "/api/v1/tokens", {"name": "db", "allow": [f"register:default/{scope}"]})
+    assert await consul_register(node, created.json["token"], "my_db") == status
+
+
+async def test_static_rule_for_a_key_is_never_mapped(operator):
+    allow = ["read:key:a/My_Key as consul"]
+    assert (await operator.request("POST", "/api/v1/tokens", {"name": "a", "allow": allow})).json["allow"] == allow
+
+
+async def test_unfit_claim_skips_its_rule_and_is_logged(node, operator, caplog):
+    caplog.set_level(logging.INFO)
+    await trust(operator, allow=["read:ci", "register:{environment}"])
+    assert (await log_in(node, SIGNER.sign(environment="review/fix-1"))).json["allow"] == ["read:ci"]
+    [record] = [record for record in caplog.records if record.message == "skipping rules in a login"]
+    assert "the claim environment is not a valid name" in record.reason
+
+
+async def test_refusal_and_log_name_the_unfit_claim(node, operator, caplog):
+    caplog.set_level(logging.INFO)
+    assert "the claim sub is not a valid name" in (await log_in(node, SIGNER.sign(sub="web.v2"))).json["detail"]
+    assert "the claim sub is not a valid name" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("condition", "advice"),
+    [
+        ("sub=repo:acme/*:ref:refs/heads/main", "only at the end"),
+        ("workflow==deploy", "CLAIM=VALUE"),
+        ("workflow!=x", "CLAIM=VALUE"),
+        ("workflow=~dep.*", "CLAIM=VALUE"),
+        ('workflow="deploy"', 'workflow is "deploy"'),
+        ("workflow='deploy'", 'workflow is "deploy"'),
+        ("groups=/Platform Team", 'CLAIM is "VALUE"'),
+        ("/realm_access/roles=ops", "write realm_access/roles"),
+        ("https://acme.example/team=a", "write https:~1~1acme.example~1team"),
+        ("sub=a and sub=b", "a rule for each"),
+        ("iss=https://other.example", "remove"),
+    ],
+)
+async def test_new_condition_that_cannot_match_is_refused(operator, condition, advice):
+    response = await trust(operator, allow=[f"read if {condition}"])
+    assert response.status == 400
+    assert advice in response.json["detail"]
+
+
+@pytest.mark.parametrize("rule", ["read:shop/{sub} as consul", 'read if groups is "Platform Team"'])
+async def test_new_syntax_is_kept_from_release_0_9(operator, registry, rule):
+    assert registry.store.snapshot().level() <= 13
+    registry.level = 13
+    assert (await trust(operator, allow=[rule])).status == 409
+    assert (await trust(operator, allow=["read if sub=web"])).status == 200
+    registry.level = feature_levels.LEVEL
+    assert (await trust(operator, allow=[rule])).status == 200
+    assert registry.store.snapshot().level() == 14
+
+
+@pytest.mark.parametrize(
+    ("rule", "accepted", "refused"),
+    [
+        ("read:web if a=x*z", {"a": "x*z"}, {"a": "xyz"}),
+        ("read:web if a!=x", {"a!": "x"}, {"a": "y"}),
+        ("read:web if a==x", {"a": "=x"}, {"a": "x"}),
+        ('read:web if a="x"', {"a": '"x"'}, {"a": "x"}),
+        ('read:web if a="x and b=y"', {"a": '"x', "b": 'y"'}, {"a": "x and b=y"}),
+        ("read:web if /a=x", {"": {"a": "x"}}, {"a": "x"}),
+        ("read:{a|consul}", {"a|consul": "web"}, {"a": "web"}),
+        ("read:{a}", {"a": "web"}, {"a": "Web"}),
+    ],
+)
+async def test_rule_of_release_0_9_keeps_its_meaning(node, operator, registry, rule, accepted, refused):
+    stored = {"name": "ci", "issuer": ISSUER, "audience": AUDIENCE, "allow": [rule], "ttl_ms": 3_600_000}
+    stored |= {"keys": json.dumps([SIGNER.jwk]), "keys_url": "", "keys_ca": ""}
+    registry.apply(Put(issuers.PREFIX + "ci", json.dumps(stored).encode()))
+    saved = registry.store.snapshot()
+    registry.apply(Delete(issuers.PREFIX + "ci"))
+    restore(registry, saved)
+
+    for _ in ("as restored", "after the command was repeated"):
+        assert (await log_in(node, SIGNER.sign(**accepted))).json["allow"] == ["read:web"]
+        assert (await log_in(node, SIGNER.sign(**refused))).status == 403
+        assert (await trust(operator, allow=[rule])).status == 200
+
+
+# Key files
+
+OTHER = Signer(key_id="other")
+KEY_FILES = {
+    "byte order mark": "\ufeff" + SIGNER.jwks,
+    "single JWK": json.dumps(SIGNER.jwk),
+    "indented PEM": SIGNER.pem.replace("\n", " \r\n\r\n  "),
+    "certificate": SIGNER.certificate(),
+    "chain": SIGNER.certificate(OTHER) + OTHER.certificate(),
+    "SPIFFE bundle": json.dumps({"keys": [OTHER.jwk | {"use": "x509-svid"}, SIGNER.jwk | {"use": "jwt-svid"}]}),
+}
+
+
+@pytest.mark.parametrize("keys", KEY_FILES.values(), ids=KEY_FILES)
+async def test_key_file_gives_only_its_signing_key(node, operator, keys):
+    assert (await trust(operator, keys=keys)).status == 200
+    assert (await log_in(node)).status == 200
+    assert (await log_in(node, OTHER.sign())).status == 401
+
+
+@pytest.mark.parametrize(
+    ("jwk", "reason"),
+    [
+        (OTHER.jwk | {"use": "enc"}, "is not for signing JWTs"),
+        (OTHER.jwk | {"alg": "RS256"}, "has an alg"),
+        (OTHER.jwk | {"x": "AA"}, "is malformed"),
+        ({"kty": "oct", "k": "secret"}, "is not an RSA"),
+        (Signer("RS256", rsa_bits=1024).jwk, "has 1024 bits"),
+    ],
+)
+async def test_key_that_is_left_out_has_a_reason(operator, jwk, reason):
+    assert f"key 1 {reason}" in (await trust(operator, keys=json.dumps({"keys": [jwk]}))).json["detail"]
+    [ignored] = (await trust(operator, keys=json.dumps({"keys": [SIGNER.jwk, jwk]}))).json["ignored_keys"]
+    assert f"key 2 {reason}" in ignored
+
+
 # Renewal and the end of tokens
 
 
@@ -306,6 +457,29 @@ async def test_logging_out_does_not_reset_the_hourly_limit(node, operator, monke
     monkeypatch.setattr(exchange, "time", SimpleNamespace(monotonic=lambda: 1.0))
     await node.request("POST", "/v1/acl/logout", headers=bearer((await log_in(node)).json["token"]))
     assert (await log_in(node)).status == 429
+
+
+async def test_subject_at_its_limit_is_a_condition_until_it_can_log_in(node, operator, registry, monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: 1.0)
+    monkeypatch.setattr(exchange, "time", clock)
+    monkeypatch.setattr(limits, "LOGIN_TOKENS_MAX", 2)
+    token = (await log_in(node)).json["token"]
+    assert not conditions(registry, "login_limit")
+    await log_in(node)
+    assert "the subject web of the issuer ci" in conditions(registry, "login_limit")[0].what
+    await node.request("POST", "/v1/acl/logout", headers=bearer(token))
+    assert conditions(registry, "login_limit")
+    clock.monotonic = lambda: 3601.0
+    assert not conditions(registry, "login_limit")
+
+
+async def test_cluster_without_room_for_logins_is_a_condition(node, operator, registry, monkeypatch):
+    monkeypatch.setattr(limits, "LOGIN_RESERVED_TOKENS", limits.TOKENS_MAX - 2)
+    token = (await log_in(node)).json["token"]
+    assert (await log_in(node)).status == 429
+    assert "too many tokens" in conditions(registry, "login_limit")[0].what
+    await node.request("POST", "/v1/acl/logout", headers=bearer(token))
+    assert not conditions(registry, "login_limit")
 
 
 async def test_logins_leave_room_for_operators(node, operator, monkeypatch):
@@ -460,10 +634,6 @@ async def key_server(tmp_path):
     await runner.cleanup()
 
 
-def conditions(registry):
-    return [condition for source in registry.conditions for condition in source() if condition.name == "issuer_keys"]
-
-
 async def test_new_key_is_fetched_when_a_jwt_needs_it(node, operator, key_server, monkeypatch):
     monkeypatch.setattr(key_urls, "RETRY_S", 0)
     await trust(operator, **key_server.settings)
@@ -472,6 +642,45 @@ async def test_new_key_is_fetched_when_a_jwt_needs_it(node, operator, key_server
     key_server.respond = lambda: web.Response(text=second.jwks)
     assert (await log_in(node, second.sign())).status == 200
     assert (await log_in(node)).status == 401
+
+
+async def test_key_that_is_newer_than_the_last_fetch_gets_a_temporary_error(node, operator, key_server, monkeypatch):
+    monkeypatch.setattr(key_urls, "RETRY_S", 300)
+    await trust(operator, **key_server.settings)
+    assert (await log_in(node, OTHER.sign())).status == 401
+    key_server.respond = lambda: web.Response(text=OTHER.jwks)
+    response = await log_in(node, OTHER.sign())
+    assert response.status == 429
+    assert "Retry-After" in response.headers
+    assert (await consul_login(node, OTHER.sign())).status == 429
+    monkeypatch.setattr(key_urls, "RETRY_S", 0)
+    assert (await log_in(node, OTHER.sign())).status == 200
+
+
+async def test_refusal_is_final_although_an_unrelated_issuer_lacks_the_key(node, operator, key_server):
+    key_server.respond = lambda: web.Response(text=OTHER.jwks)
+    await trust(operator, "east", **key_server.settings)
+    assert (await log_in(node, OTHER.sign())).status == 200
+    assert (await log_in(node, SIGNER.sign(exp=1))).status == 401
+    assert (await log_in(node, SIGNER.sign(sub="*"))).status == 403
+
+
+async def test_discovery_document_is_refused_with_its_jwks_uri(operator, key_server):
+    key_server.respond = lambda: web.json_response({"issuer": ISSUER, "jwks_uri": f"{ISSUER}/jwks"})
+    assert f"{ISSUER}/jwks" in (await trust(operator, **key_server.settings)).json["detail"]
+
+
+async def test_keys_are_fetched_without_the_strict_flag_of_python_3_13(operator, key_server, monkeypatch):
+    create, contexts = ssl.create_default_context, []
+
+    def create_strict(**options):
+        contexts.append(create(**options))
+        contexts[-1].verify_flags |= ssl.VERIFY_X509_STRICT
+        return contexts[-1]
+
+    monkeypatch.setattr(ssl, "create_default_context", create_strict)
+    assert (await trust(operator, **key_server.settings)).status == 200
+    assert not contexts[0].verify_flags & ssl.VERIFY_X509_STRICT
 
 
 async def test_ca_file_may_have_comments_in_any_script(operator, key_server):

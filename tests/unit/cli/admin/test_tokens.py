@@ -100,3 +100,17 @@ def test_bootstrap_accepts_an_empty_token_file_in_the_environment(server, data_d
     server.respond_with((201, {"token": "new.secret"}))
     result = bootstrap(data_dir, server)
     assert (result.stdout, result.stderr) == ("new.secret\n", "")
+
+
+def test_revoke_says_how_long_mesh_identities_last(cli, server) -> None:
+    server.respond_with((200, {}))
+    result = cli("tokens", "revoke", "web")
+    assert "72 hours" in result.stderr
+    assert "allow_from" in result.stderr
+
+
+@pytest.mark.parametrize(("scope", "hints"), [("default/my_db", True), ("default/web", False), ("shop/my_db", False)])
+def test_create_names_the_rule_that_a_consul_client_needs(cli, server, scope, hints) -> None:
+    server.respond_with((201, {"token": "db.secret"}))
+    result = cli("tokens", "create", "db", "--allow", f"register:{scope}")
+    assert (f"register:{scope} as consul" in result.stderr) == hints
