@@ -352,12 +352,11 @@ class _Watch(base.BaseWatch[base.W], _Background):
             await self._wait_until_loaded()
 
     async def _wait_until_loaded(self) -> None:
-        if not self._has_contents:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._client._operations.timeout_s):
-                    await self._settled.wait()
-            self._client._require_open()
-            self._require_loaded()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._client._operations.timeout_s):
+                await self._settled.wait()
+        self._client._require_open()
+        self._require_loaded()
 
     async def _stop(self) -> None:
         await self._runner.stop()

@@ -8,6 +8,7 @@ import functools
 import inspect
 import json
 import logging
+import math
 import os
 import random
 import socket
@@ -399,7 +400,6 @@ class BaseWatch(Owned, Generic[W]):
     _state: W
     _on_change: Callable[[Any], object] | None
     _reported: object = None
-    _has_contents = False  # unlike ``loaded``, it stays true after a fork
 
     @property
     def connected(self) -> bool:
@@ -417,19 +417,18 @@ class BaseWatch(Owned, Generic[W]):
         """The reason why the cache is not connected."""
         return self._state.error if self._revive() else self._fork_error()
 
-    def _revive(self) -> bool:
+    def _revive(self, deadline: float = math.inf) -> bool:
         """Return whether the cache works in this process. A subclass may restart one that was inherited."""
         return not self._is_inherited
 
-    def _followed(self) -> W:
-        if not self._revive():
+    def _followed(self, deadline: float = math.inf) -> W:
+        if not self._revive(deadline):
             raise self._fork_error()
         return self._state
 
     def _require_loaded(self) -> None:
         if not self._state.loaded:
             raise self._state.error or errors.Unavailable(f"timed out loading {self._state.subject}")
-        self._has_contents = True
 
     def _report(self, contents: Callable[[], Sequence[object]]) -> None:
         """Give the contents to the callback, unless it has seen them."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import math
 import sys
 import threading
 import weakref
@@ -368,11 +369,9 @@ class _Watch(base.BaseWatch[base.W], _Closing):
             raise
 
     def _wait_until_loaded(self) -> None:
-        if not self._has_contents:
-            self._revive()
-            self._settled.wait(self._client._operations.timeout_s)
-            self._client._require_open()
-            self._require_loaded()
+        self._settled.wait(self._client._operations.timeout_s)
+        self._client._require_open()
+        self._require_loaded()
 
     def _start(self) -> None:
         runner = self._runner = self._client._runner()
@@ -382,7 +381,7 @@ class _Watch(base.BaseWatch[base.W], _Closing):
         )
         self._own()
 
-    def _revive(self) -> bool:
+    def _revive(self, deadline: float = math.inf) -> bool:
         """Restart the watch at its first use after a fork, and wait briefly for the changes since the fork."""
         if self._is_inherited:
             with self._client._work().mutex:
@@ -394,7 +393,7 @@ class _Watch(base.BaseWatch[base.W], _Closing):
                     self._reload_deadline = base.clock() + SERVER_TIMEOUT_S
                     self._start()
         if self._reload_deadline:
-            self._settled.wait(max(0.0, self._reload_deadline - base.clock()))
+            self._settled.wait(max(0.0, min(deadline, self._reload_deadline) - base.clock()))
             self._reload_deadline = 0.0
         return True
 

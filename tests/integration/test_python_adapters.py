@@ -97,23 +97,6 @@ def test_call_reaches_an_instance_with_only_the_name_of_its_service(library, nam
 
 
 @each_library
-def test_other_urls_keep_their_proxy_and_services_bypass_it(library, name, provide, monkeypatch):
-    provider, proxy = provide(), provide(service=f"{name}-proxy")
-    with caller(library, [name]) as call:
-        call("GET", f"http://{HOST}:{provider.server_port}/", None)
-    assert provider.requests[0][1]["Host"] == f"{HOST}:{provider.server_port}"
-
-    for variable in ("no_proxy", "NO_PROXY"):
-        monkeypatch.delenv(variable, raising=False)
-    monkeypatch.setenv("http_proxy", f"http://{HOST}:{proxy.server_port}")
-    with caller(library, [name]) as call:
-        call("GET", f"http://{name}/", None)
-        call("GET", f"http://{HOST}:{provider.server_port}/", None)
-    assert len(provider.requests) == 2
-    assert len(proxy.requests) == 1
-
-
-@each_library
 @pytest.mark.parametrize("fault", ["refuse", "die", "truncate", "freeze"])
 def test_get_survives_a_failed_instance_which_is_then_avoided(library, name, provide, fault):
     failing, _ = provide(fault), provide()

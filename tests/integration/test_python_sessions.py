@@ -521,6 +521,30 @@ async def test_first_call_waits_for_the_registry_no_longer_than_its_timeout(libr
     assert isinstance(raised.value.__cause__, Unavailable)
 
 
+FORKING_PROGRAM = """
+import os, signal, sys, requests
+from discovery.client import Client, sync_client
+
+sync_client.SERVER_TIMEOUT_S = 300  # how long a child waits for the changes since the fork
+session = requests.Session()
+session.proxies = {"http": sys.argv[1]}  # a failure must not reach DNS
+Client(sys.argv[1]).mount(session, ["orders"])
+if os.fork() == 0:
+    signal.alarm(20)
+    try:
+        session.get("http://orders/", timeout=0.05)
+    except requests.ConnectionError as error:
+        print(type(error.__cause__).__name__, flush=True)
+    os._exit(0)
+os.wait()
+"""
+
+
+def test_first_call_after_a_fork_keeps_its_timeout():
+    command = [sys.executable, "-c", FORKING_PROGRAM, f"http://{HOST}:{free_port()}"]
+    assert subprocess.check_output(command, text=True, timeout=60) == "Unavailable\n"
+
+
 @each_library
 async def test_listed_services_are_loaded_before_their_first_call(library, name, provide):
     registry = provide("busy", service="")

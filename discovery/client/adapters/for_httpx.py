@@ -224,7 +224,7 @@ def _to_instance(request: Any, call: Call) -> Any:
     result = copy.copy(request)
     vars(result).update(vars(request))  # copy() omits the body's stream and the extensions
     result.url = request.url.copy_with(host=host, port=port)
-    if request.url.scheme == "https":
+    if request.url.scheme in ("https", "wss"):
         result.extensions = {"sni_hostname": hosts.normalize(request.url.host), **request.extensions}
         address = _TlsAddress(result.url.raw_host)
         address.name = result.extensions["sni_hostname"]

@@ -98,7 +98,7 @@ class Router:
     def _load(self, service: Service, deadline: float, gives_up_at: type[Exception]) -> Waiting[CacheState]:
         """Return a service's cache once it has contents or an error of the given kind, or at the deadline."""
         while True:
-            state = self.client._cache(service)._followed()
+            state = self.client._cache(service)._followed(deadline)
             if _has_contents(state) or isinstance(state.error, gives_up_at) or base.clock() >= deadline:
                 return state
             yield

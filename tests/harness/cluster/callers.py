@@ -52,8 +52,9 @@ def caller(library: str, names: list[str], timeout_s: float = 30.0, ca_file: str
                 return Answer(response.text, response.url)
 
         elif library == "httpx":
-            mounts = stack.enter_context(Client()).httpx_mounts(names, verify=tls)
-            http = stack.enter_context(httpx.Client(mounts=mounts, timeout=timeout_s, follow_redirects=True))
+            client = stack.enter_context(Client())
+            http = stack.enter_context(httpx.Client(verify=tls, timeout=timeout_s, follow_redirects=True))
+            client.mount(http, names)
 
             def call(method: str, url: str, body: Body) -> Answer:
                 response = http.request(method, url, content=body)
@@ -87,8 +88,8 @@ async def async_caller(library: str, names: list[str], timeout_s: float, tls: ss
 
                 yield send
         else:
-            mounts = client.httpx_mounts(names, verify=tls)
-            async with httpx.AsyncClient(mounts=mounts, timeout=timeout_s, follow_redirects=True) as http:
+            async with httpx.AsyncClient(verify=tls, timeout=timeout_s, follow_redirects=True) as http:
+                client.mount(http, names)
 
                 async def send(method: str, url: str, body: Any) -> Answer:
                     response = await http.request(method, url, content=body)
