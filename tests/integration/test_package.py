@@ -292,15 +292,10 @@ def test_only_the_adapters_and_the_asyncio_client_import_libraries(graph: grimp.
     }
     assert imports == {
         "adapters.for_aiohttp -> aiohttp",
-        "adapters.for_httpx -> httpx",
         "adapters.for_requests -> requests",
         "adapters.for_requests -> urllib3",  # comes with requests
         "async_http -> aiohttp",
         "async_http -> yarl",  # comes with aiohttp
-        # Type annotations only
-        "async_client -> httpx",
-        "sync_client -> httpx",
-        "sync_client -> requests",
     }
 
 

@@ -35,7 +35,7 @@ class _Attempt:
         return is_same_call and request is not self.request and request.host == self.request.host
 
 
-_failed: Final[ContextVar[_Attempt | None]] = ContextVar("discovery_failed_attempt", default=None)
+_failed: Final[ContextVar[_Attempt | None]] = ContextVar("failed_attempt", default=None)
 
 
 class Middleware:

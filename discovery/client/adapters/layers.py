@@ -17,7 +17,7 @@ from discovery.client.adapters.router import Route
 from discovery.client.base import logger
 from discovery.client.protocol import T
 
-_route: Final[ContextVar[Route | None]] = ContextVar("discovery_route", default=None)
+_route: Final[ContextVar[Route | None]] = ContextVar("route", default=None)
 
 
 @contextlib.contextmanager
