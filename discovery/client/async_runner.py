@@ -9,7 +9,7 @@ from collections.abc import Callable
 from discovery.client.async_http import AsyncClient
 from discovery.client.errors import ClientClosed
 from discovery.client.protocol import Operation, Request, Response, Sleep, Stream, T, drive_async
-from discovery.client.threads import report_failure
+from discovery.client.threads import logger, report_failure
 
 
 class AsyncRunner:
@@ -36,11 +36,12 @@ class AsyncRunner:
         """
 
         def finish(task: asyncio.Task[T]) -> None:
-            try:
-                task.result()
-            except BaseException as error:
-                if not (self._stopped and task.cancelled()):
-                    report_failure(name, error, on_failure)
+            if task.cancelled():
+                if not self._stopped:
+                    logger.warning("%s was cancelled; close the client before its event loop ends", name)
+                    on_failure(f"{name} was cancelled by the application")
+            elif (error := task.exception()) is not None:
+                report_failure(name, error, on_failure)
             then()
 
         task = self._create_task(name, operation)

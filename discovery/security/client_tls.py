@@ -145,7 +145,9 @@ class ReloadingContext(ssl.SSLContext):
 
     def refresh(self) -> None:
         """Load the files if they have changed. Raises OSError."""
-        if (contents := self._files.contents()) != self._loaded[0]:
+        contents = self._files.contents()
+        is_unpatched = type(self._loaded[1]).wrap_socket is not ssl.SSLContext.wrap_socket  # gevent has patched since
+        if contents != self._loaded[0] or is_unpatched:
             self._loaded = contents, self._files.load()
 
     def current(self) -> ssl.SSLContext:

@@ -125,7 +125,7 @@ async def test_task_that_the_application_cancels_is_reported(server):
     async with AsyncClient(server.url) as client, client.watch("web") as cache:
         [task] = [task for task in asyncio.all_tasks() if task.get_name() == "discovery-watch"]
         task.cancel()
-        await until(lambda: "CancelledError" in str(cache.error))
+        await until(lambda: "was cancelled" in str(cache.error))
         assert not cache.connected
 
 
