@@ -217,6 +217,8 @@ class App:
             path, query = self._target(request)
             self._guard.check(request.headers)
             match = self._router.match(path)
+            if match is None and path.startswith(eureka.PREFIX):  # Eureka ignores a final slash
+                match = self._router.match(path.removesuffix("/"))
             if match is None:
                 response = self._no_route(request.method, path, query)
             elif is_forwarded:

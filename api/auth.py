@@ -24,6 +24,7 @@ from discovery import limits
 from discovery.access import acl, token_lifecycle
 from discovery.access.acl import EVERYTHING, Access, AccessTarget, permission_error
 from discovery.api.consul.protocol.request import ConsulRequest
+from discovery.api.http.log_limit import REASON_CHARS_MAX, LogLimit
 from discovery.api.http.problem import BadRequest
 from discovery.api.request import containers
 from discovery.api.request.context import Call, ServedRegistry
@@ -38,9 +39,6 @@ from discovery.registry.token_index import TokenIndex
 from discovery.reserved_keys import consul_names, edge_keys
 
 log: Final = logging.getLogger("discovery.audit")
-DENIAL_LOG_LINES_MAX: Final = 20  # per interval
-DENIAL_LOG_INTERVAL_S: Final = 10.0
-DENIAL_LOG_CHARS_MAX: Final = 1_000  # a reason quotes names from the body before they are validated
 RECHECK_INTERVAL_S: Final = 2.0  # how often the tokens of open watches are checked
 CATCH_UP_INTERVAL_S: Final = 0.05  # limits the load that unknown tokens can put on the leader
 CONSUL_PREFIX: Final = "/v1/"
@@ -122,8 +120,7 @@ class Authorizer:
         self._recheck_timer: asyncio.TimerHandle | None = None
         self._pending_catch_up: asyncio.Task[bool] | None = None
         self._caught_up_at = float("-inf")
-        self._denials = self._logged = 0
-        self._log_window_start = 0.0
+        self._denials: Final = LogLimit()
 
     async def authorize(self, call: Call, endpoint: Endpoint) -> None:
         """Check the endpoint's permission and set ``call.access``. Raises Unauthorized, Forbidden."""
@@ -168,14 +165,9 @@ class Authorizer:
 
     def log_denial(self, call: Call, error: RegistryError) -> None:
         """Log a denied request. Log lines are rate limited, and each includes the total count."""
-        self._denials += 1
-        now = self._wall_clock()
-        if not 0 <= now - self._log_window_start < DENIAL_LOG_INTERVAL_S:
-            self._log_window_start, self._logged = now, 0
-        self._logged += 1
-        if self._logged <= DENIAL_LOG_LINES_MAX:
-            detail = error.detail[:DENIAL_LOG_CHARS_MAX]
-            log.info("access denied: %s (denials so far: %d): %s", _describe(call), self._denials, detail)
+        if self._denials.admit(self._wall_clock()):
+            detail = error.detail[:REASON_CHARS_MAX]
+            log.info("access denied: %s (denials so far: %d): %s", _describe(call), self._denials.total, detail)
 
     async def authenticate(self, text: str) -> Access:
         """Return the permissions of a token, or the anonymous ones for an empty string.

@@ -1,18 +1,21 @@
 """Convert between Eureka's instances and the registry's. No I/O.
 
-What has no native field is kept in the metadata as ``eureka.FIELD``, unless it has its default value. Any client can
-write such metadata through the native API, so an invalid value is replaced by the default when it is read.
+A value that differs from the native field, or has none, is kept in the metadata as ``eureka.FIELD`` unless it is the
+default. Any client can write such metadata through the native API, so an invalid value is read as the default.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
 from discovery import limits
+from discovery.api.eureka import overflow, usable
 from discovery.api.schema import codec
 from discovery.model import EUREKA_TIMESTAMP, Instance, InstanceRecord, Status
 from discovery.reserved_keys import consul_names
+from discovery.reserved_keys.agents import Caller
 from discovery.traffic import health
 
 PREFIX: Final = "eureka."
@@ -26,14 +29,18 @@ STATUSES: Final[Mapping[str, Status]] = {
     "OUT_OF_SERVICE": "draining",
 }
 _AWS: Final = "eureka.aws."
+_ESCAPED: Final = "eureka.metadata."  # precedes a client's key that would otherwise have a meaning here
 _HIDDEN: Final = ("@class", consul_names.SPELLING_META)
-_DURATION_S: Final = 90
-_RENEWAL_S: Final = 30
+_NUMBER: Final = re.compile(r"\s*([+-]?[0-9]{1,19})(\.[0-9]*)?\s*")
 _INT_MAX: Final = 2**31 - 1
 _LONG_MAX: Final = 2**63 - 1
 _PORTS: Final = (("port", "http", 80), ("securePort", "https", 443))
 _OPTIONAL: Final = ("appGroupName", "asgName", "homePageUrl", "statusPageUrl", "healthCheckUrl", "secureHealthCheckUrl")
 _VIPS: Final = ("vipAddress", "secureVipAddress")
+_PINNED: Final = frozenset(
+    {DIRTY, consul_names.SPELLING_META, *(PREFIX + field for field in ("instanceId", "status", *_VIPS))}
+)
+"""The keys that are read or authorized without unpacking the overflow."""
 
 
 def service_of(app: str) -> str:
@@ -49,22 +56,24 @@ def status_name(field: str, value: object) -> str:
     return name
 
 
-def number(field: str, value: object, maximum: int = codec.INTEGER_MAX) -> int:
-    """Return a number, which Eureka clients also send as text, or 0 if there is none. Raises InvalidInput."""
-    return 0 if value is None or value == "" else codec.decimal(field, str(value), maximum=maximum)
+def _integer(value: object, maximum: int = _INT_MAX) -> int | None:
+    """Return the whole part of a number, which may be text, or ``None`` if a Java client could not read it."""
+    match = _NUMBER.fullmatch(str(value))
+    return int(match[1]) if match and abs(int(match[1])) <= maximum else None
 
 
-def user_meta(pairs: Mapping[str, object]) -> dict[str, str]:
-    """Return a client's metadata with all values as text. Raises InvalidInput."""
-    meta = {}
-    for key, value in pairs.items():
-        if key.startswith(PREFIX):
-            codec.reject("metadata", f"must have no key that starts with {PREFIX}, which is reserved", key)
-        if isinstance(value, dict | list):
-            codec.reject("metadata", "must have only text as values", key)
-        if key != "@class" and value is not None:
-            meta[key] = value if isinstance(value, str) else codec.encode(value).decode()
-    return meta
+def _positive(value: object, default: int, maximum: int = _INT_MAX) -> int:
+    number = _integer(value, maximum) or 0
+    return number if number > 0 else default
+
+
+def timestamp_ms(value: object) -> int:
+    """Return a client's timestamp, or 0 if it is missing or invalid."""
+    return _positive(value, 0, _LONG_MAX)
+
+
+def _is_reserved(key: str) -> bool:
+    return key.startswith(PREFIX) or key in _HIDDEN
 
 
 # From Eureka
@@ -87,72 +96,117 @@ def _object(fields: Mapping[str, Any], name: str) -> dict[str, Any]:
     return value
 
 
+def _as_text(value: object) -> str:
+    return value if isinstance(value, str) else codec.encode(value).decode()
+
+
 def _text(fields: Mapping[str, Any], name: str, *, is_required: bool = False) -> str:
-    text = codec.text(name, fields.get(name) or "")
+    value = fields.get(name)
+    if isinstance(value, int | float):
+        value = _as_text(value)
+    text = codec.text(name, value or "")
     if is_required and not text.strip():
         codec.reject(name, "is required")
+    if PREFIX + name in _PINNED and len(text) > limits.META_VALUE_CHARS_MAX:
+        codec.reject(name, f"must be at most {limits.META_VALUE_CHARS_MAX} characters", text)
     return text
 
 
-def _port(fields: Mapping[str, Any], field: str) -> tuple[int, bool]:
-    """Return the number of a port or 0, and whether it is enabled."""
+def _pairs(metadata: Mapping[str, object]) -> dict[str, str]:
+    return {key: _as_text(value) for key, value in metadata.items() if key != "@class" and value is not None}
+
+
+def _user_meta(metadata: Mapping[str, object]) -> dict[str, str]:
+    return {_ESCAPED + key if _is_reserved(key) else key: value for key, value in _pairs(metadata).items()}
+
+
+def _port(fields: Mapping[str, Any], field: str) -> tuple[int | None, bool]:
+    """Return the number of a port if it has one, and whether it is enabled."""
     value = fields.get(field)
     port = value if isinstance(value, dict) else {"$": value}
-    return number(field, port.get("$")), str(port.get("@enabled", field == "port")).lower() == "true"
+    return _integer(port.get("$")), str(port.get("@enabled", field == "port")).lower() == "true"
 
 
-def registration(app: str, document: object) -> Registration:
-    """Convert the body of a registration. Raises InvalidInput."""
+def _status(fields: Mapping[str, Any]) -> str:
+    name = _text(fields, "status").upper() or "UP"
+    return name if name in STATUSES else "UNKNOWN"
+
+
+def _stated(fields: Mapping[str, Any], forwarded_for: str) -> usable.Stated:
+    ports = {}
+    for field, name, _ in _PORTS:
+        port, is_enabled = _port(fields, field)
+        if port is not None and is_enabled:
+            ports[name] = port
+    lease = _object(fields, "leaseInfo")
+    return usable.Stated(
+        host_name=_text(fields, "hostName", is_required=True),
+        ip_addr=_text(fields, "ipAddr", is_required=True),
+        ports=ports,
+        duration_s=_positive(lease.get("durationInSecs"), usable.DURATION_S),
+        renewal_s=_positive(lease.get("renewalIntervalInSecs"), 0),
+        is_copy=timestamp_ms(lease.get("registrationTimestamp")) > 0,  # a server sets it
+        forwarded_for=forwarded_for,
+    )
+
+
+def registration(app: str, document: object, caller: Callable[[], Caller], forwarded_for: str) -> Registration:
+    """Convert the body of a registration. The last two arguments are for :mod:`.usable`. Raises InvalidInput."""
     fields = _object(document, "instance") if isinstance(document, dict) else {}
     if not fields:
         codec.reject("instance", "is required")
-    host, address = _text(fields, "hostName", is_required=True), _text(fields, "ipAddr", is_required=True)
+    stated = _stated(fields, forwarded_for)
     if _text(fields, "app", is_required=True).upper() != app.upper():
         codec.reject("app", "must be the application in the path", fields["app"])
     if not _object(fields, "dataCenterInfo"):
         codec.reject("dataCenterInfo", "is required")
-    lease, aws = _object(fields, "leaseInfo"), user_meta(_object(_object(fields, "dataCenterInfo"), "metadata"))
-    id = _text(fields, "instanceId").strip() or aws.get("instance-id") or host
+    aws = _pairs(_object(_object(fields, "dataCenterInfo"), "metadata"))
+    id = _text(fields, "instanceId").strip() or aws.get("instance-id") or stated.host_name
     is_drained = "OUT_OF_SERVICE" in (fields.get("overriddenStatus"), fields.get("overriddenstatus"))
-    status = "UP" if is_drained else status_name("status", fields.get("status") or "UP")
-    renewal_s = number("renewalIntervalInSecs", lease.get("renewalIntervalInSecs"))
-    extras: list[tuple[str, object, object]] = [  # field, value, default
+    status = "UP" if is_drained else _status(fields)
+    derived = usable.derive(stated, caller)
+
+    originals: list[tuple[str, object, object]] = [  # field, value, default
         ("instanceId", id, consul_names.plain_id(id)),
-        ("hostName", host, address),
+        ("ipAddr", stated.ip_addr, derived.address),
+        ("hostName", stated.host_name, derived.address),
         ("status", status, "UP"),
-        ("countryId", number("countryId", fields.get("countryId")), 1),
-        ("renewalIntervalInSecs", renewal_s, _RENEWAL_S),
+        ("countryId", _positive(fields.get("countryId"), 1), 1),
+        ("durationInSecs", stated.duration_s, derived.ttl_s),
+        ("renewalIntervalInSecs", stated.renewal_s or None, usable.RENEWAL_S),
         *((field, _text(fields, field), app.lower()) for field in _VIPS),
         *((field, _text(fields, field), "") for field in _OPTIONAL),
     ]
-    ports = {}
-    for field, name, default in _PORTS:
-        port, is_enabled = _port(fields, field)
-        if port and is_enabled:
-            ports[name] = port
-        else:
-            extras.append((field, port, default))
-    meta = user_meta(_object(fields, "metadata"))
-    meta |= {PREFIX + field: str(value) for field, value, default in extras if value and value != default}
+    for field, name, default_port in _PORTS:
+        if name not in derived.ports:
+            originals.append((field, _port(fields, field)[0], default_port))
+            originals.append((f"{field}.enabled", name in stated.ports, False))
+    meta = _user_meta(_object(fields, "metadata"))
+    meta |= {PREFIX + field: _as_text(value) for field, value, default in originals if value not in (None, "", default)}
     meta |= {_AWS + key: value for key, value in aws.items()}
-    meta[DIRTY] = str(number("lastDirtyTimestamp", fields.get("lastDirtyTimestamp")))
+    meta[DIRTY] = str(timestamp_ms(fields.get("lastDirtyTimestamp")))
     if service_of(app) != app.lower():
         meta[consul_names.SPELLING_META] = app.lower()
-    ttl_s = number("durationInSecs", lease.get("durationInSecs"), limits.LEASE_TTL_MS_MAX // 1000) or _DURATION_S
-    body = {"address": address, "ports": ports, "ttl": ttl_s, "status": STATUSES[status], "meta": meta}
+
+    packed = overflow.pack(meta, _PINNED)
+    body = {"ports": derived.ports, "ttl": derived.ttl_s, "status": STATUSES[status], "meta": packed}
+    if derived.address:
+        body["address"] = derived.address
     return Registration(consul_names.plain_id(id), body, is_drained)
+
+
+def updated_meta(spec: Instance, metadata: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
+    """Return the metadata of an instance with a client's further pairs. Raises InvalidInput."""
+    meta = overflow.unpack(spec.meta, _PINNED) | _user_meta(metadata)
+    return tuple(sorted(overflow.pack(meta, _PINNED).items()))
 
 
 # To Eureka
 
 
-def _stored_number(text: str | None, default: int, maximum: int = _INT_MAX) -> int:
-    return int(text) if text and text.isascii() and text.isdigit() and int(text) <= maximum else default
-
-
 def dirty_ms(meta: Mapping[str, str]) -> int:
     """Return the client's timestamp of the stored registration, or 0."""
-    return _stored_number(meta.get(DIRTY), 0, _LONG_MAX)
+    return timestamp_ms(meta.get(DIRTY))
 
 
 def reported_status(meta: Mapping[str, str]) -> str:
@@ -202,13 +256,16 @@ def _ports(spec: Instance, meta: Mapping[str, str]) -> dict[str, object]:
         enabled["https" if meta.get("secure") == "true" else "http"] = tcp[0].port  # as in Spring Cloud Consul
     elif "http" in enabled and DIRTY not in meta:
         enabled.pop("https", None)  # its certificate is unlikely to have the instance's address
-    return {
-        field: {
-            "$": enabled.get(name) or _stored_number(meta.get(PREFIX + field), default),
-            "@enabled": "true" if name in enabled else "false",
-        }
-        for field, name, default in _PORTS
-    }
+    shown: dict[str, object] = {}
+    for field, name, default in _PORTS:
+        number = enabled.get(name) or _integer(meta.get(PREFIX + field))
+        is_enabled = name in enabled or meta.get(f"{PREFIX}{field}.enabled") == "true"
+        shown[field] = {"$": default if number is None else number, "@enabled": "true" if is_enabled else "false"}
+    return shown
+
+
+def _below(prefix: str, meta: Mapping[str, str]) -> dict[str, str]:
+    return {key.removeprefix(prefix): value for key, value in meta.items() if key.startswith(prefix)}
 
 
 def document(
@@ -216,26 +273,28 @@ def document(
 ) -> dict[str, object]:
     """Return an instance as Eureka shows it. ``xml_name`` escapes the keys of metadata, and is ``None`` for JSON."""
     spec = record.spec
-    meta, address, escape = dict(spec.meta), _address(spec), xml_name or str
+    meta = overflow.unpack(spec.meta, _PINNED)
+    address, escape = _address(spec), xml_name or str
     changed_ms = dirty_ms(meta)
     is_overridden = health.hold_of(spec.status) and reported_status(meta) != "OUT_OF_SERVICE"
     center: dict[str, object] = {"@class": "com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo", "name": "MyOwn"}
-    if aws := {escape(key[len(_AWS) :]): value for key, value in spec.meta if key.startswith(_AWS) and key != _AWS}:
+    if aws := {escape(key): value for key, value in _below(_AWS, meta).items() if key}:
         center = {"@class": "com.netflix.appinfo.AmazonInfo", "name": "Amazon", "metadata": aws}
-    metadata = {escape(key): value for key, value in spec.meta if not key.startswith(PREFIX) and key not in _HIDDEN}
+    own = {key: value for key, value in meta.items() if not _is_reserved(key)} | _below(_ESCAPED, meta)
+    metadata = {escape(key): value for key, value in own.items() if key not in ("", "@class")}
     return {
         "instanceId": id,
         "hostName": meta.get("eureka.hostName") or (f"[{address}]" if ":" in address else address),
         "app": app,
-        "ipAddr": address,
+        "ipAddr": meta.get("eureka.ipAddr") or address,
         "status": shown_status(spec, meta),
         "overriddenstatus" if xml_name else "overriddenStatus": "OUT_OF_SERVICE" if is_overridden else "UNKNOWN",
         **_ports(spec, meta),
-        "countryId": _stored_number(meta.get("eureka.countryId"), 1),
+        "countryId": _positive(meta.get("eureka.countryId"), 1),
         "dataCenterInfo": center,
         "leaseInfo": {
-            "renewalIntervalInSecs": _stored_number(meta.get("eureka.renewalIntervalInSecs"), _RENEWAL_S),
-            "durationInSecs": ttl_ms // 1000 or _DURATION_S,
+            "renewalIntervalInSecs": _positive(meta.get("eureka.renewalIntervalInSecs"), usable.RENEWAL_S),
+            "durationInSecs": _positive(meta.get("eureka.durationInSecs"), ttl_ms // 1000 or usable.DURATION_S),
             "registrationTimestamp": changed_ms,
             "lastRenewalTimestamp": changed_ms,
             "evictionTimestamp": 0,

@@ -7,35 +7,41 @@ of its local clients then treat it like a native request.
 from __future__ import annotations
 
 import asyncio
+import logging
+import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from typing import Final
 from urllib.parse import parse_qsl
+from weakref import WeakKeyDictionary
 
 from aiohttp import hdrs, web
 from msgspec.structs import replace
 
-from discovery import feature_levels, limits, validation
+from discovery import feature_levels, limits
 from discovery.access.acl import AccessTarget
 from discovery.api.agents import holds, instance_status
 from discovery.api.eureka import fetches, formats, mapping
 from discovery.api.handlers import instances
 from discovery.api.http.body import read_body
-from discovery.api.request import loopback
-from discovery.api.request.context import Call
+from discovery.api.http.log_limit import REASON_CHARS_MAX, LogLimit
+from discovery.api.request.context import Application, Call
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, requests
 from discovery.command import Deregister, SetHold, SetStatus
-from discovery.errors import Conflict, NotFound, PreconditionFailed, Unavailable
+from discovery.errors import Conflict, NotFound, PreconditionFailed, RegistryError, Unavailable
 from discovery.model import InstanceRecord
 from discovery.reserved_keys import consul_names
 from discovery.traffic.holds import DRAINS, withholding
+
+log: Final = logging.getLogger(__name__)
 
 PREFIX: Final = "/eureka/"
 _BASES: Final = (PREFIX, PREFIX + "v2/", PREFIX + "namespaces/{namespace}/")
 _LOST_LEASE: Final = 1  # below feature level 14, a drain outlasts a lease only for a registration that names one
 _HEARTBEAT_TICK_S: Final = 0.25  # heartbeats wait for the next tick, so that they share one request to the leader
 _METADATA_ATTEMPTS: Final = 5
+_refusals: Final[WeakKeyDictionary[Application, LogLimit]] = WeakKeyDictionary()
 
 Handler = Callable[[Call], Awaitable[web.StreamResponse]]
 
@@ -51,7 +57,9 @@ def _query(call: Call) -> dict[str, str]:
 def _registration(call: Call) -> mapping.Registration:
     is_xml = "xml" in call.request.headers.get(hdrs.CONTENT_TYPE, "")
     document = formats.parse_xml(call.body) if is_xml else codec.decode_json(call.body)
-    return mapping.registration(call.parameters["app"], document)
+    # The header needs no trust, because a client may state any address in the body anyway.
+    forwarded_for = call.request.headers.get(hdrs.X_FORWARDED_FOR, "").partition(",")[0]
+    return mapping.registration(call.parameters["app"], document, lambda: call.caller, forwarded_for)
 
 
 async def _current(call: Call) -> InstanceRecord:
@@ -85,13 +93,13 @@ async def register(call: Call) -> web.StreamResponse:
         await call.write_and_wait(SetStatus(*_location(call), "draining"))
     else:
         await call.write_and_wait(command)
-    return call.app.respond(204, None, "", loopback.headers(call, command.instance.addresses))
+    return call.app.respond(204, None, "")
 
 
 async def heartbeat(call: Call) -> web.StreamResponse:
     """Renew the lease of an instance. A 404 makes the client register again."""
     query = _query(call)
-    dirty_ms = mapping.number("lastDirtyTimestamp", query.get("lastDirtyTimestamp"))
+    dirty_ms = mapping.timestamp_ms(query.get("lastDirtyTimestamp"))
     await asyncio.sleep(_HEARTBEAT_TICK_S - asyncio.get_running_loop().time() % _HEARTBEAT_TICK_S)
     if (await call.registry.heartbeat([(*_location(call), 0)])).missing:
         await _expect_return(call, dirty_ms)
@@ -160,14 +168,12 @@ async def _set_status(call: Call, command: SetStatus) -> web.StreamResponse:
 
 async def update_metadata(call: Call) -> web.StreamResponse:
     """Add the query's pairs to the metadata, until the instance's client registers it again."""
-    pairs = mapping.user_meta(_query(call))
     for _ in range(_METADATA_ATTEMPTS):
         record = await _current(call)
         meta = dict(record.spec.meta)
         if mapping.DIRTY not in meta or record.spec.is_mirrored:
             raise Conflict("this instance was not registered by a Eureka client: change its metadata at its source")
-        spec = replace(record.spec, meta=tuple(sorted((meta | pairs).items())))
-        codec.reject_all(validation.meta(spec.meta))
+        spec = replace(record.spec, meta=mapping.updated_meta(record.spec, _query(call)))
         try:
             await call.write_and_wait(instance_status.amendment(record, spec))
         except PreconditionFailed:
@@ -218,6 +224,30 @@ def translated(all_routes: Iterable[Route]) -> Iterator[Route]:
 
 
 async def _handle(handler: Handler, call: Call) -> web.StreamResponse:
+    """Serve a request, and log a refusal, because Eureka clients show only its status."""
+    try:
+        return await _translate(handler, call)
+    except RegistryError as error:
+        if error.status < 500:
+            _log_refusal(call, error)
+        raise
+
+
+def _log_refusal(call: Call, error: RegistryError) -> None:
+    refusals = _refusals.setdefault(call.app, LogLimit())
+    if refusals.admit(time.monotonic()):
+        field = error.errors[0].field if error.errors else ""
+        fields = {
+            "application": codec.excerpt(call.parameters.get("app", "")),
+            "field": codec.excerpt(field.removeprefix(f"meta.{mapping.PREFIX}")),
+            "client": call.source,
+            "error": error.detail[:REASON_CHARS_MAX],
+            "total": refusals.total,
+        }
+        log.warning("refused a Eureka request", extra=fields)
+
+
+async def _translate(handler: Handler, call: Call) -> web.StreamResponse:
     """Translate the names in a request, authorize it if it writes, and run its handler."""
     parameters = call.parameters
     namespace = parameters["namespace"] = requests.name("namespace", parameters.get("namespace", "default"))

@@ -25,7 +25,7 @@ from discovery.api.schema.responses import Heartbeats
 from discovery.api.schema.types import Body, Field, Kind, list_of
 from discovery.command import Deregister, DeregisterReason, Register, Written
 from discovery.consul.check_definition import require_own_targets, targets_are_limited
-from discovery.errors import FieldError, HolderConflict, NotFound
+from discovery.errors import FieldError, Forbidden, HolderConflict, NotFound
 from discovery.lease.heartbeats import Beat, Records
 from discovery.lease.ids import new_lease_id
 from discovery.model import Instance, InstanceRecord, Lease, Service
@@ -126,9 +126,14 @@ async def register_command(
 def _authorize_other_names(call: Call, spec: Instance) -> None:
     """Require the permission for each service whose calls the instance attracts through its metadata."""
     for key, names in spec.meta:
-        if key in OTHER_NAMES_META:
-            for name in names.split(","):
+        if key not in OTHER_NAMES_META:
+            continue
+        for name in names.split(","):
+            try:
                 call.require("register", AccessTarget(spec.namespace, consul_names.labels(name.strip())[-1]))
+            except Forbidden as error:
+                field = codec.field_error(f"meta.{key}", "must name only services that the token may register", name)
+                raise Forbidden(f"{key} attracts the calls to {name!r}, but {error.detail}", (field,)) from error
 
 
 def _authorize_mirror(call: Call, namespace: str, sync: str) -> None:

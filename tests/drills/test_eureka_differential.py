@@ -35,7 +35,13 @@ DIFFERENCES = (
     Difference("gets 404 only if its `status` differs too", r"heartbeat of a changed client: status: 404 -> 200"),
     Difference("It is `MODIFIED` after any change", r".*/actionType: 'ADDED' -> 'MODIFIED'"),
     Difference("with its host name as the ID", r".*: /instance/instanceId: None -> 'host-3.example.com'"),
-    Difference("An invalid status gets 400", r"override with an invalid status: status: 500 -> 400"),
+    Difference("is shown as the default instead of 0", r"(word as port|country code).*: '?0'? -> '?(80|1)'?"),
+    Difference("such a port as disabled", r"word as port.*/@enabled: 'true' -> 'false'"),
+    Difference("A status may be in lower case", r"lower-case status.*/status: '(UNKNOWN|DOWN)' -> 'UP'"),
+    Difference("Eureka's XML can show `DOWN`", r"unknown status in XML.*/status: 'DOWN' -> 'UNKNOWN'"),
+    Difference("is shown as its JSON text", r".*list as value.*: status: 40[04] -> 20[04]"),
+    Difference("is shown as its JSON text", r"object as value.*/metadata/(git|branch): .*"),
+    Difference("An invalid override gets 400", r"override with an invalid status: status: 500 -> 400"),
 )
 
 

@@ -72,6 +72,59 @@ _XML_INSTANCE: Final = """<instance>
 _ONE, _TWO = "apps/ORDERS/host-1:orders:8080", "apps/ORDERS/host-2:orders:8080"
 _HEARTBEAT: Final = f"?status=UP&lastDirtyTimestamp={DIRTY}"
 
+LOOSE: Final[dict[str, dict[str, Any]]] = {
+    "loopback address": {"ipAddr": "127.0.0.1"},
+    "unspecified address": {"ipAddr": "0.0.0.0"},  # noqa: S104
+    "name as address": {"ipAddr": "cart"},
+    "URL as address": {"ipAddr": "http://cart:8080"},
+    "mapped address": {"ipAddr": "::ffff:10.0.0.5"},
+    "long IPv6 address": {"ipAddr": "2001:db8:0:0:0:0:0:5"},
+    "address with a zone": {"ipAddr": "fe80:0:0:0:0:0:0:5%eth0"},
+    "local host": {"ipAddr": "127.0.0.1", "hostName": "localhost"},
+    "number as host": {"hostName": 123456789012},
+    "number as ID": {"instanceId": 42},
+    "fraction as ID": {"instanceId": 0.25},
+    "duration of one interval": {"leaseInfo": {"renewalIntervalInSecs": 50, "durationInSecs": 50}},
+    "duration in milliseconds": {"leaseInfo": {"renewalIntervalInSecs": 30_000, "durationInSecs": 90_000}},
+    "negative duration": {"leaseInfo": {"renewalIntervalInSecs": -1, "durationInSecs": -1}},
+    "fraction as duration": {"leaseInfo": {"durationInSecs": 90.5}},
+    "text as duration": {"leaseInfo": {"durationInSecs": "100"}},
+    "duration with a unit": {"leaseInfo": {"durationInSecs": "100s"}},
+    "interval alone": {"leaseInfo": {"renewalIntervalInSecs": 60}},
+    "negative port": {"port": {"$": -1, "@enabled": "true"}},
+    "port zero": {"port": {"$": 0, "@enabled": "true"}},
+    "large port": {"port": {"$": 70_000, "@enabled": "true"}},
+    "text as port": {"port": {"$": " 8080", "@enabled": True}},
+    "word as port": {"port": {"$": "http", "@enabled": "true"}},
+    "negative secure port": {"securePort": {"$": -1, "@enabled": "false"}},
+    "secure port zero": {"securePort": {"$": 0, "@enabled": "false"}},
+    "country code": {"countryId": "US"},
+    "date as timestamp": {"lastDirtyTimestamp": "2024-01-01T00:00:00Z"},
+    "lower-case status": {"status": "up"},
+    "unknown status": {"status": "ASLEEP"},
+    "long value": {"metadata": {"key": "0123456789" * 150}},
+    "long key": {"metadata": {"k" * 200: "v"}},
+    "many keys": {"metadata": {f"key{number}": "v" for number in range(100)}},
+    "list as value": {"metadata": {"tags": ["a", "b"]}},
+    "object as value": {"metadata": {"git": {"branch": "main"}}},
+    "number as value": {"metadata": {"weight": 1.5, "canary": True}},
+    "reserved key": {"metadata": {"eureka.zone": "a", "eureka.status": "DOWN", "container.service": "x"}},
+    "long URL": {"homePageUrl": "http://cart/" + "x" * 1500},
+    "dotted VIP": {"vipAddress": "orders.shop.example"},
+}
+"""Fields that the native API would refuse or misread."""
+
+
+def _loose_requests() -> Iterator[Request]:
+    for name, fields in LOOSE.items():
+        body = registration(5, **fields)
+        path = f"apps/ORDERS/{body['instance']['instanceId']}"
+        yield Request(f"register {name}", "POST", "apps/ORDERS", body)
+        yield Request(name, "GET", path)
+        yield Request(f"{name} in XML", "GET", path, accept=XML)
+        yield Request(f"cancel {name}", "DELETE", path)
+
+
 REQUESTS: Final = (
     Request("empty list", "GET", "apps/"),
     Request("empty list in XML", "GET", "apps/", accept=""),
@@ -138,6 +191,11 @@ REQUESTS: Final = (
     Request("register in another application", "POST", "apps/BILLING", registration(4)),
     Request("register with invalid JSON", "POST", "apps/ORDERS", b"{"),
     Request("register with invalid XML", "POST", "apps/ORDERS", "<instance>"),
+    Request("register with a final slash", "POST", "apps/ORDERS/", registration(2)),
+    Request("heartbeat with a final slash", "PUT", f"{_TWO}/"),
+    Request("instance with a final slash", "GET", f"{_TWO}/"),
+    Request("cancel with a final slash", "DELETE", f"{_TWO}/"),
+    *_loose_requests(),
 )
 
 

@@ -1,4 +1,4 @@
-"""Run the Eureka server, the Spring application and the Python application on a machine.
+"""Run the Eureka server, and applications in Spring, Python and Node.js, on a machine.
 
 The programs are in ``tests/drills/programs/eureka``. ``make slow-programs`` builds the two in Java.
 """
@@ -17,7 +17,7 @@ from typing import Final, Self
 
 from harness.cluster.mesh import Reply, get
 from harness.cluster.processes import children
-from harness.cluster.requirements import require_client, require_tool
+from harness.cluster.requirements import require_client, require_npm, require_tool
 from harness.cluster.setup_hosts import Machine
 from harness.dev.tree import ROOT
 from harness.waiting import eventually
@@ -120,3 +120,10 @@ def python_app(host: Machine, name: str, port: int, urls: str, *variables: str) 
     """Start the Python application. ``variables`` are added to its environment, as ``NAME=VALUE``."""
     script = require_client(), "-P", str(ROOT / "tests/drills/programs/eureka/python_app.py")
     return Program(host, name, port, ["env", *variables, *script, urls, name, host.address, str(port)])
+
+
+def node_app(host: Machine, name: str, port: int, url: str, ip_addr: str, trust: Path) -> Program:
+    """Start the Node.js application. Its virtual address is ``NAME.shop.example``."""
+    script = require_tool("node", "nodejs"), str(ROOT / "tests/drills/programs/eureka/node_app.js")
+    arguments = str(require_npm("eureka-js-client")), url, name, ip_addr, str(port)
+    return Program(host, name, port, ["env", f"NODE_EXTRA_CA_CERTS={trust}", *script, *arguments])

@@ -148,6 +148,6 @@ def _eureka_instance(provider: Provider, address: str, port: int) -> dict[str, A
         "status": "UP",
         "port": {"$": port, "@enabled": "true"},
         "dataCenterInfo": {"name": "MyOwn"},
-        "leaseInfo": {"durationInSecs": TTL_S},
+        "leaseInfo": {"renewalIntervalInSecs": TTL_S // 2, "durationInSecs": TTL_S},
     }
     return {"instance": instance}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import copy
 import logging
+import random
 import time
 from collections import Counter
 from types import SimpleNamespace
@@ -13,10 +14,11 @@ from xml.etree import ElementTree
 
 import pytest
 
-from discovery import limits
+from discovery import limits, validation
 from discovery.api.edge.forwarder import Link
 from discovery.api.edge.upstream import Upstream
-from discovery.api.eureka import fetches, listing, mapping
+from discovery.api.eureka import fetches, listing, mapping, overflow
+from discovery.api.http import log_limit
 from discovery.client.servers import to_list
 from discovery.command import Deregister, Evict, PutToken
 from discovery.errors import NotApplied
@@ -25,6 +27,7 @@ from discovery.security import tokens
 from discovery.store import Store
 from harness.api.registry import MemoryRegistry
 from harness.api.server import Client, serving
+from harness.eureka.differential import LOOSE
 
 JSON = {"Accept": "application/json"}
 XML = {"Content-Type": "application/xml"}
@@ -132,7 +135,8 @@ def pass_time(registry, monkeypatch):
 
 
 async def test_registration_is_a_native_instance_with_a_lease(client):
-    await register(client, leaseInfo={"durationInSecs": 20}, metadata={"zone": "a", "management.port": 9000})
+    lease = {"renewalIntervalInSecs": 5, "durationInSecs": 20}
+    await register(client, leaseInfo=lease, metadata={"zone": "a", "management.port": 9000})
     native = (await client.request("GET", NATIVE)).json
     assert native["addresses"] == ["10.0.0.1"]
     assert native["ports"] == [{"name": "http", "port": 8080, "protocol": "tcp"}]
@@ -219,7 +223,8 @@ async def test_metadata_update_keeps_lease_and_drain(client, registry):
     assert (await shown(client))["metadata"] == {"a": "1", "b": "x y"}
     assert stored(registry).lease == lease
     assert stored(registry).spec.status == "draining"
-    assert await status_of(client, "PUT", f"{ONE}/metadata?eureka.vipAddress=other") == 400
+    assert await status_of(client, "PUT", f"{ONE}/metadata?eureka.vipAddress=other") == 200
+    assert (await shown(client))["vipAddress"] == "orders"
 
 
 @pytest.mark.parametrize(
@@ -228,12 +233,9 @@ async def test_metadata_update_keeps_lease_and_drain(client, registry):
         ([], "instance"),
         ({"instance": 1}, "instance"),
         (instance(hostName=None), "hostName"),
-        (instance(ipAddr="0.0.0.0"), "address"),
         (instance(app="OTHER"), "app"),
-        (instance(status="ASLEEP"), "status"),
-        (instance(port={"$": "x"}), "port"),
-        (instance(metadata={"a": {}}), "metadata"),
-        (instance(metadata={"eureka.status": "UP"}), "metadata"),
+        (instance(metadata={"a": "x" * 70_000}), "metadata"),
+        (instance(vipAddress="x" * 2000), "vipAddress"),
         (instance(leaseInfo=[1]), "leaseInfo"),
         (instance(dataCenterInfo=None), "dataCenterInfo"),
     ],
@@ -242,6 +244,131 @@ async def test_invalid_registration_names_the_field(client, body, field):
     response = await client.request("POST", APP, body)
     assert response.status == 400
     assert response.errors[0][0] == field
+
+
+async def test_refusals_are_logged_at_a_limited_rate(client, caplog):
+    for _ in range(log_limit.LINES_MAX + 5):
+        await client.request("POST", APP, instance(hostName=None))
+    records = [record for record in caplog.records if record.message == "refused a Eureka request"]
+    assert len(records) == log_limit.LINES_MAX
+    assert records[0].application == "ORDERS"
+    assert records[0].field == "hostName"
+
+
+async def test_final_slash_is_ignored(client):
+    assert await status_of(client, "POST", f"{APP}/", instance()) == 204
+    assert await status_of(client, "PUT", f"{ONE}/?status=UP") == 200
+    assert await status_of(client, "DELETE", f"{ONE}/") == 200
+
+
+# Loose fields
+
+
+async def test_loose_bodies_are_accepted(client):
+    for name, fields in LOOSE.items():
+        assert await status_of(client, "POST", APP, instance(**fields)) == 204, name
+
+
+@pytest.mark.parametrize(
+    ("renewal_s", "duration_s", "ttl_s"),
+    [(5, 5, 10), (5, 15, 15), (30, 90, 90), (30, 10, 60), (None, 10, 20), (None, 30, 60), (30, 90_000, 86_400)],
+)
+async def test_lease_lasts_two_renewal_intervals_and_shows_its_duration(client, renewal_s, duration_s, ttl_s):
+    await register(client, leaseInfo={"renewalIntervalInSecs": renewal_s, "durationInSecs": duration_s})
+    assert (await client.request("GET", NATIVE)).json["lease"]["ttl"] == ttl_s
+    assert (await shown(client))["leaseInfo"]["durationInSecs"] == duration_s
+
+
+@pytest.mark.parametrize(
+    ("place", "ip_addr", "host_name", "address"),
+    [
+        ("remote", "127.0.0.1", "host-1", "10.0.0.9"),
+        ("remote", "0.0.0.0", "host-1", "10.0.0.9"),
+        ("remote", "cart", "cart", "10.0.0.9"),
+        ("remote", "0:0:0:0:0:0:0:1", "localhost", "10.0.0.9"),
+        ("remote", "169.254.172.2", "host-1", "10.0.0.9"),
+        ("remote", "host.docker.internal", "host-1", "10.0.0.9"),
+        ("remote", "127.0.0.1", "10.0.0.5", "10.0.0.5"),
+        ("remote", "::ffff:10.0.0.5", "host-1", "10.0.0.5"),
+        ("remote", "2001:db8:0:0:0:0:0:5%eth0", "host-1", "2001:db8::5"),
+        ("remote", "Cart.example", "host-1", "cart.example"),
+        ("host", "127.0.0.1", "127.0.0.1", "10.0.0.4"),
+        ("container", "cart", "cart", "172.17.0.2"),
+        ("container", "127.0.0.1", "e1.example", "10.0.0.4"),
+    ],
+)
+async def test_address_is_usable_and_shown_as_stated(client, registry, place, ip_addr, host_name, address):
+    await client.add_edge("e1", "10.0.0.4")
+    source = {"remote": "10.0.0.9", "host": "127.0.0.1", "container": "172.17.0.2"}[place]
+    await register(client.via("e1", source, place), ipAddr=ip_addr, hostName=host_name)
+    assert stored(registry).spec.addresses == (address,)
+    assert (await shown(client))["ipAddr"] == ip_addr
+    assert (await shown(client))["hostName"] == host_name
+
+
+async def test_cluster_on_loopback_keeps_a_loopback_address(registry):
+    async with serving(registry, agent=AgentInfo("n1", "127.0.0.1")) as node:
+        await register(node, ipAddr="127.0.0.2")
+    assert stored(registry).spec.addresses == ("127.0.0.2",)
+
+
+async def test_copy_with_a_placeholder_does_not_get_the_address_of_its_sender(client, registry):
+    await register(client.remote("10.0.0.9"), ipAddr="0.0.0.0", leaseInfo={"registrationTimestamp": 1000})
+    assert stored(registry).spec.addresses == ("host-1",)
+
+
+async def test_placeholder_behind_a_proxy_becomes_the_address_of_its_client(registry):
+    async with serving(registry, "none") as node, edge_of(registry, node) as edge:
+        proxy = with_token(edge, registry, "proxy", "register")
+        await proxy.request("POST", APP, instance(ipAddr="127.0.0.1"), {"X-Forwarded-For": "10.0.0.9, 10.0.0.8"})
+    assert stored(registry).spec.addresses == ("10.0.0.9",)
+
+
+async def test_originals_outlast_a_restart_in_every_format(client, registry):
+    metadata = {"long": "é<" * 900, "eureka.status": "DOWN"} | {f"key{number}": "v" for number in range(80)}
+    fields = {"ipAddr": "0.0.0.0", "port": {"$": -1, "@enabled": "true"}, "metadata": metadata, "status": "UP"}
+    await register(client.remote("10.0.0.9"), **fields)
+    await client.request("PUT", f"{ONE}/metadata?added=1")
+    metadata["added"] = "1"
+    registry.store = Store.load(registry.store.snapshot().chunks())
+
+    async with serving(registry) as restarted:
+        for path in ("apps", "apps/delta"):
+            [item] = (await fetch(restarted, path))[1].values()
+            assert {name: item[name] for name in fields} == fields
+            root = ElementTree.fromstring((await restarted.request("GET", f"/eureka/{path}")).body)
+            assert root.findtext(".//ipAddr") == "0.0.0.0"
+            assert root.findtext(".//port") == "-1"
+            assert {child.tag: child.text for child in root.find(".//metadata")} == metadata
+
+
+def test_packed_metadata_is_valid_and_complete():
+    for seed in range(100):
+        rng = random.Random(seed)
+        sizes = rng.choices([1, 1024, 1025], weights=[30, 1, 1], k=rng.randrange(120))
+        meta = {f"key{number}": rng.choice('x"😀') * size for number, size in enumerate(sizes)} | {"pin": "1"}
+        packed = overflow.pack(meta, {"pin"})
+        assert validation.meta(tuple(sorted(packed.items()))) == [], seed
+        assert packed["pin"] == "1", seed
+        assert overflow.unpack(packed.items(), {"pin"}) == meta, seed
+
+
+@pytest.mark.parametrize("part", ["{", "[]", '{"a":1}', '{"":"x"}', '{"eureka.vipAddress":"pay"}'])
+async def test_overflow_from_the_native_api_breaks_no_list_and_attracts_no_calls(client, part):
+    await client.register("one", "orders", meta={"eureka.overflow.00": part, "eureka.lastDirtyTimestamp": "1"})
+    assert await status_of(client, "PUT", f"{ONE}/metadata?b=1") == 200
+    root = ElementTree.fromstring((await client.request("GET", ONE)).body)
+    assert root.findtext("vipAddress") == "orders"
+
+
+async def test_instance_as_0_9_0_stored_it_reads_the_same(client):
+    meta = {"eureka.lastDirtyTimestamp": "1", "eureka.renewalIntervalInSecs": "5", "eureka.securePort": "70000"}
+    await client.register("one", "orders", address="cart", ports={"http": 81}, ttl=5, meta=meta)
+    result = await shown(client)
+    assert result["ipAddr"] == "cart"
+    assert result["hostName"] == "cart"
+    assert result["leaseInfo"]["durationInSecs"] == 5
+    assert result["securePort"] == {"$": 70_000, "@enabled": "false"}
 
 
 # Drains
@@ -497,6 +624,17 @@ async def test_token_cannot_attract_the_calls_of_another_service(registry):
         assert (await shown(own))["vipAddress"] == "orders"
 
 
+async def test_dotted_vip_can_be_another_application_and_needs_the_logged_rule(registry, caplog):
+    async with serving(registry, "none") as node:
+        await register(with_token(node, registry, "other", "register"), app="ORDERS.V2")
+        own = with_token(node, registry, "own", "register:default/orders")
+        assert await status_of(own, "POST", APP, instance(vipAddress="orders.v2")) == 403
+        [record] = [record for record in caplog.records if record.message == "refused a Eureka request"]
+        assert record.field == "vipAddress"
+        rule = record.error.split()[-1]
+        await register(with_token(node, registry, "both", "register:default/orders", rule), vipAddress="orders.v2")
+
+
 async def test_basic_works_only_here_and_is_not_logged(registry, caplog):
     caplog.set_level(logging.INFO)
     async with serving(registry, "none") as node:
@@ -516,13 +654,6 @@ async def test_missing_token_is_explained_for_a_eureka_client(registry):
     async with serving(registry, "none") as node:
         response = await node.request("GET", "/eureka/apps")
     assert "password in the URL" in response.json["detail"]
-
-
-@pytest.mark.parametrize("seconds", [-1, 86_401])
-async def test_lease_out_of_range_is_refused_under_its_own_name(client, seconds):
-    response = await client.request("POST", APP, instance(leaseInfo={"durationInSecs": seconds}))
-    assert response.json["errors"][0]["field"] == "durationInSecs"
-    assert "0..86400" in response.json["detail"]
 
 
 async def test_edge_forwards_writes_and_serves_reads(registry):

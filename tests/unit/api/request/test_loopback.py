@@ -1,4 +1,4 @@
-"""Each API tells a client on another host that it has registered a loopback address."""
+"""The native and Consul APIs tell a client on another host that it has registered a loopback address."""
 
 import pytest
 
@@ -16,20 +16,7 @@ async def consul(client, address):
     return response.headers.get("X-Registry-Note", "")
 
 
-async def eureka(client, address):
-    instance = {
-        "instanceId": "a",
-        "app": "WEB",
-        "hostName": "h",
-        "ipAddr": address,
-        "dataCenterInfo": {"name": "MyOwn"},
-    }
-    response = await client.request("POST", "/eureka/apps/WEB", {"instance": instance})
-    assert response.status == 204
-    return response.headers.get("X-Registry-Note", "")
-
-
-@pytest.mark.parametrize("register", [native, consul, eureka])
+@pytest.mark.parametrize("register", [native, consul])
 async def test_only_a_remote_client_gets_a_note(registry, register):
     async with serving(registry, agent=AgentInfo("n1", "10.0.0.1")) as client:
         remote = client.remote("10.0.0.9")
@@ -38,7 +25,7 @@ async def test_only_a_remote_client_gets_a_note(registry, register):
         assert await register(client, "127.0.1.1") == ""
 
 
-@pytest.mark.parametrize("register", [native, consul, eureka])
+@pytest.mark.parametrize("register", [native, consul])
 async def test_cluster_on_loopback_gives_no_note(registry, register):
     async with serving(registry, agent=AgentInfo("n1", "127.0.0.1")) as client:
         assert await register(client.remote("10.0.0.9"), "127.0.0.1") == ""

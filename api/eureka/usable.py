@@ -1,0 +1,96 @@
+"""Derive the values that the registry acts on from those that a Eureka client states. No I/O.
+
+Eureka only passes most fields on, so working applications have placeholders and wrong units in them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from ipaddress import IPv6Address, ip_address
+from typing import Final, NamedTuple
+
+from discovery import limits, validation
+from discovery.model import is_host_name
+from discovery.reserved_keys.agents import Caller, is_loopback
+
+DURATION_S: Final = 90
+RENEWAL_S: Final = 30
+_OWN_HOST_NAMES: Final = ("localhost", "localhost.localdomain", "host.docker.internal", "host.containers.internal")
+
+
+class Stated(NamedTuple):
+    """What a registration says.
+
+    Args:
+        ports: the enabled ports, by their native names.
+        renewal_s: the time between heartbeats, or 0 if it is unknown.
+        is_copy: it was read from a Eureka server, so its sender is not the instance.
+        forwarded_for: the address of the client according to a proxy, or empty.
+    """
+
+    ip_addr: str
+    host_name: str
+    ports: Mapping[str, int]
+    duration_s: int
+    renewal_s: int
+    is_copy: bool
+    forwarded_for: str
+
+
+class Usable(NamedTuple):
+    """Values for the native API. Without an address, the instance gets that of its client's host."""
+
+    address: str | None
+    ports: dict[str, int]
+    ttl_s: int
+
+
+def derive(stated: Stated, caller: Callable[[], Caller]) -> Usable:
+    """Return valid values, whatever is stated. ``caller`` is called only if ``ipAddr`` is a placeholder."""
+    ports = {name: port for name, port in stated.ports.items() if 1 <= port <= validation.PORT_MAX}
+    return Usable(_address(stated, caller), ports, _ttl_s(stated))
+
+
+def _ttl_s(stated: Stated) -> int:
+    """Return at least two renewal intervals. Clients renew a little late, and Eureka waits twice the duration."""
+    renewal_s = stated.renewal_s or min(stated.duration_s, RENEWAL_S)
+    ttl_s = max(stated.duration_s, 2 * renewal_s)
+    return min(ttl_s, limits.LEASE_TTL_MS_MAX // 1000)
+
+
+def _address(stated: Stated, caller: Callable[[], Caller]) -> str | None:
+    if address := _routable_ip(stated.ip_addr):
+        return address
+    if "." in (name := _shared_name(stated.ip_addr)):  # a single label resolves only through a search list
+        return name
+    if address := _routable_ip(stated.host_name) or _routable_ip(stated.forwarded_for):
+        return address
+    host_name = _shared_name(stated.host_name)
+    if stated.is_copy and host_name:
+        return host_name
+    client = caller()
+    is_loopback_ip = is_loopback(stated.ip_addr) and not validation.address_rule(stated.ip_addr)
+    if is_loopback_ip and is_loopback(client.origin):  # the whole cluster is on one host
+        return stated.ip_addr
+    # A container that names its host has published its port there. One that names itself may not have.
+    names_itself = "." not in host_name and host_name not in ("", client.agent)
+    return client.address if client.place == "container" and names_itself else None
+
+
+def _routable_ip(text: str) -> str:
+    """Return the canonical form of an IP address that other hosts can call, or else an empty string."""
+    try:
+        ip = ip_address(text.strip(" []").partition("%")[0])  # Java adds the zone to global addresses too
+    except ValueError:
+        return ""
+    if isinstance(ip, IPv6Address):
+        ip = ip.ipv4_mapped or ip
+    is_useless = ip.is_loopback or ip.is_unspecified or ip.is_multicast or ip.is_link_local
+    return "" if is_useless else str(ip)
+
+
+def _shared_name(text: str) -> str:
+    """Return the canonical form of a name that means the same host to every caller, or else an empty string."""
+    name = validation.canonical_host(text.strip())
+    is_valid = not validation.host_rule(name) and is_host_name(name)
+    return name if is_valid and name not in _OWN_HOST_NAMES else ""

@@ -1,0 +1,71 @@
+"""Real clients use a secured cluster with settings that are careless, but harmless at a Eureka server."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from harness.cluster.walkthrough import EDGE, operating
+from harness.eureka.programs import name_hosts, node_app, spring_app
+from harness.guides import Page
+from harness.waiting import eventually, throughout
+
+pytestmark = [pytest.mark.long, pytest.mark.system, pytest.mark.timeout(600)]
+
+WAIT_S = 60
+AT_EDGE = "http://eureka:{token}@127.0.0.1:8500/eureka/"
+AT_FOLLOWER = "https://eureka:{token}@10.0.0.2:8500/eureka/"
+
+
+@pytest.fixture(scope="module")
+def operator(tmp_path_factory):
+    with operating(tmp_path_factory.mktemp("eureka"), "n1", nodes=3, edge=True, others=["app"]) as operator:
+        name_hosts(list(operator.machines.values()))
+        yield operator
+
+
+def url_for(operator, service, template):
+    """Return a base URL with a token from the command of the guide."""
+    [create] = Page("guides/eureka.md").steps("Node.js")
+    operator.run(create.command.replace("cart", service))
+    token = operator.path(f"{service}.token").read_text().strip()
+    return operator.localize(template).format(token=token)
+
+
+def start_node_app(operator, host, service, port, ip_addr):
+    url = url_for(operator, service, AT_EDGE if host == EDGE else AT_FOLLOWER)
+    trust = operator.path("/etc/discovery/ca.pem")
+    return node_app(operator.machines[host], service, port, url, ip_addr, trust).wait_ready()
+
+
+@pytest.mark.parametrize(("ip_addr", "port"), [("127.0.0.1", 3001), ("0.0.0.0", 3002), ("cart", 3003)])
+def test_node_applications_with_a_placeholder_are_called_from_other_hosts(operator, ip_addr, port):
+    remote = start_node_app(operator, "app", f"cart{port}", port, ip_addr)
+    local = start_node_app(operator, EDGE, f"shop{port}", port, ip_addr)
+
+    for caller, app in ((remote, local), (local, remote)):
+        address = f"$(dig @127.0.0.1 -p 8600 +short {app.name}.default.svc.cluster.local)"
+        operator.expect(f"curl -w '\\n' http://{address}:{port}/", f"served by {app.host.name}")
+        eventually(lambda: caller.call(app.name) == app.host.name, WAIT_S, "a call by virtual address")  # noqa: B023
+        [known] = json.loads(caller.get(f"/instances/{app.name}").text)
+        assert known["ipAddr"] == ip_addr
+
+    remote.stop()
+    eventually(lambda: local.count(remote.name) == 0, WAIT_S, "the deregistration in a delta")
+    local.stop()
+
+
+def test_spring_application_whose_lease_lasts_one_interval_never_expires(operator):
+    settings = (
+        "--eureka.instance.lease-renewal-interval-in-seconds=5",
+        "--eureka.instance.lease-expiration-duration-in-seconds=5",
+    )
+    app = spring_app(operator.machines[EDGE], "orders", 8080, url_for(operator, "orders", AT_EDGE), *settings)
+    app.wait_ready()
+    operator.resolves("orders.default.svc.cluster.local", app.host.address)
+
+    # Spring logs this after a heartbeat's 404, so it also reveals an expiry that a lookup would miss.
+    throughout(lambda: "Re-registering" not in app.log, 120, "the first registration")
+
+    operator.resolves("orders.default.svc.cluster.local", app.host.address)
