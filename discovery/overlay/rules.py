@@ -217,7 +217,11 @@ def accept_rule(cidr: str) -> str:
 def link_commands(tunnel: Tunnel, state: HostState) -> Iterator[str]:
     """Yield the ``ip`` commands that set up the interface and its routes, without disturbing what is correct."""
     own, link, network = tunnel.own, state.tunnel, IPv4Network(tunnel.range)
-    if link is not None and link.mac == mac(own) and link.subnets == {gateway(own): network}:
+    # glibc prefers the closest address within the caller's subnet. With the range as that subnet, a program on the host
+    # would send all its calls to one container.
+    subnet = IPv4Network(f"{gateway(own)}/32")
+    has_range = any(route.link == INTERFACE and route.network == network for route in state.routes)
+    if link is not None and link.mac == mac(own) and link.subnets == {gateway(own): subnet} and has_range:
         blocks = {peer.block for peer in tunnel.peers}
         for route in state.routes:
             if route.link == INTERFACE and route.gateway and str(route.network) not in blocks:
@@ -228,8 +232,9 @@ def link_commands(tunnel: Tunnel, state: HostState) -> Iterator[str]:
             yield f"link delete {INTERFACE}"
         vxlan = f"vxlan id {VNI} dstport {PORT} local {own.address} nolearning"
         yield f"link add {INTERFACE} address {mac(own)} arp off multicast off type {vxlan}"
-        yield f"address add {gateway(own)}/{network.prefixlen} dev {INTERFACE}"
+        yield f"address add {subnet} dev {INTERFACE}"
     yield f"link set {INTERFACE} mtu {MTU} up"
+    yield f"route replace {network} dev {INTERFACE} src {gateway(own)}"
     for peer in tunnel.peers:
         yield f"neighbor replace {gateway(peer)} lladdr {mac(peer)} dev {INTERFACE} nud permanent"
         yield f"route replace {peer.block} via {gateway(peer)} dev {INTERFACE} mtu lock {MTU}"

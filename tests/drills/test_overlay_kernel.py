@@ -18,6 +18,7 @@ from discovery.overlay.targets import Attachment, Target
 from discovery.reserved_keys.overlay_blocks import OverlayHost
 from harness.cluster.hosts import hosts
 from harness.containers.bridges import DROPPED, REFUSED, SILENCE_S, Namespace, exchange
+from harness.containers.glibc_caller import call_by_name
 from harness.waiting import eventually
 
 RANGE = "10.210.0.0/16"
@@ -106,6 +107,17 @@ def test_neighbors_reach_every_port_and_others_only_the_open_ones(site, br_netfi
     for caller in (site.here, neighbor, site.there, site.remote):
         assert caller.call("10.210.0.99") == REFUSED, caller.name
         assert caller.call("10.210.99.2") == REFUSED, caller.name
+
+
+@pytest.mark.parametrize("caller", ["container", "host"])
+def test_glibc_does_not_prefer_the_cluster_addresses_of_its_own_host(site, caller, tmp_path):
+    remote = "10.210.1.2"
+    site.there.apply(targets={remote: target()})
+    source = site.here if caller == "host" else site.here.start("neighbor", "br0", "172.17.0.3")
+    rotations = tmp_path / "hosts"
+    rotations.write_text(f"{WEB} first\n{remote} first\n{remote} second\n{WEB} second\n")
+
+    assert call_by_name(source.namespace, ["first", "second"] * 50, rotations) == {"web": 50, "remote": 50}
 
 
 def test_neighbor_without_icc_reaches_only_the_open_ports(site):
