@@ -193,12 +193,14 @@ class SetService(msgspec.Struct, frozen=True, array_like=True, tag="set_service"
         retained: the aliases that the client may keep but not add. The command fails unless the service has them.
         clears_callers: an empty ``allow_from`` replaces the stored list. Otherwise it keeps that list, so that a client
             that does not know the setting cannot erase it. This needs no feature level: below 12 there is no list.
+        clears_max_addresses: the same for a ``max_addresses`` of 0.
     """
 
     service: Service
     if_revision: int | None = None
     retained: tuple[str, ...] = ()
     clears_callers: bool = False
+    clears_max_addresses: bool = False
 
 
 class DeleteService(msgspec.Struct, frozen=True, array_like=True, tag="delete_service"):
@@ -532,6 +534,7 @@ SINCE_FIELD: Final[dict[type, tuple[tuple[str, int], ...]]] = {
         ("retained", feature_levels.POLICIES),
         ("service.failover", feature_levels.SITES),
         ("service.allow_from", feature_levels.MESH),
+        ("service.max_addresses", feature_levels.MAX_ADDRESSES),
     ),
     SetStatus: (("is_conditional", feature_levels.CONDITIONAL_STATUS),),
     DeleteService: (("is_conditional", feature_levels.POLICIES),),

@@ -301,6 +301,7 @@ class Policy(msgspec.Struct, frozen=True, gc=False, array_like=True):
         use_weight: the first record of an A or AAAA answer follows the weights.
         split: tags and their shares of the traffic, sorted by tag. The shares add up to ``limits.SPLIT_TOTAL``.
         failover: the sites to try, in order, if no local instance is ready. ``*`` is any other. It needs level 11.
+        max_addresses: the most records in an A or AAAA answer, or 0 for no limit of its own. It needs level 14.
     """
 
     prefer: tuple[str, ...] = ()
@@ -309,6 +310,7 @@ class Policy(msgspec.Struct, frozen=True, gc=False, array_like=True):
     use_weight: bool = False
     split: tuple[tuple[str, int], ...] = ()
     failover: tuple[str, ...] = ()
+    max_addresses: int = 0
 
 
 class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -350,10 +352,20 @@ class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):
         """The failover sites in its policy. They need feature level 11."""
         return () if self.policy is None else self.policy.failover
 
+    @property
+    def max_addresses(self) -> int:
+        """The limit on A and AAAA records in its policy, or 0. It needs feature level 14."""
+        return 0 if self.policy is None else self.policy.max_addresses
+
+    def with_max_addresses(self, count: int) -> Service:
+        """Return the settings with another limit. A policy without any rule is dropped."""
+        policy = msgspec.structs.replace(self.policy or Policy(), max_addresses=count)
+        return msgspec.structs.replace(self, policy=None if policy == Policy() else policy)
+
 
 _BASIC_SERVICE_FIELDS: Final = Service.__struct_fields__.index("policy")
-_ROUTED_SERVICE_FIELDS: Final = Service.__struct_fields__.index("allow_from")
 _BASIC_POLICY_FIELDS: Final = Policy.__struct_fields__.index("failover")
+_FAILOVER_POLICY_FIELDS: Final = Policy.__struct_fields__.index("max_addresses")
 
 
 class ServiceRecord(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -547,13 +559,14 @@ def canonical_record(record: InstanceRecord) -> Any:
 def canonical_settings(record: ServiceRecord) -> Any:
     """Return a value that encodes service settings as :func:`canonical_record` encodes an instance."""
     spec = record.spec
-    if spec.allow_from:
+    if spec.max_addresses:
         return record
-    if spec.failover:
-        return astuple(spec)[:_ROUTED_SERVICE_FIELDS], *astuple(record)[1:]
     fields = astuple(spec)[:_BASIC_SERVICE_FIELDS]
-    if spec.has_routing:
-        fields += (spec.policy and astuple(spec.policy)[:_BASIC_POLICY_FIELDS], spec.aliases)
+    if spec.has_routing or spec.allow_from:
+        policy_fields = _FAILOVER_POLICY_FIELDS if spec.failover or spec.allow_from else _BASIC_POLICY_FIELDS
+        fields += (spec.policy and astuple(spec.policy)[:policy_fields], spec.aliases)
+    if spec.allow_from:
+        fields += (spec.allow_from,)
     return fields, *astuple(record)[1:]
 
 

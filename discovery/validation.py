@@ -611,6 +611,7 @@ def policy(rules: Policy) -> list[FieldError]:
     if rules.prefer_min > 1 and not rules.prefer:
         errors.append(_error("prefer_min", "has no effect without prefer; set prefer or omit it", rules.prefer_min))
     errors += _check_split(rules.split)
+    errors += _check_range("max_addresses", rules.max_addresses, 0, limits.DNS_ANSWERS_MAX)
     return errors + _check_distinct("failover", rules.failover, limits.FAILOVER_SITES_MAX, _failover_rule, "a site")
 
 

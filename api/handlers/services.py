@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from aiohttp import web
+from msgspec.structs import replace
 
 from discovery import limits
 from discovery.access.acl import permission_error
@@ -13,7 +14,7 @@ from discovery.api.request.context import Call
 from discovery.api.request.pagination import filter_names, in_slices, names_after, page_of, take_page
 from discovery.api.schema import codec, requests, views
 from discovery.api.schema.responses import Namespaces, ServiceCount
-from discovery.command import DeleteService, SetService
+from discovery.command import DeleteService
 from discovery.errors import Conflict, InvalidInput, NotFound, RegistryError
 from discovery.model import Service
 from discovery.registry.topics import index_of
@@ -67,16 +68,17 @@ async def get(call: Call) -> web.StreamResponse:
 
 
 async def put(call: Call) -> web.StreamResponse:
-    """Replace the settings of a service. Without allow_from, that list is kept."""
+    """Replace the settings of a service. If allow_from or max_addresses is absent, it is kept."""
     namespace, name = call.service_in_path()
-    spec, clears_callers = requests.service(namespace, name, call.body)
+    command = requests.service(namespace, name, call.body)
+    spec = command.service
     if_revision = call.number("if_revision")
     if _target(call.store, spec, spec.external_name, call.app.zone) is not None:
         await call.registry.barrier()
     _check_loop(call.store, spec, call.app.zone)
     retained = await _check_aliases(call, spec, if_revision)
     try:
-        result = await call.write(SetService(spec, if_revision, retained, clears_callers))
+        result = await call.write(replace(command, if_revision=if_revision, retained=retained))
     except Conflict as conflict:
         raise _with_alias_owner(call, spec, conflict) from None
     counts = call.store.counts(namespace, name)

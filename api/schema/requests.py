@@ -38,6 +38,7 @@ from discovery.api.schema.types import (
     object_or,
 )
 from discovery.checks.redaction import HIDDEN
+from discovery.command import SetService
 from discovery.errors import FieldError
 from discovery.model import (
     PROTOCOLS,
@@ -241,6 +242,10 @@ SERVICE: Final = Body(
         ),
         "use_priority": Field(FLAG, "Answer only with the ready instances that have the lowest priority value"),
         "use_weight": Field(FLAG, "The first record of an A or AAAA answer follows the weights"),
+        "max_addresses": Field(
+            integer_range(0, limits.DNS_ANSWERS_MAX),
+            "The most records in an A or AAAA answer. 0 removes the limit. If absent, the limit is kept",
+        ),
         "split": Field(
             map_of(PERCENT, limits.SPLIT_TAGS_MAX), "Percent of the traffic by tag, with at most two decimals; sum 100"
         ),
@@ -542,8 +547,8 @@ def status(value: object) -> Status:
     return cast(Status, STATUS.read("status", value))
 
 
-def service(namespace: str, name: str, body: bytes) -> tuple[Service, bool]:
-    """Parse the body of ``PUT …/services/{svc}``. Also return whether it gives an empty ``allow_from``.
+def service(namespace: str, name: str, body: bytes) -> SetService:
+    """Parse the body of ``PUT …/services/{svc}``.
 
     Raises:
         InvalidInput: names every invalid field.
@@ -568,7 +573,11 @@ def service(namespace: str, name: str, body: bytes) -> tuple[Service, bool]:
         allow_from=_callers(fields.get("allow_from", ()), namespace),
     )
     reject_all(validation.service(spec))
-    return spec, fields.get("allow_from") == ()
+    return SetService(
+        spec,
+        clears_callers=fields.get("allow_from") == (),
+        clears_max_addresses=fields.get("max_addresses") == 0,
+    )
 
 
 def _callers(given: tuple[str, ...], namespace: str) -> tuple[str, ...]:
@@ -589,5 +598,6 @@ def _policy(fields: dict[str, Any]) -> Policy | None:
         use_weight=fields.get("use_weight", False),
         split=tuple(sorted(fields.get("split", {}).items())),
         failover=fields.get("failover", ()),
+        max_addresses=fields.get("max_addresses", 0),
     )
     return None if policy == Policy() else policy

@@ -235,6 +235,7 @@ class SettingsView(TypedDict):
     prefer_min: int
     use_priority: bool
     use_weight: bool
+    max_addresses: int
     split: dict[str, float | int]
     failover: tuple[str, ...]
     aliases: tuple[str, ...]
@@ -296,6 +297,7 @@ def settings(spec: Service) -> SettingsView:
         "prefer_min": policy.prefer_min,
         "use_priority": policy.use_priority,
         "use_weight": policy.use_weight,
+        "max_addresses": policy.max_addresses,
         "split": {tag: _percent(share) for tag, share in policy.split},
         "failover": policy.failover,
         "aliases": spec.aliases,

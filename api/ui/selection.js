@@ -18,12 +18,14 @@ export const percent = (value) => (value > 0 && value < 0.01 ? "<0.01%" : `${Num
 /** Describe each rule in the settings of a service. The list is empty if it has no policy. */
 export function rulesOf(service) {
   const { prefer = [], prefer_min: minimum = 1, use_priority: byPriority, use_weight: byWeight, split = {}, failover = [] } = service?.settings ?? {};
+  const addressesMax = service?.settings?.max_addresses;
   const shares = Object.entries(split).map(([tag, share]) => `${printable(tag)} ${percent(share)}`);
   return [
     shares.length && `split ${shares.join(", ")}`,
     byPriority && "use priority",
     prefer.length && `prefer ${prefer.join(", ")}${minimum > 1 ? ` (at least ${count(minimum)} ready)` : ""}`,
     byWeight && "use weight",
+    addressesMax && `limit A and AAAA answers to ${count(addressesMax)}`,
     failover.length && `fail over to ${failover.map((site) => (site === "*" ? "any other site" : site)).join(", then ")}`,
   ].filter(Boolean);
 }

@@ -40,7 +40,7 @@ from discovery.edge.local_services import EdgeTransport, check_runner
 from discovery.edge.removal import Removal
 from discovery.edge.replica import Replica
 from discovery.errors import ConfigError, CorruptData, NotApplied
-from discovery.feed import edge_frames
+from discovery.feed import edge_frames, frames
 from discovery.feed.frames import Sample
 from discovery.feed.server import FeedHub
 from discovery.lease.leadership import BackgroundTasks
@@ -126,8 +126,15 @@ class StateFile:
 
     @property
     def is_legacy(self) -> bool:
-        """Whether DNS needs some of those fields."""
+        """Whether it also lacks the policies and mirrors."""
         return self.needs_snapshot and self._lacks_records
+
+    @property
+    def view_format(self) -> int:
+        """The format of the loaded state for DNS workers. If it is an older one, the snapshot replaces their view."""
+        if self.is_legacy:
+            return frames.INCOMPLETE_FORMAT
+        return frames.OUTDATED_FORMAT if self.needs_snapshot else frames.FORMAT
 
     async def load(self, replica: Replica) -> None:
         """Install the saved state in ``replica``, if it is readable."""
@@ -143,12 +150,12 @@ class StateFile:
             logger.warning("cannot load the saved state from %s, waiting for a node: %s", path, problem)
             return
         self._lacks_records = path == self._legacy_path or metadata.level < edge_frames.RECORDS_LEVEL
-        if self._lacks_records or metadata.level < min(feature_levels.MESH, feature_levels.supported()):
+        if self._lacks_records or metadata.level < min(feature_levels.MAX_ADDRESSES, feature_levels.supported()):
             self._outdated_store = store
         else:
             self._saved, self._saved_level = _version(store), metadata.level
         # Only a node can confirm that the state is current: the clock may have been set back, or the file copied.
-        replica.install(store, max(age_s, limits.STALE_AFTER_S), is_complete=not self.is_legacy)
+        replica.install(store, max(age_s, limits.STALE_AFTER_S), view_format=self.view_format)
         logger.info("loaded the saved state at revision %d, last synced %.0f s ago", store.revision, age_s)
 
     def _load_metadata(self) -> Metadata:

@@ -19,7 +19,7 @@ from discovery import limits
 from discovery.command import Command, Idempotency, TxnDone, Written
 from discovery.conditions import Condition
 from discovery.errors import CorruptData, NotApplied, Unavailable
-from discovery.feed import edge_frames
+from discovery.feed import edge_frames, frames
 from discovery.feed.frames import Sample
 from discovery.feed.server import FeedHub
 from discovery.lease.heartbeats import Beat, HeartbeatResult, Records
@@ -85,11 +85,11 @@ class Replica:
 
     # Input from the followed node
 
-    def install(self, store: Store, age_s: float | None = None, *, is_complete: bool = True) -> None:
+    def install(self, store: Store, age_s: float | None = None, *, view_format: int = frames.FORMAT) -> None:
         """Replace the state.
 
-        Workers resume or resynchronize. ``age_s`` is the age of a state that was loaded from disk. It is not
-        complete if an older version saved it.
+        Workers resume or resynchronize. ``age_s`` is the age of a state that was loaded from disk. Its
+        ``view_format`` is lower if an older version saved it.
         """
         if self.store.history not in ("", store.history):
             self.previous_histories.append(self.store.history)
@@ -97,7 +97,7 @@ class Replica:
         if age_s is not None:
             self._fresh_at = self._clock() - age_s
         self.waiting.replaced()
-        self.hub.set_store(store, is_complete=is_complete)
+        self.hub.set_store(store, view_format=view_format)
         self.publish_freshness()
 
     def apply(self, frame: edge_frames.Groups) -> None:

@@ -13,7 +13,7 @@ from discovery.traffic.selection import Position
 
 Json = dict[str, Any]
 """An object as the HTTP API returns it."""
-_RULES: Final = ("split", "use_priority", "prefer", "use_weight", "failover")
+_RULES: Final = ("split", "use_priority", "prefer", "use_weight", "max_addresses", "failover")
 
 
 @dataclass(frozen=True)

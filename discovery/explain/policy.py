@@ -105,6 +105,9 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
         message = f"There is no agent {facts.unknown_host}, so its locality is unknown."
         remedy = "Run discovery members to list the agents, or pass --from-locality."
         yield Finding("warning", "no_agent", message, remedy)
+    if facts.policy_applies and (limit := facts.policy.get("max_addresses")):
+        message = f"The service has max_addresses {limit}, so its instances take turns in A and AAAA answers."
+        yield Finding("note", "max_addresses", message)
     if facts.selection is not None:
         if facts.position is not None and not facts.is_answer_for_position:
             message = f"The DNS answer is for the clients of {facts.server}. The selection is for the given position."

@@ -62,6 +62,8 @@ FORMAT: Final = 4
 Format 4 adds the hosts of agents.
 """
 _FORMAT_WITH_MIRRORS: Final = 3  # from this one on, a worker ignores what it does not know
+OUTDATED_FORMAT: Final = 3
+"""The format of a view from the state that an edge of 0.7.0 to 0.9.0 saved. It may lack ``max_addresses``."""
 INCOMPLETE_FORMAT: Final = 1
 """The format of a view from the state that an edge of release 0.1.0 saved. It has no mirrors and may lack policies."""
 ITEMS_PER_FRAME: Final = 256

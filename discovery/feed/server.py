@@ -122,14 +122,14 @@ class FeedHub:
 
     # From the node
 
-    def set_store(self, store: Store, *, is_complete: bool = True) -> None:
+    def set_store(self, store: Store, *, view_format: int = frames.FORMAT) -> None:
         """Feed workers from this store. Called at startup, after bootstrap, and after installing a snapshot.
 
         Args:
-            is_complete: false for a state that an older edge saved. A view of it is never resumed from a complete one.
+            view_format: lower for a state that an older edge saved. A view of it is never resumed from a complete one.
         """
         self._store = store
-        self._store_format = frames.FORMAT if is_complete else frames.INCOMPLETE_FORMAT
+        self._store_format = view_format
         self.overrides = self.overrides or self._own_host
         self._sync_all(store)
 

@@ -185,18 +185,15 @@ def _selected_records(
 ) -> LookupResult:
     """Look up a service that has a policy or suspects, or its instances that have a named TCP port."""
     settings = catalog.origin.settings
-    plan = pool.instances(codes.SRV, (b"tcp", port) if port else None) if port or rtype == codes.SRV else None
+    ports = (b"tcp", port) if port else None
+    plan = pool.instances(codes.SRV, ports) if port or rtype == codes.SRV else None
     if port and plan is None:
         return NXDOMAIN
     if rtype == _NO_TYPE:
         return LookupResult()
-    if plan is None:
-        return selected.addresses(settings, view, pool, rtype)
+    if plan is None or rtype != codes.SRV:
+        return selected.addresses(settings, view, pool, rtype, ports)
     ttl = plan.ttl_below(view.ttl_cap(settings.ttl))
-    if rtype != codes.SRV:  # not cached, because each query draws its instances from the plan
-        group, instances = InstanceGroup(), plan.pick().select()
-        group.extend(instances)
-        return address_records(settings, group.addresses, rtype, ttl, None, lambda: instances)
     result = selected.next_answer(view, plan, lambda _, some: _srv_records(catalog, zone, view, some, ttl, port))
     result.view = _srv_dependency(catalog, view)
     return result

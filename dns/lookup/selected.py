@@ -15,7 +15,7 @@ from discovery.dns.zone.catalog import ADDRESS_TYPES
 from discovery.dns.zone.instance import PublishedInstance
 from discovery.dns.zone.plan import Group, Plan
 from discovery.dns.zone.rotation import T
-from discovery.dns.zone.selector import Pool
+from discovery.dns.zone.selector import Pool, Ports
 from discovery.dns.zone.service import ServiceView
 from discovery.dns.zone.settings import DnsSettings
 
@@ -52,13 +52,15 @@ def port(settings: DnsSettings, view: ServiceView, pool: Pool, rtype: int, key: 
     return LookupResult(view=view) if plan is None else _from_plan(settings, view, plan, rtype, key)
 
 
-def addresses(settings: DnsSettings, view: ServiceView, pool: Pool, rtype: int) -> LookupResult:
+def addresses(settings: DnsSettings, view: ServiceView, pool: Pool, rtype: int, ports: Ports = None) -> LookupResult:
     """Return A or AAAA records, or NODATA for any other type. If only host names are selected, return a CNAME."""
     ttl_cap = view.ttl_cap(settings.ttl)
-    if (names := pool.addresses(codes.CNAME)) is not None:
+    if (names := pool.addresses(codes.CNAME, ports)) is not None:
         cname = names.pick().select()[0]
-        return LookupResult(cname=cname, cname_ttl=names.ttl_below(ttl_cap), instances=lambda: _next_instances(pool))
-    plan = pool.addresses(rtype) if rtype in ADDRESS_TYPES else None
+        return LookupResult(
+            cname=cname, cname_ttl=names.ttl_below(ttl_cap), instances=lambda: _next_instances(pool, ports)
+        )
+    plan = pool.addresses(rtype, ports) if rtype in ADDRESS_TYPES else None
     if plan is None:
         return LookupResult(view=view)
     ttl = plan.ttl_below(ttl_cap)
@@ -69,8 +71,8 @@ def addresses(settings: DnsSettings, view: ServiceView, pool: Pool, rtype: int) 
     return next_answer(view, plan, build)
 
 
-def _next_instances(pool: Pool) -> list[PublishedInstance]:
-    plan = pool.instances(codes.SRV, None)
+def _next_instances(pool: Pool, ports: Ports) -> list[PublishedInstance]:
+    plan = pool.instances(codes.SRV, ports)
     return [] if plan is None else plan.pick().select()
 
 

@@ -204,7 +204,7 @@ class ResponseCache:
         """
         groups, total = plan.groups, sum(plan.shares)
         counts = [
-            group.size if group.is_small else max(1, round(ROTATIONS_MAX * share / total))
+            group.items if group.is_small else max(1, round(ROTATIONS_MAX * share / total))
             for group, share in zip(groups, plan.shares, strict=True)
         ]
         cost = sum([group.cost * count for group, count in zip(groups, counts, strict=True)])

@@ -103,11 +103,12 @@ class Group(Generic[T]):
         turn: see the module's description.
         items_of: returns the items of an instance. If it is given, the first item follows the weights.
         has_instances: whether the items are instances. Those are in priority order even if all fit.
+        own_max: the service's own limit on the items in an answer, or 0.
 
     Attributes:
         size: the number of items in an answer. It can be fewer if large parts have items in common.
         parts, items: the number of its parts and of their items.
-        is_small: whether each answer has all items, and the response cache can hold every rotation.
+        is_small: whether the response cache can hold every rotation. There is one for each item.
         cost: the time to encode an answer, in units of one SRV record.
         firsts: for a small group with weights, the sequence of indexes into :meth:`rotations`.
     """
@@ -120,17 +121,21 @@ class Group(Generic[T]):
     def __init__(
         self, parts: Sequence[Part[T]], count_max: int, turn: int,
         items_of: Callable[[PublishedInstance], Sequence[T]] | None = None, *, has_instances: bool = False,
+        own_max: int = 0,
     ) -> None:  # fmt: skip
         self._parts = parts = sorted(parts, key=attrgetter("priority", "weight"))
         self._ring = ring = _Ring(parts)
         self._tiers: list[_Ring[T]] = []
         if parts[0].priority != parts[-1].priority:
             self._tiers = [_Ring(list(tier)) for _, tier in groupby(parts, _PRIORITY)]
-        self.size = min(ring.size, count_max)
+        self.size = min(ring.size, count_max, own_max or count_max)
         self.parts, self.items = len(parts), ring.size
-        self.is_small = ring.size <= min(SMALL_SET_MAX if has_instances else SMALL_ADDRESSES_MAX, count_max)
+        is_partial = ring.size > self.size
+        omits_by_priority = is_partial and bool(self._tiers)  # its tiers rotate with different periods
+        small_max = min(SMALL_SET_MAX if has_instances else SMALL_ADDRESSES_MAX, count_max)
+        self.is_small = ring.size <= small_max and not omits_by_priority
         self.cost = self.size if has_instances else _ADDRESS_ANSWER_COST
-        self._is_ranked = has_instances or ring.size > count_max
+        self._is_ranked = has_instances or is_partial
         start = turn * _MEMBER_START_STEP % _RANGE
         self._turn = self._sample_turn = self._ranked_turn = start * ring.size // _RANGE
         self._items_of = items_of
@@ -149,12 +154,12 @@ class Group(Generic[T]):
 
     def _item_weights(self, weights: Sequence[int]) -> list[float]:
         """Return the weight of the first item of each rotation. The items of an instance share its weight."""
-        items, step = self._ring.take(0, self.size), stride(self.size)
+        items, step = self._ring.take(0, self.items), stride(self.items)
         by_item = dict.fromkeys(items, 0.0)
         for weight, part in zip(weights, self._parts, strict=True):
             for item in part.items:
                 by_item[item] += weight * part.items.occurrences(item) / part.items_per_instance
-        return [by_item[items[turn * step % len(items)]] for turn in range(self.size)]
+        return [by_item[items[turn * step % len(items)]] for turn in range(self.items)]
 
     @property
     def can_rank(self) -> bool:
@@ -182,12 +187,12 @@ class Group(Generic[T]):
         start = 0
         if self.firsts is None:
             start = self._turn = self._turn + 1
-        turns = range(start, start + self.size)
+        turns = range(start, start + self.items)
         if self._tiers and self._is_ranked:
             return [self._ranked(turn, self.size) for turn in turns]
-        items = self._ring.take(0, self.size)
-        size, twice, step = len(items), items * 2, stride(self.size)
-        return [twice[(first := turn * step % size) : first + size] for turn in turns]
+        items = self._ring.take(0, self.items)
+        size, twice, step = len(items), items * 2, stride(self.items)
+        return [twice[(first := turn * step % size) : first + self.size] for turn in turns]
 
     def sample(self, answers: int, batch: int) -> list[list[T]]:
         """Return some answers of a large group. Successive values of ``batch`` continue the rotation."""

@@ -355,10 +355,10 @@ class Pool:
             return self._cells
         return self._ladders.tops(self._cells, self._context.needed())
 
-    def addresses(self, rtype: int) -> Plan[bytes] | None:
+    def addresses(self, rtype: int, ports: Ports = None) -> Plan[bytes] | None:
         """Return the plan for A, AAAA or CNAME, or ``None`` if the name has no record of that type."""
-        key = (rtype, None)
-        return self._plans[key] if key in self._plans else self._store(key, self._address_plan(rtype))
+        key = (rtype, ports)
+        return self._plans[key] if key in self._plans else self._store(key, self._address_plan(rtype, ports))
 
     def instances(self, rtype: int, ports: Ports) -> Plan[PublishedInstance] | None:
         """Return the plan for SRV, SVCB or HTTPS, or ``None`` if no instance has the ports."""
@@ -395,10 +395,10 @@ class Pool:
         groups = decide(frozenset(counts.items()), keys.policy, keys.position, min_healthy_ppm)
         return [(group.weight, [key for key in candidates if key.profile in group.profiles]) for group in groups]
 
-    def _without_suspects(self, whole: _Selected, rtype: int) -> _Selected:
+    def _without_suspects(self, whole: _Selected, rtype: int, ports: Ports) -> _Selected:
         """Hide the suspects of each group in which at least as many other instances have records of a type."""
         groups = []
-        for (share, keys), (_, chosen) in zip(whole, self._select(None), strict=True):
+        for (share, keys), (_, chosen) in zip(whole, self._select(ports), strict=True):
             suspects = [key for key in keys if key.profile.is_suspect and key.records(rtype)]
             others = [key for key in chosen if key.records(rtype)]
             has_type = any(key.records(rtype) for key in keys)
@@ -409,19 +409,19 @@ class Pool:
     def _size(self, keys: Iterable[_CellKey]) -> int:
         return sum(len(self._cells[key].instances) for key in keys)
 
-    def _address_plan(self, rtype: int) -> Plan[bytes] | None:
+    def _address_plan(self, rtype: int, ports: Ports) -> Plan[bytes] | None:
         """Build the plan for A, AAAA or CNAME.
 
         Whether a type has records must not depend on the group, because resolvers cache NODATA. A family is therefore
         served only if all groups have it. If no family is common to all, each is served by the groups that have it.
         For the same reason, marks do not change which types have records.
         """
-        selected = self._decide(None, selection.KEEP_ALL_PPM) if self.suspect_cells else self._select(None)
+        selected = self._decide(ports, selection.KEEP_ALL_PPM) if self.suspect_cells else self._select(ports)
         having = {family: _with_records(selected, family) for family in _RECORD_SIZES}
         if self.suspect_cells:
-            selected = self._without_suspects(selected, rtype)
-        context, policy = self._context, self._context.keys.policy
-        count_max, is_weighted = context.count_max, policy is not None and policy.use_weight
+            selected = self._without_suspects(selected, rtype, ports)
+        context, policy = self._context, self._context.keys.policy or Policy()
+        count_max, is_weighted = context.count_max, policy.use_weight
         if rtype == codes.CNAME:
             if any(having.values()):
                 return None
@@ -435,7 +435,10 @@ class Pool:
             return None
         turn = next(context.turns)
         items_of = partial(_records, rtype) if is_weighted else None
-        groups = [Group([self._part(key, rtype) for key in keys], count_max, turn, items_of) for _, keys in selected]
+        groups = []
+        for _, keys in selected:
+            parts = [self._part(key, rtype) for key in keys]
+            groups.append(Group(parts, count_max, turn, items_of, own_max=policy.max_addresses))
         return _plan(groups, selected, turn)
 
     def _part(self, key: _CellKey, rtype: int) -> Part[bytes]:

@@ -117,7 +117,8 @@ class Selector:
         )
         self.is_proxyless: Final = resource.proxyless
         self.split: Final = resource.split
-        self.policy: Final = None if settings is None or self.is_virtual else settings.policy
+        # A limit on DNS answers alone must not change the layout of the endpoints.
+        self.policy: Final = None if settings is None or self.is_virtual else settings.with_max_addresses(0).policy
 
     def virtual_endpoints(self) -> Iterator[Endpoint]:
         """Yield the virtual IPs as healthy endpoints, if the resource selects them."""

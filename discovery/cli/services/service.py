@@ -26,9 +26,11 @@ from discovery.traffic import selection
 ATTEMPTS_MAX: Final = 10
 SETTINGS: Final = (
     "type", "virtual_ips", "ports", "external_name", "dns_ttl", "default_ttl", "publish_not_ready", "min_healthy",
-    "brake_timeout", "prefer", "prefer_min", "use_priority", "use_weight", "split", "failover", "aliases",
-    "allow_from",
+    "brake_timeout", "prefer", "prefer_min", "use_priority", "use_weight", "max_addresses", "split", "failover",
+    "aliases", "allow_from",
 )  # fmt: skip
+# The server keeps these settings if a write omits them. The values clear them.
+_CLEARED_BY: Final[Mapping[str, object]] = {"allow_from": [], "max_addresses": 0}
 _DURATIONS: Final = ("dns_ttl", "default_ttl", "brake_timeout")
 _READ_ONLY: Final = (
     "namespace",
@@ -115,7 +117,14 @@ def show(name: str, namespace: str, consistency: str | None, as_json: bool, clie
 @service.command(
     "set",
     option_sections={
-        "Selection policy": ("--prefer", "--prefer-min", "--use-priority", "--use-weight", "--failover"),
+        "Selection policy": (
+            "--prefer",
+            "--prefer-min",
+            "--use-priority",
+            "--use-weight",
+            "--max-addresses",
+            "--failover",
+        ),
         "Write options": ("--if-revision", "--visible"),
         **CONNECTION_SECTION,
     },
@@ -144,6 +153,9 @@ def show(name: str, namespace: str, consistency: str | None, as_json: bool, clie
               help="Answer only with the ready instances that have the lowest priority value")  # fmt: skip
 @click.option("--use-weight/--no-use-weight", default=None,
               help="Choose the first address of a DNS answer by the weights of the instances")  # fmt: skip
+@click.option("--max-addresses", type=click.IntRange(0, limits.DNS_ANSWERS_MAX), metavar="N",
+              help="Most records in an A or AAAA answer, or 0 for no limit; 1 spreads the calls of clients that sort "
+              "addresses, such as glibc")  # fmt: skip
 @click.option("--failover", multiple=True, metavar="SITE", callback=_parse_sites,
               help="Site to use when no local instance is ready, or '*' for any (repeatable, in order; "
               "replaces the list)")  # fmt: skip
@@ -174,17 +186,18 @@ def set_(
         raise click.UsageError(f"{both[0]} cannot be both set and unset")
     if "prefer" in removed:
         removed.add("prefer_min")  # it is invalid without prefer
-    if "allow_from" in changes or "allow_from" in removed:  # the server keeps a list that a write omits
+    if "allow_from" in changes:
         changes["allow_from"] = _parse_callers(values["allow_from"], target.namespace)
+    changes |= {setting: empty for setting, empty in _CLEARED_BY.items() if setting in removed}
     before, view = _update(client, target, changes, removed, if_revision, visible)
     _print(view, as_json)
     output.print_notes(view)
-    callers = view.get("allow_from", [])
     if values["allow_from"]:
-        _note_lost_callers(target, before.get("allow_from", []), callers)
-    elif callers and "all" in removed and "allow_from" not in before:
+        _note_lost_callers(target, before.get("allow_from", []), view.get("allow_from", []))
+    overlooked = [setting for setting in _CLEARED_BY if view.get(setting) and setting not in before | changes]
+    if overlooked and "all" in removed:
         output.fail(
-            "allow_from is unchanged, because this edge is older than the cluster",
+            f"{overlooked[0]} is unchanged, because this edge is older than the cluster",
             hint="upgrade that edge, or pass a node with --server",
         )
 
@@ -259,7 +272,7 @@ def _update(
             output.fail(f"{response.server} does not support the setting {unknown[0]}", hint="upgrade that server")
         kept = current
         if "all" in removed:
-            kept = {"allow_from": []} if current.get("allow_from") else {}
+            kept = {setting: empty for setting, empty in _CLEARED_BY.items() if current.get(setting)}
         elif current and "failover" not in current:
             _reject_old_edge(client, response.server)
         body = {key: value for key, value in kept.items() if key not in (*_READ_ONLY, *removed)} | dict(changes)
@@ -390,6 +403,8 @@ def _format_setting(name: str, value: Any) -> object:
         return output.ports(value)
     if name == "split":
         return split.format_split(value)
+    if name == "max_addresses":
+        return value or None
     if isinstance(value, list):
         return ",".join(value)
     if isinstance(value, bool):

@@ -445,6 +445,9 @@ def set_service(ctx: ApplyContext, command: SetService) -> Result:
         return refusal
     if old is not None and not spec.allow_from and not command.clears_callers:
         spec = msgspec.structs.replace(spec, allow_from=old.spec.allow_from)
+    replaces_limit = spec.max_addresses or command.clears_max_addresses or spec.type == "external"
+    if old is not None and old.spec.max_addresses and not replaces_limit:
+        spec = spec.with_max_addresses(old.spec.max_addresses)
     if old is not None and old.spec == spec:
         return ctx.written(dns=old.mod_revision, service=old)
     growth = Growth(ctx)

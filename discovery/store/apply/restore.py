@@ -111,6 +111,8 @@ class ValidatingLoader(Loader):
                 raise InvalidInput(f"service {name} needs feature level {feature_levels.SITES}")
             if self.level < feature_levels.MESH and record.spec.allow_from:
                 raise InvalidInput(f"service {name} needs feature level {feature_levels.MESH}")
+            if self.level < feature_levels.MAX_ADDRESSES and record.spec.max_addresses:
+                raise InvalidInput(f"service {name} needs feature level {feature_levels.MAX_ADDRESSES}")
             aliases += len(record.spec.aliases)
             self._track_revision(record.mod_revision)
         super()._services(rows)

@@ -272,6 +272,8 @@ class Snapshot:
         settings = [service[3].spec for service in self._services if service[3] is not None]
         if feature_levels.LOGIN_RULES in map(issuer_level, self._issuers):
             return feature_levels.LOGIN_RULES
+        if any(spec.max_addresses for spec in settings):
+            return feature_levels.MAX_ADDRESSES
         if self._has_suspect_hosts:  # a lower level would restore their keys
             return feature_levels.MARKS
         if self._has_holds or any(spec.declared or spec.status_is_reported for spec in self._specs()):

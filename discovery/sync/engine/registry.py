@@ -38,7 +38,7 @@ REQUEST_S_MAX: Final = 5.0  # timeout per server, after which the next one is tr
 CONNECTIONS: Final = 16  # concurrent writes share a Raft round trip
 # The request itself is valid, and may succeed with a new token or after a pause.
 _RETRYABLE_STATUSES: Final = frozenset({401, 429})
-_POLICY_FIELDS: Final = ("prefer", "prefer_min", "use_priority", "use_weight", "split", "failover")
+_POLICY_FIELDS: Final = ("prefer", "prefer_min", "use_priority", "use_weight", "max_addresses", "split", "failover")
 _OPERATOR_SETTINGS: Final = (
     "dns_ttl", "default_ttl", "min_healthy", "brake_timeout", "aliases", "allow_from", *_POLICY_FIELDS,
 )  # fmt: skip
@@ -49,6 +49,7 @@ _DEFAULTS: Final[Body] = {
     "prefer_min": 1,
     "use_priority": False,
     "use_weight": False,
+    "max_addresses": 0,
     "split": {},
     "failover": [],
 }

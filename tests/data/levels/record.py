@@ -280,6 +280,10 @@ class Recorder:
         callers = self.pick((), (), ("default/db",), ("default/db", "shop/*"), ("*",))
         return c.SetService(Service(*self.pick(*SERVICES), allow_from=callers), clears_callers=self.pick(False, True))
 
+    def limit_command(self):
+        settings = Service(*self.pick(*SERVICES)).with_max_addresses(self.pick(0, 0, 1, 2, -1))
+        return c.SetService(settings, clears_max_addresses=self.pick(False, True))
+
     def hold_command(self):
         pick = self.pick
         specs = [record.spec for record in self.store.all_instances()]
@@ -303,6 +307,8 @@ class Recorder:
         )
 
     def command(self):
+        if self.level >= feature_levels.MAX_ADDRESSES and self.random.random() < 0.02:
+            return self.limit_command()
         if self.level >= feature_levels.MARKS and self.random.random() < 0.1:
             return self.mark_command()
         if self.level >= feature_levels.HOLDS and self.random.random() < 0.08:

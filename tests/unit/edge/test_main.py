@@ -15,7 +15,7 @@ from discovery.config.schema import Config, with_value
 from discovery.edge.main import LEGACY_STATE_FILE, METADATA_FILE, STATE_FILE, StateFile
 from discovery.edge.replica import Replica
 from discovery.errors import ConfigError
-from discovery.feed import edge_frames
+from discovery.feed import edge_frames, frames
 from discovery.feed.server import FeedHub
 from discovery.store import Store
 
@@ -118,11 +118,13 @@ async def test_state_of_release_0_7_is_complete(config: Config) -> None:
     assert not await loads_as_legacy(config)
 
 
-async def test_state_of_release_0_7_needs_a_snapshot_for_its_callers(config: Config) -> None:
+@pytest.mark.parametrize("level", [11, 13])
+async def test_state_of_older_release_needs_a_snapshot_for_the_settings_it_dropped(config: Config, level: int) -> None:
     async def needs_snapshot(replacement: Store | None = None) -> bool:
         state_file, edge = StateFile(config), replica()
         await state_file.load(edge)
         needed = state_file.needs_snapshot
+        assert state_file.view_format == (frames.OUTDATED_FORMAT if needed else frames.FORMAT)
         if replacement is not None:
             edge.install(replacement)
         await state_file.save(edge)
@@ -131,7 +133,7 @@ async def test_state_of_release_0_7_needs_a_snapshot_for_its_callers(config: Con
 
     before = await saved(config)
     assert not await needs_snapshot()
-    (Path(config.data_dir) / METADATA_FILE).write_text('{"token_required": false, "level": 11}')
+    (Path(config.data_dir) / METADATA_FILE).write_text(f'{{"token_required": false, "level": {level}}}')
     assert [await needs_snapshot(), await needs_snapshot(before.store), await needs_snapshot()] == [True, True, False]
 
 

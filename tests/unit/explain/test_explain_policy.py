@@ -143,3 +143,10 @@ def test_tags_in_the_selection_are_escaped():
     )
     assert r"yes, 100% as \x1b[31m\nx" in rendered
     assert all(line.isprintable() for line in rendered.split("\n"))
+
+
+def test_max_addresses_is_noted_only_for_the_names_that_it_limits():
+    members = [instance(1), instance(2)]
+    assert "max_addresses" in codes(facts_of(members, max_addresses=1))
+    assert "max_addresses" not in codes(facts_of(members, max_addresses=0))
+    assert "max_addresses" not in codes(facts_of(members, f"i1.{WEB}", max_addresses=1))

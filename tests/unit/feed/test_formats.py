@@ -99,13 +99,14 @@ async def test_only_view_of_same_format_is_resumed(format: int, view_format: int
     await hub.stop()
 
 
-async def test_view_of_an_incomplete_state_is_replaced_at_the_same_revision(tmp_path: Path) -> None:
+@pytest.mark.parametrize("format", [frames.INCOMPLETE_FORMAT, frames.OUTDATED_FORMAT])
+async def test_view_of_an_incomplete_state_is_replaced_at_the_same_revision(format: int, tmp_path: Path) -> None:
     """An upgraded edge first serves the state that it saved without the policies, and then a node's snapshot."""
     saved, complete, hub = Store(), Store(), FeedHub(lambda pid: None)
     for store, policy in ((saved, None), (complete, Policy(use_weight=True))):
         store.apply(encode(StartHistory("h")), Meta(1, 1, 1_000))
         store.apply(encode(SetService(Service("default", "web", policy=policy))), Meta(2, 1, 1_000))
-    hub.set_store(saved, is_complete=False)
+    hub.set_store(saved, view_format=format)
     await hub.start(str(tmp_path / "feed"))
     reader, writer = await asyncio.open_unix_connection(tmp_path / "feed")
 

@@ -21,6 +21,7 @@ ROUTING = {
     "prefer_min": 2,
     "use_priority": True,
     "use_weight": True,
+    "max_addresses": 2,
     "split": {"V1": 99.93, "v2": 0.07, "v3": 0},
     "aliases": ["db.corp.internal", "*.shop.cluster.local"],
 }
@@ -64,7 +65,18 @@ async def test_null_and_defaults_store_no_policy(client: Any, registry: Any) -> 
     assert registry.store.service("default", "web").spec == Service("default", "web")
 
 
+@pytest.mark.parametrize("clearing", [{"max_addresses": 0}, EXTERNAL])
+async def test_max_addresses_outlasts_a_client_that_does_not_know_it(client, registry, clearing):
+    await client.request("PUT", WEB, {"max_addresses": 1})
+    assert (await client.request("PUT", WEB, {"dns_ttl": 1})).json["max_addresses"] == 1
+
+    await client.request("PUT", WEB, clearing)
+    assert registry.store.service("default", "web").spec.policy is None
+
+
 INVALID = [
+    ({"max_addresses": -1}, "max_addresses", "4096"),
+    ({**EXTERNAL, "max_addresses": 1}, "max_addresses", "external"),
     ({"prefer": ["zone", "rack"]}, "prefer[1]", "host, zone"),
     ({"prefer": ["zone", "zone"]}, "prefer[1]", "repeat"),
     ({"prefer": ["region", "host"]}, "prefer[1]", "before region"),

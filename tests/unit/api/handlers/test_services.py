@@ -24,6 +24,7 @@ DEFAULTS = {
     "prefer_min": 1,
     "use_priority": False,
     "use_weight": False,
+    "max_addresses": 0,
     "failover": [],
     "split": {},
     "aliases": [],

@@ -46,6 +46,12 @@ def test_axfr_has_a_cname_for_each_allowed_alias_in_the_main_zone() -> None:
     assert transferred(zone, "_http._tcp.www.cluster.local", codes.CNAME) == [f"_http._tcp.{WEB}."]
 
 
+def test_transfer_ignores_max_addresses() -> None:
+    zone = make_zone([Service("default", "web", policy=Policy(max_addresses=1))])
+    change(zone, instance("web", "a", "10.0.0.1"), instance("web", "b", "10.0.0.2"))
+    assert transferred(zone, WEB, codes.A) == ["10.0.0.1", "10.0.0.2"]
+
+
 def test_transfer_ignores_marks() -> None:
     zone = make_zone([Service("default", "web", policy=Policy(use_priority=True))])
     change(zone, instance("web", "a", "10.0.0.1", marks=("host",)), instance("web", "b", "10.0.0.2"))
