@@ -21,6 +21,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from discovery.syntax import inputs
 from discovery.system import user_files
 
 ACTIONS: Final = ("kill", "start", "stop", "pause", "resume", "partition", "heal")
@@ -128,11 +129,16 @@ def parse(text: str) -> Plan:
         InvalidPlan: the TOML is invalid, a key is unknown, a value has the wrong type, or a fault has no undo command.
     """
     try:
-        plan = msgspec.convert(user_files.parse_toml(text, ""), Plan)
+        document = user_files.parse_toml(text, "")
+        if isinstance(document.get("timeout"), str):
+            document["timeout"] = inputs.duration_s(document["timeout"])
+        plan = msgspec.convert(document, Plan)
         for node in ("", *plan.nodes):
             _check(plan, node)
     except user_files.InvalidFile as error:
         raise InvalidPlan(error.reason) from error
+    except inputs.InvalidValue as error:
+        raise InvalidPlan(f"timeout {error}") from error
     except ValueError as error:  # covers ValidationError and shlex errors
         raise InvalidPlan(str(error)) from error
     return plan

@@ -24,7 +24,7 @@ from discovery.syntax import inputs
 STDIN: Final = "-"
 BLOCK_BYTES: Final = 256 * 1024
 _SECRET: Final = re.compile(r"eyJ[\w-]+\.eyJ[\w-]+\.[\w-]+|(?<=\.)[\w-]{43}\Z")  # a JWT or token in place of its file
-_TOML_POSITION: Final = re.compile(r" \(at line (\d+), column \d+\)\Z")
+_TOML_POSITION: Final = re.compile(r" \(at line (\d+), column (\d+)\)\Z")
 _TOML_STRING: Final = r""""(?:\\.|[^"\\\n])*+"?|'[^'\n]*+'?"""
 _TOML_STRUCTURE: Final = re.compile(
     rf"""\#.*|"{{3}}(?:\\[\s\S]|"{{1,2}}+(?!")|[^"\\])*+"*|'{{3}}(?:'{{1,2}}+(?!')|[^'])*+'*|{_TOML_STRING}"""
@@ -130,7 +130,13 @@ def parse_toml(text: str, path: UserPath) -> dict[str, Any]:
     except ValueError as error:  # also a huge integer
         position = _TOML_POSITION.search(str(error))
         reason = _TOML_POSITION.sub("", str(error))
-        raise InvalidFile(path, f"is not valid TOML: {reason}", int(position[1]) if position else None) from None
+        line = None
+        if position:
+            line, column = map(int, position.groups())
+            found = text.split("\n")[line - 1][column - 1 : column]
+            if not found.isascii():  # such as a no-break space or a curly quote from a web page
+                reason += f"; replace the character U+{ord(found):04X} in column {column}"
+        raise InvalidFile(path, f"is not valid TOML: {reason}", line) from None
 
 
 def _require_shallow_toml(text: str, path: UserPath) -> None:
@@ -147,9 +153,17 @@ def _require_shallow_toml(text: str, path: UserPath) -> None:
             raise InvalidFile(path, rule, text.count("\n", 0, match.start()) + 1)
 
 
+def read_credential(path: UserPath, *, stdin: bool = False) -> str:
+    """Return a token or password without surrounding whitespace. Raises InvalidFile.
+
+    Such a file is usually the redirected output of a command, so it may be UTF-16.
+    """
+    return read_text(path, stdin=stdin, max_bytes=limits.TOKEN_FILE_BYTES_MAX, utf16=True).strip()
+
+
 def read_token(path: UserPath, *, stdin: bool = False) -> str:
     """Return the token in a file, or an empty string if the file is blank. Raises InvalidFile, without the content."""
-    token = read_text(path, stdin=stdin, max_bytes=limits.TOKEN_FILE_BYTES_MAX).strip()
+    token = read_credential(path, stdin=stdin)
     if not token.isascii() or not token.isprintable() or " " in token:
         raise InvalidFile(path, "must contain one token and nothing else")
     return token
@@ -161,6 +175,7 @@ def read_pem(path: UserPath) -> str:
     Concatenated files may each start with a byte order mark, and comments between blocks may be in any encoding.
     """
     text = read_text(path, max_bytes=limits.PEM_FILE_BYTES_MAX, errors="replace").replace(inputs.BOM, "")
+    text = text.replace("----------BEGIN ", "-----\n-----BEGIN ")  # the previous file had no final newline
     return "".join(f"{line}\n" for line in map(str.strip, text.split("\n")) if line).encode("ascii", "replace").decode()
 
 

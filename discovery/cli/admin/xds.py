@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import os
+import re
 import socket
 import ssl
 from collections.abc import Sequence
@@ -30,6 +31,7 @@ from discovery.syntax import inputs
 from discovery.system import user_files
 
 XDS_PORT: Final = 8502
+_PEM_START: Final = re.compile(rb"^-----BEGIN [A-Z0-9 ]+-----[ \t\r]*$", re.MULTILINE)
 _FILE: Final = options.UserPath(exists=True, dir_okay=False, readable=False, path_type=Path)
 _ENVOY_ONLY: Final = ("listen", "admin", "server_name")
 _SECTIONS: Final = {
@@ -183,7 +185,20 @@ def _tls(
     if needs_ca_file and not ca:
         raise click.UsageError("cannot find the system's CA certificates; pass --ca-file")
     paths = [os.path.abspath(path) if path else "" for path in (ca, cert_file, key_file or cert_file)]
+    for path in sorted(set(paths) - {""}):
+        _warn_about_format(path)
     return Tls(paths[0], paths[1], paths[2], (server_name or "").lower())
+
+
+def _warn_about_format(path: str) -> None:
+    """Warn about a PEM file that the client may reject. It reads the file itself, and is stricter than this program."""
+    try:
+        content = user_files.read_bytes(path)
+    except user_files.InvalidFile:
+        return  # it may be readable only by the client's user
+    if content and not _PEM_START.search(content):
+        remedy = "save it as UTF-8 with LF line endings, and without a byte order mark or indentation"
+        output.warn(f"{path} is not plain PEM, so Envoy and gRPC may reject it; {remedy}")
 
 
 def _local_settings(servers: Sequence[Address]) -> profile.ConnectionSettings | None:

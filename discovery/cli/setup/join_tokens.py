@@ -15,7 +15,6 @@ from typing import Any, Final
 import click
 import msgspec
 
-from discovery import limits
 from discovery.access import acl, join_token
 from discovery.access.join_token import JoinToken, Role
 from discovery.cli.common import output
@@ -116,7 +115,7 @@ def read(argument: str | None, file: str | None, variable: str, *, is_login: boo
     try:
         text = argument or os.environ.get(variable, "")
         if file:
-            text = user_files.read_text(file, stdin=True, max_bytes=limits.TOKEN_FILE_BYTES_MAX)
+            text = user_files.read_credential(file, stdin=True)
         if not text.strip():
             raise click.UsageError(f"a {noun} is required; {source}")
         if is_login and "discovery-login-" not in "".join(text.split()):

@@ -23,6 +23,7 @@ from discovery.config.addresses import WILDCARDS, is_loopback, listen_address
 from discovery.config.schema import Config
 from discovery.config.upstreams import DNS_PORT
 from discovery.naming.private_names import SHORT_NAMES_DOMAIN
+from discovery.system import user_files
 
 DOCKER_FILE: Final = Path("/etc/docker/daemon.json")
 DOCKER_PID_FILE: Final = Path("/run/docker.pid")
@@ -125,10 +126,7 @@ def _search_flaw(key: str, domains: Sequence[object]) -> str:
 
 
 def _read(file: Path) -> str:
-    try:
-        return file.read_text("utf-8")
-    except FileNotFoundError:
-        return ""
+    return user_files.read_text(file, utf16=True) if file.exists() else ""
 
 
 def _list_at(table: object, key: str) -> list[Any]:

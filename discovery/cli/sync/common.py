@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from discovery import limits, model, validation
+from discovery import model, validation
 from discovery.cli.common import options
 from discovery.cli.common.command import CONNECTION_SECTION, Sections
 from discovery.client.http import Client
@@ -275,7 +275,7 @@ def login_source(user: str, file: Path | None, password: str = "") -> Callable[[
         if file is None:
             return (user, password) if user else None
         try:
-            text = user_files.read_text(file, max_bytes=limits.TOKEN_FILE_BYTES_MAX).strip()
+            text = user_files.read_credential(file)
         except user_files.InvalidFile as error:
             raise SourceUnavailable(f"--source-password-file {file} {error.reason}") from None
         if not text or "\n" in text:

@@ -9,19 +9,24 @@ from typing import Any
 
 import pytest
 
+from discovery.access import join_token
 from discovery.agent.files import loader as definitions
 from discovery.api.consul.protocol import request as consul_request
 from discovery.api.schema import codec
+from discovery.cli.setup import join_tokens
+from discovery.cli.sync.common import login_source
 from discovery.client import profile
 from discovery.config import cluster_secret, loader, upstreams
 from discovery.containers.hooks.cni_protocol import decode_config
 from discovery.drill import plan
 from discovery.security import ca, client_tls, server_tls, tsig_keyfile
+from discovery.sync.kubernetes import kubeconfig
 from discovery.system import user_files
 
 AUTHORITY = ca.new_authority("test", 1, time.time())
 NODE = ca.issue(AUTHORITY, ca.Subject("n1"), 1, time.time())
 JSON = '{\n"service": {"name": "web", "port": 80}\n}\n'
+JOIN_TOKEN = join_token.encode(join_token.JoinToken("node", ("https://127.0.0.1:1",), "ab" * 32, "a.b"))
 SAVED: dict[str, Callable[[str], str]] = {
     "crlf": lambda text: text.replace("\n", "\r\n"),
     "mark": lambda text: "\ufeff" + text,
@@ -48,6 +53,10 @@ def read_node_files(path: Path) -> object:
     return server_tls.load(files, "n1").expires
 
 
+def read_kubernetes_token(path: Path) -> str:
+    return kubeconfig.find("https://127.0.0.1:1", None, path, None, {}, path.parent).credentials.get().token
+
+
 FILES: dict[str, tuple[str, Callable[[Path], Any]]] = {
     "config.toml": ('zone = "a.test"\n[dns]\nttl = 7\n', lambda path: loader.load(path, {}, {})),
     "profile.toml": ('servers = ["http://127.0.0.1:1"]\ntoken_file = "t"\n', profile.read),
@@ -57,6 +66,10 @@ FILES: dict[str, tuple[str, Callable[[Path], Any]]] = {
     "web.hcl": ('service {\nname = "web"\nport = 80\n}\n', read_services),
     "secret": ("0123456789abcdef\n", lambda path: cluster_secret.read(str(path))),
     "token": ("abc.def\n", user_files.read_token),
+    "token-renewed": ("abc.def\n", lambda path: client_tls.read_token(path, "previous")),
+    "token-join": (f"{JOIN_TOKEN}\n", lambda path: join_tokens.read(None, str(path), "UNSET")),
+    "token-kubernetes": ("abc.def\n", read_kubernetes_token),
+    "password": ("pass wörd\n", lambda path: login_source("user", path)()),
     "tsig.key": (
         'key "a" {\nalgorithm hmac-sha256;\nsecret "MDEyMzQ1Njc4OWFiY2RlZg==";\n};\n',
         lambda path: tsig_keyfile.load("a", str(path)),
@@ -89,7 +102,7 @@ def test_utf16_is_read_or_named_in_the_error(name: str, tmp_path: Path) -> None:
     path.write_bytes(text.encode())
     expected = read(path)
     path.write_bytes(text.encode("utf-16"))
-    if name.startswith(("web.", "cni.")):
+    if name.startswith(("web.", "cni.", "token", "password")):
         assert read(path) == expected
     else:
         with pytest.raises(Exception, match="is encoded as UTF-16"):
@@ -101,6 +114,22 @@ def test_error_names_the_file_and_the_line(data: bytes, tmp_path: Path) -> None:
     (tmp_path / "a.toml").write_bytes(data)
     with pytest.raises(user_files.InvalidFile, match=r"a\.toml:2: "):
         user_files.read_toml(tmp_path / "a.toml")
+
+
+def test_toml_error_names_an_invisible_character() -> None:
+    with pytest.raises(user_files.InvalidFile, match=r"f:2: .*U\+00A0"):
+        user_files.parse_toml("a = 1\nb =\u00a02\n", "f")
+
+
+@pytest.mark.parametrize("timeout", ["90", '"90"', '"1m30s"'])
+def test_timeout_of_a_plan_is_a_duration(timeout: str) -> None:
+    assert plan.parse(f"timeout = {timeout}").timeout == 90
+
+
+def test_bundle_of_files_without_a_final_newline_has_all_certificates(tmp_path: Path) -> None:
+    other = ca.new_authority("other", 1, time.time())
+    (tmp_path / "ca.pem").write_bytes(AUTHORITY.cert.rstrip() + other.cert.rstrip())
+    assert len(client_tls.PemFiles(tmp_path / "ca.pem").load().get_ca_certs()) == 2
 
 
 def test_token_error_does_not_quote_the_file(tmp_path: Path) -> None:

@@ -177,3 +177,15 @@ def test_invalid_option_prints_no_document(arguments: str, error: str) -> None:
     result = run(arguments)
     assert (result.exit_code, result.stdout) == (2, "")
     assert error in result.stderr
+
+
+@pytest.mark.parametrize("option", ["--ca-file", "--cert-file"])
+@pytest.mark.parametrize(
+    ("encoding", "newline", "warns"),
+    [("utf-8", "\r\n", False), ("utf-8", "\r", True), ("utf-8-sig", "\n", True), ("utf-16", "\n", True)],
+)
+def test_unusual_pem_file_gets_a_warning(tmp_path, option, encoding, newline, warns):
+    pem = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"
+    (tmp_path / "saved.pem").write_text(pem, encoding, newline=newline)
+    result = run(f"--grpc {option} saved.pem")
+    assert ("saved.pem is not plain PEM" in result.stderr) == warns

@@ -43,6 +43,13 @@ def test_advice_ends_with_the_printed_setting(files, engine):
     assert advice(engine) == ""
 
 
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("engine", [Docker(), Podman()])
+def test_wrong_setting_is_found_behind_a_byte_order_mark(files, engine, encoding):
+    files[engine.name].write_text(printed(engine, "10.0.0.9"), encoding)
+    assert f"does not have {OWN}" in advice(engine)
+
+
 def test_docker_with_the_setting_on_its_command_line_gets_no_advice(files):
     command = ["sh", "-c", "echo started; read line", f"--dns={OWN}"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as dockerd:
