@@ -343,7 +343,7 @@ class _Watch(base.BaseWatch[base.W], _Background):
         self._wait = wait
 
     def _follow(self) -> None:
-        follow = self._state.follow(base.logger.log)
+        follow = self._state.follow(warns=True)
         self._runner.start("discovery-watch", follow, self._settled.set, on_failure=self._state.fail)
 
     async def _start(self) -> None:

@@ -375,7 +375,7 @@ class _Watch(base.BaseWatch[base.W], _Closing):
 
     def _start(self) -> None:
         runner = self._runner = self._client._runner()
-        follow = self._state.follow(base.logger.log)
+        follow = self._state.follow(warns=True)
         self._client._adopt(
             lambda: runner.start("discovery-watch", follow, self._settled.set, on_failure=self._state.fail), self.close
         )

@@ -117,11 +117,18 @@ class Thread:
 
     def _work_with_own_hub(self, gevent: Any) -> None:
         try:
-            self._work()
-        finally:
+            self._run_and_report()
             gevent.get_hub().destroy(destroy_loop=True)  # it has descriptors, and threads for DNS
+        finally:
+            self.has_ended = True  # only now: the interpreter must not exit while this thread switches greenlets
 
     def _work(self) -> None:
+        try:
+            self._run_and_report()
+        finally:
+            self.has_ended = True
+
+    def _run_and_report(self) -> None:
         self._ident = threading.get_ident()
         try:
             self._run()
@@ -129,10 +136,7 @@ class Thread:
             if self._pid != os.getpid():  # a forked child has ended its copy
                 return
             report_failure(self._name, error, self._on_failure)
-        try:
-            self._then()
-        finally:
-            self.has_ended = True
+        self._then()
 
 
 def _end_greenlets() -> None:

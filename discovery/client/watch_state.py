@@ -25,6 +25,8 @@ from discovery.client.watch_cursor import Group, WatchCursor
 from discovery.retry import server_list
 from discovery.retry.backoff import RETRY_S_MAX, retry_delay_s
 
+logger: Final = logging.getLogger("discovery.client")
+
 QUIET_S: Final = 10.0
 WARN_AFTER_S: Final = QUIET_S + limits.STALE_AFTER_S  # a quiet cache is confirmed only every QUIET_S
 
@@ -67,7 +69,6 @@ class WatchState(abc.ABC):
         self._view_agent: str | None = None  # whose view of its host that state is, if any
         self._stream_view_agent: str | None = None
         self._listens = False
-        self._log: Callable[[int, str], object] = lambda *_: None
         self._has_warned = False
         self._synced = False  # the current stream has caught up
         self._restart()
@@ -112,9 +113,8 @@ class WatchState(abc.ABC):
         self.connected = False
         self.error = errors.DiscoveryError(reason)
 
-    def follow(self, log: Callable[[int, str], object] = lambda *_: None) -> Operation[None]:
-        """Follow the service forever. ``log`` gets a level and a message when the copy becomes stale or recovers."""
-        self._log = log
+    def follow(self, *, warns: bool = False) -> Operation[None]:
+        """Follow the service forever. With ``warns``, log when the copy becomes stale or recovers."""
         started = self._operations.clock()
         failures = 0
         while True:
@@ -127,9 +127,9 @@ class WatchState(abc.ABC):
                 if self.staleness_s > limits.STALE_AFTER_S:
                     self._on_stale()
                 unconfirmed_s = self.failed_at - max(self._confirmed_at, started)
-                if unconfirmed_s > WARN_AFTER_S and not self._has_warned:
+                if warns and unconfirmed_s > WARN_AFTER_S and not self._has_warned:
                     self._has_warned = True
-                    log(logging.WARNING, f"the cache of {self.subject} is stale; retrying: {error}")
+                    logger.warning("the cache of %s is stale; retrying: %s", self.subject, error)
                 if isinstance(error, errors.RequestRejected) and not self.loaded:
                     self._on_loaded()
             yield Sleep(retry_delay_s(max(failures, 1)))
@@ -207,7 +207,7 @@ class WatchState(abc.ABC):
             self.connected, self.error = True, None
             if self._has_warned:
                 self._has_warned = False
-                self._log(logging.INFO, f"the cache of {self.subject} is current again")
+                logger.info("the cache of %s is current again", self.subject)
         self._on_change()
         if not self.loaded:
             self.loaded = True

@@ -18,7 +18,7 @@ IS_SERVICE: Final = 50
 def refuse_services(context: ssl.SSLContext) -> ssl.SSLContext:
     """Make the context's handshakes fail if the verified peer is a service, and return the context."""
     context.sslobject_class = _Object
-    context.sslsocket_class = _checking(type(context).sslsocket_class)
+    context.sslsocket_class = _checking(type(context).sslsocket_class)  # type: ignore[arg-type]
     return context
 
 

@@ -187,8 +187,9 @@ def test_gevent_script_deregisters_and_logs_out_at_its_exit(node, agent, tmp_pat
     added = node.request("PUT", "issuers/test", issuer)
     assert added.status < 300, added.body
 
-    source = PATCH + IMPORT + CREATE + 'client.register("job", port=80); print(client._token.token)'
-    result = run_script(source, DISCOVERY_JWT_FILE=str(tmp_path / "jwt"))
+    source = PATCH + IMPORT + f"client = Client(jwt_file='{tmp_path}/jwt')\n"
+    source += 'client.register("job", port=80); print(client._token.token)'
+    result = run_script(source)
 
     assert result.stderr == ""
     assert not node.query("job.default").addresses
